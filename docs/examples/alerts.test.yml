@@ -65,6 +65,8 @@ tests:
         values: 0x27 1x2
       - series: ringmesh_mesh_missing_links
         values: 0x29 1
+      - series: ringmesh_sessions_abandoned_total
+        values: 3x30
       - series: ringmesh_jetstream_metrics_omitted{kind="stream"}
         values: 0x30
     promql_expr_test:
@@ -135,6 +137,8 @@ tests:
         values: 0+1x30
       - series: ringmesh_mesh_missing_links
         values: 1x30
+      - series: ringmesh_sessions_abandoned_total
+        values: 0x25 1x4
       - series: ringmesh_shed_msgs_total
         values: 0+60x30
       - series: ringmesh_jetstream_metrics_omitted{kind="stream"}
@@ -165,5 +169,6 @@ tests:
           - { labels: '{alertname="RingmeshDeadLettersBlocked"}', value: 1 }
           - { labels: '{alertname="RingmeshDeadLettersOversized"}', value: 1 }
           - { labels: '{alertname="RingmeshMissingRoutes"}', value: 1 }
+          - { labels: '{alertname="RingmeshSessionAbandoned"}', value: 1 }
           - { labels: '{alertname="RingmeshRouteSheds"}', value: 1 }
           - { labels: '{alertname="RingmeshMetricsOmitted"}', value: 1 }

@@ -139,6 +139,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The cluster is not fully connected. See /routez.
+      - alert: RingmeshSessionAbandoned
+        expr: increase(ringmesh_sessions_abandoned_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: Another server has not come back, and the messages kept for it are lost.
       - alert: RingmeshRouteSheds
         expr: rate(ringmesh_shed_msgs_total[5m]) > 0
         labels: { severity: critical }

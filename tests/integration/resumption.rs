@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use ringmesh_test_support::certificates::Authority;
-use ringmesh_test_support::relay::{Relay, reset};
-use ringmesh_test_support::{Broker, Listener, await_interest, eventually, http};
+use ringmesh_test_support::relay::{Direction, Flow, Relay, reset};
+use ringmesh_test_support::{Broker, Client, Listener, await_interest, eventually, http};
 
 /// Longer than any test, so that a session that ends has another reason.
 const WINDOW: &str = "resume_window: \"10m\"\n";
@@ -13,6 +13,8 @@ const WINDOW: &str = "resume_window: \"10m\"\n";
 /// Two servers. The second dials the first through the relay.
 struct Pair {
     servers: [Broker; 2],
+    /// The listener of the first server that the relay leads to.
+    listener: Listener,
     relay: Relay,
 }
 
@@ -26,7 +28,7 @@ impl Pair {
         };
         let first = start("a", accepts);
         relay.forward_to(&first.address(listener));
-        let pair = Self { servers: [first, start("b", dials)], relay };
+        let pair = Self { servers: [first, start("b", dials)], listener, relay };
         let [mut one, mut other] = pair.servers.each_ref().map(Broker::client);
         // Twice, because a session starts a round trip after its link.
         for _ in 0..2 {
@@ -147,27 +149,135 @@ fn leaf_nodes_outlast_resets_of_a_websocket() {
     });
 }
 
-/// The relay goes on accepting connections, so it hides from the dialling side that its peer is
-/// dead. The accepting side has to find out by itself.
+/// Waits until a client's requests on `probe`, to which it has seen a subscriber, are refused.
+fn await_away(client: &mut Client) {
+    eventually("the link to go away", || client.has_no_responders("probe"));
+}
+
 #[test]
-fn the_session_of_a_killed_server_ends() {
-    for (mut pair, list) in [(Pair::routes(""), "/routez"), (Pair::leaf(""), "/leafz")] {
-        pair.servers[1].kill();
-        eventually("the session to end", || {
-            let report = pair.servers[0].monitor(list);
-            report["num_routes"] == 0 || report["leafnodes"] == 0
-        });
+fn a_link_that_is_away_refuses_requests_and_keeps_messages() {
+    let pairs = [
+        (Pair::routes(""), "/routez"),
+        (Pair::gateways(""), "/gatewayz"),
+        (Pair::leaf(""), "/leafz"),
+    ];
+    let mut clients = pairs.each_ref().map(|(pair, _)| {
+        let mut service = pair.servers[0].client();
+        service.subscribe("probe");
+        let commands = service.subscribe("command.*");
+        // Consecutive clients are on different shards.
+        let mut requesters = [(); 2].map(|()| pair.servers[1].client());
+        requesters.iter_mut().for_each(|requester| await_interest(requester, &mut service));
+        pair.relay.cut();
+        (service, commands, requesters)
+    });
+    for ((pair, endpoint), (service, commands, requesters)) in pairs.iter().zip(&mut clients) {
+        for requester in requesters {
+            await_away(requester);
+            assert!(requester.request("command.refused", "").is_no_responders(), "{endpoint}");
+            requester.publish("command.kept", "plain");
+            // Nobody would be told of a refusal.
+            requester.publish_with_reply("command.kept", "elsewhere", "untold");
+            requester.flush();
+        }
+        let mut observer = pair.servers[1].client();
+        observer.subscribe("command.*");
+        observer.flush();
+        let mut requester = pair.servers[1].client();
+        requester.subscribe("inbox");
+        requester.publish_with_reply("command.kept", "inbox", "observed");
+        assert_eq!(observer.message().text(), "observed");
+        assert_eq!(pair.servers[1].monitor(endpoint)["away"][0]["state"], "away");
+
+        pair.relay.forward_to(&pair.servers[0].address(pair.listener));
+        let mut texts = [(); 5].map(|()| service.message_of(*commands).text());
+        texts.sort();
+        assert_eq!(texts, ["observed", "plain", "plain", "untold", "untold"], "{endpoint}");
+        eventually("the link to be back", || !requester.has_no_responders("probe"));
+        assert_eq!(counter(&pair.servers[1], "sessions_abandoned"), 0);
     }
+}
+
+/// The hub has no address at which to look for the leaf node.
+#[test]
+fn a_killed_leaf_node_disconnects_and_holds_up_no_import_or_consumer() {
+    let hub = Broker::sharded(&format!(
+        r#"{WINDOW}leafnodes {{ listen: {{leaf}} }}
+           jetstream {{ store_dir: "{{dir}}" }}
+           system_account: SYS
+           accounts {{
+             SYS {{ users: [{{ user: sys, password: pw }}] }}
+             A {{ users: [{{ user: a, password: pw }}], exports: [{{ service: probe }}], jetstream: on }}
+             B {{ users: [{{ user: b, password: pw }}]
+                  imports: [{{ service: {{ account: A, subject: probe }} }}] }}
+           }}"#
+    ));
+    let url = format!("nats://a:pw@{}", hub.address(Listener::Leaf));
+    let mut leaf = Broker::new(&format!("{WINDOW}leafnodes {{ remotes: [{{ url: {url:?} }}] }}"));
+    let [mut system, mut owner, mut importer] = ["sys", "a", "b"].map(|user| hub.login(user, "pw"));
+    let disconnects = system.subscribe("$SYS.ACCOUNT.A.DISCONNECT");
+    system.flush();
+    owner.js_ok("STREAM.CREATE.S", &serde_json::json!({ "name": "S", "subjects": ["job"] }));
+    let config = serde_json::json!({ "durable_name": "C", "ack_policy": "explicit", "ack_wait": 600e9 as u64 });
+    owner
+        .js_ok("CONSUMER.CREATE.S.C", &serde_json::json!({ "stream_name": "S", "config": config }));
+    let mut worker = leaf.client();
+    worker.subscribe("probe");
+    worker.subscribe("pulled");
+    await_interest(&mut owner, &mut worker);
+    await_interest(&mut worker, &mut owner);
+    worker.publish_with_reply("$JS.API.CONSUMER.MSG.NEXT.S.C", "pulled", "10");
+    eventually("the pull", || {
+        owner.request("$JS.API.CONSUMER.INFO.S.C", "").json()["num_waiting"] == 1
+    });
+
+    leaf.kill();
+    assert_eq!(system.message_of(disconnects).json()["client"]["kind"], "Leafnode");
+    await_away(&mut importer);
+    assert_eq!(hub.monitor("/varz")["leafnodes"], 0);
+    eventually("the pull to end", || {
+        owner.request("$JS.API.CONSUMER.INFO.S.C", "").json()["num_waiting"] == 0
+    });
+    owner.request("job", "first");
+    assert_eq!(owner.request("$JS.API.CONSUMER.MSG.NEXT.S.C", "1").text(), "first");
+    assert_eq!(counter(&hub, "sessions_abandoned"), 0);
+}
+
+/// The relay stays, and accepts connections for the server that has gone, as a proxy would.
+#[test]
+fn a_link_that_is_away_is_replaced_by_a_link_to_another_server() {
+    let hubs = ["main", "standby"].map(|name| {
+        Broker::sharded(&format!("server_name: {name}\n{WINDOW}leafnodes {{ listen: {{leaf}} }}"))
+    });
+    let relay = Relay::new();
+    relay.forward_to(&hubs[0].address(Listener::Leaf));
+    let urls =
+        format!(r#"["nats://{}", "nats://{}"]"#, relay.address, hubs[1].address(Listener::Leaf));
+    let remote = format!("leafnodes {{ remotes: [{{ urls: {urls}, no_randomize: true }}] }}");
+    let leaf = Broker::sharded(&format!("{WINDOW}ping_interval: \"200ms\"\n{remote}"));
+    for _ in 0..2 {
+        await_interest(&mut leaf.client(), &mut hubs[0].client());
+    }
+    // No connection fails, so only the operator's `ping_interval` can notice the fault.
+    relay.set_flow(Direction::Out, Flow::Drop);
+    relay.set_flow(Direction::Back, Flow::Drop);
+    await_interest(&mut leaf.client(), &mut hubs[1].client());
+    assert_eq!(counter(&leaf, "sessions_abandoned"), 1);
 }
 
 #[test]
 fn a_restarted_server_gets_a_new_session() {
     for mut pair in [Pair::routes(""), Pair::gateways(""), Pair::leaf("")] {
         pair.servers[0].restart();
-        pair.servers[1].await_log("another server has taken the peer's place");
+        pair.servers[1].await_log("Session given up");
         let [mut one, mut other] = pair.servers.each_ref().map(Broker::client);
         await_interest(&mut other, &mut one);
     }
+}
+
+fn has_no_session(hub: &Broker) -> bool {
+    let report = hub.monitor("/leafz");
+    report["leafnodes"] == 0 && report["away"].is_null()
 }
 
 fn hub_config(users: &[&str]) -> String {
@@ -270,8 +380,8 @@ fn a_wrong_offset_ends_the_session() {
     let mut script = Script::connect(&hub, "ann", "pw", &format!("{ticket}.1"));
     script.line_with("+OK RESUMED");
     script.send_frame(u64::MAX, "");
-    hub.await_log("the peer reports offset 18446744073709551615");
-    eventually("the session to end", || hub.monitor("/leafz")["leafnodes"] == 0);
+    hub.await_log("the peer reports offset 4611686018427387903");
+    eventually("the session to end", || has_no_session(&hub));
 }
 
 #[test]
@@ -307,7 +417,7 @@ fn a_reload_that_revokes_a_peer_ends_its_session() {
     reset(&script.0);
     hub.await_log("Connection interrupted");
     hub.reload(&config("bob"));
-    eventually("the session to end", || hub.monitor("/leafz")["leafnodes"] == 0);
+    eventually("the session to end", || has_no_session(&hub));
     hub.reload(&config("ann"));
     let mut script = Script::connect(&hub, "ann", "pw", &format!("{ticket}.1"));
     assert_eq!(script.line_with("-ERR"), "'Unknown Session'");

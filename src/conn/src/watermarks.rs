@@ -88,9 +88,9 @@ impl EngineOptions {
     }
 
     /// Whether a client exceeds `max_pending`, including protocol responses. A link to a server
-    /// overflows only while it is down.
+    /// overflows only while it is away, when it no longer makes its publishers wait.
     pub fn is_overflowed(&self, link: &Link) -> bool {
-        if link.is_down() {
+        if link.is_away() {
             let bytes = link.pending_bytes() + link.retained_bytes();
             return link.closing == Closing::No && bytes >= self.marks_of(link).max;
         }

@@ -197,13 +197,17 @@ pub trait MessageBus {
     fn discard_queued(&mut self, _account: AccountId, _id: u32) {}
     /// Whether `subject` has a subscriber or, if `queue` is given, a member of that queue group.
     fn has_interest(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool;
-    /// Whether a subscription has exactly this subject and queue group.
+    /// Whether a subscription has exactly this subject and queue group, and its link is not away.
     fn has_literal_interest(
         &self,
         account: AccountId,
         subject: &[u8],
         queue: Option<&[u8]>,
     ) -> bool;
+    /// Whether all subscribers of `subject` are behind links that are away.
+    fn is_only_away(&mut self, _account: AccountId, _subject: &[u8]) -> bool {
+        false
+    }
     /// Whether a server of this cluster answers direct gets on `subject`. This shard's own
     /// subscription `except` does not count.
     fn has_get_responder(&mut self, _account: AccountId, _subject: &[u8], _except: u32) -> bool {

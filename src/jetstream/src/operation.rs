@@ -215,6 +215,12 @@ impl GatedBus<'_> {
         self.bus.has_get_responder(account, subject, except.id())
     }
 
+    /// Whether `subject` has a subscriber whose link is not away. A delivery to any other would wait
+    /// for its ack timeout, while other workers are idle.
+    pub(crate) fn is_reachable(&mut self, account: AccountId, subject: &[u8]) -> bool {
+        self.bus.has_interest(account, subject, None) && !self.bus.is_only_away(account, subject)
+    }
+
     /// See [`MessageBus::has_interest`].
     pub(crate) fn has_interest(
         &mut self,

@@ -199,7 +199,9 @@ impl Mesh {
     /// Removes a peer whose last route has closed, but keeps its addresses for redialling.
     fn remote_left(&mut self, id: &str, delay: Option<Duration>, step: &mut Step<'_>) {
         let Some(remote) = self.remotes.remove(id) else { return };
-        step.out.push(Action::RemoteLeft { id: id.to_owned() });
+        if !remote.is_away {
+            step.out.push(Action::RemoteLeft { id: id.to_owned() });
+        }
         let repair = REPAIR_DELAY + jitter(&mut self.rng, REPAIR_DELAY);
         let has_shut_down =
             remote.shutdown_at.is_some_and(|at| step.now.since(at) < SHUTDOWN_WINDOW);

@@ -40,6 +40,8 @@ pub(super) struct Conn {
     pub(super) connect_keeps_origins: bool,
     /// Whether the next PONG triggers the dial of the next pooled route.
     pub(super) is_probing: bool,
+    /// Whether the route is away. It keeps its slot, but counts as missing.
+    pub(super) is_away: bool,
     /// Whether this server redials on loss, because it dialled this route or a duplicate of it.
     pub(super) solicited: bool,
     /// Whether that dial was to a configured route.
@@ -87,6 +89,7 @@ impl Conn {
             is_retry: false,
             connect_keeps_origins: false,
             is_probing: false,
+            is_away: false,
             solicited: false,
             configured: false,
             listed: false,
@@ -165,6 +168,8 @@ pub(super) struct Remote {
     /// `(since, resent_at)`: gossip sent after `since` may have been lost with a route, and was
     /// resent at `resent_at`. Cleared once a PONG confirms delivery.
     pub(super) unconfirmed_gossip: Option<(Time, Time)>,
+    /// Whether all routes to the peer are away, so that it counts as having left.
+    pub(super) is_away: bool,
     /// Whether the peer is in lame duck mode.
     pub(super) is_lame_duck: bool,
     /// When the peer announced its shutdown.

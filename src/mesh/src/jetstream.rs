@@ -24,7 +24,8 @@ impl Mesh {
     }
 
     fn jetstream_peers(&self) -> Peers {
-        let servers = || self.remotes.values().filter(|remote| remote.has_jetstream());
+        let servers =
+            || self.remotes.values().filter(|remote| remote.has_jetstream() && !remote.is_away);
         let in_domain = || servers().filter(|remote| self.shares_domain(remote));
         let names = |is_ringmesh| {
             let of_kind = in_domain().filter(|remote| remote.is_ringmesh == is_ringmesh);

@@ -50,6 +50,7 @@
 #![forbid(unsafe_code)]
 
 mod accounts;
+mod away;
 mod close;
 mod conn;
 mod dialing;

@@ -36,7 +36,7 @@ pub struct ServerLink {
     pub(crate) pool_expected: u16,
     /// The accounts that should have a dedicated route.
     pub(crate) accounts_expected: Vec<String>,
-    /// The registered routes.
+    /// The registered routes that are not away.
     pub conns: Vec<LinkConn>,
     /// The lowest RTT among the routes to the server.
     pub rtt: Option<Duration>,
@@ -60,6 +60,8 @@ pub enum LinkState {
     Partial,
     /// All routes are registered.
     Connected,
+    /// All routes are away.
+    Away,
     /// The last route has closed.
     Disconnected,
 }
@@ -201,7 +203,9 @@ impl Mesh {
         let mut conns = remote.conns().filter_map(|id| self.conns.get(&id));
         if remote.status.is_none() && !conns.any(Conn::is_confirmed) {
             None
-        } else if self.is_fully_connected(remote) {
+        } else if remote.is_away {
+            Some(LinkState::Away)
+        } else if self.is_fully_connected(remote) && self.present_conns(remote).eq(remote.conns()) {
             Some(LinkState::Connected)
         } else {
             Some(LinkState::Partial)
@@ -216,8 +220,8 @@ impl Mesh {
 
     fn link(&self, id: &str) -> ServerLink {
         let remote = &self.remotes[id];
-        let conns: Vec<_> = remote
-            .conns()
+        let conns: Vec<_> = self
+            .present_conns(remote)
             .filter_map(|id| {
                 let conn = self.conns.get(&id)?;
                 Some(LinkConn {

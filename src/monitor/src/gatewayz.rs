@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ringmesh_auth::account::GLOBAL;
 use ringmesh_base::report::{
-    AccountInterest, ConnectionReport, GatewayReport, ReportRequest, SubscriptionReport,
+    AccountInterest, ConnectionReport, GatewayReport, LinkProtocol, ReportRequest,
+    SubscriptionReport,
 };
 use ringmesh_ring::Clocks;
 use serde::{Deserialize, Serialize};
 
 use super::format::{duration, is_zero, time, uptime};
+use super::impaired::{AwayLink, Impaired};
 use super::query::{Query, Subs};
 use super::routez::{Lists, lists};
 use super::{Source, gather};
@@ -63,6 +65,8 @@ pub(super) async fn gatewayz(source: &dyn Source, params: &Params) -> Gatewayz {
     let info = source.details();
     let request = ReportRequest { gateways: true, ..ReportRequest::default() };
     let reports = source.reports(request).await;
+    let mut impaired = Impaired::new(&reports, LinkProtocol::Gateway, source.clocks());
+    impaired.away.retain(|link| params.name.is_empty() || params.name == link.name);
     let mut reports: Vec<_> = reports.into_iter().flat_map(|report| report.gateways).collect();
     reports.retain(|report| params.name.is_empty() || params.name == report.cluster);
     let cids: BTreeSet<_> = reports.iter().map(|report| report.connection.cid).collect();
@@ -83,12 +87,13 @@ pub(super) async fn gatewayz(source: &dyn Source, params: &Params) -> Gatewayz {
         port: settings.map_or(0, |gateway| gateway.port.into()),
         outbound_gateways: BTreeMap::new(),
         inbound_gateways: BTreeMap::new(),
+        away: std::mem::take(&mut impaired.away),
     };
     for report in reports {
         let listed = subscriptions.remove(&report.connection.cid).unwrap_or_default();
         let cluster = report.cluster.clone();
         let is_outbound = report.is_outbound;
-        let gateway = Gateway::new(report, listed, params, clocks);
+        let gateway = Gateway::new(report, listed, params, &impaired, clocks);
         if is_outbound {
             body.outbound_gateways.insert(cluster, gateway);
         } else {
@@ -111,12 +116,17 @@ pub(super) struct Gatewayz {
     port: u64,
     outbound_gateways: BTreeMap<String, Gateway>,
     inbound_gateways: BTreeMap<String, Vec<Gateway>>,
+    /// Ringmesh only.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    away: Vec<AwayLink>,
 }
 
 /// One gateway connection.
 #[derive(Debug, Serialize)]
 struct Gateway {
     configured: bool,
+    /// `connected` or `suspected` (Ringmesh only).
+    state: &'static str,
     connection: Connection,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     accounts: Vec<Account>,
@@ -127,6 +137,7 @@ impl Gateway {
         mut report: GatewayReport,
         listed: Vec<SubscriptionReport>,
         params: &Params,
+        impaired: &Impaired,
         clocks: Clocks,
     ) -> Self {
         // Every server has the global account, and nats-server always has interest in it.
@@ -149,6 +160,7 @@ impl Gateway {
         });
         Self {
             configured: report.is_configured,
+            state: impaired.state(report.connection.cid),
             accounts: accounts.collect(),
             connection: Connection::new(
                 report.connection,

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use ringmesh_base::report::{ConnectionKind, ConnectionReport};
+use ringmesh_base::report::{ConnectionKind, ConnectionReport, LinkProtocol, ReportRequest};
 use serde::{Deserialize, Serialize};
 
 use super::format::{duration, is_false, time};
+use super::impaired::{AwayLink, Impaired};
 use super::query::Query;
 use super::{LIST_MAX, Source, gather};
 
@@ -32,6 +33,9 @@ impl LeafParams {
 
 /// The body of `/leafz`.
 pub(super) async fn leafz(source: &dyn Source, params: &LeafParams) -> Leafz {
+    let shards = source.reports(ReportRequest::default()).await;
+    let mut impaired = Impaired::new(&shards, LinkProtocol::Leaf, source.clocks());
+    impaired.away.retain(|link| params.account.is_empty() || params.account == link.account);
     let mut leafs = Vec::new();
     let is_selected = |report: &ConnectionReport| {
         report.kind != ConnectionKind::Client
@@ -39,7 +43,7 @@ pub(super) async fn leafz(source: &dyn Source, params: &LeafParams) -> Leafz {
     };
     gather::connections(source, |report| {
         if is_selected(&report) && leafs.len() < LIST_MAX {
-            leafs.push(Leaf::new(report));
+            leafs.push(Leaf::new(report, &impaired));
         }
     })
     .await;
@@ -61,6 +65,7 @@ pub(super) async fn leafz(source: &dyn Source, params: &LeafParams) -> Leafz {
         now: time(source.clocks().wall),
         leafnodes: leafs.len(),
         leafs,
+        away: impaired.away,
     }
 }
 
@@ -71,6 +76,9 @@ pub(super) struct Leafz {
     now: String,
     leafnodes: usize,
     leafs: Vec<Leaf>,
+    /// Ringmesh only.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    away: Vec<AwayLink>,
 }
 
 /// One leaf node connection.
@@ -98,11 +106,14 @@ struct Leaf {
     /// The peer is connected through a Unix socket (Ringmesh only).
     #[serde(skip_serializing_if = "is_false")]
     unix_socket: bool,
+    /// `connected` or `suspected` (Ringmesh only).
+    state: &'static str,
 }
 
 impl Leaf {
-    fn new(report: ConnectionReport) -> Self {
+    fn new(report: ConnectionReport, impaired: &Impaired) -> Self {
         Self {
+            state: impaired.state(report.cid),
             id: report.cid,
             name: report.name,
             is_spoke: report.kind == ConnectionKind::Hub,

@@ -35,6 +35,7 @@ mod gatewayz;
 mod gather;
 mod healthz;
 mod http;
+mod impaired;
 mod index;
 mod inventory;
 mod jsz;

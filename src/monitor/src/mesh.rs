@@ -52,10 +52,10 @@ pub enum MemberState {
     Connected,
     /// Some routes are missing.
     Partial,
-    /// A route is open, but the member has stopped responding on it.
+    /// The connection of a route has failed, or the member has stopped responding on it.
     Suspected,
-    /// The connection of a route has failed, and its session waits for a new one.
-    Resuming,
+    /// All routes are away. Their sessions still wait for the member.
+    Away,
     /// The last route has closed.
     Disconnected,
     /// No server has accepted a route at the member's URL yet.
@@ -67,7 +67,7 @@ impl MemberState {
         Self::Connected,
         Self::Partial,
         Self::Suspected,
-        Self::Resuming,
+        Self::Away,
         Self::Disconnected,
         Self::Unreached,
     ];
@@ -77,7 +77,7 @@ impl MemberState {
             Self::Connected => "connected",
             Self::Partial => "partial",
             Self::Suspected => "suspected",
-            Self::Resuming => "resuming",
+            Self::Away => "away",
             Self::Disconnected => "disconnected",
             Self::Unreached => "unreached",
         }
@@ -85,8 +85,8 @@ impl MemberState {
 
     const fn has_routes(self) -> bool {
         match self {
-            Self::Connected | Self::Partial | Self::Suspected | Self::Resuming => true,
-            Self::Disconnected | Self::Unreached => false,
+            Self::Connected | Self::Partial | Self::Suspected => true,
+            Self::Away | Self::Disconnected | Self::Unreached => false,
         }
     }
 }
@@ -103,24 +103,22 @@ pub struct RouteRules {
 }
 
 impl MeshView {
-    /// Adds what only the shards know: that a registered route carries nothing. A member takes the
-    /// state of the route that has been impaired for the longest time.
+    /// Adds what only the shards know: which routes are suspected. A member has been suspected
+    /// since the first of its routes was.
     pub(super) fn with_routes<'a>(
         mut self,
         routes: impl IntoIterator<Item = &'a RouteReport>,
     ) -> Self {
-        let mut impaired = BTreeMap::new();
+        let mut suspected = BTreeMap::new();
         for route in routes {
-            if let Some(found) = impairment(route) {
-                let longest = impaired.entry(route.remote_id.as_str()).or_insert(found);
-                if found.1 < longest.1 {
-                    *longest = found;
-                }
+            if let Some(since) = route.suspected_since {
+                let earliest = suspected.entry(route.remote_id.as_str()).or_insert(since);
+                *earliest = since.min(*earliest);
             }
         }
         for member in self.members.iter_mut().filter(|member| member.state.has_routes()) {
-            if let Some((state, since)) = impaired.get(member.id.as_str()) {
-                member.state = *state;
+            if let Some(since) = suspected.get(member.id.as_str()) {
+                member.state = MemberState::Suspected;
                 member.since = *since;
             }
         }
@@ -130,8 +128,9 @@ impl MeshView {
     /// Whether this server should have peers, but has no working route to any of them.
     pub(super) fn is_isolated(&self, routes: &[RouteReport]) -> bool {
         let is_reached = |member: &Member| {
-            let works =
-                |route: &RouteReport| route.remote_id == member.id && impairment(route).is_none();
+            let works = |route: &RouteReport| {
+                route.remote_id == member.id && route.suspected_since.is_none()
+            };
             member.state.has_routes() && routes.iter().any(works)
         };
         !self.members.is_empty() && !self.members.iter().any(is_reached)
@@ -148,10 +147,4 @@ impl MeshView {
     pub fn missing_links(&self) -> usize {
         self.members.iter().map(|member| member.missing).sum()
     }
-}
-
-/// Why a registered route carries nothing, and since when.
-fn impairment(route: &RouteReport) -> Option<(MemberState, Time)> {
-    let resuming = route.resuming_since.map(|since| (MemberState::Resuming, since));
-    resuming.or_else(|| route.suspected_since.map(|since| (MemberState::Suspected, since)))
 }

@@ -3,11 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ringmesh_base::report::{ReportRequest, RouteReport, ShardReport, SubscriptionReport};
+use ringmesh_base::report::{
+    LinkHealth, LinkProtocol, ReportRequest, RouteReport, ShardReport, SubscriptionReport,
+};
 use ringmesh_ring::Clocks;
 use serde::{Deserialize, Serialize};
 
 use super::format::{Float, duration, ratio, time, uptime};
+use super::impaired::{AwayLink, Impaired};
 use super::mesh::{Member, MeshView, RouteRules};
 use super::query::{Query, Subs};
 use super::subsz::SubscriptionDetail;
@@ -47,7 +50,11 @@ impl Params {
 
 /// Builds the response.
 pub(super) async fn routez(source: &dyn Source, params: &Params) -> Routez {
-    let mut reports = routes(source, params.ping).await;
+    let request =
+        ReportRequest { routes: true, probe_routes: params.ping, ..ReportRequest::default() };
+    let shards = source.reports(request).await;
+    let away = Impaired::new(&shards, LinkProtocol::Route, source.clocks()).away;
+    let mut reports: Vec<_> = shards.into_iter().flat_map(|report| report.routes).collect();
     reports.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
     let subs = Subs::new(params.subscriptions, params.subscriptions_detail);
     let mut subscriptions = match subs {
@@ -73,6 +80,7 @@ pub(super) async fn routez(source: &dyn Source, params: &Params) -> Routez {
         own_rules: mesh.as_ref().map(|mesh| mesh.own_rules.clone()).unwrap_or_default(),
         num_routes: routes.len(),
         routes,
+        away,
         missing_links: mesh.as_ref().map(MeshView::missing_links),
         mesh: mesh
             .map(|mesh| mesh.members.into_iter().map(|member| Pair::new(member, clocks)).collect()),
@@ -116,7 +124,7 @@ pub(super) struct Lists {
     detail: Vec<SubscriptionDetail>,
 }
 
-/// The `/routez` response. `mesh` and `missing_links` are Ringmesh extensions.
+/// The `/routez` response. `away`, `mesh` and `missing_links` are Ringmesh extensions.
 #[derive(Debug, Serialize)]
 pub(super) struct Routez {
     server_id: String,
@@ -126,6 +134,8 @@ pub(super) struct Routez {
     own_rules: RouteRules,
     num_routes: usize,
     routes: Vec<Route>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    away: Vec<AwayLink>,
     #[serde(skip_serializing_if = "Option::is_none")]
     mesh: Option<Vec<Pair>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -194,9 +204,8 @@ struct RouteExtensions {
     /// How long a PING has been outstanding without any input; absent below [`SILENCE_MIN`].
     #[serde(skip_serializing_if = "Option::is_none")]
     silence: Option<String>,
-    /// How long the route has been without a working connection; absent while it has one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    resuming: Option<String>,
+    /// `connected` or `suspected`.
+    state: &'static str,
 }
 
 impl Route {
@@ -224,13 +233,13 @@ impl Route {
             lists,
             account: report.account.clone(),
             compression: report.compression,
-            ringmesh: RouteExtensions::new(report, clocks),
+            ringmesh: RouteExtensions::new(report),
         }
     }
 }
 
 impl RouteExtensions {
-    fn new(report: &RouteReport, clocks: Clocks) -> Self {
+    fn new(report: &RouteReport) -> Self {
         let wire = &report.wire;
         let sealing = &report.sealing;
         let none = wire.wire_out == 0;
@@ -244,7 +253,10 @@ impl RouteExtensions {
             ns_per_byte: ratio(sealing.nanos, sealing.bytes).rounded(),
             added_delay_us: Float(sealing.delay().as_secs_f64() * 1e6).rounded(),
             silence: (report.silence >= SILENCE_MIN).then(|| duration(report.silence)),
-            resuming: report.resuming_since.map(|since| duration(clocks.now.since(since))),
+            state: report
+                .suspected_since
+                .map_or(LinkHealth::Connected, |_| LinkHealth::Suspected)
+                .as_str(),
         }
     }
 }

@@ -122,6 +122,7 @@ impl Cluster {
                         LinkState::Unreached => MemberState::Unreached,
                         LinkState::Partial => MemberState::Partial,
                         LinkState::Connected => MemberState::Connected,
+                        LinkState::Away => MemberState::Away,
                         LinkState::Disconnected => MemberState::Disconnected,
                     },
                     since: link.status.since,

@@ -6,6 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,18 +17,20 @@ use ringmesh_base::jetstream::Peers;
 use ringmesh_base::report::GatewaySettings;
 use ringmesh_config::{GatewayOptions, Options, RouteUrl, TlsOptions};
 use ringmesh_conn::gateway::{GatewayEvent, GatewayRules, GatewayUrls, RemoteCluster};
-use ringmesh_conn::peer::OutboundTls;
+use ringmesh_conn::peer::{FailoverEvent, OutboundTls};
 use ringmesh_conn::route::RouteCommand;
 use ringmesh_mesh::{Event, RemoteGateways};
 use ringmesh_proto::gateway_handshake::{GatewayInfo, JetStreamRole};
 use ringmesh_proto::info::ServerInfo;
 use ringmesh_proto::route_info::RouteConnect;
+use ringmesh_ring::Token;
 use ringmesh_shard::ShardCommand;
 use tokio::sync::mpsc;
 
 use super::cluster::client_urls;
 use super::control::Control;
 use super::derived::{DerivedOptions, TLS_TIMEOUT_DEFAULT, advertised};
+use super::failover::{Failover, Next};
 use super::leaf_remotes::{is_reported, resolve};
 use super::listener::address;
 use super::tls::server_names;
@@ -73,6 +76,7 @@ enum Outbound {
     /// `is_member`: the server at its end has JetStream in this domain.
     Registered {
         is_member: bool,
+        is_away: bool,
     },
 }
 
@@ -172,7 +176,8 @@ impl Control {
         let shard = self.assign_shard();
         let random = self.random();
         let tls_names = TlsNames::default();
-        let dialler = Dialler { control, shard, name, is_configured, tls_names, random, events };
+        let dialler =
+            Dialler { control, shard, name, is_configured, tls_names, random, events, found: None };
         tokio::task::spawn_local(dialler.run());
         self.announce_jetstream_peers();
     }
@@ -194,8 +199,10 @@ impl Control {
                 gateway.remotes.iter().filter(|remote| !known.contains_key(&remote.name)).count();
             for (name, remote) in known.iter() {
                 match remote.outbound {
-                    Outbound::Closed => peers.absent += 1,
-                    Outbound::Registered { is_member } => {
+                    Outbound::Closed | Outbound::Registered { is_away: true, .. } => {
+                        peers.absent += 1
+                    }
+                    Outbound::Registered { is_member, .. } => {
                         peers.clusters.extend(is_member.then(|| name.clone()));
                     }
                 }
@@ -216,7 +223,15 @@ impl Control {
         match event {
             GatewayEvent::Failed { ref name, .. } => self.gateways.report(&name.clone(), event),
             GatewayEvent::OutboundRegistered { name, is_member } => {
-                self.set_outbound(&name, Outbound::Registered { is_member });
+                self.set_outbound(&name, Outbound::Registered { is_member, is_away: false });
+            }
+            GatewayEvent::Failover { ref name, event: ref step } => {
+                let outbound = self.gateways.known.borrow().get(name).map(|known| known.outbound);
+                if let Some(Outbound::Registered { is_member, .. }) = outbound {
+                    let is_away = !matches!(step, FailoverEvent::Back);
+                    self.set_outbound(name, Outbound::Registered { is_member, is_away });
+                }
+                self.gateways.report(&name.clone(), event);
             }
             GatewayEvent::OutboundClosed { ref name, .. } => {
                 self.set_outbound(name, Outbound::Closed);
@@ -310,6 +325,7 @@ impl Control {
         let tls = derived.tls.gateway_remotes.get(name).or(shared);
         RemoteCluster {
             name: name.to_owned(),
+            url: url.address(),
             is_configured,
             connect: RouteConnect {
                 user,
@@ -333,6 +349,8 @@ struct Dialler {
     tls_names: TlsNames,
     random: fastrand::Rng,
     events: mpsc::UnboundedReceiver<GatewayEvent>,
+    /// The host and port of a URL at which a server has just answered, during a failover.
+    found: Option<String>,
 }
 
 impl Dialler {
@@ -353,7 +371,9 @@ impl Dialler {
                 self.control.gateways.known.borrow_mut().remove(&self.name);
                 return self.control.announce_jetstream_peers();
             }
-            tokio::time::sleep(delay + JITTER.mul_f64(self.random.f64())).await;
+            if self.found.is_none() {
+                tokio::time::sleep(delay + JITTER.mul_f64(self.random.f64())).await;
+            }
             let options = self.control.options();
             if attempt > 0
                 && options.gateway.as_ref().is_some_and(|gateway| gateway.connect_backoff)
@@ -376,6 +396,8 @@ impl Dialler {
     async fn dial(&mut self, attempt: u32, is_first: bool) -> bool {
         let mut urls = self.control.gateways.urls_of(&self.name);
         self.random.shuffle(&mut urls);
+        let found = self.found.take();
+        urls.sort_by_key(|url| Some(url.address()) != found);
         let is_reported = is_reported(&self.control.options(), attempt, is_first);
         let kind = if self.is_configured { "explicit" } else { "implicit" };
         for url in &urls {
@@ -393,13 +415,8 @@ impl Dialler {
             } else {
                 tracing::debug!("Connecting to {what}");
             }
-            let tls_name = self.tls_names.of(url, &urls);
-            let cluster =
-                self.control.outbound_gateway(&self.name, url, self.is_configured, tls_name);
-            let dial = self.control.gateways.next_dial();
-            let cluster = Arc::new(cluster);
-            self.control.send_to(self.shard, ShardCommand::DialGateway { dial, address, cluster });
-            match self.events.recv().await {
+            self.send_dial(url, &urls, address, None);
+            match self.await_end().await {
                 Some(GatewayEvent::Failed { error, .. }) if is_reported => {
                     tracing::error!("Error connecting to {what}: {error}");
                 }
@@ -414,6 +431,45 @@ impl Dialler {
             }
         }
         false
+    }
+
+    /// Has the shard connect to `url`, which is one of `urls`. `resumes` is the link that is away,
+    /// if any.
+    fn send_dial(
+        &self,
+        url: &RouteUrl,
+        urls: &[RouteUrl],
+        address: SocketAddr,
+        resumes: Option<Token>,
+    ) {
+        let tls_name = self.tls_names.of(url, urls);
+        let cluster = self.control.outbound_gateway(&self.name, url, self.is_configured, tls_name);
+        let (dial, cluster) = (self.control.gateways.next_dial(), Arc::new(cluster));
+        let command = ShardCommand::DialGateway { dial, address, cluster, resumes };
+        self.control.send_to(self.shard, command);
+    }
+
+    /// Waits until a dial fails or its link closes. Tries all URLs while that link is away.
+    async fn await_end(&mut self) -> Option<GatewayEvent> {
+        let mut failover = Failover::default();
+        loop {
+            match failover.next(&mut self.events, RECONNECT_DELAY).await {
+                Next::Event(Some(GatewayEvent::Failover { event, .. })) => failover.on_event(event),
+                Next::Event(end) => {
+                    self.found = failover.found().map(str::to_owned);
+                    return end;
+                }
+                Next::Dial { session, .. } => {
+                    let mut urls = self.control.gateways.urls_of(&self.name);
+                    self.random.shuffle(&mut urls);
+                    for url in &urls {
+                        if let Ok(address) = resolve(url, &mut self.random).await {
+                            self.send_dial(url, &urls, address, Some(session));
+                        }
+                    }
+                }
+            }
+        }
     }
 }
 

@@ -149,14 +149,9 @@ async fn relay(mut near: TcpStream, far: impl Stream) {
         let _ = ended.clone().changed().await;
         sleep(RELAY_LINGER).await;
     };
-    let error = tokio::select! {
-        copied = async { tokio::try_join!(outbound, inbound) } => copied.err(),
-        () = lingered => None,
-    };
-    // A resumable session takes the end of the input for a sign that the hub may be gone, and a
-    // reset for a fault of the network. The shard must therefore see a reset as a reset.
-    if error.is_some_and(|error| error.kind() != io::ErrorKind::UnexpectedEof) {
-        let _ = rustix::net::sockopt::set_socket_linger(&near, Some(Duration::ZERO));
+    tokio::select! {
+        _ = async { tokio::try_join!(outbound, inbound) } => {}
+        () = lingered => {}
     }
 }
 

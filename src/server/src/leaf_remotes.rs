@@ -32,6 +32,7 @@ use tokio::task::AbortHandle;
 use super::account_lookup::Lookups;
 use super::control::Control;
 use super::derived::TLS_TIMEOUT_DEFAULT;
+use super::failover::{Failover, Next};
 use super::leaf_proxy::Tunnel;
 use super::tls_names::TlsNames;
 
@@ -108,6 +109,7 @@ impl Task {
             remote: remote.clone(),
             extends,
             has_logged_hint: false,
+            dials: 0,
             urls,
             tls_names: TlsNames::default(),
             random,
@@ -126,6 +128,8 @@ struct Dialler {
     remote: LeafRemote,
     extends: bool,
     has_logged_hint: bool,
+    /// The number of dials so far, which is the id of the latest.
+    dials: u64,
     /// The configured and discovered URLs, rotated after each attempt.
     urls: Vec<RouteUrl>,
     tls_names: TlsNames,
@@ -135,7 +139,6 @@ struct Dialler {
 
 impl Dialler {
     async fn run(mut self) {
-        let mut dials = 0;
         let mut attempt = 0;
         let mut is_first = true;
         // Another shard may still have the connection that this one replaces, which would make this
@@ -144,9 +147,8 @@ impl Dialler {
         while !self.control.is_lame_duck() {
             let Some(url) = self.urls.first().cloned() else { return };
             self.urls.rotate_left(1);
-            dials += 1;
             attempt += 1;
-            match self.connect(&url, dials).await {
+            match self.connect(&url).await {
                 Ok(delay) => {
                     attempt = 0;
                     is_first = false;
@@ -165,8 +167,8 @@ impl Dialler {
         self.remote.reconnect.min(JITTER_MAX).mul_f64(self.random.f64())
     }
 
-    /// Connects and waits for the close. Returns the reconnect delay.
-    async fn connect(&mut self, url: &RouteUrl, dial: u64) -> Result<Duration, String> {
+    /// Has the shard connect to `url`. `resumes` is the link that is away, if any.
+    async fn dial(&mut self, url: &RouteUrl, resumes: Option<Token>) -> Result<Arc<Hub>, String> {
         let is_direct = !url.is_unix() && self.remote.proxy.is_none();
         let address = if is_direct { Some(resolve(url, &mut self.random).await?) } else { None };
         let shown = address
@@ -176,13 +178,39 @@ impl Dialler {
         tracing::debug!("Trying to connect as leafnode to remote server on {at:?}{shown}");
         Lookups::load_missing(&self.control, &self.remote.account).await;
         let hub = Arc::new(self.hub(url)?);
+        self.dials += 1;
         let command = match address {
-            Some(address) => ShardCommand::DialHub { dial, address, hub: Arc::clone(&hub) },
-            None => self.open(url, &hub, None).await?,
+            Some(address) => {
+                ShardCommand::DialHub { dial: self.dials, address, hub: Arc::clone(&hub), resumes }
+            }
+            None => self.open(url, &hub, resumes).await?,
         };
         self.control.send_to(self.shard, command);
+        Ok(hub)
+    }
+
+    /// Connects and waits for the close. Returns the reconnect delay.
+    async fn connect(&mut self, url: &RouteUrl) -> Result<Duration, String> {
+        let hub = self.dial(url, None).await?;
+        let at = url.address();
+        let mut failover = Failover::default();
         loop {
-            match self.events.recv().await.ok_or("the server is shutting down")? {
+            let interval = self.remote.reconnect + self.jitter();
+            let event = match failover.next(&mut self.events, interval).await {
+                Next::Event(event) => event.ok_or("the server is shutting down")?,
+                Next::Dial { session, round } => {
+                    let other = self.urls[round % self.urls.len()].clone();
+                    if let Err(error) = self.dial(&other, Some(session)).await {
+                        tracing::debug!("Error trying to reach {:?}: {error}", other.address());
+                    }
+                    continue;
+                }
+            };
+            match event {
+                HubEvent::Failover { event, urls } => {
+                    self.learn(url, &urls);
+                    failover.on_event(event);
+                }
                 HubEvent::Bound { account, shares_domain } => {
                     if self.remote.account != self.control.options().system_account {
                         self.check_binding(&at, &account);
@@ -203,6 +231,11 @@ impl Dialler {
                 HubEvent::Ended { reason, reconnect_delay, urls } => {
                     self.tls_names.on_closed(url, &self.urls, reason);
                     self.learn(url, &urls);
+                    let is_found = |other: &RouteUrl| Some(&*other.address()) == failover.found();
+                    if let Some(position) = self.urls.iter().position(is_found) {
+                        self.urls.rotate_left(position);
+                        return Ok(Duration::ZERO);
+                    }
                     // Jitter keeps two servers from repeatedly dialling each other at once.
                     let delay = reconnect_delay.map(|delay| delay + self.jitter());
                     return Ok(delay.unwrap_or(self.remote.reconnect));
@@ -318,6 +351,7 @@ impl Dialler {
         let is_system = self.remote.account == options.system_account;
         Ok(Hub {
             index: self.index,
+            url: url.address(),
             account: account
                 .ok_or_else(|| format!("there is no account {}", self.remote.account))?,
             connect: HubConnect {

@@ -51,6 +51,7 @@ mod derived;
 mod descriptors;
 pub mod doctor;
 mod embedded;
+mod failover;
 mod fair_queue;
 mod gateways;
 mod handshakers;

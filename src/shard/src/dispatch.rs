@@ -436,17 +436,24 @@ impl Closer<'_> {
     /// Reports a closing connection while its session still exists.
     pub(super) fn on_closing(&mut self, slot: ConnSlot, end: Disconnect) {
         protocols::leaf::on_closing(self, slot, end.reason);
-        if !self.conns.resumptions.is_attempt(slot) {
+        let is_attempt = self.conns.resumptions.is_attempt(slot);
+        if !is_attempt {
             protocols::route::on_closing(self, slot, end.reason);
             protocols::gateway::on_closing(self, slot, end.reason);
         }
-        self.end_resumable(slot, end.reason);
+        self.end_resumable(slot);
         peer::set_peer(&mut self.subscriptions(), slot, None);
         if end.reason.is_authentication_failure() {
             self.telemetry.counters.auth_errors += 1;
         }
-        self.record_closed(slot, end.reason);
-        self.notifier().note_closed(slot, end.reason);
+        // A fault is logged by its session, and not once for each attempt to end it.
+        if !is_attempt {
+            self.record_closed(slot, end.reason);
+        }
+        // The disconnect of a link that is away has been announced already.
+        if !self.conns.is_away(slot) {
+            self.notifier().note_closed(slot, end.reason);
+        }
         protocols::mqtt::detach_session(self, slot);
     }
 

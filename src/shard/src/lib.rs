@@ -291,6 +291,7 @@ impl Engine {
         self.reader().resume_paused();
         self.reader().rearm_starved();
         self.resumer().continue_handovers();
+        self.subscriptions().update_away();
         self.notifier().emit_events();
         self.sync_interest();
         self.barriers().ping_for_barriers();
@@ -342,6 +343,7 @@ impl Engine {
             && self.flow.budget.is_empty()
             && self.flow.churn.is_empty()
             && self.routing.teardowns.is_empty()
+            && self.routing.router.is_away_current()
             && self.services.jetstream_host.is_idle(&self.flow.backpressure.holds)
             && self.services.mqtt.is_idle()
             && self.flow.backpressure.is_idle();

@@ -323,6 +323,9 @@ impl Engine {
             ShardMessage::Peer(slot, peer) => {
                 self.routing.router.directory.set(self.cx.mail.shard, (from, slot), peer);
             }
+            ShardMessage::Away(slot, keys) => {
+                self.routing.router.set_away(self.cx.mail.shard, (from, slot), keys);
+            }
             ShardMessage::Evict(token) => self.evict_for(from, token),
             ShardMessage::Batch(_) => unreachable!("the caller delivers batches"),
             ShardMessage::Requester(client) => {

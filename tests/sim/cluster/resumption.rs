@@ -1,5 +1,5 @@
-//! Resumable routes: faults within the window lose, repeat and reorder nothing, and a peer that is
-//! gone is given up at once.
+//! Resumable routes: faults within the window lose, repeat and reorder nothing, and nobody waits for
+//! a peer that is gone.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -138,10 +138,16 @@ impl World {
         self.clients.iter().all(|client| client.received == published)
     }
 
-    /// The ids of a server's routes, which only a resumption preserves.
+    /// The ids of a server's routes, away or not, which only a resumption preserves.
     fn routes(&mut self, node: usize) -> BTreeSet<u64> {
         let reports = self.cluster.reports(node);
-        reports.iter().flat_map(|report| &report.routes).map(|route| route.rid).collect()
+        let away = reports.iter().flat_map(|report| &report.impaired).map(|link| link.id);
+        reports
+            .iter()
+            .flat_map(|report| &report.routes)
+            .map(|route| route.rid)
+            .chain(away)
+            .collect()
     }
 
     fn all_routes(&mut self) -> Vec<BTreeSet<u64>> {
@@ -150,7 +156,7 @@ impl World {
 
     fn is_resuming(&mut self) -> bool {
         let mut reports = (0..self.cluster.shape.nodes).flat_map(|node| self.cluster.reports(node));
-        reports.any(|report| report.routes.iter().any(|route| route.resuming_since.is_some()))
+        reports.any(|report| !report.impaired.is_empty())
     }
 
     fn counters(&mut self, node: usize) -> Counters {
@@ -262,19 +268,19 @@ fn many_more_seeds() {
 }
 
 #[test]
-fn a_killed_peer_is_given_up_at_once() {
+fn a_killed_peer_is_away_at_once_and_given_up_when_it_restarts() {
     for (killed, other) in [(0, 1), (1, 0)] {
-        for restarts in [false, true] {
-            let mut world = World::pair([30, 30]);
-            let before = world.routes(other);
-            world.cluster.kill(killed, false);
-            if restarts {
-                world.cluster.start(killed);
-            }
-            world.run_for(SECOND / 5);
-            assert!(world.routes(other).is_disjoint(&before), "{killed} {restarts}");
-            assert_eq!(world.counters(other).sessions_abandoned, 1);
-        }
+        let mut world = World::pair([30, 30]);
+        let before = world.routes(other);
+        world.cluster.kill(killed, false);
+        world.run_for(SLICE);
+        assert!(world.cluster.reports(other).iter().all(|report| report.routes.is_empty()));
+        world.run_for(20 * SECOND);
+        assert_eq!(world.routes(other), before, "{killed}");
+        world.cluster.start(killed);
+        world.run_for(SECOND);
+        assert!(world.routes(other).is_disjoint(&before), "{killed}");
+        assert_eq!(world.counters(other).sessions_abandoned, 1);
     }
 }
 
@@ -342,4 +348,90 @@ fn nobody_waits_for_a_peer_that_is_down() {
     assert!(world.routes(1).is_disjoint(&before));
     world.run_until("a full mesh", |world| world.cluster.defect().is_none());
     world.cluster.end();
+}
+
+/// Sends requests to two services while a server dies for good. `only` runs on that server alone,
+/// and `shared` is a queue group that has a member on another server too. Returns for each service
+/// when the last request was sent that got neither a response nor "no responders".
+fn time_to_recover(seed: u64, window: u64) -> [Duration; 2] {
+    const SERVICES: [&str; 2] = ["only", "shared"];
+    let mut rng = Rng::new(seed).fork("death");
+    let shape = Shape {
+        nodes: 3,
+        shards: [1, 2, 3][rng.below(3)],
+        seeds: 3,
+        barrier: false,
+        ping_interval: [1, 2][rng.below(2)] * SECOND,
+        ..Plan::fault_free(2 * seed + 1).shape
+    };
+    let (dead, is_silent) = (rng.below(3), rng.below(2) == 0);
+    let (home, survivor) = ((dead + 1) % 3, (dead + 1 + rng.below(2)) % 3);
+    let options = SimOptions { seed, ..SimOptions::default() };
+    let mut world = World::start(shape, options, &[window; 3]);
+    let connect = |node, lines: &str| {
+        let peer = world.cluster.sim.world().dial(world.cluster.client_address(node));
+        let options = r#"{"verbose":false,"headers":true,"no_responders":true}"#;
+        peer.send(format!("CONNECT {options}\r\n{lines}").as_bytes());
+        (peer, Vec::new())
+    };
+    let mut peers = [
+        connect(home, "SUB inbox.* 1\r\n"),
+        connect(dead, "SUB only 1\r\nSUB shared q 2\r\n"),
+        connect(survivor, "SUB shared q 2\r\n"),
+    ];
+    world.run_for(SECOND);
+    let (death, requests) = (10 + rng.below(40), 300);
+    let (mut served, mut answered) = (BTreeSet::new(), BTreeSet::new());
+    for number in 0..requests + 10 {
+        if number == death {
+            world.cluster.kill(dead, is_silent);
+        }
+        for service in SERVICES.iter().filter(|_| number < requests) {
+            peers[0].0.send(format!("PUB {service} inbox.{service}{number} 0\r\n\r\n").as_bytes());
+        }
+        world.cluster.run_for(SLICE);
+        for (peer, unread) in &mut peers {
+            let bytes = [std::mem::take(unread), peer.take()].concat();
+            *unread = wire::for_each_op(bytes, |op| match op {
+                ServerOp::Ping => peer.send(b"PONG\r\n"),
+                ServerOp::Message(message) => match message.reply {
+                    Some(reply) => {
+                        assert!(served.insert(reply.to_owned()), "a request has arrived twice");
+                        peer.send(format!("PUB {reply} 0\r\n\r\n").as_bytes());
+                    }
+                    None => assert!(answered.insert(message.subject.to_owned()), "two responses"),
+                },
+                ServerOp::Info(_) | ServerOp::Ok | ServerOp::Pong | ServerOp::Error(_) => {}
+            });
+        }
+    }
+    let last = format!("inbox.shared{}", requests - 1);
+    assert!(served.contains(&last), "the other member must take over");
+    SERVICES.map(|service| {
+        let is_lost = |number: &usize| !answered.contains(&format!("inbox.{service}{number}"));
+        let last = (0..requests).rfind(is_lost).unwrap_or(0);
+        assert!(last + 40 < requests, "{service} does not recover");
+        SLICE * u32::try_from(last.saturating_sub(death)).unwrap()
+    })
+}
+
+fn compare_recovery(usual: std::ops::Range<u64>) {
+    for seed in range("SEED").or_else(|| range("CLUSTER_SIM_SEEDS")).unwrap_or(usual) {
+        let _hint = replay_hint("a_session_delays_recovery_from_a_death_by_two_seconds", seed);
+        let [with, without] = [30, 0].map(|window| time_to_recover(seed, window));
+        for (with, without) in with.into_iter().zip(without) {
+            assert!(with <= without + 2 * SECOND + 2 * SLICE, "{with:?} against {without:?}");
+        }
+    }
+}
+
+#[test]
+fn a_session_delays_recovery_from_a_death_by_two_seconds_at_most() {
+    compare_recovery(0..8);
+}
+
+#[test]
+#[ignore = "takes minutes; the same checks on more seeds"]
+fn many_more_deaths() {
+    compare_recovery(8..308);
 }

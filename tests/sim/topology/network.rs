@@ -116,7 +116,12 @@ impl Server {
             for (index, user) in User::ALL.into_iter().enumerate() {
                 let hub = Arc::new(self.hub(index, user, knows_mark));
                 let address = address(site, LEAF_PORT);
-                commands.push(ShardCommand::DialHub { dial: index as u64, address, hub });
+                commands.push(ShardCommand::DialHub {
+                    dial: index as u64,
+                    address,
+                    hub,
+                    resumes: None,
+                });
             }
         } else {
             for site in (0..sites.len()).filter(|site| *site != self.site) {
@@ -124,6 +129,7 @@ impl Server {
                     let cluster = Arc::new(self.gateway(site));
                     let address = address(site, GATEWAY_PORT);
                     commands.push(ShardCommand::DialGateway {
+                        resumes: None,
                         dial: site as u64,
                         address,
                         cluster,
@@ -151,6 +157,7 @@ impl Server {
         };
         connect.ringmesh_queues_only &= knows_mark;
         Hub {
+            url: String::new(),
             index,
             account: options.accounts.find(user.name().as_bytes()).unwrap(),
             connect,
@@ -178,7 +185,13 @@ impl Server {
             gateway: format!("c{}", self.site),
             ..RouteConnect::default()
         };
-        RemoteCluster { name: format!("c{site}"), is_configured: true, connect, tls: None }
+        RemoteCluster {
+            name: format!("c{site}"),
+            url: String::new(),
+            is_configured: true,
+            connect,
+            tls: None,
+        }
     }
 }
 

@@ -18,6 +18,7 @@ use crate::stats::Counters;
 mod gateway;
 mod incident;
 mod jetstream;
+mod link;
 mod metrics;
 mod route;
 mod service;
@@ -28,6 +29,7 @@ pub use incident::{INCIDENTS_MAX, Incident, IncidentKind, PendingSubject};
 pub use jetstream::{
     JetStreamAccount, JetStreamProblem, JetStreamReport, JetStreamRequest, MissingAsset,
 };
+pub use link::{ImpairedLink, LinkHealth, LinkProtocol};
 pub use metrics::{
     BlockedLetters, BrokenSources, Children, ConsumerMetrics, ConsumerPosition, DeadLetterMetrics,
     FollowerMetrics, LeaderMetrics, METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK, MetricsPage,
@@ -101,8 +103,13 @@ pub struct ShardReport {
     pub connections_open: u64,
     /// Open routes.
     pub routes_open: u64,
+    /// Open inbound and outbound gateways.
+    pub gateways_open: u64,
     /// Open leaf node connections.
     pub leafs_open: u64,
+    /// The links that are suspected or away. A link that is away counts as closed in the rest of
+    /// the report.
+    pub impaired: Vec<ImpairedLink>,
     /// Subscriptions of the shard's own connections.
     pub subscriptions_open: u64,
     /// Subscriptions of other servers over the shard's routes and leaf connections.

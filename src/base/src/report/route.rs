@@ -30,10 +30,8 @@ pub struct RouteReport {
     pub rtt: Duration,
     /// How long a PING has been outstanding without any input from the peer.
     pub silence: Duration,
-    /// Since when the route has been suspected for its silence; `None` if it is not.
+    /// Since when the route has been suspected; `None` if it is connected.
     pub suspected_since: Option<Time>,
-    /// When the connection failed, while the route is being resumed.
-    pub resuming_since: Option<Time>,
     /// Bytes queued for the route.
     pub pending_bytes: u64,
     /// Messages that came in.

@@ -40,6 +40,13 @@ pub enum GatewayEvent {
         /// Why the gateway closed.
         reason: CloseReason,
     },
+    /// An outbound gateway has gone away or is back, or another server has answered.
+    Failover {
+        /// The name of the remote cluster.
+        name: String,
+        /// What has happened.
+        event: crate::peer::FailoverEvent,
+    },
     /// An inbound gateway was registered.
     InboundRegistered {
         /// The name of the remote cluster.

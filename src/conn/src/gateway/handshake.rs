@@ -406,6 +406,7 @@ mod tests {
 
     fn dialled() -> Handshake {
         Handshake::outbound(Arc::new(RemoteCluster {
+            url: String::new(),
             name: "B".to_owned(),
             is_configured: true,
             connect: RouteConnect::default(),

@@ -39,6 +39,8 @@ const PING_INTERVAL_MAX: Duration = Duration::from_secs(15);
 pub struct RemoteCluster {
     /// The remote name.
     pub name: String,
+    /// The host and port of the URL that is dialled.
+    pub url: String,
     /// The remote is configured, not discovered by gossip.
     pub is_configured: bool,
     /// The CONNECT to send, including credentials.

@@ -43,6 +43,8 @@ impl LeafnodeRules {
 pub struct Hub {
     /// Identifies the remote to the control plane.
     pub index: usize,
+    /// The host and port of the URL that is dialled.
+    pub url: String,
     /// The local account that the connection is bound to.
     pub account: AccountId,
     /// The CONNECT to send, including credentials.

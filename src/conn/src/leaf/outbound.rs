@@ -87,6 +87,13 @@ pub enum HubEvent {
         /// The session's link.
         session: Token,
     },
+    /// The link has gone away or is back, or another hub has answered.
+    Failover {
+        /// What has happened.
+        event: crate::peer::FailoverEvent,
+        /// The leaf node URLs that the hub advertised.
+        urls: Vec<String>,
+    },
     /// The connection closed.
     Ended {
         /// Why the connection closed.
@@ -144,8 +151,6 @@ impl Outbound {
         out: &mut Vec<Action>,
     ) -> Self {
         session.state.init_leaf().is_websocket = hub.websocket.is_some();
-        let text = format!("Leafnode connection created for account: {} ", view.account.name);
-        out.push(Action::Log(Severity::Info, text));
         let has_tls = hub.tls.handshake_first;
         let tls_timeout = if has_tls { hub.tls.timeout } else { Duration::ZERO };
         let deadline = view.now + hub.first_info_timeout + tls_timeout;
@@ -186,6 +191,11 @@ impl Outbound {
             Phase::Dialled { .. } | Phase::Compressed { .. } => "INFO",
             Phase::Connecting { .. } | Phase::Joined { .. } => "the response to CONNECT",
         }
+    }
+
+    /// The index of the remote, and the message that tells its dialler of `event`.
+    pub fn report(&self, event: crate::peer::FailoverEvent) -> (usize, HubEvent) {
+        (self.hub.index, HubEvent::Failover { event, urls: self.urls.clone() })
     }
 
     pub(super) fn index(&self) -> usize {
@@ -473,6 +483,8 @@ impl Outbound {
         if connections.is_dialled_by(&info.cluster, view.cluster_name) {
             return Err(self.on_loop(view, out));
         }
+        // A connection that is away must not make this one stand by.
+        out.extend(connections.take_away_outbound(&hub_id).map(Action::Evict));
         if !self.hub.connect.is_hub && connections.has_outbound(&hub_id) {
             // A second connection between the same two accounts would duplicate messages.
             let text = "Another remote is connected to this hub, standing by";

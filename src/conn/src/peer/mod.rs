@@ -27,3 +27,20 @@ pub use options::OutboundTls;
 pub fn name_hash(name: &str) -> String {
     node_hash(name)[..GATEWAY_HASH_LEN].to_owned()
 }
+
+/// What the control plane must know to find a replacement for a hub or gateway that is away.
+#[derive(Debug)]
+pub enum FailoverEvent {
+    /// The link has gone away. Dials to the other URLs must name its `session`.
+    Away {
+        /// The link.
+        session: ringmesh_ring::Token,
+    },
+    /// Another server has answered a dial. The link closes soon, unless its own peer returns.
+    Answered {
+        /// The host and port of the URL that was dialled.
+        url: String,
+    },
+    /// The link works again.
+    Back,
+}

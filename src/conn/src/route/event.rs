@@ -72,6 +72,13 @@ pub enum RouteEvent {
         /// The text of the `-ERR`.
         text: String,
     },
+    /// The route has gone away, or is back.
+    Away {
+        /// The connection.
+        conn: ConnId,
+        /// Whether the route is away now.
+        is_away: bool,
+    },
     /// The connection is closing.
     Closed {
         /// The connection.

@@ -16,7 +16,9 @@ use serde_json::Value;
 
 pub(super) use self::jetstream::collect;
 use self::text::{Kind, Labels, MetricName, Text};
-use ringmesh_base::report::{RouteReport, ServiceReport, ShardReport, Stage};
+use ringmesh_base::report::{
+    LinkHealth, LinkProtocol, RouteReport, ServiceReport, ShardReport, Stage,
+};
 use ringmesh_base::stats::Counters;
 
 use super::account_stats::AccountStats;
@@ -63,6 +65,7 @@ impl Scrape<'_> {
         self.connz(&mut text);
         self.routez(&mut text);
         self.mesh(&mut text);
+        self.links(&mut text);
         self.accstatz(&mut text);
         self.healthz(&mut text);
         self.jetstream.write(&mut text, self.server_id, self.server_name);
@@ -187,6 +190,31 @@ impl Scrape<'_> {
                     ("account", route.account.as_deref().unwrap_or_default()),
                 ];
                 family.sample(&Labels::new(&labels), of(route, self.clocks.now));
+            }
+        }
+    }
+
+    /// Writes how many routes, gateways and leaf node connections are in each state.
+    fn links(&self, text: &mut Text) {
+        let sum = |of: fn(&ShardReport) -> u64| self.reports.iter().map(of).sum::<u64>();
+        let name = MetricName::new("ringmesh_links");
+        let mut family = text.gauge(name, "Links to other servers, by kind and state.");
+        for (kind, protocol, open) in [
+            ("route", LinkProtocol::Route, sum(|report| report.routes_open)),
+            ("gateway", LinkProtocol::Gateway, sum(|report| report.gateways_open)),
+            ("leaf", LinkProtocol::Leaf, sum(|report| report.leafs_open)),
+        ] {
+            let count = |health| {
+                let links = self.reports.iter().flat_map(|report| &report.impaired);
+                links.filter(|link| link.protocol == protocol && link.health == health).count()
+                    as u64
+            };
+            for health in LinkHealth::ALL {
+                let links = match health {
+                    LinkHealth::Connected => open - count(LinkHealth::Suspected),
+                    LinkHealth::Suspected | LinkHealth::Away => count(health),
+                };
+                family.sample(&self.labels(&[("kind", kind), ("state", health.as_str())]), links);
             }
         }
     }

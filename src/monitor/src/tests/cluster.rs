@@ -97,7 +97,6 @@ fn route(rid: u64, remote: &str, pool_index: Option<u16>, account: Option<&str>)
         rtt: Duration::from_micros(459),
         silence: Duration::ZERO,
         suspected_since: None,
-        resuming_since: None,
         pending_bytes: 7,
         in_msgs: 1,
         out_msgs: 2,
@@ -248,13 +247,12 @@ fn healthz_fails_on_request_while_no_peer_is_reached() {
     use MemberState as S;
     let working = || route(7, "b", Some(0), None);
     let silent = || RouteReport { suspected_since: Some(working().start), ..working() };
-    let down = || RouteReport { resuming_since: Some(working().start), ..silent() };
     for (routes, states, state, status) in [
         (vec![], vec![], None, "ok"),
         (vec![working()], vec![S::Connected, S::Disconnected], Some("connected"), "ok"),
         (vec![working(), silent()], vec![S::Connected], Some("suspected"), "ok"),
         (vec![silent(), silent()], vec![S::Connected], Some("suspected"), "unavailable"),
-        (vec![down(), down()], vec![S::Connected], Some("resuming"), "unavailable"),
+        (vec![], vec![S::Away], Some("away"), "unavailable"),
         (vec![], vec![S::Disconnected, S::Unreached], Some("disconnected"), "unavailable"),
         // The peer is about to reject this route.
         (vec![working()], vec![S::Unreached], Some("unreached"), "unavailable"),

@@ -106,8 +106,11 @@ function faultStates({ rejection, broken_sources: sources, blocked_letters: lett
 
 // nats-server reports no state, and lists only the peers that are connected.
 function pairState({ state: name = "connected", missing, expected }) {
-  if (name === "connected") return state("good", name);
-  return state("bad", name === "partial" ? `${missing} of ${expected} missing` : name);
+  return name === "partial" ? state("bad", `${missing} of ${expected} missing`) : linkState(name);
+}
+
+function linkState(name = "connected") {
+  return state({ connected: "good", suspected: "warn" }[name] ?? "bad", name);
 }
 
 // The servers, and through its methods everything on them, as of one rendering.
@@ -194,12 +197,13 @@ export class Cluster {
       const [outbound, inbound, before] = [answer.data.outbound_gateways, answer.data.inbound_gateways, answer.before?.data.outbound_gateways]
         .map((byCluster) => new Map(Object.entries(byCluster ?? {})));
       const configured = this.byName.get(answer.name)?.varz?.gateway?.gateways?.map((gateway) => gateway.name) ?? [];
-      const clusters = [...new Set([...configured, ...outbound.keys(), ...inbound.keys()])].filter((name) => name !== answer.data.name);
+      const away = (answer.data.away ?? []).map((link) => link.name);
+      const clusters = [...new Set([...configured, ...outbound.keys(), ...inbound.keys(), ...away])].filter((name) => name !== answer.data.name);
       return clusters.map((cluster) => {
         const connection = outbound.get(cluster)?.connection;
         return {
           cluster, connection, inbound: inbound.get(cluster)?.length ?? 0,
-          state: connection ? state("good", "connected") : state("bad", "not connected"),
+          state: linkState(connection ? outbound.get(cluster).state : away.includes(cluster) ? "away" : "not connected"),
           sent: rate(answer, before.get(cluster)?.connection.out_msgs, connection?.out_msgs),
         };
       });
@@ -207,11 +211,14 @@ export class Cluster {
   }
 
   leafs() {
-    if (!this.servers.some((server) => server.varz?.leafnodes > 0)) return [];
+    // `leafnodes` does not count the connections that are away.
+    const mayHaveLeafs = (varz) => varz?.leafnodes > 0 || varz?.leaf?.port || varz?.leaf?.remotes;
+    if (!this.servers.some((server) => mayHaveLeafs(server.varz))) return [];
     return this.rows("leafz", {}, this.scanSeconds(), (answer) => {
       const before = index(answer.before?.data.leafs, (leaf) => leaf.id);
-      return (answer.data.leafs ?? []).map((leaf) => ({
+      return [...(answer.data.leafs ?? []), ...(answer.data.away ?? [])].map((leaf) => ({
         ...leaf,
+        state: linkState(leaf.state),
         received: rate(answer, before.get(leaf.id)?.in_msgs, leaf.in_msgs),
         sent: rate(answer, before.get(leaf.id)?.out_msgs, leaf.out_msgs),
       }));

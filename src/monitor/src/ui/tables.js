@@ -168,6 +168,7 @@ export function leafTable(rows, options) {
   return show([
     serverColumn("Server"),
     text("Remote", "peer", (row) => row.name, { cell: (row) => [link(["connection", row.server, row.id], clientName(row)), row.is_spoke && muted(" (hub)")] }),
+    STATE,
     { ...ACCOUNT, hide: 1 },
     text("Address", null, (row) => `${row.ip}:${row.port}`, { hide: 2 }),
     number("Round trip", "rtt", (row) => parseDuration(row.rtt), duration),

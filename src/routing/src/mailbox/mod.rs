@@ -76,6 +76,8 @@ pub enum ShardMessage {
     },
     /// The directory entry of one of the sender's connections; `None` once it closes.
     Peer(ConnSlot, Option<Peer>),
+    /// The interest of one of the sender's links that has gone away; `None` withdraws it.
+    Away(ConnSlot, Option<crate::router::AwayKeys>),
     /// Closes a leaf node or MQTT connection that a newer one has replaced.
     Evict(Token),
     /// Messages for the receiver's clients.
@@ -297,6 +299,8 @@ pub struct MessageSource {
     pub request_id: Option<RequestId>,
     /// The message was redirected, and is only for the named queue groups.
     pub is_redirected: bool,
+    /// The message was redirected, and no other server had done that before.
+    pub is_first_redirect: bool,
     /// How many shards have redirected the message.
     pub hops: u8,
 }
@@ -311,10 +315,18 @@ const NONE: u32 = u32::MAX;
 impl MessageBatch {
     fn add(&mut self, source: MessageSource, message: &Message<'_>, groups: GroupLists<'_>) {
         self.last = self.bytes.len();
-        let MessageSource { publisher, home, no_echo, request_id, is_redirected, hops } = source;
+        let MessageSource {
+            publisher,
+            home,
+            no_echo,
+            request_id,
+            is_redirected,
+            is_first_redirect,
+            hops,
+        } = source;
         let is_trace_only = message.traced.is_some_and(|traced| traced.is_trace_only);
-        // The flags byte holds these three in bits 0 to 2, and the principal from bit 4 up.
-        let flags = [no_echo, is_redirected, is_trace_only];
+        // The flags byte holds these four in bits 0 to 3, and the principal from bit 4 up.
+        let flags = [no_echo, is_redirected, is_trace_only, is_first_redirect];
         let flags = flags.iter().rev().fold(0, |flags, flag| flags << 1 | u32::from(*flag));
         let reply = message.reply.map(Subject::as_bytes).unwrap_or_default();
         let flags = flags | (message.principal as u32) << 4;
@@ -375,7 +387,8 @@ impl MessageBatch {
         let publisher = Token::new(word(), word());
         let [hops, flags, low, high] = word().to_le_bytes();
         let home = ShardId(u16::from_le_bytes([low, high]));
-        let [no_echo, is_redirected, is_trace_only] = [1, 2, 4].map(|flag| flags & flag != 0);
+        let [no_echo, is_redirected, is_trace_only, is_first_redirect] =
+            [1, 2, 4, 8].map(|flag| flags & flag != 0);
         #[expect(clippy::cast_possible_truncation, reason = "it was written from 16 bits")]
         let account = AccountId(word() as u16);
         let provenance = word();
@@ -384,7 +397,15 @@ impl MessageBatch {
         let [subject, reply, groups, header_len, body, request_id, traced] =
             std::array::from_fn(|_| word());
         let request_id = (request_id != NONE).then(|| RequestId::decode(request_id));
-        let source = MessageSource { publisher, home, no_echo, request_id, is_redirected, hops };
+        let source = MessageSource {
+            publisher,
+            home,
+            no_echo,
+            request_id,
+            is_redirected,
+            is_first_redirect,
+            hops,
+        };
         let mut part = |len: u32| {
             let (part, rest) = parts.split_at(len as usize);
             parts = rest;
@@ -405,7 +426,15 @@ impl MessageBatch {
             account,
             subject,
             reply,
-            origin: Origin::Shard { groups, route_groups, is_redirected, provenance, except },
+            origin: Origin::Shard {
+                groups,
+                route_groups,
+                is_redirected,
+                is_first_redirect: source.is_first_redirect,
+                hops: source.hops,
+                provenance,
+                except,
+            },
             principal: Principal::ALL[usize::from(flags >> 4)],
             header_len: (header_len != NONE).then_some(header_len),
             body: &bodies[..body as usize],
@@ -536,7 +565,15 @@ impl<C> Mailboxes<C> {
             matches!(message.origin, Origin::Client { echo: false, .. } | Origin::Leaf { .. });
         let home = self.shard;
         let is_redirected = message.origin.is_redirected();
-        let source = MessageSource { publisher, home, no_echo, request_id, is_redirected, hops: 0 };
+        let source = MessageSource {
+            publisher,
+            home,
+            no_echo,
+            request_id,
+            is_redirected,
+            is_first_redirect: false,
+            hops: 0,
+        };
         self.post_from(shard, source, message, groups);
     }
 
@@ -565,7 +602,14 @@ impl<C> Mailboxes<C> {
         let hops = batched.source.hops.saturating_add(1);
         // A request that went to several shards is no longer tracked once it is redirected.
         let request_id = batched.source.request_id.filter(|id| *id == RequestId::SingleShard);
-        let source = MessageSource { hops, request_id, is_redirected: true, ..batched.source };
+        let is_first_redirect = batched.message.origin.may_detour();
+        let source = MessageSource {
+            hops,
+            request_id,
+            is_redirected: true,
+            is_first_redirect,
+            ..batched.source
+        };
         self.post_from(shard, source, &batched.message, groups);
     }
 
@@ -580,9 +624,15 @@ impl<C> Mailboxes<C> {
         let home = self.shard;
         let request_id = None;
         let no_echo = false;
-        let is_redirected = true;
-        let source =
-            MessageSource { publisher: route, home, no_echo, request_id, is_redirected, hops: 0 };
+        let source = MessageSource {
+            publisher: route,
+            home,
+            no_echo,
+            request_id,
+            is_redirected: true,
+            is_first_redirect: message.origin.may_detour(),
+            hops: 0,
+        };
         self.post_from(shard, source, message, groups);
     }
 

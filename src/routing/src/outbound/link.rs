@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use ringmesh_auth::permissions::Guard;
 use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::report::LinkHealth;
 use ringmesh_proto::resume::SessionLine;
 use ringmesh_ring::{
     BULK_RECEIVE_BYTES_MAX, Batch, Op, OwnedSocket, RECEIVE_BYTES_MAX, Segment, Socket, Time,
@@ -307,7 +308,7 @@ pub struct Link {
     pub headers: bool,
     /// The shutdown state.
     pub closing: Closing,
-    /// Whether this is a route whose peer has fallen silent. Queue groups prefer other members.
+    /// Whether this is a route whose peer, which may be a nats-server, has not responded to PING.
     pub is_suspected: bool,
     /// Whether messages were queued in this turn.
     pub has_messages: bool,
@@ -425,11 +426,13 @@ impl Link {
     }
 
     /// Forgets the oldest [retained](Self::retained_bytes) bytes, until retained and pending bytes
-    /// together fit in `limit`. A link that is down forgets nothing, because it cannot resume
-    /// without those bytes. It overflows instead.
+    /// together fit in `limit`. A link that is down or away forgets nothing, because it cannot
+    /// resume without those bytes. It overflows instead.
     pub fn trim_retained(&mut self, pool: &mut Pool, limit: usize) {
         let room = limit.saturating_sub(self.pending_bytes());
-        if let Some(resumable) = self.resumable.as_mut().filter(|resumable| !resumable.is_down()) {
+        if !self.needs_backlog()
+            && let Some(resumable) = &mut self.resumable
+        {
             resumable.trim(pool, room);
         }
     }
@@ -437,7 +440,26 @@ impl Link {
     /// Whether this is a resumable session whose connection has failed.
     #[must_use]
     pub fn is_down(&self) -> bool {
-        self.resumable.as_deref().is_some_and(Resumable::is_down)
+        self.resumable.as_ref().is_some_and(|session| session.recovery.is_down())
+    }
+
+    /// Whether the link is down or away, so that it can continue only with all of its output.
+    #[must_use]
+    pub fn needs_backlog(&self) -> bool {
+        self.is_down() || self.is_away()
+    }
+
+    /// How well a link to another server works. Only a resumable session can be away.
+    #[must_use]
+    pub fn health(&self) -> LinkHealth {
+        let own = if self.is_suspected { LinkHealth::Suspected } else { LinkHealth::Connected };
+        self.resumable.as_ref().map_or(own, |session| session.recovery.health().max(own))
+    }
+
+    /// Whether the link is [away](LinkHealth::Away).
+    #[must_use]
+    pub fn is_away(&self) -> bool {
+        self.health() == LinkHealth::Away
     }
 
     /// The number of pending segments. The batch in flight counts as one.

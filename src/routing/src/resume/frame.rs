@@ -1,10 +1,10 @@
 //! The frames of a session. Each has a header, followed by a piece of the protocol's byte stream.
 //!
 //! ```text
-//!  bit 63    62..0                63..0
-//!  ┌────────┬────────────────────┬──────────────────────────────┬─────────────┐
-//!  │ ending │ length of the data │ bytes received from the peer │ data ...    │
-//!  └────────┴────────────────────┴──────────────────────────────┴─────────────┘
+//!  bit 63    62..0                63     62            61..0
+//!  ┌────────┬────────────────────┬──────┬─────────────┬──────────────────────────────┬──────────┐
+//!  │ ending │ length of the data │ deaf │ wants reply │ bytes received from the peer │ data ... │
+//!  └────────┴────────────────────┴──────┴─────────────┴──────────────────────────────┴──────────┘
 //! ```
 //!
 //! Both words are big-endian. A frame without data is an acknowledgement or a heartbeat. Data is
@@ -12,8 +12,10 @@
 
 const HEADER_BYTES: usize = 16;
 const ENDING: u64 = 1 << 63;
+const DEAF: u64 = 1 << 63;
+const WANTS_REPLY: u64 = 1 << 62;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Header {
     /// The bytes of data that follow.
     pub(super) len: u64,
@@ -21,18 +23,29 @@ pub(super) struct Header {
     pub(super) received: u64,
     /// The sender is closing the session, which therefore ends with this connection.
     pub(super) is_ending: bool,
+    /// The sender has long been waiting for input, so the connection works in one direction only.
+    pub(super) is_deaf: bool,
+    /// The frame is a heartbeat, to which the receiver must respond with a frame of its own.
+    pub(super) wants_reply: bool,
 }
 
 impl Header {
     pub(super) fn encode(self, out: &mut Vec<u8>) {
-        let flags = if self.is_ending { ENDING } else { 0 };
-        out.extend_from_slice(&(flags | self.len).to_be_bytes());
-        out.extend_from_slice(&self.received.to_be_bytes());
+        let bit = |is_set, mask| if is_set { mask } else { 0 };
+        let flags = bit(self.is_deaf, DEAF) | bit(self.wants_reply, WANTS_REPLY);
+        out.extend_from_slice(&(bit(self.is_ending, ENDING) | self.len).to_be_bytes());
+        out.extend_from_slice(&(flags | self.received).to_be_bytes());
     }
 
     fn parse(bytes: [u8; HEADER_BYTES]) -> Self {
         let word = |at: usize| u64::from_be_bytes(std::array::from_fn(|index| bytes[at + index]));
-        Self { len: word(0) & !ENDING, received: word(8), is_ending: word(0) & ENDING != 0 }
+        Self {
+            len: word(0) & !ENDING,
+            received: word(8) & !(DEAF | WANTS_REPLY),
+            is_ending: word(0) & ENDING != 0,
+            is_deaf: word(8) & DEAF != 0,
+            wants_reply: word(8) & WANTS_REPLY != 0,
+        }
     }
 }
 

@@ -13,7 +13,7 @@
 //! only a pause.
 //!
 //! The handshakes are described in [`ringmesh_proto::resume`]. A shard dials, authenticates and
-//! moves connections; this module does no I/O.
+//! moves connections; this module does no I/O. [`Recovery`] decides what a fault means for the link.
 //!
 //! Acknowledgements never slow a sender. They travel behind the peer's own data, so they are held
 //! up whenever this side stops reading, and waiting for them could stall both directions. At the
@@ -39,18 +39,24 @@ use ringmesh_proto::resume::{Claim, SessionLine, Ticket};
 use ringmesh_ring::{OwnedSocket, Segment, Time};
 
 use self::frame::{FrameReader, Header, Piece};
-use self::recovery::Recovery;
-pub use self::recovery::{Due, Loss, Role};
+use self::recovery::Evidence;
+pub use self::recovery::{Due, Recovery, Role};
 use self::replay::ReplayBuffer;
 use crate::mailbox::ListenerKind;
 use crate::outbound::{Eviction, Pool, Wire};
 
-/// The input that is acknowledged without waiting for a frame of data or a heartbeat. More would
-/// push the peer's blocks out of its CPU cache, and less would cost more sends.
-const ACKNOWLEDGE_BYTES: u64 = 256 << 10;
+/// The input that is acknowledged at once. More would push the peer's blocks out of its CPU cache,
+/// and less would cost more sends.
+pub const ACKNOWLEDGE_BYTES: usize = 256 << 10;
+/// How long the acknowledgement of less input waits for a frame of data that can carry it.
+const ACKNOWLEDGE_DELAY: Duration = Duration::from_millis(500);
 
 /// One side of a resumable session.
+#[expect(clippy::struct_excessive_bools, reason = "each is a separate reason to send a header")]
 pub struct Resumable {
+    /// The state of the link, and what to do about a fault. After changing it, the shard must
+    /// [set the timer](Self::take_timer).
+    pub recovery: Recovery,
     /// The accepting side issues it, and the dialling side has it from the start.
     ticket: Ticket,
     /// The latest attempt that the dialling side has made, or that the accepting side has admitted.
@@ -58,17 +64,25 @@ pub struct Resumable {
     input: Input,
     output: Output,
     replay: ReplayBuffer,
-    recovery: Recovery,
     /// The bytes of data that have been passed to the protocol.
     received: u64,
     /// The value of `received` in the last header that was sent.
     reported: u64,
     /// A header must be sent even if there is no data.
     is_header_due: bool,
+    /// The peer may be waiting for an acknowledgement. Any bytes count, because on a slow link the
+    /// rest of a TLS record or of a compressed block can take longer than the peer's patience.
+    owes_reply: bool,
+    /// When that acknowledgement is sent.
+    reply_at: Option<Time>,
+    /// The next header is a heartbeat.
+    wants_reply: bool,
+    /// Headers say that this side hears nothing.
+    is_deaf: bool,
     /// One side is closing the session, so it ends with its connection.
     is_ending: bool,
-    /// The length of an outage that has ended, until the shard takes it.
-    recovered_after: Option<Duration>,
+    /// The length of a fault that a new connection has ended, until the shard takes it.
+    resumed_after: Option<Duration>,
     /// When the earliest timer fires that the shard has been asked for.
     timer_at: Option<Time>,
 }
@@ -121,41 +135,32 @@ pub enum Refusal {
 
 impl Resumable {
     /// Starts this side of a session. `lines` is the protocol's pending output, which stays
-    /// unframed. `random` is a number from 0 to 1.
+    /// unframed.
     #[must_use]
-    pub fn new(
-        role: Role,
-        ticket: Ticket,
-        window: Duration,
-        mut lines: Vec<u8>,
-        random: f64,
-        now: Time,
-    ) -> Self {
-        let issued = (role != Role::Dials).then_some(ticket);
-        SessionLine::Start { window, ticket: issued }.encode(&mut lines);
+    pub fn new(recovery: Recovery, ticket: Ticket, mut lines: Vec<u8>) -> Self {
+        let issued = (recovery.role != Role::Dials).then_some(ticket);
+        SessionLine::Start { window: recovery.window, ticket: issued }.encode(&mut lines);
         Self {
+            recovery,
             ticket,
             attempt: 0,
             input: Input::Plain,
             output: Output::Starting(lines),
             replay: ReplayBuffer::default(),
-            recovery: Recovery::new(role, window, random, now),
             received: 0,
             reported: 0,
             is_header_due: true,
+            owes_reply: false,
+            reply_at: None,
+            wants_reply: false,
+            is_deaf: false,
             is_ending: false,
-            recovered_after: None,
+            resumed_after: None,
             timer_at: None,
         }
     }
 
-    /// What this side does about a fault.
-    #[must_use]
-    pub const fn role(&self) -> Role {
-        self.recovery.role
-    }
-
-    /// The longest fault that the session outlasts.
+    /// How long the session waits for a peer that is away.
     #[must_use]
     pub const fn window(&self) -> Duration {
         self.recovery.window
@@ -165,18 +170,6 @@ impl Resumable {
     #[must_use]
     pub const fn can_resume(&self) -> bool {
         self.has_framed_input() && !self.is_ending
-    }
-
-    /// Whether the connection has failed, and no other has replaced it yet.
-    #[must_use]
-    pub fn is_down(&self) -> bool {
-        self.recovery.is_down()
-    }
-
-    /// When the connection failed, until a new one is known to work.
-    #[must_use]
-    pub fn outage_since(&self) -> Option<Time> {
-        self.recovery.outage_since()
     }
 
     /// Marks the session as ending. Every further frame tells the peer.
@@ -223,8 +216,11 @@ impl Resumable {
     }
 
     /// Records that the peer is not silent: bytes have arrived, or this side is not reading.
-    pub const fn on_input(&mut self, now: Time) {
+    pub fn on_input(&mut self, now: Time) {
         self.recovery.on_input(now);
+        self.owes_reply = true;
+        self.reply_at.get_or_insert(now + ACKNOWLEDGE_DELAY);
+        self.is_header_due |= std::mem::take(&mut self.is_deaf);
     }
 
     /// Takes the next piece of the protocol's stream from `input`, and handles the headers before
@@ -243,7 +239,7 @@ impl Resumable {
                 Some(Piece::Header(header)) => self.on_header(pool, header)?,
                 Some(Piece::Data(data)) => {
                     self.received += data.len() as u64;
-                    self.is_header_due |= self.received - self.reported >= ACKNOWLEDGE_BYTES;
+                    self.is_header_due |= self.received - self.reported >= ACKNOWLEDGE_BYTES as u64;
                     return Ok(Some(data));
                 }
             }
@@ -253,21 +249,27 @@ impl Resumable {
 
     fn on_header(&mut self, pool: &mut Pool, header: Header) -> Result<(), SessionError> {
         self.is_ending |= header.is_ending;
+        self.is_header_due |= header.wants_reply;
+        // An acknowledgement is not acknowledged, or an idle link would never fall quiet.
+        self.owes_reply = header.len > 0 || self.received > self.reported;
+        self.recovery.has_had_data |= header.len > 0;
+        let before = self.replay.unacknowledged_bytes();
         if matches!(self.output, Output::AwaitingOffset) {
             self.replay.rewind(pool, header.received)?;
             self.output = Output::Framed;
         } else {
             self.replay.acknowledge(pool, header.received)?;
         }
-        if let Some(outage) = self.recovery.on_frame() {
-            self.recovered_after = Some(outage);
-        }
+        let left = self.replay.unacknowledged_bytes();
+        let has_progress = left < before || (left == 0 && header.len > 0);
+        let evidence = Evidence { is_complete: left == 0, has_progress, is_deaf: header.is_deaf };
+        self.resumed_after = self.recovery.on_frame(evidence).or(self.resumed_after);
         Ok(())
     }
 
-    /// The length of the outage that the latest input has ended, if any.
-    pub const fn take_recovery(&mut self) -> Option<Duration> {
-        self.recovered_after.take()
+    /// The length of the fault, if the latest input was the first on a new connection.
+    pub const fn take_resumption(&mut self) -> Option<Duration> {
+        self.resumed_after.take()
     }
 }
 
@@ -276,7 +278,7 @@ impl Resumable {
     /// Whether frames can be sent.
     #[must_use]
     pub fn can_send(&self) -> bool {
-        !self.is_down() && !matches!(self.output, Output::AwaitingOffset)
+        !self.recovery.is_down() && !matches!(self.output, Output::AwaitingOffset)
     }
 
     /// Whether the next frame may carry new output of the protocol.
@@ -306,7 +308,10 @@ impl Resumable {
             Output::Framed | Output::AwaitingOffset => pool.block(0),
         };
         let len = segments.iter().map(|segment| segment.len() as u64).sum();
-        Header { len, received: self.received, is_ending: self.is_ending }.encode(&mut head);
+        let Self { received, is_ending, is_deaf, .. } = *self;
+        let wants_reply = std::mem::take(&mut self.wants_reply);
+        Header { len, received, is_ending, is_deaf, wants_reply }.encode(&mut head);
+        self.owes_reply = false;
         self.reported = self.received;
         self.is_header_due = false;
         // A small frame stays in one piece, which is cheaper to send.
@@ -356,24 +361,19 @@ impl Resumable {
 
 /// Faults.
 impl Resumable {
-    /// Records that the connection has failed, or is about to be replaced. Input that is left on it
-    /// still counts. Returns whether this begins an outage.
-    pub fn on_loss(&mut self, now: Time, loss: Loss) -> bool {
-        self.recovery.on_loss(now, loss)
-    }
-
-    /// Whether the link must stay open although it has `waited` this long for a PONG or for a
-    /// write to make progress. A timeout cannot tell a fault from a peer that hangs, so none ends a
-    /// session before its window does.
-    #[must_use]
-    pub fn excuses(&self, waited: Duration) -> bool {
-        self.can_resume() && self.recovery.excuses(waited)
-    }
-
     /// The time for which the shard must set a timer, unless it has been asked for an earlier one.
-    /// Call it after anything that changes the recovery state. Reads and writes do not.
-    pub fn take_timer(&mut self) -> Option<Time> {
-        let deadline = self.can_resume().then(|| self.recovery.deadline())?;
+    /// Call it after every receive and send, and after every change of [`Self::recovery`].
+    pub fn take_timer(&mut self, now: Time) -> Option<Time> {
+        if !self.can_resume() {
+            return None;
+        }
+        if self.replay.unacknowledged_bytes() > 0 {
+            self.recovery.await_reply(now);
+        }
+        let deaf_at = self.recovery.deaf_at().filter(|_| !self.is_deaf);
+        let times =
+            [self.recovery.deadline(), self.recovery.heartbeat_at(), self.reply_at, deaf_at];
+        let deadline = times.into_iter().flatten().min()?.max(now);
         if self.timer_at.is_some_and(|at| at <= deadline) {
             return None;
         }
@@ -382,30 +382,37 @@ impl Resumable {
     }
 
     /// Handles a timer. There may be [work](Self::has_work) afterwards.
-    pub fn on_timer(&mut self, now: Time) -> Option<Due> {
+    ///
+    /// `is_reading` is false while back-pressure pauses this side's input. It then cannot hear the
+    /// peer, and must keep sending frames, or the peer would take the pause for a fault.
+    pub fn on_timer(&mut self, now: Time, is_reading: bool) -> Option<Due> {
         // Timers cannot be cancelled, so one that was superseded must not start a chain of its own.
         self.timer_at.take_if(|at| *at <= now)?;
-        if self.recovery.take_heartbeat(now) {
-            self.is_header_due = true;
+        if self.reply_at.take_if(|at| *at <= now).is_some() {
+            self.is_header_due |= self.owes_reply || !is_reading;
             self.replay.shrink();
         }
+        if !is_reading {
+            self.on_input(now);
+        }
+        if self.recovery.heartbeat_at().is_some_and(|at| at <= now) {
+            self.wants_reply = true;
+            self.is_header_due = true;
+            self.recovery.has_had_data = false;
+            self.recovery.await_reply(now);
+        }
+        if !self.is_deaf && self.recovery.deaf_at().is_some_and(|at| at <= now) {
+            self.is_deaf = true;
+            self.is_header_due = true;
+        }
         self.recovery.poll(now).filter(|due| self.can_resume() || *due != Due::Attempt)
-    }
-
-    /// Records the end of an attempt that has not led to [`reconnect`](Self::reconnect).
-    pub fn on_attempt_failed(&mut self) {
-        self.recovery.on_attempt_ended();
-    }
-
-    /// Records that a dial has timed out or found no way to the peer's host.
-    pub const fn on_unreachable(&mut self) {
-        self.recovery.on_unreachable();
     }
 
     /// The claim for an attempt that has reached the peer. `None` if this side does not dial, or if
     /// its connection has recovered meanwhile.
     pub fn claim(&mut self, now: Time) -> Option<Claim> {
-        if self.role() != Role::Dials || !self.can_resume() || !self.recovery.needs_attempt(now) {
+        let is_needed = self.recovery.needs_attempt_from().is_some_and(|at| at <= now);
+        if self.recovery.role != Role::Dials || !self.can_resume() || !is_needed {
             return None;
         }
         self.attempt += 1;
@@ -417,7 +424,7 @@ impl Resumable {
     /// # Errors
     /// The new connection must be closed. The session is unaffected.
     pub fn admit(&mut self, claim: &Claim) -> Result<(), Refusal> {
-        if self.role() == Role::Dials || !self.can_resume() || claim.ticket != self.ticket {
+        if self.recovery.role == Role::Dials || !self.can_resume() || claim.ticket != self.ticket {
             return Err(Refusal::Unknown);
         }
         if claim.attempt <= self.attempt {
@@ -427,7 +434,7 @@ impl Resumable {
         Ok(())
     }
 
-    /// Continues on a new connection. No more input of the [lost](Self::on_loss) one may follow.
+    /// Continues on a new connection. No more input of the [lost](Recovery::on_loss) one may follow.
     ///
     /// The dialling side passes the offset of `+OK RESUMED`. The accepting side passes `None`, and
     /// gets that line to send.
@@ -440,7 +447,7 @@ impl Resumable {
         now: Time,
         offset: Option<u64>,
     ) -> Result<Option<SessionLine>, SessionError> {
-        debug_assert!(self.is_down(), "the previous connection may still be sending");
+        debug_assert!(self.recovery.is_down(), "the previous connection may still be sending");
         if let Some(offset) = offset {
             self.replay.rewind(pool, offset)?;
             // The attempt counts as failed until a frame arrives, so that a connection which dies
@@ -448,6 +455,8 @@ impl Resumable {
             self.recovery.on_attempt_ended();
         }
         self.recovery.on_reconnected(now);
+        self.is_deaf = false;
+        self.wants_reply = true;
         self.input = Input::Framed(FrameReader::default());
         self.output = if offset.is_some() { Output::Framed } else { Output::AwaitingOffset };
         self.is_header_due = true;

@@ -1,66 +1,90 @@
-//! The clock of a session: its heartbeats, when it dials, and when it gives up.
+//! Decides whether a session is connected, suspected or away, when it dials, and when it ends.
 //!
-//! A connection can fail in two ways. If its socket reports an error or the end of the input, the
-//! session has an *outage*, which lasts until a frame arrives on a new connection, or until the
-//! window is over. If it only falls *silent*, the peer may be paused, TCP may recover by itself, or
-//! the path may be dead for good. The connection is then kept while a new one is tried, and
-//! whichever works first carries on.
+//! No sign tells a dead peer from a faulty network, because proxies turn resets into orderly closes
+//! and accept connections for servers that are gone. So the session never guesses. It waits for the
+//! peer in every case, and the link goes *away* when nats-server would have closed it, so that
+//! nobody else has to wait.
+//!
+//! ```text
+//!               the socket fails,                  2 s after the failure, a refused dial,
+//!               or a reply is overdue              a timeout, or a window of silence
+//!   connected ───────────────────────▶ suspected ──────────────────────────────────────▶ away
+//!       ▲                                  │                                            │    │
+//!       └──────────── input arrives ───────┴────────────────────────────────────────────┘    ▼
+//!                                                                  ends after another window
+//! ```
+//!
+//! For example, a connection is reset at second 0, and the window is 30 s. The link is suspected
+//! and dials at once, goes away at second 2, and ends at second 32 unless a dial succeeds.
+//!
+//! Silence counts only while the peer owes a reply: to data, or to a heartbeat. An idle link
+//! therefore needs few heartbeats, and its first message finds out within two seconds whether the
+//! peer is still there. A silent connection is kept while a new one is tried, because the peer may
+//! only be paused.
 
 use std::time::Duration;
 
 use ringmesh_base::close::CloseReason;
+use ringmesh_base::report::LinkHealth;
 use ringmesh_ring::Time;
 
-/// The interval at which each side sends a frame, whether or not it has data.
-const HEARTBEAT: Duration = Duration::from_secs(2);
-/// The silence after which a new connection is tried: two heartbeats are missing.
-const SILENCE: Duration = Duration::from_secs(5);
-/// How long a running peer may take to come back once the network works: the rest of a connect
-/// timeout, and a handshake.
-const COMEBACK: Duration = Duration::from_secs(2);
+/// How long a reply may take, besides the round trip. The peer may
+/// [delay](super::ACKNOWLEDGE_DELAY) it by a third of this.
+const PATIENCE: Duration = Duration::from_millis(1500);
+/// The delay of the first heartbeat after data. Without it, a server that only receives would take
+/// a dead connection for the end of the traffic.
+const FIRST_HEARTBEAT: Duration = Duration::from_secs(2);
+/// How long a failed link may take to resume before it goes away: a connect timeout and a retry.
+const AWAY_AFTER: Duration = Duration::from_secs(2);
+/// How long the peer has left once another server has answered, besides the round trip.
+const HEAD_START: Duration = Duration::from_secs(1);
 /// The bounds of the interval between the starts of two attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// The delay of the first probe after a reset. The peer is usually back by then.
-const PROBE_DELAY: Duration = Duration::from_millis(100);
 
 /// What one side of a session does about a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// This side has dialled the connection, and dials again.
     Dials,
-    /// This side waits for the peer. Meanwhile it connects to the peer's listener, only to see
-    /// whether the same process is still there.
+    /// This side waits for the peer. Meanwhile it connects to the peer's listener, only to learn of
+    /// a refusal or of a new process there. Streams fail over as soon as it does.
     Probes,
     /// This side waits, and has no address at which to look for the peer.
     Waits,
 }
 
-/// How a connection has failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Loss {
-    /// The reason with which the link closes unless the session is resumed.
-    pub reason: CloseReason,
-    /// The other end has closed the connection, as opposed to a reset or a timeout.
-    pub is_orderly: bool,
-}
-
 /// What a session needs when its timer fires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Due {
-    /// Dial the peer, and [report](super::Resumable::on_attempt_failed) a failure.
+    /// Dial the peer, and [report](Recovery::on_attempt_ended) a failure.
     Attempt,
-    /// The window is over: close the link.
+    /// The link has gone away. nats-server would have closed it for this reason.
+    Away(CloseReason),
+    /// The link is no longer away.
+    Back,
+    /// The peer's time is up: close the link.
     Expiry(CloseReason),
 }
 
-pub(super) struct Recovery {
+/// The fault handling of one side of a session.
+pub struct Recovery {
     pub(super) role: Role,
-    /// The longest fault that the session outlasts.
     pub(super) window: Duration,
+    /// The duration of the session's handshake, which is at least one round trip.
+    round_trip: Duration,
     heard_at: Time,
-    heartbeat_at: Time,
-    outage: Option<Outage>,
+    /// When the peer last acknowledged new data.
+    progress_at: Time,
+    /// Since when the peer has owed a reply, and has sent nothing.
+    awaited_since: Option<Time>,
+    /// Data has arrived since the last heartbeat.
+    pub(super) has_had_data: bool,
+    /// The peer's latest frame says that it hears nothing.
+    is_peer_deaf: bool,
+    fault: Option<Fault>,
+    /// The shard has been told that the link is away.
+    is_away: bool,
     /// The earliest start of the next attempt; `None` while one is in progress.
     attempt_at: Option<Time>,
     /// When the latest attempt started.
@@ -71,24 +95,45 @@ pub(super) struct Recovery {
     jitter: f64,
 }
 
-struct Outage {
+struct Fault {
     since: Time,
-    loss: Loss,
-    /// A new connection is in place, but no frame has arrived on it yet.
-    is_reconnected: bool,
-    /// A dial has not reached the peer's host.
-    is_unreachable: bool,
+    symptom: Symptom,
+    /// The reason with which the link closes unless it recovers.
+    reason: CloseReason,
+    /// When the link goes away.
+    away_at: Time,
+    /// When the session ends; `None` until the link has gone away.
+    ends_at: Option<Time>,
+}
+
+/// What is wrong with the connection, which determines what ends the fault.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Symptom {
+    /// One side hears nothing. Input ends the fault.
+    Silent,
+    /// The peer sends frames, but has let a timeout pass without reading. Only progress helps.
+    Stalled,
+    /// The socket has failed. Only a new connection helps.
+    Failed,
+    /// A new connection is in place. Its first frame ends the fault.
+    Replaced,
 }
 
 impl Recovery {
-    /// `random` is a number from 0 to 1.
-    pub(super) fn new(role: Role, window: Duration, random: f64, now: Time) -> Self {
+    /// `round_trip` is an upper estimate, and `random` is a number from 0 to 1.
+    #[must_use]
+    pub fn new(role: Role, window: Duration, round_trip: Duration, random: f64, now: Time) -> Self {
         Self {
             role,
             window,
+            round_trip,
             heard_at: now,
-            heartbeat_at: now + HEARTBEAT,
-            outage: None,
+            progress_at: now,
+            awaited_since: None,
+            has_had_data: false,
+            is_peer_deaf: false,
+            fault: None,
+            is_away: false,
             attempt_at: Some(now),
             attempted_at: now,
             failures: 0,
@@ -96,75 +141,171 @@ impl Recovery {
         }
     }
 
-    /// When the current outage began.
-    pub(super) fn outage_since(&self) -> Option<Time> {
-        self.outage.as_ref().map(|outage| outage.since)
-    }
-
-    /// Whether the session has no connection that it could send on.
-    pub(super) fn is_down(&self) -> bool {
-        self.outage.as_ref().is_some_and(|outage| !outage.is_reconnected)
-    }
-
-    pub(super) const fn on_input(&mut self, now: Time) {
-        self.heard_at = now;
-        if self.outage.is_none() {
-            self.failures = 0;
+    /// The link's state. It becomes or ceases to be away only together with a [`Due`].
+    #[must_use]
+    pub const fn health(&self) -> LinkHealth {
+        match (self.is_away, &self.fault) {
+            (true, _) => LinkHealth::Away,
+            (false, Some(_)) => LinkHealth::Suspected,
+            (false, None) => LinkHealth::Connected,
         }
     }
 
-    /// Records a failure, which both directions of a socket may report. Returns whether it begins
-    /// an outage.
-    pub(super) fn on_loss(&mut self, now: Time, loss: Loss) -> bool {
-        if let Some(outage) = &mut self.outage {
-            outage.loss.is_orderly &= loss.is_orderly;
-            outage.is_reconnected = false;
+    /// When the current fault began.
+    #[must_use]
+    pub fn fault_since(&self) -> Option<Time> {
+        self.fault.as_ref().map(|fault| fault.since)
+    }
+
+    /// Whether the connection has failed, and no other has replaced it yet.
+    #[must_use]
+    pub fn is_down(&self) -> bool {
+        self.symptom() == Some(Symptom::Failed)
+    }
+
+    fn symptom(&self) -> Option<Symptom> {
+        self.fault.as_ref().map(|fault| fault.symptom)
+    }
+
+    /// The current fault, which begins `now` with `symptom` if there is none.
+    fn begin_fault(&mut self, now: Time, symptom: Symptom) -> &mut Fault {
+        let (reason, away_at) = (CloseReason::StaleConnection, now + self.window);
+        self.fault.get_or_insert(Fault { since: now, symptom, reason, away_at, ends_at: None })
+    }
+
+    fn end_fault(&mut self) {
+        self.fault = None;
+        self.failures = 0;
+    }
+
+    pub(super) fn on_input(&mut self, now: Time) {
+        self.heard_at = now;
+        self.awaited_since = self.awaited_since.map(|_| now);
+        if self.symptom() == Some(Symptom::Silent) && !self.is_peer_deaf {
+            self.end_fault();
+        }
+    }
+
+    /// Records that this side has sent something to which the peer must reply.
+    pub(super) fn await_reply(&mut self, now: Time) {
+        self.awaited_since.get_or_insert(now);
+    }
+
+    /// Records the header of a frame. Returns the length of the fault, if this is the first frame
+    /// on a new connection.
+    pub(super) fn on_frame(&mut self, frame: Evidence) -> Option<Duration> {
+        self.is_peer_deaf = frame.is_deaf;
+        self.awaited_since = self.awaited_since.filter(|_| !frame.is_complete);
+        if frame.has_progress {
+            self.progress_at = self.heard_at;
+        }
+        let mut resumed_after = None;
+        match self.symptom() {
+            None if frame.is_deaf => _ = self.begin_fault(self.heard_at, Symptom::Silent),
+            Some(Symptom::Silent) if !frame.is_deaf => self.end_fault(),
+            Some(Symptom::Stalled) if frame.has_progress => self.end_fault(),
+            Some(Symptom::Replaced) => {
+                resumed_after = self.fault_since().map(|since| self.heard_at.since(since));
+                self.end_fault();
+            }
+            None | Some(Symptom::Silent | Symptom::Stalled | Symptom::Failed) => {}
+        }
+        resumed_after
+    }
+
+    /// Records that the connection has failed, or is about to be replaced. Input that is left on it
+    /// still counts. Returns whether this is the first connection to fail during the fault.
+    pub fn on_loss(&mut self, now: Time, reason: CloseReason) -> bool {
+        let is_first = !matches!(self.symptom(), Some(Symptom::Failed | Symptom::Replaced));
+        let fault = self.begin_fault(now, Symptom::Failed);
+        fault.symptom = Symptom::Failed;
+        fault.away_at = fault.away_at.min(now + AWAY_AFTER);
+        if is_first {
+            fault.reason = reason;
+        }
+        is_first
+    }
+
+    /// Records that the PING limit or the write deadline has passed. The link goes away, unless the
+    /// peer has acknowledged data in the last `interval`: a slow link is not a faulty link. Returns
+    /// whether this timeout is what makes the link go away.
+    pub fn on_timeout(&mut self, now: Time, interval: Duration, reason: CloseReason) -> bool {
+        if self.is_away || now.since(self.progress_at) < interval {
             return false;
         }
-        self.outage =
-            Some(Outage { since: now, loss, is_reconnected: false, is_unreachable: false });
-        if self.role == Role::Probes && !loss.is_orderly {
-            self.attempt_at = self.attempt_at.map(|_| now + PROBE_DELAY);
+        let fault = self.begin_fault(now, Symptom::Stalled);
+        fault.reason = reason;
+        fault.away_at = now;
+        true
+    }
+
+    /// Records that a dial was refused. That says nothing while the connection still exists,
+    /// because the peer may only have closed its listener.
+    pub fn on_refusal(&mut self, now: Time) {
+        if let Some(fault) = self.fault.as_mut().filter(|fault| fault.symptom == Symptom::Failed) {
+            fault.away_at = fault.away_at.min(now);
+        }
+    }
+
+    /// Records that another server has answered a dial. The peer gets a last chance, because the
+    /// network may just have recovered, and only the peer can take the backlog. Returns whether the
+    /// session ends unless the peer uses that chance.
+    pub fn on_other_server(&mut self, now: Time) -> bool {
+        let is_replaceable = self.is_away || self.is_down();
+        let Some(fault) = self.fault.as_mut().filter(|_| is_replaceable) else { return false };
+        let ends_at = now + HEAD_START + self.round_trip;
+        if fault.ends_at.is_none_or(|planned| ends_at < planned) {
+            fault.ends_at = Some(ends_at);
+            // The attempt in progress may have been lost before the network recovered.
+            self.attempt_at = Some(now);
         }
         true
     }
 
     pub(super) fn on_reconnected(&mut self, now: Time) {
         self.heard_at = now;
-        if let Some(outage) = &mut self.outage {
-            outage.loss.is_orderly = false;
-            outage.is_reconnected = true;
-        }
+        self.awaited_since = Some(now);
+        self.is_peer_deaf = false;
+        self.begin_fault(now, Symptom::Replaced).symptom = Symptom::Replaced;
     }
 
-    /// Records a frame. Returns the length of the outage that it ends, if any.
-    pub(super) fn on_frame(&mut self) -> Option<Duration> {
-        let outage = self.outage.take_if(|outage| outage.is_reconnected)?;
-        self.failures = 0;
-        Some(self.heard_at.since(outage.since))
-    }
-
-    pub(super) fn on_attempt_ended(&mut self) {
+    /// Records the end of an attempt, and delays the next one.
+    pub fn on_attempt_ended(&mut self) {
         let doubled = BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(self.failures));
         self.failures = self.failures.saturating_add(1);
         self.attempt_at = Some(self.attempted_at + doubled.min(BACKOFF_MAX).mul_f64(self.jitter));
     }
 
-    pub(super) const fn on_unreachable(&mut self) {
-        if let Some(outage) = &mut self.outage {
-            outage.is_unreachable = true;
-        }
+    /// When the peer's reply is overdue, and the link becomes suspected.
+    fn overdue_at(&self) -> Option<Time> {
+        Some(self.awaited_since? + PATIENCE + self.round_trip)
     }
 
-    /// Whether the session has a reason to dial.
-    pub(super) fn needs_attempt(&self, now: Time) -> bool {
-        self.needs_attempt_from().is_some_and(|at| at <= now)
+    /// When this side gives up on its input, and wants a new connection.
+    pub(super) fn deaf_at(&self) -> Option<Time> {
+        Some(self.overdue_at()? + PATIENCE + self.round_trip)
     }
 
-    fn needs_attempt_from(&self) -> Option<Time> {
+    /// When an idle link sends a heartbeat. Half a window leaves the dialling side time to replace
+    /// a connection that only the peer knows to have failed. The accepting side waits a little
+    /// longer, so that one heartbeat and its reply serve both sides.
+    pub(super) fn heartbeat_at(&self) -> Option<Time> {
+        let idle = (self.window / 2).max(PATIENCE);
+        let delay = match self.role {
+            _ if self.awaited_since.is_some() => return None,
+            Role::Dials if self.has_had_data => idle.min(FIRST_HEARTBEAT),
+            Role::Dials => idle,
+            Role::Probes | Role::Waits => idle + PATIENCE + self.round_trip,
+        };
+        Some(self.heard_at + delay)
+    }
+
+    /// From when the session has a reason to dial.
+    pub(super) fn needs_attempt_from(&self) -> Option<Time> {
         match self.role {
             Role::Dials | Role::Probes if self.is_down() => Some(Time::ZERO),
-            Role::Dials => Some(self.heard_at + SILENCE),
+            Role::Dials if self.is_peer_deaf => Some(Time::ZERO),
+            Role::Dials => self.deaf_at(),
             Role::Probes | Role::Waits => None,
         }
     }
@@ -173,38 +314,20 @@ impl Recovery {
         Some(self.needs_attempt_from()?.max(self.attempt_at?))
     }
 
-    fn expires_at(&self) -> Option<Time> {
-        let outage = self.outage.as_ref()?;
-        // A network does not close a connection in an orderly way. The kernel does that for a
-        // process that was killed, and a proxy for a connection that the peer can replace at once.
-        // A side that cannot probe has no other sign of its peer's death. Neither has one whose
-        // dials go unanswered, because the peer's address has gone with it, as a pod's does. That
-        // side must have read the end of the input: a broken pipe can follow a reset too, and a
-        // reset and unanswered dials are what a network fault looks like.
-        let has_vanished = outage.is_unreachable && outage.loss.reason == CloseReason::ClientClosed;
-        let is_probably_dead = outage.loss.is_orderly && (self.role == Role::Waits || has_vanished);
-        let window = if is_probably_dead { Duration::ZERO } else { self.window };
-        Some(outage.since + window + COMEBACK)
-    }
-
-    /// Whether a timeout must be ignored, because a fault may be why the peer has not reacted:
-    /// during an outage, and until `waited` exceeds the window.
-    pub(super) fn excuses(&self, waited: Duration) -> bool {
-        self.outage.is_some() || waited < self.window + COMEBACK
-    }
-
-    /// Whether a heartbeat is due. If so, starts the next interval.
-    pub(super) fn take_heartbeat(&mut self, now: Time) -> bool {
-        let is_due = self.heartbeat_at <= now;
-        if is_due {
-            self.heartbeat_at = now + HEARTBEAT;
-        }
-        is_due
-    }
-
+    /// Advances the fault, and returns one thing that is due.
     pub(super) fn poll(&mut self, now: Time) -> Option<Due> {
-        if self.expires_at().is_some_and(|at| at <= now) {
-            return self.outage.as_ref().map(|outage| Due::Expiry(outage.loss.reason));
+        if self.overdue_at().is_some_and(|at| at <= now) {
+            self.begin_fault(self.awaited_since.unwrap_or(now), Symptom::Silent);
+        }
+        if let Some(fault) = self.fault.as_mut().filter(|fault| fault.away_at <= now) {
+            fault.ends_at.get_or_insert(now + self.window);
+        }
+        let end = self.fault.as_ref().and_then(|fault| Some((fault.ends_at?, fault.reason)));
+        match (std::mem::replace(&mut self.is_away, end.is_some()), end) {
+            (false, Some((_, reason))) => return Some(Due::Away(reason)),
+            (true, Some((at, reason))) if at <= now => return Some(Due::Expiry(reason)),
+            (true, None) => return Some(Due::Back),
+            (true, Some(_)) | (false, None) => {}
         }
         self.next_attempt_at().filter(|at| *at <= now)?;
         self.attempt_at = None;
@@ -212,11 +335,24 @@ impl Recovery {
         Some(Due::Attempt)
     }
 
-    /// When a heartbeat or [`poll`](Self::poll) is next due.
-    pub(super) fn deadline(&self) -> Time {
-        self.next_attempt_at()
-            .into_iter()
-            .chain(self.expires_at())
-            .fold(self.heartbeat_at, Time::min)
+    /// When [`poll`](Self::poll) is next due.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        let ends_at = self.fault.as_ref().and_then(|fault| fault.ends_at);
+        let change_at = match &self.fault {
+            _ if self.is_away != ends_at.is_some() => Some(Time::ZERO),
+            Some(fault) => Some(ends_at.unwrap_or(fault.away_at)),
+            None => self.overdue_at(),
+        };
+        change_at.into_iter().chain(self.next_attempt_at()).min()
     }
+}
+
+/// What the header of a frame says about the peer.
+#[derive(Clone, Copy)]
+pub(super) struct Evidence {
+    /// The peer has acknowledged all output.
+    pub(super) is_complete: bool,
+    /// The peer has acknowledged new output, or has none left to acknowledge and sends data.
+    pub(super) has_progress: bool,
+    pub(super) is_deaf: bool,
 }

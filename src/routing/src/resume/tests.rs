@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use proptest::prelude::*;
 use ringmesh_base::close::CloseReason;
+use ringmesh_base::report::LinkHealth;
 use ringmesh_proto::resume::Secret;
 use ringmesh_ring::Batch;
 
@@ -11,8 +12,8 @@ use super::*;
 
 const WINDOW: Duration = Duration::from_secs(30);
 const TICKET: Ticket = Ticket { shard: 0, slot: 1, secret: Secret([7; 16]) };
-const RESET: Loss = Loss { reason: CloseReason::ReadError, is_orderly: false };
-const EOF: Loss = Loss { reason: CloseReason::ClientClosed, is_orderly: true };
+const RESET: CloseReason = CloseReason::ReadError;
+const STALE: CloseReason = CloseReason::StaleConnection;
 
 fn at(millis: u64) -> Time {
     Time::ZERO + Duration::from_millis(millis)
@@ -32,7 +33,11 @@ struct Side {
 impl Side {
     /// A side whose `+OK SESSION` has arrived, and that has the peer's.
     fn new(role: Role) -> Self {
-        let mut session = Resumable::new(role, TICKET, WINDOW, Vec::new(), 0.5, at(0));
+        let mut session = Resumable::new(
+            Recovery::new(role, WINDOW, Duration::ZERO, 0.5, at(0)),
+            TICKET,
+            Vec::new(),
+        );
         assert!(!session.can_resume());
         assert!(session.on_start(WINDOW) && session.switch_input() && !session.on_start(WINDOW));
         let (pool, queued, wire, written, read) = Default::default();
@@ -99,11 +104,11 @@ impl Pair {
     /// Replaces the connection, after `failures` attempts whose `+OK RESUMED` is lost.
     fn resume(&mut self, failures: usize) -> Result<(), SessionError> {
         let Self { dials, accepts } = self;
-        dials.session.on_loss(at(0), RESET);
+        dials.session.recovery.on_loss(at(0), RESET);
         let mut response = None;
         for _ in 0..=failures {
             accepts.session.admit(&dials.session.claim(at(0)).unwrap()).unwrap();
-            accepts.session.on_loss(at(0), RESET);
+            accepts.session.recovery.on_loss(at(0), RESET);
             response = accepts.session.reconnect(&mut accepts.pool, at(0), None)?;
         }
         dials.wire.clear();
@@ -154,7 +159,7 @@ fn play(steps: Vec<(bool, Step)>) -> Result<(), SessionError> {
             Step::Write { len, is_shared } => side.write(len, is_shared),
             Step::Send { count } => drop(side.send(count)),
             Step::Receive { len } => side.receive(other, len)?,
-            Step::Lose => drop(side.session.on_loss(at(0), RESET)),
+            Step::Lose => drop(side.session.recovery.on_loss(at(0), RESET)),
             Step::Trim { bytes } => side.session.trim(&mut side.pool, bytes),
             Step::Resume { failures } => pair.resume(failures)?,
         }
@@ -164,7 +169,7 @@ fn play(steps: Vec<(bool, Step)>) -> Result<(), SessionError> {
     for is_dialling in [true, false] {
         let (side, other) = pair.sides(is_dialling);
         assert!(side.written == other.read);
-        assert_eq!(side.session.outage_since(), None);
+        assert_eq!(side.session.recovery.fault_since(), None);
         // A heartbeat acknowledges the rest.
         other.session.is_header_due = true;
         other.send(0);
@@ -204,13 +209,13 @@ fn bulk_output_is_shared_and_acknowledged_without_a_heartbeat() {
         pair.dials.write(60_000, false);
         pair.settle().unwrap();
         assert_eq!(pair.dials.session.own_bytes(), 0);
-        assert!((pair.dials.session.retained_bytes() as u64) < ACKNOWLEDGE_BYTES);
+        assert!(pair.dials.session.retained_bytes() < ACKNOWLEDGE_BYTES);
     }
 }
 
 #[test]
 fn offsets_outside_what_was_sent_are_errors() {
-    for offset in [99, 301, u64::MAX] {
+    for offset in [99, 301, u64::MAX >> 2] {
         let expected = Err(SessionError::WrongOffset { offset, acknowledged: 100, sent: 300 });
         let mut side = Side::new(Role::Dials);
         side.write(300, false);
@@ -218,11 +223,11 @@ fn offsets_outside_what_was_sent_are_errors() {
         let Side { mut session, mut pool, .. } = side;
         let mut report = |received| {
             let mut frame = Vec::new();
-            Header { len: 0, received, is_ending: false }.encode(&mut frame);
+            Header { received, ..Header::default() }.encode(&mut frame);
             session.next_data(&mut pool, &mut &frame[..]).map(drop)
         };
         assert_eq!([report(100), report(offset)], [Ok(()), expected]);
-        session.on_loss(at(0), RESET);
+        session.recovery.on_loss(at(0), RESET);
         assert_eq!(session.reconnect(&mut pool, at(0), Some(offset)).map(drop), expected);
     }
 }
@@ -248,59 +253,154 @@ fn a_side_that_closes_ends_the_session_on_both() {
     assert!(!pair.accepts.session.can_resume() && !pair.dials.session.can_resume());
 }
 
-/// Runs the timers until `end`, while every attempt fails at once. Returns what was due, and when.
-fn run_timers(session: &mut Resumable, end: u64) -> Vec<(u128, Due)> {
-    let mut dues = Vec::new();
-    while let Some(now) = session.take_timer().filter(|now| *now <= at(end)) {
-        let Some(due) = session.on_timer(now) else { continue };
-        dues.push((now.since(at(0)).as_millis(), due));
-        match due {
-            Due::Attempt => session.on_attempt_failed(),
-            Due::Expiry(_) => break,
+/// A pair whose clocks run. Every attempt fails at once.
+struct Timed {
+    pair: Pair,
+    millis: u64,
+    /// Whether output arrives: from the dialling side, and from the accepting side.
+    passes: [bool; 2],
+    /// Whether the accepting side reads.
+    is_reading: bool,
+    /// What was due on the dialling side besides attempts, and when.
+    dues: Vec<(u64, Due)>,
+    attempts: Vec<u64>,
+    frames: usize,
+}
+
+impl Timed {
+    fn new() -> Self {
+        let (dues, attempts) = Default::default();
+        Self {
+            pair: Pair::new(),
+            millis: 0,
+            passes: [true; 2],
+            is_reading: true,
+            dues,
+            attempts,
+            frames: 0,
         }
     }
-    dues
-}
 
-#[test]
-fn an_outage_lasts_for_the_window_unless_the_peer_was_seen_to_close() {
-    for (role, loss, first_attempt, expiry) in [
-        (Role::Dials, RESET, Some(0), 32_000),
-        (Role::Dials, EOF, Some(0), 32_000),
-        (Role::Probes, RESET, Some(100), 32_000),
-        (Role::Probes, EOF, Some(0), 32_000),
-        (Role::Waits, RESET, None, 32_000),
-        (Role::Waits, EOF, None, 2_000),
-    ] {
-        let mut session = Side::new(role).session;
-        assert!(session.on_loss(at(0), loss) && !session.on_loss(at(0), EOF));
-        let mut dues = run_timers(&mut session, 60_000);
-        assert_eq!(dues.pop(), Some((expiry, Due::Expiry(loss.reason))), "{role:?} {loss:?}");
-        assert_eq!(dues.first().map(|(millis, _)| *millis), first_attempt, "{role:?} {loss:?}");
-        assert!(dues.len() < 100 && dues.windows(2).all(|two| two[1].0 - two[0].0 <= 500));
+    fn recovery(&mut self) -> &mut Recovery {
+        &mut self.pair.dials.session.recovery
+    }
+
+    fn health(&self) -> [LinkHealth; 2] {
+        [&self.pair.dials, &self.pair.accepts].map(|side| side.session.recovery.health())
+    }
+
+    fn run_until(&mut self, end: u64) {
+        while self.millis < end && !matches!(self.dues.last(), Some((_, Due::Expiry(_)))) {
+            let now = at(self.millis);
+            for (is_dialling, passes) in [true, false].into_iter().zip(self.passes) {
+                let (side, other) = self.pair.sides(is_dialling);
+                side.session.take_timer(now);
+                let due = side.session.on_timer(now, is_dialling || self.is_reading);
+                self.frames += usize::from(side.send(4));
+                side.session.take_timer(now);
+                if passes && (self.is_reading || !is_dialling) && !side.wire.is_empty() {
+                    other.session.on_input(now);
+                    other.receive(side, usize::MAX).unwrap();
+                }
+                match due.filter(|_| is_dialling) {
+                    Some(Due::Attempt) => {
+                        side.session.recovery.on_attempt_ended();
+                        self.attempts.push(self.millis);
+                    }
+                    Some(due) => self.dues.push((self.millis, due)),
+                    None => {}
+                }
+            }
+            self.millis += 10;
+        }
     }
 }
 
 #[test]
-fn silence_leads_to_attempts_and_excuses_timeouts_for_the_window() {
-    let mut session = Side::new(Role::Dials).session;
-    let dues = run_timers(&mut session, 60_000);
-    assert!(dues[0].0 == 5_000 && dues.iter().all(|(_, due)| *due == Due::Attempt));
-    assert!(session.excuses(WINDOW) && !session.excuses(WINDOW + Duration::from_secs(3)));
-    assert!(session.claim(at(60_000)).is_some());
-    session.on_input(at(60_000));
-    assert_eq!(session.claim(at(60_000)), None);
+fn a_failed_link_goes_away_and_ends_a_window_later() {
+    type Sign = fn(&mut Recovery);
+    let cases: [(Sign, u64, u64); 3] = [
+        (|_| {}, 2_000, 32_000),
+        (|recovery| recovery.on_refusal(at(0)), 0, 30_000),
+        (|recovery| assert!(recovery.on_other_server(at(0))), 0, 1_000),
+    ];
+    for (sign, away, end) in cases {
+        let mut timed = Timed { passes: [false; 2], ..Timed::new() };
+        assert!(timed.recovery().on_loss(at(0), RESET) && !timed.recovery().on_loss(at(0), STALE));
+        sign(timed.recovery());
+        timed.run_until(60_000);
+        assert_eq!(timed.dues, [(away, Due::Away(RESET)), (end, Due::Expiry(RESET))]);
+        assert!(timed.attempts[0] <= 10 && timed.attempts.len() < 100);
+        assert!(timed.attempts.windows(2).all(|two| two[1] - two[0] <= 500));
+    }
 }
 
 #[test]
-fn an_unreachable_peer_is_given_up_early_only_if_it_has_closed_the_connection() {
-    let broken_pipe = Loss { reason: CloseReason::WriteError, is_orderly: true };
-    for (loss, is_given_up) in [(EOF, true), (RESET, false), (broken_pipe, false)] {
-        let mut recovery = Recovery::new(Role::Dials, WINDOW, 0.5, at(0));
-        recovery.on_loss(at(0), loss);
-        assert_eq!(recovery.poll(at(0)), Some(Due::Attempt));
-        recovery.on_unreachable();
-        recovery.on_attempt_ended();
-        assert_eq!(recovery.poll(at(3000)) == Some(Due::Expiry(loss.reason)), is_given_up);
+fn a_refusal_or_another_server_means_nothing_while_the_connection_exists() {
+    let mut timed = Timed { passes: [false; 2], ..Timed::new() };
+    timed.pair.dials.write(1, false);
+    timed.run_until(5_000);
+    timed.recovery().on_refusal(at(5_000));
+    assert!(!timed.recovery().on_other_server(at(5_000)));
+    timed.run_until(20_000);
+    assert_eq!((timed.health()[0], &timed.dues[..]), (LinkHealth::Suspected, &[][..]));
+}
+
+#[test]
+fn silence_counts_from_the_first_message_that_gets_no_reply() {
+    let mut timed = Timed::new();
+    timed.run_until(10_000);
+    timed.passes = [false; 2];
+    timed.pair.dials.write(1, false);
+    timed.run_until(11_500);
+    assert_eq!(timed.health()[0], LinkHealth::Connected);
+    timed.run_until(41_000);
+    assert_eq!((timed.attempts[0], &timed.dues[..]), (13_000, &[(40_000, Due::Away(STALE))][..]));
+    timed.passes = [true; 2];
+    timed.run_until(42_000);
+    assert_eq!((timed.dues[1].1, timed.health()), (Due::Back, [LinkHealth::Connected; 2]));
+    assert_eq!(timed.pair.dials.session.claim(at(42_000)), None);
+}
+
+#[test]
+fn an_idle_link_exchanges_two_frames_in_half_a_window() {
+    let mut timed = Timed::new();
+    timed.run_until(301_000);
+    assert_eq!((timed.frames, timed.attempts.len()), (40, 0));
+    // A single message costs its acknowledgement and one early heartbeat.
+    timed.pair.accepts.write(1, false);
+    timed.run_until(310_000);
+    assert_eq!((timed.frames, timed.health()), (44, [LinkHealth::Connected; 2]));
+}
+
+#[test]
+fn a_connection_that_works_in_one_direction_is_replaced() {
+    for passes in [[false, true], [true, false]] {
+        let mut timed = Timed { passes, ..Timed::new() };
+        for second in 1..=7 {
+            timed.pair.accepts.write(1, false);
+            timed.pair.dials.write(1, false);
+            timed.run_until(second * 1_000);
+        }
+        assert_eq!(timed.health(), [LinkHealth::Suspected; 2], "{passes:?}");
+        assert!(timed.pair.dials.session.claim(at(7_000)).is_some(), "{passes:?}");
     }
+}
+
+#[test]
+fn a_peer_that_does_not_read_is_connected_until_a_timeout_passes() {
+    let mut timed = Timed::new();
+    timed.pair.dials.write(1, false);
+    timed.run_until(100);
+    timed.is_reading = false;
+    timed.pair.dials.write(1, false);
+    timed.run_until(60_000);
+    assert_eq!((timed.health(), timed.attempts.len()), ([LinkHealth::Connected; 2], 0));
+    assert!(timed.recovery().on_timeout(at(60_000), WINDOW, STALE));
+    timed.run_until(65_000);
+    assert_eq!(timed.health()[0], LinkHealth::Away);
+    timed.is_reading = true;
+    timed.run_until(66_000);
+    assert_eq!(timed.health()[0], LinkHealth::Connected);
+    assert!(!timed.recovery().on_timeout(at(66_000), WINDOW, STALE), "it has made progress");
 }

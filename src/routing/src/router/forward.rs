@@ -29,6 +29,8 @@ use crate::sublist::Owner;
 pub(super) struct Scope {
     /// The routes' permissions deny its export.
     pub(super) skips_routes: bool,
+    /// It must stay in this cluster.
+    pub(super) skips_gateways: bool,
     /// The leaf node clusters that already have the message.
     pub(super) excluded: Excluded,
 }
@@ -81,9 +83,7 @@ impl Scope {
         }
         let (slot, is_allowed) = match owner {
             Owner::Client(_) | Owner::Import(_) | Owner::Internal(_) => return None,
-            Owner::Gateway(_) | Owner::ShardGateway(..) if !message.origin.may_leave_cluster() => {
-                return None;
-            }
+            Owner::Gateway(_) | Owner::ShardGateway(..) if self.skips_gateways => return None,
             Owner::Shard(shard) | Owner::ShardLeafs(shard, _) | Owner::ShardGateway(shard, _) => {
                 return Some(RemoteTarget::Shard(shard));
             }
@@ -169,7 +169,8 @@ impl Router {
     #[inline(always)]
     pub(super) fn scope(&self, message: &Message<'_>) -> Scope {
         let excluded = self.origins.excluded(message.origin.provenance());
-        Scope { skips_routes: self.skips_routes(message.subject), excluded }
+        let skips_gateways = !message.origin.may_leave_cluster();
+        Scope { skips_routes: self.skips_routes(message.subject), skips_gateways, excluded }
     }
 
     /// Forwards a gateway reply over a route to the requester's server.

@@ -272,13 +272,17 @@ impl Router {
         if let Some(entry) = removed {
             self.balancer.remove(MemberKey::Shared(account, entry));
         }
-        if let Some(added) = &mut self.new_interest
-            && before == 0
-            && after > 0
-        {
-            added.shared.push(key.share());
+        if before == 0 && after > 0 {
+            self.report_new_interest(key);
         }
         (before, after)
+    }
+
+    /// Adds a key to what [`take_new_interest`](Self::take_new_interest) visits.
+    pub(super) fn report_new_interest(&mut self, key: impl AsKey) {
+        if let Some(added) = &mut self.new_interest {
+            added.shared.push(key.share());
+        }
     }
 
     fn update_subscription(
@@ -291,6 +295,9 @@ impl Router {
         let found = self.find_hashed(hash, owner, key);
         let before = found.map_or(0, |id| self.subscriptions[id.index()].weight);
         let weight = update(before);
+        if weight < before {
+            self.away.on_removal(owner);
+        }
         match (found, weight) {
             _ if weight == before => {}
             (Some(id), 0) => {

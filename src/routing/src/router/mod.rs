@@ -18,6 +18,7 @@
 //! The exception is a *proxy*, which stands for the interest of another shard (see `interest`).
 
 mod adapter;
+mod away;
 mod balanced;
 mod cached_publish;
 mod directory;
@@ -60,6 +61,7 @@ use crate::outbound::PendingWatermarks;
 use crate::sublist::{Chosen, Owner, Sublist, SublistStats, Subscription};
 
 pub use adapter::{Adapter, Outlet};
+pub use away::AwayKeys;
 pub use cached_publish::{CachedPublish, Recipient};
 pub use directory::{Directory, Peer};
 pub use interest::{AsKey, InterestKey, WeightedInterest};
@@ -192,6 +194,10 @@ pub enum Origin<'a> {
         route_groups: &'a [u8],
         /// Whether the message was redirected, in which case only the named groups receive it.
         is_redirected: bool,
+        /// Whether the message was redirected, and no other server had done that before.
+        is_first_redirect: bool,
+        /// How many shards have redirected the message.
+        hops: u8,
         /// How the message entered the server.
         provenance: Provenance<'a>,
         /// The publisher, if it is on this shard and has disabled echo.
@@ -272,9 +278,27 @@ impl<'a> Origin<'a> {
         )
     }
 
-    /// Whether the message may go to other clusters.
+    /// Whether the message may go to other clusters. A message from a route may do so only once
+    /// this server has redirected it, because the sender has served the other clusters itself.
     const fn may_leave_cluster(&self) -> bool {
         matches!(self.provenance(), Provenance::Local | Provenance::Leaf(_))
+            || matches!(
+                self,
+                Self::Shard { is_first_redirect: true, provenance: Provenance::Route(_), .. }
+            )
+    }
+
+    /// Like [`may_leave_cluster`](Self::may_leave_cluster), for a message that this shard is about
+    /// to redirect.
+    const fn may_be_redirected_to_cluster(&self) -> bool {
+        self.may_leave_cluster()
+            || (matches!(self.provenance(), Provenance::Route(_)) && self.may_detour())
+    }
+
+    /// Whether no other server has redirected the message. If each server sent it on in search of a
+    /// better member, it could go round in circles.
+    pub(crate) const fn may_detour(&self) -> bool {
+        !self.is_redirected() || matches!(self, Self::Shard { is_first_redirect: true, .. })
     }
 
     /// Whether the message may go to other shards.
@@ -403,6 +427,8 @@ pub struct Router {
     hasher: FixedState,
     /// The subscriptions that stand for the interest of other shards.
     proxies: HashMap<(Owner, AccountId), interest::Proxy, FixedState>,
+    /// The part of the interest whose links are away.
+    away: away::AwayInterest,
     /// Shadow subscriptions for stream imports.
     shadows: shadows::Shadows,
     /// The queue sizes at which a client counts as slow, or is closed.
@@ -465,6 +491,7 @@ impl Router {
             remote_index: SlotIndex::default(),
             hasher: FixedState::with_seed(seed),
             proxies: HashMap::with_hasher(FixedState::with_seed(seed)),
+            away: away::AwayInterest::default(),
             shadows: shadows::Shadows::new(seed),
             marks,
             route_marks: marks,

@@ -15,6 +15,7 @@
 //! of the same tier.
 
 use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::report::LinkHealth;
 use ringmesh_base::subject::{API_QUEUE, Name, RESERVED_QUEUE};
 
 use super::balanced::{is_balanced, service_of};
@@ -23,11 +24,13 @@ use super::forward::{may_cross, may_go_to_leaf};
 use super::publish::Publication;
 use super::{Message, Origin, RemoteTarget, Router, fence, is_named};
 use crate::balance::{MemberKey, Request, Verdict};
-use crate::outbound::LinkTable;
+use crate::outbound::{Link, LinkTable};
 use crate::sublist::{Chosen, Eligible, Groups, Importer, Member, Owner, QueueMatch};
 
 /// How many slow or unauthorized members are tried before a message is dropped.
 const REFUSALS_MAX: usize = 1024;
+/// How many shards pass a message on because all their members are behind impaired links.
+const DETOURS_MAX: u8 = 8;
 
 /// The members that are eligible, given the message's origin.
 #[derive(Clone, Copy)]
@@ -57,36 +60,37 @@ enum Rank {
     Leafs,
     /// The cluster behind this gateway, which may be on another shard.
     Gateway(Owner),
-    /// Members behind links that are suspected or down; see [`is_avoided`].
-    Suspected,
+    /// Members behind this shard's links that are suspected, and then those that are away.
+    Impaired(LinkHealth),
 }
 
 impl Rank {
     /// The tier of a member, other than [`Self::Server`].
     fn of(owner: Owner, links: &LinkTable, group: &Name) -> Self {
-        match owner {
-            Owner::Gateway(_) | Owner::ShardGateway(..) => Self::Gateway(owner),
-            Owner::Route(slot)
-            | Owner::RouteLeafs(slot, _)
-            | Owner::Leaf(slot)
-            | Owner::Import(Importer::Leaf(slot, _))
-                if is_avoided(links, slot, group) =>
-            {
-                Self::Suspected
+        let link = match owner {
+            Owner::Import(Importer::Leaf(slot, _)) => Some(slot),
+            _ => owner.link(),
+        };
+        match (owner, link.map(|slot| health(links, slot, group))) {
+            (_, Some(health @ (LinkHealth::Suspected | LinkHealth::Away))) => {
+                Self::Impaired(health)
             }
-            Owner::Import(Importer::Leaf(..)) => Self::Leafs,
+            (Owner::Gateway(_) | Owner::ShardGateway(..), _) => Self::Gateway(owner),
+            (Owner::Import(Importer::Leaf(..)), _) => Self::Leafs,
             _ if owner.is_leaf() => Self::Leafs,
             _ => Self::Clients,
         }
     }
 }
 
-/// Whether a link is the last choice for a group. The interest of a server that has failed stays
+/// The state of a link as a queue group sees it. The interest of a server that has failed stays
 /// until its link times out or its session ends, and would swallow its share of the messages. A
-/// fence group has one member, and so no choice.
-pub(super) fn is_avoided(links: &LinkTable, link: ConnSlot, group: &Name) -> bool {
-    links.at(link).is_some_and(|link| link.is_suspected || link.is_down())
-        && !fence::is_group(group)
+/// fence group has one member, and so no choice: to it, every link counts as connected.
+pub(super) fn health(links: &LinkTable, link: ConnSlot, group: &Name) -> LinkHealth {
+    match links.at(link).map(Link::health) {
+        Some(health) if health != LinkHealth::Connected && !fence::is_group(group) => health,
+        Some(_) | None => LinkHealth::Connected,
+    }
 }
 
 impl Router {
@@ -105,7 +109,7 @@ impl Router {
         members.filter_map(|member| self.subscriptions.get(member.id.index())).any(|subscription| {
             match subscription.owner {
                 Owner::Internal(id) => id != except,
-                Owner::Route(slot) => !is_avoided(links, slot, RESERVED_QUEUE),
+                Owner::Route(slot) => health(links, slot, RESERVED_QUEUE) == LinkHealth::Connected,
                 owner => matches!(owner, Owner::Shard(_) | Owner::ShardRoutes(_)),
             }
         })
@@ -186,13 +190,12 @@ impl Publication<'_> {
         }
     }
 
-    /// The last resort: finds a member when all eligible members are behind [avoided](is_avoided)
-    /// links.
+    /// Finds a member if all the eligible members are behind links that are suspected or away.
     ///
-    /// Other shards and servers know only how many members this shard's links have, not that the
-    /// links are failing, so they keep sending their share. We give such a message to a client of
-    /// this shard instead, or return `None` so that the caller redirects it. A message is
-    /// redirected only once for this reason, because the links at its next stop may be avoided too.
+    /// Other shards and servers know only how many members this shard's links have, and so keep
+    /// sending their share. Such a message goes to a client of this shard instead, or is left to be
+    /// redirected to a member that may be healthier. The links at its next stop may be impaired
+    /// too, so the number of such detours is limited.
     #[cold]
     fn draw_last(
         &mut self,
@@ -202,30 +205,35 @@ impl Publication<'_> {
         allowed: Allowed,
         random: u64,
     ) -> Option<Selected> {
-        let suspected = Allowed { rank: Rank::Suspected, ..allowed };
-        groups.choose(queue, &self.eligible(suspected, queue, message), random)?;
-        if matches!(message.origin, Origin::Shard { .. } | Origin::Route { .. }) {
-            let here = Allowed { here: true, ..allowed };
-            if let Some(selected) = self.draw(groups, queue, message, here, random) {
-                return Some(selected);
-            }
-            let is_elsewhere = |member| match self.owner(member) {
-                Some(Owner::Route(slot) | Owner::RouteLeafs(slot, _)) => {
-                    !is_avoided(self.links, slot, &queue.name)
-                }
-                Some(
-                    Owner::Shard(_)
-                    | Owner::ShardRoutes(_)
-                    | Owner::ShardLeafs(..)
-                    | Owner::ShardRouteLeafs(..),
-                ) => true,
-                _ => false,
-            };
-            if !message.origin.is_redirected() && groups.others(queue).any(is_elsewhere) {
-                return None;
-            }
+        let tiers = [LinkHealth::Suspected, LinkHealth::Away];
+        let mut tiers =
+            tiers.into_iter().map(|health| Allowed { rank: Rank::Impaired(health), ..allowed });
+        let last = tiers.find(|tier| {
+            groups.choose(queue, &self.eligible(*tier, queue, message), random).is_some()
+        })?;
+        let origin = &message.origin;
+        let may_detour = match *origin {
+            Origin::Shard { hops, .. } => hops < DETOURS_MAX && origin.may_detour(),
+            Origin::Route { .. } => origin.may_detour(),
+            _ => return self.draw(groups, queue, message, last, random),
+        };
+        let here = Allowed { here: true, ..allowed };
+        if let Some(selected) = self.draw(groups, queue, message, here, random) {
+            return Some(selected);
         }
-        self.draw(groups, queue, message, suspected, random)
+        let is_connected = |slot| health(self.links, slot, &queue.name) == LinkHealth::Connected;
+        let is_elsewhere = |member| match self.owner(member) {
+            Some(Owner::Route(slot) | Owner::RouteLeafs(slot, _)) => is_connected(slot),
+            Some(Owner::Gateway(slot)) => {
+                origin.may_be_redirected_to_cluster() && is_connected(slot)
+            }
+            Some(Owner::ShardGateway(..)) => origin.may_be_redirected_to_cluster(),
+            owner => owner.is_some_and(Owner::is_on_other_shard),
+        };
+        if may_detour && groups.others(queue).any(is_elsewhere) {
+            return None;
+        }
+        self.draw(groups, queue, message, last, random)
     }
 
     /// Finds the nearest other cluster that has a member.
@@ -394,7 +402,9 @@ impl Publication<'_> {
                         Some(&queue.name),
                     )
             }
-            Owner::Gateway(slot) => may_cross(self.links, slot, message),
+            Owner::Gateway(slot) => {
+                allowed.here && !self.scope.skips_gateways && may_cross(self.links, slot, message)
+            }
             // A closed route can still match, because removing its interest takes several turns.
             Owner::Route(slot) | Owner::RouteLeafs(slot, _) => {
                 allowed.routes && self.links.is_open(slot)

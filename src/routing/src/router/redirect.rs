@@ -8,10 +8,11 @@
 //! Subscribers outside the group have already had their copy; see [`Plain::Served`].
 
 use ringmesh_base::ids::{ConnSlot, ShardSet};
+use ringmesh_base::report::LinkHealth;
 use ringmesh_base::subject::Name;
 
-use super::forward::{Audience, Plain};
-use super::queue_group::is_avoided;
+use super::forward::{Audience, Plain, Scope};
+use super::queue_group::health;
 use super::{Delivery, Message, RemoteTarget, Router};
 use crate::outbound::LinkTable;
 use crate::sublist::{Eligible, Member, Owner};
@@ -20,8 +21,8 @@ use crate::sublist::{Eligible, Member, Owner};
 /// drawback comes first. The smallest value is preferred.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Drawbacks {
-    /// The message may be lost there.
-    is_avoided: bool,
+    /// The message may be late or lost there.
+    health: LinkHealth,
     /// The target is a nats-server with subscribers outside the group, which would get the message
     /// a second time.
     repeats: bool,
@@ -50,7 +51,7 @@ impl Router {
         is_candidate: impl Fn(RemoteTarget) -> bool,
     ) -> Option<RemoteTarget> {
         let random = self.random.u64(..);
-        let scope = self.scope(message);
+        let scope = self.redirect_scope(message);
         let (matches, groups) = self.sublists[message.account].search(message.subject);
         let queue = matches.queues.iter().find(|queue| *queue.name == *group)?;
         // This shard has members, but none took the message, for example because their permissions
@@ -62,14 +63,19 @@ impl Router {
         let owner = |member: Member| Some(self.subscriptions.get(member.id.index())?.owner);
         let repeats = |slot: ConnSlot| {
             links.at(slot).is_some_and(|link| !link.kind.supports_queues_only())
-                && matches.plain.iter().any(|plain| owner(*plain).and_then(link_of) == Some(slot))
+                && matches
+                    .plain
+                    .iter()
+                    .any(|plain| owner(*plain).and_then(Owner::link) == Some(slot))
         };
         let assess = |member| {
             let owner = owner(member)?;
             let target = scope.target(links, owner, message, Some(group))?;
             let drawbacks = Drawbacks {
-                is_avoided: link_of(owner).is_some_and(|slot| is_avoided(links, slot, group)),
-                repeats: link_of(owner).is_some_and(repeats),
+                health: owner
+                    .link()
+                    .map_or(LinkHealth::Connected, |slot| health(links, slot, group)),
+                repeats: owner.link().is_some_and(repeats),
                 is_gateway: matches!(owner, Owner::Gateway(_) | Owner::ShardGateway(..)),
             };
             is_candidate(target).then_some((drawbacks, target))
@@ -85,6 +91,11 @@ impl Router {
         Some(target)
     }
 
+    fn redirect_scope(&self, message: &Message<'_>) -> Scope {
+        let skips_gateways = !message.origin.may_be_redirected_to_cluster();
+        Scope { skips_gateways, ..self.scope(message) }
+    }
+
     /// The other shards that have a member of a queue group, and may get a redirected message.
     pub fn shards_with_members(
         &mut self,
@@ -92,7 +103,7 @@ impl Router {
         message: &Message<'_>,
         group: &Name,
     ) -> ShardSet {
-        let scope = self.scope(message);
+        let scope = self.redirect_scope(message);
         let (matches, groups) = self.sublists[message.account].search(message.subject);
         let queue = matches.queues.iter().find(|queue| *queue.name == *group);
         let queue = queue.filter(|queue| {
@@ -106,18 +117,5 @@ impl Router {
             }
         };
         queue.into_iter().flat_map(|queue| groups.others(queue)).filter_map(shard).collect()
-    }
-}
-
-/// The link of this shard that leads to the server of a remote subscription.
-const fn link_of(owner: Owner) -> Option<ConnSlot> {
-    if let Owner::Route(slot)
-    | Owner::RouteLeafs(slot, _)
-    | Owner::Leaf(slot)
-    | Owner::Gateway(slot) = owner
-    {
-        Some(slot)
-    } else {
-        None
     }
 }

@@ -132,6 +132,10 @@ impl Router {
         let origin = template.origin;
         let skips_routes = !origin.may_leave() || self.skips_routes(template.subject);
         let crosses = |slot| crosses_gateway(links, slot, template.account, template.subject);
+        // The pipeline decides whether a request for links that are away gets status 503.
+        if template.reply.is_some() && self.is_only_away(template.account, template.subject) {
+            return false;
+        }
         let matches = self.sublists[template.account].matches(template.subject);
         // A client's message needs a member drawn for each queue group. A message from a route or
         // another shard names no group here, so groups can be ignored, except for a stream's fence

@@ -138,6 +138,15 @@ impl Groups {
         self.name(hashing, name).is_some_and(|name| self.group(node, name).is_some())
     }
 
+    /// The total weight of the group with this name at a node. Its clients count as 1 together.
+    pub(super) fn weight_at(&self, hashing: &Hashing, node: u32, name: &[u8]) -> u64 {
+        let group = self.name(hashing, name).and_then(|name| self.group(node, name));
+        group.map_or(0, |group| {
+            let members = &self.groups[group as usize].members;
+            u64::from(members.has_clients()) + super::total_weight(members.others().iter().copied())
+        })
+    }
+
     pub(super) fn members_mut(
         &mut self,
         hashing: &Hashing,

@@ -47,6 +47,10 @@ pub struct Member {
     pub weight: u32,
 }
 
+fn total_weight(members: impl Iterator<Item = Member>) -> u64 {
+    members.map(|member| u64::from(member.weight)).sum()
+}
+
 /// A subscription's queue group membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QueueMembership<'a> {
@@ -379,7 +383,7 @@ impl Sublist {
     }
 
     /// Invalidates the cached results that `filter` matches, and few others.
-    fn invalidate_matching(&mut self, filter: &[u8]) {
+    pub(crate) fn invalidate_matching(&mut self, filter: &[u8]) {
         self.generation += 1;
         match filter {
             [b'*' | b'>'] | [b'*', b'.', ..] => self.cache.invalidate_all(),
@@ -424,11 +428,30 @@ impl Sublist {
             || self.has_shared(filter, Some(name))
     }
 
+    /// The total weight of the subscriptions that match `subject`. The clients of one queue group
+    /// count as 1 together.
+    pub(crate) fn matching_weight(&mut self, subject: &[u8]) -> u64 {
+        let (matches, groups) = self.search(subject);
+        let clients = matches.queues.iter().filter(|queue| groups.has_clients(queue)).count();
+        let others = matches.queues.iter().flat_map(|queue| groups.others(queue));
+        clients as u64 + total_weight(matches.plain.iter().copied().chain(others))
+    }
+
+    /// Like [`matching_weight`](Self::matching_weight), for exactly this filter and queue group.
+    pub(crate) fn exact_weight(&self, filter: &[u8], queue: Option<&[u8]>) -> u64 {
+        let here = self.trie.find(&self.hashing, filter).map_or(0, |node| match queue {
+            None => total_weight(self.trie.node(node).plain.as_slice().iter().copied()),
+            Some(name) => self.groups.weight_at(&self.hashing, node, name),
+        });
+        let shared = self.groups.shared.iter();
+        here + total_weight(shared.flat_map(|shared| shared.members(&self.hashing, filter, queue)))
+    }
+
     fn has_shared(&self, filter: &[u8], queue: Option<&[u8]>) -> bool {
         self.groups
             .shared
             .as_ref()
-            .is_some_and(|shared| shared.contains(&self.hashing, filter, queue))
+            .is_some_and(|shared| shared.members(&self.hashing, filter, queue).next().is_some())
     }
 
     /// How many members are in the table.

@@ -104,6 +104,20 @@ impl Owner {
         }
     }
 
+    /// The link of this shard that leads to the server of a remote subscription.
+    #[must_use]
+    pub const fn link(self) -> Option<ConnSlot> {
+        if let Self::Route(slot)
+        | Self::RouteLeafs(slot, _)
+        | Self::Leaf(slot)
+        | Self::Gateway(slot) = self
+        {
+            Some(slot)
+        } else {
+            None
+        }
+    }
+
     /// Whether the owner is behind the route in this slot.
     #[must_use]
     pub fn is_behind(self, route: ConnSlot) -> bool {

@@ -12,6 +12,8 @@ use ringmesh_routing::outbound::Closing;
 use crate::Engine;
 use crate::ShardCommand;
 use crate::drivers::Reloader;
+use crate::handshake::dial::Target;
+use crate::resume::Destination;
 
 impl Engine {
     pub(crate) fn on_command(&mut self, command: ShardCommand) {
@@ -50,16 +52,20 @@ impl Engine {
             ShardCommand::ResignJetStream => self.jetstream().resign_jetstream(),
             ShardCommand::StopJetStream(done) => self.jetstream().stop_jetstream(done),
             ShardCommand::JetStreamPeers(peers) => self.jetstream().set_jetstream_peers(peers),
-            ShardCommand::DialHub { dial, address, hub } => {
-                self.dialer().dial_hub(dial, address, hub)
+            ShardCommand::DialHub { dial, address, hub, resumes } => {
+                let target = Target::Hub(hub);
+                self.dialer().dial(dial, Destination { address, tls_name: None, target }, resumes);
             }
             ShardCommand::AdoptHub { connection, hub, resumes } => {
                 self.reader().adopt_hub(*connection, hub, resumes);
             }
-            ShardCommand::RedialFailed(session) => self.conns.on_unreachable(session),
+            ShardCommand::RedialFailed(session) => {
+                self.conns.on_attempt_failed(session, self.cx.now)
+            }
             ShardCommand::CloseHub { index } => self.closer().close_hub(index),
-            ShardCommand::DialGateway { dial, address, cluster } => {
-                self.dialer().dial_gateway(dial, address, cluster);
+            ShardCommand::DialGateway { dial, address, cluster, resumes } => {
+                let target = Target::Cluster(cluster);
+                self.dialer().dial(dial, Destination { address, tls_name: None, target }, resumes);
             }
             ShardCommand::Route(command) => {
                 if let Err((slot, end)) = self.route().on_command(command) {

@@ -120,6 +120,8 @@ pub enum ShardCommand {
         address: SocketAddr,
         /// The remote's options.
         hub: Arc<Hub>,
+        /// The link that is away, if the dial is to look for its peer or for a replacement.
+        resumes: Option<Token>,
     },
     /// Starts a leaf node connection that the control plane has made.
     AdoptHub {
@@ -145,6 +147,8 @@ pub enum ShardCommand {
         address: SocketAddr,
         /// The remote gateway's options.
         cluster: Arc<RemoteCluster>,
+        /// The link that is away, if the dial is to look for its peer or for a replacement.
+        resumes: Option<Token>,
     },
     /// An operation of the internal client.
     Internal(InternalCommand),

@@ -86,52 +86,23 @@ impl Dial {
 }
 
 impl Dialer<'_> {
-    pub(crate) fn dial(&mut self, id: u64, address: SocketAddr, tls_name: Option<String>) {
-        self.begin_dial(Dial {
-            id,
-            address,
-            tls_name,
-            target: Target::Route,
-            timed_out: false,
-            session: None,
-        });
-    }
-
-    pub(crate) fn dial_gateway(&mut self, id: u64, address: SocketAddr, to: Arc<RemoteCluster>) {
-        let target = Target::Cluster(to);
-        self.begin_dial(Dial {
-            id,
-            address,
-            tls_name: None,
-            target,
-            timed_out: false,
-            session: None,
-        });
-    }
-
-    pub(crate) fn dial_hub(&mut self, id: u64, address: SocketAddr, hub: Arc<Hub>) {
-        let target = Target::Hub(hub);
-        self.begin_dial(Dial {
-            id,
-            address,
-            tls_name: None,
-            target,
-            timed_out: false,
-            session: None,
-        });
+    /// Dials for the control plane. `session` is a link that is away, if the purpose of the dial is
+    /// to find its peer at another URL, or else a replacement.
+    pub(crate) fn dial(&mut self, id: u64, destination: Destination, session: Option<Token>) {
+        let Destination { address, tls_name, target } = destination;
+        self.begin_dial(Dial { id, address, tls_name, target, timed_out: false, session });
     }
 
     /// Dials the peer of a resumable session.
     pub(crate) fn dial_for_session(&mut self, session: Token, destination: Destination) {
-        let Destination { address, tls_name, target } = destination;
-        if let Target::Hub(hub) = &target
+        if let Target::Hub(hub) = &destination.target
             && hub.is_proxied
         {
             let event = HubEvent::Redial { session };
             return self.cx.emit(ShardEvent::Hub { index: hub.index, event });
         }
-        let (id, session) = (self.cx.random.u64(..), Some(session));
-        self.begin_dial(Dial { id, address, tls_name, target, timed_out: false, session });
+        let id = self.cx.random.u64(..);
+        self.dial(id, destination, Some(session));
     }
 
     fn begin_dial(&mut self, dial: Dial) {
@@ -157,7 +128,7 @@ impl Dialer<'_> {
             dial.timed_out = true;
             self.conns.ops.push((token, Op::CancelConnect));
             match dial.session {
-                Some(session) => self.conns.on_unreachable(session),
+                Some(session) => self.conns.on_attempt_failed(session, self.cx.now),
                 None => self.cx.emit(dial.failed("i/o timeout")),
             }
         }
@@ -203,7 +174,10 @@ impl Handshaker<'_> {
             }
             Err(_) if dial.timed_out => {}
             Err(error) => match session {
-                Some(session) => self.closer().on_dial_failed(session, error),
+                Some(session) if error == Errno::REFUSED => {
+                    self.conns.on_attempt_refused(session, self.cx.now);
+                }
+                Some(session) => self.conns.on_attempt_failed(session, self.cx.now),
                 None => self.cx.emit(dial.failed(&format!("connect: {error}"))),
             },
         }

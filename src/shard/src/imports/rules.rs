@@ -10,6 +10,7 @@ use ringmesh_routing::router::Message;
 
 use super::jetstream_import::{PREFIX, is_imported};
 use super::responses::ImportedRequest;
+use super::service_import::Hop;
 
 /// The prefix of JetStream advisories and metrics.
 const ADVISORIES: &[u8] = b"$JS.EVENT.";
@@ -71,6 +72,23 @@ impl<'a> ImportRules<'a> {
     pub(super) fn imports_service(self, account: AccountId, subject: &[u8]) -> bool {
         let mut services = self.options.accounts.get(account).services.iter();
         services.any(|service| subject::matches(service.local().as_bytes(), subject))
+    }
+
+    /// Whether the import that is being applied at `hop` is the only way for a request to reach a
+    /// service.
+    pub(super) fn is_only_service(
+        self,
+        request: &Message<'_>,
+        hop: &Hop,
+        next: &Message<'_>,
+    ) -> bool {
+        let imports = |account, subject: &[u8]| {
+            let services = self.options.accounts.get(account).services.iter();
+            services.filter(|service| subject::matches(service.local().as_bytes(), subject)).count()
+        };
+        imports(request.account, request.subject) <= 1
+            && imports(hop.account, &hop.subject) == 1
+            && imports(next.account, next.subject) == 0
     }
 
     /// The subject that `$JS.<own domain>.API.…` stands for; `None` for other subjects.

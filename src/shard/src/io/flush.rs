@@ -15,7 +15,6 @@ use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::EngineOptions;
 use ringmesh_ring::{Batch, Errno, Op, SendMode, Socket, TcpStats, Time, Token, ZeroCopy};
 use ringmesh_routing::outbound::{Closing, Link, SendState};
-use ringmesh_routing::resume::Loss;
 
 use crate::drivers::Writer;
 use crate::io::evict;
@@ -208,6 +207,10 @@ impl Writer<'_> {
         if mode != SendMode::Try {
             self.conns.timers.watch_progress(token, link, &self.cx.options, self.cx.now);
         }
+        if link.resumable.is_some() {
+            // The peer owes an acknowledgement from now on.
+            self.conns.set_session_timer(slot, self.cx.now);
+        }
     }
 
     /// Defers the choice of the next batch until the socket is writable.
@@ -308,11 +311,7 @@ impl Writer<'_> {
     }
 
     fn send_failed(&mut self, slot: ConnSlot, error: Errno) {
-        // `EPIPE` means that the peer had already closed its end, rather than that the network
-        // failed.
-        let loss =
-            Loss { reason: CloseReason::WriteError, is_orderly: error == Errno::BROKEN_PIPE };
-        if self.keeper().on_connection_lost(slot, loss) {
+        if self.keeper().on_connection_lost(slot, CloseReason::WriteError) {
             return;
         }
         if let Some((link, pool)) = self.conns.links.with_pool(slot) {

@@ -81,11 +81,14 @@ impl Reader<'_> {
             return;
         }
         link.receive_mode = link.receive_mode.after(bytes.len());
+        let is_wrapped = !matches!(link.wire, Wire::Plaintext);
+        let has_turned_bulk =
+            link.receive == ReceiveState::Continuous && link.receive_mode != ReceiveMode::Light;
         if let Some(session) = &mut link.resumable {
             session.on_input(self.cx.now);
+            self.conns.set_session_timer(slot, self.cx.now);
         }
-        let is_wrapped = !matches!(link.wire, Wire::Plaintext);
-        if link.receive == ReceiveState::Continuous && link.receive_mode != ReceiveMode::Light {
+        if has_turned_bulk {
             // The connection has turned out to send a lot. Cancel its multishot receive, which is
             // then armed again as a one-shot bulk receive.
             self.conns.stop_receiving(slot);

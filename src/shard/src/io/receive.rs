@@ -12,7 +12,6 @@ use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_ring::{EndReason, Op, Token};
 use ringmesh_routing::outbound::{Closing, ReceiveMode, ReceiveState};
-use ringmesh_routing::resume::Loss;
 
 use crate::drivers::Reader;
 use crate::owners::Connections;
@@ -95,7 +94,7 @@ impl Reader<'_> {
         self.closer().log_failed_dial(slot, "closed by the remote side");
         let failure = self.conns.sessions.publisher(slot).and_then(|publisher| publisher.failure);
         let reason = failure.unwrap_or(CloseReason::ClientClosed);
-        if !self.keeper().on_connection_lost(slot, Loss { reason, is_orderly: failure.is_none() }) {
+        if !self.keeper().on_connection_lost(slot, reason) {
             self.closer().close(slot, reason.into());
         }
     }

@@ -279,7 +279,12 @@ impl Pipeline<'_> {
             is_imported = !imported.has_no_recipient();
             shards = imported.shards;
         }
-        let delivery = self.deliver(stages.token, wants_responders && !is_imported, message);
+        let needs_responder = wants_responders && !is_imported;
+        let delivery = if needs_responder && self.is_refused(slot, message, message) {
+            Delivery::default()
+        } else {
+            self.deliver(stages.token, needs_responder, message)
+        };
         if is_client && !is_imported && delivery.has_no_recipient() {
             self.on_no_subscriber(slot, wants_responders, message);
         }

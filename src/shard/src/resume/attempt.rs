@@ -4,17 +4,18 @@ use std::time::Duration;
 
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::peer::FailoverEvent;
 use ringmesh_conn::route::Redial;
 use ringmesh_conn::{Disconnect, Timer};
 use ringmesh_proto::resume::{self, Claim, Request, SessionLine};
 use ringmesh_proto::route::{self, RouteOp, Step};
 use ringmesh_proto::route_info::RouteConnect;
 use ringmesh_ring::socket::UNIX_PEER;
-use ringmesh_ring::{Errno, Token};
+use ringmesh_ring::{Time, Token};
 
 use super::session_of;
 use super::state::{Attempt, Destination, Stage};
-use crate::drivers::{Closer, Resumer};
+use crate::drivers::Resumer;
 use crate::handshake::dial::Target;
 use crate::owners::{Connections, Context};
 
@@ -51,7 +52,7 @@ impl Resumer<'_> {
         };
         match (stage, op) {
             (Stage::AwaitingInfo, RouteOp::Info(json)) => {
-                let claim = self.on_info(session, json).ok_or(ABANDON)?;
+                let claim = self.on_info(slot, session, json).ok_or(ABANDON)?;
                 self.set_stage(slot, Stage::Claimed);
                 self.send_connect(slot, ConnSlot::of(session), claim, &op)?;
             }
@@ -82,14 +83,39 @@ impl Resumer<'_> {
         }
     }
 
-    /// Checks who has answered. Returns the claim to send, if the attempt is to go on.
-    fn on_info(&mut self, session: Token, json: &[u8]) -> Option<Claim> {
+    /// Checks who has answered an `attempt`. Returns the claim to send, if the attempt is to go on.
+    fn on_info(&mut self, attempt: ConnSlot, session: Token, json: &[u8]) -> Option<Claim> {
         let slot = ConnSlot::of(session);
         if self.peer_id(slot)? != resume::server_id(json)? {
-            self.closer().on_peer_gone(session, "another server has taken the peer's place");
+            self.on_other_server(attempt, slot);
+            return None;
+        }
+        // Two URLs may lead to the peer. If both attempts were admitted, the responses could
+        // arrive in the wrong order.
+        let mut attempts = self.conns.resumptions.attempts.values();
+        if attempts.any(|other| other.session == session && other.stage != Stage::AwaitingInfo) {
             return None;
         }
         session_of(&mut self.conns.links, slot)?.claim(self.cx.now)
+    }
+
+    /// Handles an attempt that has reached another server than the peer of the link in `slot`.
+    fn on_other_server(&mut self, attempt: ConnSlot, slot: ConnSlot) {
+        let Some(session) = session_of(&mut self.conns.links, slot) else { return };
+        if !session.recovery.on_other_server(self.cx.now) {
+            return;
+        }
+        let url = match &self.conns.resumptions.destinations[&attempt].target {
+            Target::Hub(hub) => hub.url.clone(),
+            Target::Cluster(cluster) => cluster.url.clone(),
+            // A route has one address only, so its peer needs no head start.
+            Target::Route => {
+                let why = "another server has taken the peer's place";
+                return self.closer().give_up(slot, CloseReason::ClientClosed, why);
+            }
+        };
+        self.closer().tell_dialler(slot, FailoverEvent::Answered { url });
+        self.conns.set_session_timer(slot, self.cx.now);
     }
 
     /// The server id of a session's peer.
@@ -131,24 +157,6 @@ impl Resumer<'_> {
     }
 }
 
-impl Closer<'_> {
-    /// Handles a dial that has failed.
-    pub(crate) fn on_dial_failed(&mut self, session: Token, error: Errno) {
-        self.conns.on_unreachable(session);
-        if error == Errno::REFUSED {
-            self.on_peer_gone(session, "the peer refuses connections");
-        }
-    }
-
-    /// Ends a session whose peer is not at its address any more, unless the session still has a
-    /// connection. The peer may only have closed its listener, or be one of several behind a proxy.
-    fn on_peer_gone(&mut self, session: Token, why: &str) {
-        if self.conns.links.get_mut(session).is_some_and(|link| link.is_down()) {
-            self.give_up(ConnSlot::of(session), CloseReason::ClientClosed, why);
-        }
-    }
-}
-
 impl Connections {
     /// Records a connection that this server has dialled, for the control plane or for a `session`.
     /// Returns whether its CONNECT should ask for a new session.
@@ -162,6 +170,7 @@ impl Connections {
         let slot = ConnSlot::of(token);
         if let Some(session) = session {
             self.resumptions.attempts.insert(slot, Attempt { session, stage: Stage::AwaitingInfo });
+            self.resumptions.destinations.insert(slot, destination);
             self.timers.schedule(cx.now + HANDSHAKE_TIMEOUT, token, Timer::ResumeAttempt);
             return false;
         }
@@ -173,24 +182,24 @@ impl Connections {
         true
     }
 
-    /// Ends an attempt whose dial has failed.
-    pub(crate) fn on_unreachable(&mut self, session: Token) {
+    /// Ends an attempt whose dial was refused.
+    pub(crate) fn on_attempt_refused(&mut self, session: Token, now: Time) {
         if self.links.is_live(session)
             && let Some(session) = session_of(&mut self.links, ConnSlot::of(session))
         {
-            session.on_unreachable();
+            session.recovery.on_refusal(now);
         }
-        self.on_attempt_failed(session);
+        self.on_attempt_failed(session, now);
     }
 
-    /// Lets a session make its next attempt.
-    pub(crate) fn on_attempt_failed(&mut self, session: Token) {
+    /// Lets a session make its next attempt, unless it has ended meanwhile.
+    pub(crate) fn on_attempt_failed(&mut self, session: Token, now: Time) {
         let slot = ConnSlot::of(session);
         if self.links.is_live(session)
             && let Some(session) = session_of(&mut self.links, slot)
         {
-            session.on_attempt_failed();
-            self.set_session_timer(slot);
+            session.recovery.on_attempt_ended();
+            self.set_session_timer(slot, now);
         }
     }
 }

@@ -5,57 +5,69 @@ use std::time::Duration;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::{Disconnect, Timer};
-use ringmesh_ring::Token;
-use ringmesh_routing::resume::{Due, Loss};
+use ringmesh_ring::{Time, Token};
+use ringmesh_routing::resume::Due;
 
 use super::state::Stage;
 use super::{log, session_of};
 use crate::drivers::{Closer, Resumer, SessionKeeper};
 use crate::owners::Connections;
 
+/// What a missed write deadline or PING limit means for a link.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Timeout {
+    /// The link has no session, so the caller must close it.
+    Closes,
+    /// The link goes away instead.
+    GoesAway,
+    /// The link is away already, or its peer is making progress.
+    Ignored,
+}
+
 impl SessionKeeper<'_> {
     /// Handles a socket that has failed or ended. Returns whether its link stays, to be resumed.
-    pub(crate) fn on_connection_lost(&mut self, slot: ConnSlot, loss: Loss) -> bool {
+    pub(crate) fn on_connection_lost(&mut self, slot: ConnSlot, reason: CloseReason) -> bool {
         let session = session_of(&mut self.conns.links, slot);
         let Some(session) = session.filter(|session| session.can_resume()) else { return false };
-        if session.on_loss(self.cx.now, loss) {
-            let (reason, window) = (loss.reason, session.window());
-            log(
-                self.cx,
-                self.conns,
-                slot,
-                format_args!("Connection interrupted: {reason}; resuming for {window:?}"),
-            );
+        if session.recovery.on_loss(self.cx.now, reason) {
+            log(self.cx, self.conns, slot, format_args!("Connection interrupted: {reason}"));
         }
-        // Publishers that wait for the link need not any more.
-        self.flow.backpressure.note_progress();
-        self.conns.links.touch(slot);
-        self.conns.set_session_timer(slot);
+        self.conns.set_session_timer(slot, self.cx.now);
         true
     }
 }
 
 impl Resumer<'_> {
-    /// Sends a heartbeat, dials or gives up, whichever is due.
+    /// Sends an acknowledgement or a heartbeat, dials, or advances a fault, whichever is due.
     pub(crate) fn on_timer(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
-        let is_reading = self.conns.links.at(slot).is_some_and(|link| link.is_receiving());
+        let is_reading =
+            self.conns.links.at(slot).is_some_and(|link| link.is_receiving() || link.is_down());
+        // The link may be closing.
         let Some(session) = session_of(&mut self.conns.links, slot) else { return };
-        if !is_reading {
-            session.on_input(self.cx.now);
-        }
-        let due = session.on_timer(self.cx.now);
+        let due = session.on_timer(self.cx.now, is_reading);
+        let window = session.window();
         if session.has_work() {
             self.conns.links.touch(slot);
         }
         match due {
             Some(Due::Attempt) => self.dial(token),
+            Some(Due::Away(reason)) => {
+                let text =
+                    format_args!("Peer is away: {reason}; keeping its messages for {window:?}");
+                log(self.cx, self.conns, slot, text);
+                self.closer().announce_away(slot, Some(reason));
+            }
+            Some(Due::Back) => {
+                log(self.cx, self.conns, slot, format_args!("Peer is back"));
+                self.closer().announce_away(slot, None);
+            }
             Some(Due::Expiry(reason)) => {
                 self.closer().give_up(slot, reason, "the peer has not come back")
             }
             None => {}
         }
-        self.conns.set_session_timer(slot);
+        self.conns.set_session_timer(slot, self.cx.now);
     }
 }
 
@@ -69,22 +81,22 @@ impl Closer<'_> {
     }
 
     /// Forgets a closing connection of any kind. If it has a session, that ends with it.
-    pub(crate) fn end_resumable(&mut self, slot: ConnSlot, reason: CloseReason) {
+    pub(crate) fn end_resumable(&mut self, slot: ConnSlot) {
         self.conns.resumptions.accepted.remove(&slot);
         self.conns.resumptions.destinations.remove(&slot);
         if let Some(attempt) = self.conns.resumptions.attempts.remove(&slot)
             && !matches!(attempt.stage, Stage::Admitted { .. })
         {
-            self.conns.on_attempt_failed(attempt.session);
+            self.conns.on_attempt_failed(attempt.session, self.cx.now);
+        }
+        if self.conns.is_away(slot) {
+            self.subscriptions().set_away(slot, None);
         }
         let token = self.conns.links.token(slot);
         let Some(link) = self.conns.links.at_mut(slot) else { return };
         let pending = link.pending_bytes();
         let Some(session) = &mut link.resumable else { return };
-        let has_timed_out =
-            matches!(reason, CloseReason::StaleConnection | CloseReason::SlowConsumerWriteDeadline);
-        let is_abandoned =
-            session.can_resume() && (session.outage_since().is_some() || has_timed_out);
+        let is_abandoned = session.can_resume() && session.recovery.fault_since().is_some();
         let bytes = pending + session.unacknowledged_bytes();
         session.end();
         if is_abandoned {
@@ -109,15 +121,31 @@ impl Closer<'_> {
 }
 
 impl Connections {
-    /// Whether a link must stay open although a timeout has passed, after it has `waited` this long.
-    pub(crate) fn excuses(&self, slot: ConnSlot, waited: Duration) -> bool {
-        let session = self.links.at(slot).and_then(|link| link.resumable.as_deref());
-        session.is_some_and(|session| session.excuses(waited))
+    /// Whether a connection is a link that is away.
+    pub(crate) fn is_away(&self, slot: ConnSlot) -> bool {
+        self.links.at(slot).is_some_and(|link| link.is_away())
     }
 
-    pub(super) fn set_session_timer(&mut self, slot: ConnSlot) {
-        if let Some(at) = session_of(&mut self.links, slot).and_then(|session| session.take_timer())
-        {
+    /// Handles a link that has missed its last write deadline or PING. `interval` is the length of
+    /// that deadline, or the time between two PINGs.
+    pub(crate) fn time_out(
+        &mut self,
+        slot: ConnSlot,
+        now: Time,
+        interval: Duration,
+        reason: CloseReason,
+    ) -> Timeout {
+        let session = session_of(&mut self.links, slot).filter(|session| session.can_resume());
+        let Some(session) = session else { return Timeout::Closes };
+        let goes_away = session.recovery.on_timeout(now, interval, reason);
+        self.set_session_timer(slot, now);
+        if goes_away { Timeout::GoesAway } else { Timeout::Ignored }
+    }
+
+    /// Schedules the next timer of a link's session, if it has one.
+    pub(crate) fn set_session_timer(&mut self, slot: ConnSlot, now: Time) {
+        let session = session_of(&mut self.links, slot);
+        if let Some(at) = session.and_then(|session| session.take_timer(now)) {
             self.timers.schedule(at, self.links.token(slot), Timer::Resume);
         }
     }

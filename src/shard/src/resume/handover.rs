@@ -12,7 +12,7 @@ use ringmesh_proto::resume::Request;
 use ringmesh_ring::{Direction, Op, OwnedSocket};
 use ringmesh_routing::mailbox::{ListenerKind, ShardMessage};
 use ringmesh_routing::outbound::{Closing, Link};
-use ringmesh_routing::resume::{Connection, Handover, Loss, PeerIdentity, Refusal};
+use ringmesh_routing::resume::{Connection, Handover, PeerIdentity, Refusal};
 
 use super::session_of;
 use super::state::{Arriving, Attempt, Leaving, Purpose, Stage};
@@ -107,7 +107,9 @@ impl Resumer<'_> {
                 },
                 // The connection has failed meanwhile.
                 None => match leaving.purpose {
-                    Purpose::Dialled { session, .. } => self.conns.on_attempt_failed(session),
+                    Purpose::Dialled { session, .. } => {
+                        self.conns.on_attempt_failed(session, self.cx.now)
+                    }
                     Purpose::Accepted { .. } => {}
                 },
             }
@@ -173,8 +175,7 @@ impl Resumer<'_> {
 
     /// Gives up the old connection of a session, which may not have failed on this side.
     fn arrive(&mut self, slot: ConnSlot, arriving: Arriving) {
-        let loss = Loss { reason: CloseReason::StaleConnection, is_orderly: false };
-        if !self.keeper().on_connection_lost(slot, loss) {
+        if !self.keeper().on_connection_lost(slot, CloseReason::StaleConnection) {
             return self.conns.close_socket(self.cx, arriving.connection.socket);
         }
         if let Some(link) = self.conns.links.at(slot) {
@@ -222,6 +223,6 @@ impl Resumer<'_> {
         if !self.conns.sessions.is_behind(slot) {
             self.conns.arm(slot);
         }
-        self.conns.set_session_timer(slot);
+        self.conns.set_session_timer(slot, now);
     }
 }

@@ -15,11 +15,14 @@
 //!  frames  ◀═════════════════════ `stream` ═══════▶ frames
 //! ```
 //!
+//! If that takes too long, the link goes `away`.
+//!
 //! On both sides the new connection begins as an ordinary one, with a slot and a session of its
 //! own, so it passes the same TLS and WebSocket handshakes and the same checks as any other. That
 //! session then closes with the reason `SessionResumed`, and only its socket and transport live on.
 
 mod attempt;
+mod away;
 mod fault;
 mod handover;
 mod state;
@@ -31,6 +34,7 @@ use ringmesh_base::ids::ConnSlot;
 use ringmesh_routing::outbound::LinkTable;
 use ringmesh_routing::resume::Resumable;
 
+pub(crate) use fault::Timeout;
 pub(crate) use state::{Destination, Resumptions};
 
 use crate::owners::{Connections, Context};

@@ -16,7 +16,7 @@ use crate::handshake::dial::Target;
 pub(crate) struct Resumptions {
     /// The accepted connections whose CONNECT has asked for a session.
     pub(super) accepted: BTreeMap<ConnSlot, Accepted>,
-    /// Where each session dials or probes.
+    /// Where each session dials or probes, and where each attempt has dialled.
     pub(super) destinations: BTreeMap<ConnSlot, Destination>,
     /// The connections that were dialled for a session, and are in their handshake.
     pub(super) attempts: BTreeMap<ConnSlot, Attempt>,

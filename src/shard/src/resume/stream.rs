@@ -6,7 +6,7 @@ use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::Disconnect;
 use ringmesh_proto::resume::{Introduction, Request, Secret, SessionLine, Ticket};
-use ringmesh_routing::resume::{Resumable, Role, SessionError};
+use ringmesh_routing::resume::{Recovery, Resumable, Role, SessionError};
 
 use super::state::{Accepted, Destination};
 use super::{log, session_of};
@@ -42,11 +42,16 @@ impl SessionKeeper<'_> {
     }
 
     fn start_output(&mut self, slot: ConnSlot, role: Role, ticket: Ticket) {
-        let Some((link, pool)) = self.conns.links.writer(slot) else { return };
-        let window = self.cx.options.routes.resume_window;
-        let lines = link.take_plain_lines(pool);
-        let session =
-            Resumable::new(role, ticket, window, lines, self.cx.random.f64(), self.cx.now);
+        let sessions = &self.conns.sessions;
+        let start = sessions.route(slot).map(|route| route.start);
+        let start = start.or_else(|| sessions.get(slot).map(|session| session.start));
+        // An earlier step of the handshake may have closed the connection.
+        let (Some(start), Some((link, pool))) = (start, self.conns.links.writer(slot)) else {
+            return;
+        };
+        let (window, now) = (self.cx.options.routes.resume_window, self.cx.now);
+        let recovery = Recovery::new(role, window, now - start, self.cx.random.f64(), now);
+        let session = Resumable::new(recovery, ticket, link.take_plain_lines(pool));
         link.resumable = Some(Box::new(session));
     }
 
@@ -75,7 +80,7 @@ impl SessionKeeper<'_> {
         if !session_of(&mut self.conns.links, slot).is_some_and(Resumable::switch_input) {
             return Ok(());
         }
-        self.conns.set_session_timer(slot);
+        self.conns.set_session_timer(slot, self.cx.now);
         let Some(publisher) = self.conns.sessions.publisher_mut(slot) else { return Ok(()) };
         let waiting = publisher.input.take();
         let mut input = waiting.as_slice();
@@ -100,7 +105,7 @@ impl SessionKeeper<'_> {
         };
         let Some(session) = &mut link.resumable else { return Ok(None) };
         let data = session.next_data(pool, input);
-        let outage = session.take_recovery();
+        let outage = session.take_resumption();
         if session.has_work() || outage.is_some() {
             self.conns.links.touch(slot);
         }
@@ -109,6 +114,7 @@ impl SessionKeeper<'_> {
             let outage = Duration::new(outage.as_secs(), outage.subsec_millis() * 1_000_000);
             log(self.cx, self.conns, slot, format_args!("Session resumed after {outage:?}"));
         }
+        self.conns.set_session_timer(slot, self.cx.now);
         data.map_err(|error| self.reject(slot, error))
     }
 

@@ -1,5 +1,8 @@
 //! Enforces `max_pending_total`, the limit on the output that all connections together have queued.
 //!
+//! Publishers already wait from half of the limit on. A peer that reads but does not acknowledge
+//! could keep the server there, and so slow other accounts. Its link forgets from that point on.
+//!
 //! Above the limit, the connections with the largest backlogs *pay*: they give up their memory.
 //! With a limit of 1 GiB and 1.1 GiB in use, clients with backlogs of 60 and 50 MiB are closed, and
 //! a client with 1 MiB is left alone. How a connection pays depends on its kind:
@@ -21,6 +24,7 @@ use std::time::Duration;
 use ringmesh_base::ids::{ConnSlot, ShardId};
 use ringmesh_ring::Time;
 use ringmesh_routing::outbound::{Closing, Link, LinkTable};
+use ringmesh_routing::resume::ACKNOWLEDGE_BYTES;
 
 use super::TICK;
 
@@ -91,8 +95,24 @@ impl MemoryLimit {
         all[shard.index()] = self.published;
         let has_largest = all.iter().all(|bytes| *bytes <= self.published);
         drop(all);
-        if has_largest && used > limit { payers(backlogs, used - limit) } else { Vec::new() }
+        match (has_largest && used > limit, is_near) {
+            (true, _) => payers(backlogs, used - limit),
+            (false, true) => links
+                .iter()
+                .filter(|(_, link)| is_hoarding(link))
+                .map(|(slot, _)| (slot, Payment::Trim))
+                .collect(),
+            (false, false) => Vec::new(),
+        }
     }
+}
+
+/// Whether a link retains more than a peer leaves unacknowledged, although its socket takes all
+/// output. After a network fault the socket fills, and the link may need what it has retained.
+fn is_hoarding(link: &Link) -> bool {
+    link.retained_bytes() > ACKNOWLEDGE_BYTES.max(link.pending_bytes())
+        && !link.refused
+        && !link.needs_backlog()
 }
 
 fn backlogs(links: &LinkTable, may_shed: bool) -> Vec<Backlog> {
@@ -106,7 +126,7 @@ fn backlogs(links: &LinkTable, may_shed: bool) -> Vec<Backlog> {
         let is_blocked =
             link.refused || link.is_sending() || link.held_bytes() > 0 || is_unreleased;
         let payment = match link.closing {
-            Closing::No if link.is_down() => Some(Payment::Close),
+            Closing::No if link.needs_backlog() => Some(Payment::Close),
             Closing::No if link.retained_bytes() > link.pending_bytes() => Some(Payment::Trim),
             Closing::No if is_blocked && may_shed && link.leads_to_server() => Some(Payment::Shed),
             Closing::No | Closing::Draining if is_blocked => Some(Payment::Close),

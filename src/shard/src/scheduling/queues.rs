@@ -84,9 +84,9 @@ impl<'a> Queues<'a> {
     ) -> Pressure {
         let Some(link) = self.open_link(token) else { return Pressure::Low };
         match cause {
-            // Nobody waits for a link that is down, because its peer may never return. The session
+            // Nobody waits for a link that is away, because its peer may never return. The session
             // ends instead if the link reaches its limit.
-            _ if link.is_down() => Pressure::Low,
+            _ if link.is_away() => Pressure::Low,
             _ if self.options.drop_for_slow && source != Source::Internal => Pressure::Low,
             HoldCause::Link(..) => self.of_link(link, account, source),
             HoldCause::Slowest => self.of_slowest(link, account, source),
@@ -103,8 +103,7 @@ impl<'a> Queues<'a> {
         // the size at which connections are stopped, and the messages of connections alone cannot
         // make it wait.
         let discounted = |bytes| if source == Source::Internal { bytes / 5 * 4 } else { bytes };
-        let is_at_limit = discounted(link.pending_bytes()) >= marks.max
-            || is_near(discounted(self.memory_used()), self.options.max_pending_total);
+        let is_at_limit = self.has_no_room(link, discounted);
         // For the same reason JetStream ignores a hold by the peer, which the messages of
         // connections alone can cause.
         let is_held = source != Source::Internal && link.lag.held_accounts.contains(&account);
@@ -118,6 +117,19 @@ impl<'a> Queues<'a> {
             // alternative is to lose messages.
             Pressure::Low
         }
+    }
+
+    /// Whether a link to a server stops the connections that feed it.
+    pub(super) fn is_at_limit(&self, token: Token) -> bool {
+        self.open_link(token).is_some_and(|link| {
+            link.pending_bytes() > self.options.marks_of(link).high_water
+                && self.has_no_room(link, std::convert::identity)
+        })
+    }
+
+    fn has_no_room(&self, link: &Link, discounted: impl Fn(usize) -> usize) -> bool {
+        discounted(link.pending_bytes()) >= self.options.marks_of(link).max
+            || is_near(discounted(self.memory_used()), self.options.max_pending_total)
     }
 
     /// The pressure of a lagging recipient on a publisher whose other recipients also lag.

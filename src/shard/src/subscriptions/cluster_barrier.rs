@@ -8,7 +8,7 @@
 //! All the clients that begin to wait in one turn form a *round*. A round costs one PING per route,
 //! however many clients wait.
 //!
-//! A round stops waiting for a route that closes or that takes more than 2 s. Such timeouts are
+//! A round stops waiting for a route that closes, goes away or takes more than 2 s. Timeouts are
 //! counted and logged. A route that has too many unanswered PINGs gets no more, and counts as timed
 //! out at once.
 
@@ -74,7 +74,8 @@ impl BarrierDriver<'_> {
         let is_responsive = |slot: &ConnSlot| {
             self.conns.sessions.route(*slot).is_some_and(|route| route.pings.len() < PINGS_MAX)
         };
-        let registered = self.peers.routes.registered();
+        let mut registered = self.peers.routes.registered().to_vec();
+        registered.retain(|slot| !self.conns.is_away(*slot));
         let routes_to_ping: Vec<ConnSlot> =
             registered.iter().copied().filter(is_responsive).collect();
         // A route at its limit of outstanding PINGs counts as timed out.

@@ -61,10 +61,10 @@ impl Subscriptions<'_> {
         }
         let shared = key.share();
         self.update_total_interest(&shared, change, InterestSource::Routes(None));
-        let (before, after) = self.routing.interest.routed.change(Part::Own, &shared, change);
-        if must_announce(&key, before.own, after.own) {
-            self.post_interest(Side::Routes, &shared, after.own);
-        }
+        // Other shards need the number of routes even for plain interest, to tell whether all of
+        // those routes are away.
+        let (_, after) = self.routing.interest.routed.change(Part::Own, &shared, change);
+        self.post_interest(Side::Routes, &shared, after.own);
     }
 
     /// Sends an interest weight to the other shards.
@@ -94,8 +94,8 @@ impl Subscriptions<'_> {
             Side::Clients => (Owner::Shard(from), InterestSource::Clients),
             Side::Routes => (Owner::ShardRoutes(from), InterestSource::Routes(None)),
         };
-        let before = self.routing.router.set_interest(owner, key, weight);
-        let now = if key.queue.is_some() { weight } else { weight.min(1) };
+        let now = if key.queue.is_some() || side == Side::Routes { weight } else { weight.min(1) };
+        let (before, _) = self.routing.router.update_interest(owner, key, |_| now);
         let change = now.cast_signed().wrapping_sub(before.cast_signed());
         self.update_total_interest(key, change, source);
         if side == Side::Clients && self.cx.options.routes.enabled {

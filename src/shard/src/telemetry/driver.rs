@@ -2,7 +2,9 @@
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
-use ringmesh_base::report::{ReportRequest, ShardReport, Slots, SublistStats, SubscriptionReport};
+use ringmesh_base::report::{
+    LinkHealth, LinkProtocol, ReportRequest, ShardReport, Slots, SublistStats, SubscriptionReport,
+};
 use ringmesh_base::stats::Counters;
 use ringmesh_conn::{ConnectionKind, Disconnect};
 use ringmesh_proto::client::ParseError;
@@ -199,6 +201,16 @@ impl Monitor<'_> {
         let routed = crate::protocols::route::subscription_count(self);
         let clients = self.telemetry.accounts.sum();
         let registered = self.conns.links.pool.registered.counters;
+        let reporter = Reporter::new(self.cx, self.conns, self.routing);
+        let impaired: Vec<_> =
+            self.conns.links.iter().filter_map(|(slot, _)| reporter.impairment(slot)).collect();
+        let present = |all: usize, protocol| {
+            let away = impaired.iter().filter(|link| link.health == LinkHealth::Away);
+            (all - away.filter(|link| link.protocol == protocol).count()) as u64
+        };
+        let gateways =
+            self.conns.sessions.iter().filter_map(|(_, session)| session.state.gateway());
+        let gateways = gateways.filter(|gateway| gateway.handshake.is_registered()).count();
         ShardReport {
             counters: Counters {
                 shed_msgs: self.routing.router.load.shed_msgs,
@@ -218,11 +230,12 @@ impl Monitor<'_> {
                 .count()
                 - crate::protocols::gateway::slots(self.cx, self.conns).len())
                 as u64,
-            routes_open: self.peers.routes.registered().len() as u64,
-            leafs_open: self.peers.leafs.len() as u64,
+            routes_open: present(self.peers.routes.registered().len(), LinkProtocol::Route),
+            gateways_open: present(gateways, LinkProtocol::Gateway),
+            leafs_open: present(self.peers.leafs.len(), LinkProtocol::Leaf),
+            impaired,
             subscriptions_open: own,
-            subscriptions_routed: routed
-                + Reporter::new(self.cx, self.conns, self.routing).leaf_subscriptions(),
+            subscriptions_routed: routed + reporter.leaf_subscriptions(),
             pending_bytes: self
                 .conns
                 .links

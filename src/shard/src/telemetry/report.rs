@@ -1,7 +1,9 @@
 //! Describes a shard's connections and subscriptions for monitoring, as in `/connz` and `/subsz`.
 
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
-use ringmesh_base::report::{ConnectionReport, SublistStats, SubscriptionReport};
+use ringmesh_base::report::{
+    ConnectionReport, ImpairedLink, LinkHealth, LinkProtocol, SublistStats, SubscriptionReport,
+};
 use ringmesh_base::subject::Name;
 use ringmesh_conn::{EngineOptions, Session, SessionTable};
 use ringmesh_routing::outbound::{Link, LinkTable};
@@ -138,8 +140,46 @@ impl<'a> Reporter<'a> {
         if client.kind.is_leaf() && !client.state.leaf().is_some_and(|leaf| leaf.has_joined) {
             return None;
         }
-        let link = self.links.at(slot)?;
+        let link = self.links.at(slot).filter(|link| !link.is_away())?;
         Some(self.connection(client, link))
+    }
+
+    /// Describes a link to another server, if it is suspected or away.
+    pub(crate) fn impairment(&self, slot: ConnSlot) -> Option<ImpairedLink> {
+        let link = self.links.at(slot).filter(|link| link.health() != LinkHealth::Connected)?;
+        let route = self.sessions.route(slot);
+        let (id, protocol, name, account, peer) = if let Some(route) = route {
+            let name = &*route.registration.as_ref()?.remote_name;
+            (route.rid, LinkProtocol::Route, name, route.account, route.peer)
+        } else {
+            let session = self.sessions.get(slot)?;
+            let (protocol, name, account) = match session.state.gateway() {
+                Some(gateway) => (LinkProtocol::Gateway, gateway.handshake.cluster(), None),
+                None => (
+                    LinkProtocol::Leaf,
+                    &*session.state.leaf()?.connect.name,
+                    Some(session.account),
+                ),
+            };
+            (session.cid, protocol, name, account, session.peer)
+        };
+        let session = link.resumable.as_deref();
+        let faults = [
+            session.and_then(|session| session.recovery.fault_since()),
+            route.and_then(|route| route.heartbeat.suspected_since()),
+        ];
+        let unacknowledged = session.map_or(0, |session| session.unacknowledged_bytes());
+        Some(ImpairedLink {
+            id,
+            protocol,
+            name: name.to_owned(),
+            account: account.map_or("", |id| self.options.accounts.name(id)).to_owned(),
+            peer,
+            health: link.health(),
+            // The fault may have ended in this turn, before the link has been announced as back.
+            since: faults.into_iter().flatten().min().unwrap_or(self.router.now),
+            backlog_bytes: (link.pending_bytes() + unacknowledged) as u64,
+        })
     }
 
     pub(super) fn subscription_at(&self, id: usize) -> Option<SubscriptionReport> {

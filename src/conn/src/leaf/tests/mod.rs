@@ -101,6 +101,7 @@ impl Server {
     /// A remote of this server, without TLS or WebSocket.
     fn remote(&self) -> Hub {
         Hub {
+            url: String::new(),
             index: 4,
             account: self.account,
             connect: HubConnect {

@@ -139,6 +139,8 @@ fn check_shares(members: &[u32], publisher: usize, seed: u64) {
                 panic!("{target:?}: there are only shards")
             };
             let origin = Origin::Shard {
+                is_first_redirect: false,
+                hops: 0,
                 groups: &name,
                 route_groups: b"",
                 is_redirected: false,
@@ -343,6 +345,8 @@ fn denied_queue_message_is_redirected_to_one_server_at_most() {
     };
     shard.router.set_interest(Owner::Route(ConnSlot::of(route)), key, 1);
     let shards = |is_redirected| Origin::Shard {
+        is_first_redirect: false,
+        hops: 0,
         groups: GROUP,
         route_groups: b"",
         is_redirected,
@@ -389,6 +393,8 @@ fn leaf_permissions_apply_to_the_last_queue_member() {
         shard.router.set_interest(Owner::Leaf(slot), key, 1);
         // Another shard has selected this one for the group.
         let origin = Origin::Shard {
+            is_first_redirect: false,
+            hops: 0,
             groups: GROUP,
             route_groups: b"",
             is_redirected: false,

@@ -159,8 +159,10 @@ impl Pipeline<'_> {
     pub(crate) fn try_deferred(&mut self) {
         while let Some(request) = self.routing.imports.deferred.pop_due(self.cx.now) {
             let client = request.client();
+            let message = request.message();
             if !self.conns.links.is_live(client)
-                || !self.deliver(client, false, &request.message()).has_no_recipient()
+                || !(self.is_refused(ConnSlot::of(client), &message, &message)
+                    || self.deliver(client, false, &message).has_no_recipient())
             {
                 continue;
             }
@@ -317,7 +319,14 @@ impl Pipeline<'_> {
             traced,
         };
         let publisher = slot.map_or(NO_PUBLISHER, |slot| self.conns.links.token(slot));
-        let delivery = self.deliver(publisher, needs_responder, &forwarded);
+        let is_refused = needs_responder
+            && slot.is_some_and(|slot| self.is_refused(slot, message, &forwarded))
+            && ImportRules::of(&self.cx.options).is_only_service(message, hop, &forwarded);
+        let delivery = if is_refused {
+            Delivery::default()
+        } else {
+            self.deliver(publisher, needs_responder, &forwarded)
+        };
         crate::protocols::mqtt::store_imported(self, &forwarded);
         if let Some(reply) = reply
             && delivery.has_no_recipient()

@@ -244,6 +244,7 @@ impl Subscriptions<'_> {
         for pulls::Key { account, reply, name } in keys {
             if !self.routing.imports.responses.is_pending(name, self.cx.now)
                 || !self.routing.router.has_interest(account, &reply)
+                || self.routing.router.is_only_away(account, &reply)
             {
                 self.routing.imports.responses.end(name);
                 self.unsubscribe_ended_pulls();

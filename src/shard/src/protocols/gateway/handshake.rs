@@ -73,8 +73,10 @@ impl GatewayDriver<'_> {
         session.state =
             ProtocolState::Gateway(Box::new(Gateway { handshake, ..Gateway::default() }));
         self.conns.sessions.insert(slot, session);
-        let name = &cluster.name;
-        tracing::info!("{peer} - gid:{cid} - Creating outbound gateway connection to {name:?}");
+        if resumes.is_none() {
+            let name = &cluster.name;
+            tracing::info!("{peer} - gid:{cid} - Creating outbound gateway connection to {name:?}");
+        }
         let timeout = cluster.tls.as_ref().map_or(Duration::ZERO, |tls| tls.timeout);
         self.conns.timers.schedule(self.cx.now + FIRST_INFO_TIMEOUT + timeout, token, Timer::Login);
         self.conns.arm(slot);

@@ -20,7 +20,8 @@ pub(crate) fn reports(
             subscriptions: plain + queues,
             queue_subscriptions: queues,
         };
-        let connection = report(session, monitor.conns.links.at(slot)?);
+        let connection =
+            report(session, monitor.conns.links.at(slot).filter(|link| !link.is_away())?);
         Some(GatewayReport {
             cluster: handshake.cluster().to_owned(),
             is_outbound: session.kind == ConnectionKind::OutboundGateway,

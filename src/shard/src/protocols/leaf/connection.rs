@@ -54,6 +54,11 @@ impl LeafDriver<'_> {
         let target = Target::Hub(Arc::clone(&hub));
         let destination = Destination { address: peer, tls_name: None, target };
         let is_resumable = self.conns.on_dialled(self.cx, token, destination, resumes);
+        if resumes.is_none() {
+            let account = self.cx.options.accounts.name(hub.account);
+            let text = format!("Leafnode connection created for account: {account} ");
+            self.conns.log(self.cx).notice(slot, &text);
+        }
         self.run_or_close(slot, |leafs, session, view, out| {
             let mut outbound = Outbound::start(hub, key, session, view, out);
             if is_resumable {

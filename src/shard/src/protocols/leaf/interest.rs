@@ -130,7 +130,8 @@ pub(crate) fn unregister(
         // A connection that never registered has no subscriptions to search for.
         return Vec::new();
     }
-    closer.telemetry.accounts.of(account).leafs -= 1;
+    // A link that is away is no longer counted.
+    closer.telemetry.accounts.of(account).leafs -= u64::from(!closer.conns.is_away(slot));
     closer.routing.router.detach_interest(|owner| owner == Owner::Leaf(slot))
 }
 

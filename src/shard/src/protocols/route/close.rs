@@ -16,6 +16,17 @@ pub(crate) fn on_closing(closer: &Closer<'_>, slot: ConnSlot, reason: CloseReaso
     }
 }
 
+/// Tells the control plane that a route has gone away or is back. No barrier waits for a route that
+/// is away.
+pub(crate) fn on_away(closer: &mut Closer<'_>, slot: ConnSlot, is_away: bool) {
+    emit(closer.cx, RouteEvent::Away { conn: closer.conns.conn_id(closer.cx, slot), is_away });
+    let Some(route) = closer.conns.sessions.route_mut(slot).filter(|_| is_away) else { return };
+    let rounds: Vec<_> = route.pings.iter_mut().filter_map(|ping| ping.round.take()).collect();
+    for round in rounds {
+        closer.barriers().leave_barrier_round(round);
+    }
+}
+
 /// Removes the session of a closed route and starts tearing down its subscriptions.
 pub(crate) fn unregister(closer: &mut Closer<'_>, slot: ConnSlot) {
     let Some(mut route) = closer.conns.sessions.remove_route(slot) else { return };

@@ -13,7 +13,9 @@ use ringmesh_transport::Compression;
 
 use super::ping::send_ping;
 use crate::drivers::RouteDriver;
+use crate::handshake::dial::Target;
 use crate::owners::Connections;
+use crate::resume::Destination;
 
 impl RouteDriver<'_> {
     /// Carries out a command. A command for a connection that has closed in the meantime is
@@ -26,7 +28,8 @@ impl RouteDriver<'_> {
     ) -> Result<(), (ConnSlot, Disconnect)> {
         match command {
             RouteCommand::Dial { dial, address, tls_name } => {
-                self.dialer().dial(dial, address, tls_name)
+                let target = Target::Route;
+                self.dialer().dial(dial, Destination { address, tls_name, target }, None);
             }
             RouteCommand::Send { token, bytes } => {
                 if self.conns.links.is_live(token) {

@@ -12,6 +12,7 @@ use ringmesh_ring::Token;
 use super::emit;
 use crate::drivers::RouteDriver;
 use crate::owners::{Connections, Context};
+use crate::resume::Timeout;
 
 /// The maximum number of unsent PONGs, equivalent to a client's default `max_pending`.
 const PONGS_UNREAD_MAX: u32 = (64 << 20) / 6;
@@ -169,9 +170,13 @@ impl RouteDriver<'_> {
         if outstanding == 0 || !(is_receiving || drains) {
             if outstanding < max as usize {
                 send_ping(self.cx, self.conns, slot, None);
-            } else if !self.conns.excuses(slot, route.silence(now)) {
-                self.telemetry.counters.stale_routes += 1;
-                return Err(CloseReason::StaleConnection.into());
+            } else {
+                let reason = CloseReason::StaleConnection;
+                let timeout = self.conns.time_out(slot, now, interval, reason);
+                self.telemetry.counters.stale_routes += u64::from(timeout != Timeout::Ignored);
+                if timeout == Timeout::Closes {
+                    return Err(reason.into());
+                }
             }
         }
         self.conns.timers.schedule(now + interval, token, Timer::RoutePing);

@@ -10,7 +10,7 @@ use ringmesh_transport::{Level, Mode};
 use crate::drivers::Monitor;
 use crate::telemetry::report::Reporter;
 
-/// All registered routes.
+/// All registered routes that are not away.
 pub(crate) fn reports(monitor: &Monitor<'_>) -> Vec<RouteReport> {
     monitor
         .peers
@@ -50,7 +50,7 @@ pub(crate) fn subscription_report(monitor: &Monitor<'_>, id: usize) -> Option<Su
 
 fn route_report(monitor: &Monitor<'_>, slot: ConnSlot) -> Option<RouteReport> {
     let route = monitor.conns.sessions.route(slot)?;
-    let link = monitor.conns.links.at(slot)?;
+    let link = monitor.conns.links.at(slot).filter(|link| !link.is_away())?;
     let registration = route.registration.as_deref()?;
     let (pool_index, account) = match &registration.lane {
         RouteLane::Pool(slot) => (Some(*slot), None),
@@ -71,8 +71,9 @@ fn route_report(monitor: &Monitor<'_>, slot: ConnSlot) -> Option<RouteReport> {
         last_activity: route.publisher.active_at.max(link.active_at),
         rtt: route.rtt,
         silence: route.silence(monitor.cx.now),
-        suspected_since: route.heartbeat.suspected_since(),
-        resuming_since: link.resumable.as_ref().and_then(|session| session.outage_since()),
+        suspected_since: Reporter::new(monitor.cx, monitor.conns, monitor.routing)
+            .impairment(slot)
+            .map(|link| link.since),
         pending_bytes: link.pending_bytes() as u64,
         in_msgs: route.publisher.in_msgs,
         out_msgs: link.out_msgs,

@@ -296,10 +296,10 @@ impl Reader<'_> {
 
 impl Closer<'_> {
     /// Closes the clients above `max_pending`, and ends the sessions whose backlog has reached the
-    /// limit while their link is down.
+    /// limit while their link is away.
     pub(crate) fn close_overflowed(&mut self) {
         while let Some(slot) = self.routing.router.overflowed.pop() {
-            if self.conns.links.at(slot).is_some_and(|link| link.is_down()) {
+            if self.conns.is_away(slot) {
                 let reason = CloseReason::SlowConsumerPendingBytes;
                 self.give_up(slot, reason, "its backlog has reached the limit");
             } else if let Some(client) = self.conns.sessions.get(slot)

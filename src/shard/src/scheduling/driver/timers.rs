@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::report::LinkHealth;
 use ringmesh_conn::{PauseReason, Timer};
 use ringmesh_proto::encode;
 use ringmesh_ring::Token;
@@ -15,7 +16,9 @@ use ringmesh_routing::outbound::Closing;
 
 use crate::drivers::Watchdog;
 use crate::owners::{Connections, Context};
+use crate::resume::Timeout;
 use crate::scheduling::keep_alive::{self, KeepAlive, Liveness};
+use crate::scheduling::queues::Queues;
 use crate::scheduling::timers::MissedDeadline;
 
 impl Watchdog<'_> {
@@ -47,13 +50,7 @@ impl Watchdog<'_> {
         let ping_max = self.cx.options.ping_max;
         let (pings, now) = (&mut client.pings, self.cx.now);
         let verdict = keep_alive::on_timer(pings, after_connect, peer, ping_max, now);
-        // The time since the first PING without a PONG.
-        let earlier = interval.saturating_mul(pings.outstanding.saturating_sub(1));
-        let waited = earlier.saturating_add(now - pings.sent_at);
         match verdict {
-            KeepAlive::Close if self.conns.excuses(slot, waited) => {
-                self.conns.schedule_ping(self.cx, token, interval);
-            }
             KeepAlive::Superseded => {}
             KeepAlive::Wait => self.conns.schedule_ping(self.cx, token, interval),
             KeepAlive::Ping => {
@@ -63,22 +60,32 @@ impl Watchdog<'_> {
                 self.conns.schedule_ping(self.cx, token, interval);
             }
             KeepAlive::Close => {
-                self.count_stale(slot);
-                self.closer().close(slot, CloseReason::StaleConnection.into());
+                let reason = CloseReason::StaleConnection;
+                let timeout = self.conns.time_out(slot, now, interval, reason);
+                if timeout != Timeout::Ignored {
+                    self.count_stale(slot);
+                }
+                if timeout == Timeout::Closes {
+                    self.closer().close(slot, reason.into());
+                } else {
+                    self.conns.schedule_ping(self.cx, token, interval);
+                }
             }
         }
     }
 
-    /// Handles the write deadline timer. Counts and logs each missed deadline as nats-server does,
-    /// and closes the connection when it has missed as many as it may.
+    /// Counts and logs a missed write deadline as nats-server does. At the last deadline the link
+    /// closes, or goes away if it has a session.
     pub(crate) fn on_write_deadline(&mut self, token: Token) {
-        let slot = ConnSlot::of(token);
+        let (slot, now) = (ConnSlot::of(token), self.cx.now);
         let Some(link) = self.conns.links.get_mut(token) else { return };
-        let missed = self.conns.timers.check_progress(token, link, &self.cx.options, self.cx.now);
+        let missed = self.conns.timers.check_progress(token, link, &self.cx.options, now);
         let Some(MissedDeadline { deadline, is_first, is_last }) = missed else { return };
-        let waited = self.cx.now - self.cx.options.write_patience(link).0;
-        if is_last && link.resumable.as_ref().is_some_and(|session| session.excuses(waited)) {
-            return self.conns.timers.watch_progress(token, link, &self.cx.options, self.cx.now);
+        if is_last && link.resumable.is_some() {
+            self.conns.timers.watch_progress(token, link, &self.cx.options, now);
+        }
+        if link.is_away() {
+            return;
         }
         let text = format!(
             "Slow Consumer {}: WriteDeadline of {deadline:?} exceeded with {} chunks of {} total \
@@ -87,9 +94,21 @@ impl Watchdog<'_> {
             link.chunks(),
             link.pending_bytes()
         );
+        // nats-server would go on buffering until the last deadline. A link at its limit stops its
+        // publishers instead, and with them their healthy subscribers, so a silent peer gets only
+        // one deadline there.
+        let is_in_the_way = link.resumable.as_ref().is_some_and(|session| session.can_resume())
+            && link.health() == LinkHealth::Suspected
+            && Queues::new(self.cx, self.conns).is_at_limit(token);
+        let reason = CloseReason::SlowConsumerWriteDeadline;
+        let timeout =
+            (is_last || is_in_the_way).then(|| self.conns.time_out(slot, now, deadline, reason));
+        if timeout == Some(Timeout::Ignored) {
+            return;
+        }
         self.conns.log(self.cx).notice(slot, &text);
-        if is_last {
-            self.closer().close_slow(slot, CloseReason::SlowConsumerWriteDeadline);
+        if timeout == Some(Timeout::Closes) {
+            self.closer().close_slow(slot, reason);
         } else {
             self.closer().count_slow_consumer(slot);
         }

@@ -1,0 +1,73 @@
+//! Looks for another server while the link to a hub or a remote cluster is away.
+//!
+//! The link's session dials the address that it had. The task that has dialled the link tries all
+//! its URLs meanwhile, and names that session in each dial. If the session's peer answers, the
+//! session resumes there. If another server answers, the session ends after a short head start, and
+//! the task connects to that server without its usual delay.
+
+use std::time::Duration;
+
+use ringmesh_conn::peer::FailoverEvent;
+use ringmesh_ring::Token;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
+
+/// The progress of a failover.
+#[derive(Debug, Default)]
+pub(super) enum Failover {
+    /// The link works.
+    #[default]
+    Unneeded,
+    /// The link is away.
+    Searching { session: Token, rounds: usize, next_at: Instant },
+    /// Another server has answered at the URL with this host and port.
+    Found(String),
+}
+
+/// What a dialling task has to do next.
+pub(super) enum Next<E> {
+    /// Handle an event of its shard; `None` if the server is shutting down.
+    Event(Option<E>),
+    /// Dial for `session`. `round` counts these turns from 0.
+    Dial { session: Token, round: usize },
+}
+
+impl Failover {
+    pub(super) fn on_event(&mut self, event: FailoverEvent) {
+        *self = match event {
+            FailoverEvent::Back => Self::Unneeded,
+            // The session may have met another server at its own address before it went away.
+            FailoverEvent::Away { .. } | FailoverEvent::Answered { .. }
+                if self.found().is_some() =>
+            {
+                return;
+            }
+            FailoverEvent::Away { session } => {
+                Self::Searching { session, rounds: 0, next_at: Instant::now() }
+            }
+            FailoverEvent::Answered { url } => Self::Found(url),
+        };
+    }
+
+    /// Waits for an event, or for the next round of dials. Rounds are `interval` apart.
+    pub(super) async fn next<E>(
+        &mut self,
+        events: &mut mpsc::UnboundedReceiver<E>,
+        interval: Duration,
+    ) -> Next<E> {
+        let Self::Searching { session, rounds, next_at } = self else {
+            return Next::Event(events.recv().await);
+        };
+        if let Ok(event) = timeout_at(*next_at, events.recv()).await {
+            return Next::Event(event);
+        }
+        *next_at = Instant::now() + interval;
+        *rounds += 1;
+        Next::Dial { session: *session, round: *rounds - 1 }
+    }
+
+    /// The host and port of the URL at which another server has answered.
+    pub(super) fn found(&self) -> Option<&str> {
+        if let Self::Found(url) = self { Some(url) } else { None }
+    }
+}

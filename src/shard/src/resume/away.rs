@@ -1,0 +1,76 @@
+//! What the rest of the server does when a link goes away, and when it is back.
+//!
+//! Everything that would react to the close of the link reacts now, so that nobody waits for a peer
+//! that may never return. The link keeps only its subscriptions and its backlog.
+
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::ConnectionKind;
+use ringmesh_conn::gateway::GatewayEvent;
+use ringmesh_conn::leaf::Registry;
+use ringmesh_conn::peer::FailoverEvent;
+use ringmesh_routing::mailbox::ShardMessage;
+use ringmesh_routing::router::AwayKeys;
+
+use crate::ShardEvent;
+use crate::drivers::{Closer, Subscriptions};
+
+impl Closer<'_> {
+    /// Reports that a link has gone away for a `reason`, or is back if there is none.
+    pub(super) fn announce_away(&mut self, slot: ConnSlot, reason: Option<CloseReason>) {
+        let is_away = reason.is_some();
+        let keys = is_away.then(|| self.routing.router.copy_interest(slot));
+        self.subscriptions().set_away(slot, keys);
+        // A link that is away does not slow publishers, so wake any that it has paused. The flush
+        // ends the session if its backlog is at the limit.
+        self.flow.backpressure.note_progress();
+        self.conns.links.touch(slot);
+        let Some(session) = self.conns.sessions.get(slot) else {
+            return crate::protocols::route::on_away(self, slot, is_away);
+        };
+        if session.kind.is_leaf() {
+            let (account, conn) = (session.account, self.conns.conn_id(self.cx, slot));
+            Registry::set_away(&self.cx.shared.leafs, account, conn, is_away);
+            let leafs = &mut self.telemetry.accounts.of(account).leafs;
+            *leafs = if is_away { *leafs - 1 } else { *leafs + 1 };
+            match reason {
+                Some(reason) => self.notifier().note_closed(slot, reason),
+                None => self.notifier().note_leaf_connected(slot),
+            }
+        }
+        let session = self.conns.links.token(slot);
+        let event = if is_away { FailoverEvent::Away { session } } else { FailoverEvent::Back };
+        self.tell_dialler(slot, event);
+    }
+
+    /// Passes an event to the task that has dialled a hub or a gateway. Other links have none.
+    pub(super) fn tell_dialler(&self, slot: ConnSlot, event: FailoverEvent) {
+        if let Some(outbound) = self.peers.leafs.outbound(slot) {
+            let (index, event) = outbound.report(event);
+            self.cx.emit(ShardEvent::Hub { index, event });
+        } else if let Some(session) = self.conns.sessions.get(slot)
+            && session.kind == ConnectionKind::OutboundGateway
+            && let Some(gateway) = session.state.gateway()
+        {
+            let name = gateway.handshake.cluster().to_owned();
+            self.cx.emit(ShardEvent::Gateway(GatewayEvent::Failover { name, event }));
+        }
+    }
+}
+
+impl Subscriptions<'_> {
+    /// Tells all shards which interest belongs to a link that is away; `None` withdraws that.
+    pub(super) fn set_away(&mut self, slot: ConnSlot, keys: Option<AwayKeys>) {
+        self.cx.mail.post_all(self.cx.mail.others(), || ShardMessage::Away(slot, keys.clone()));
+        let here = self.cx.mail.shard;
+        self.routing.router.set_away(here, (here, slot), keys);
+    }
+
+    /// Does one turn's work on the interest of links that are away.
+    pub(crate) fn update_away(&mut self) {
+        while let Some(slot) = self.routing.router.pop_outdated_away() {
+            self.set_away(slot, None);
+        }
+        self.routing.router.update_away();
+    }
+}
