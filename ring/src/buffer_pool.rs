@@ -60,8 +60,9 @@ impl BufferPool {
     }
 
     pub(crate) fn address(&self, id: u16) -> *mut u8 {
+        assert!(id < self.layout.count, "buffer {id} is not in the pool");
         let offset = usize::from(id) * (self.layout.bytes + STAGGER);
-        // SAFETY: ids are below the count, so the offset stays inside the mapping.
+        // SAFETY: the id is below the count, so the offset stays inside the mapping.
         unsafe { self.mapping.start.as_ptr().add(offset) }
     }
 
@@ -76,6 +77,7 @@ impl BufferPool {
 
 impl RecvPool for BufferPool {
     fn bytes(&self, id: u16, len: u32) -> &[u8] {
+        assert!(len as usize <= self.layout.bytes, "{len} bytes exceed a buffer");
         // SAFETY: the kernel filled `len` bytes of buffer `id` before it completed the receive, and
         // does not touch the buffer until it is published again, which only `release` allows.
         unsafe { std::slice::from_raw_parts(self.address(id), len as usize) }

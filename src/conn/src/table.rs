@@ -5,6 +5,12 @@
 //!
 //! A session stays in the table while its handlers run, so that any code that they call can look it
 //! up. A vacant slot is unused or belongs to a closing connection.
+//!
+//! Each lookup has two forms. The plain form is for a caller that can meet a closed connection or
+//! one of another kind, such as a timer. The `known` form is for a caller that cannot, such as the
+//! handler of a SUB that was just parsed. It asserts in debug builds, so that a simulation fails at
+//! the cause. A release build returns `None`, because a panic would disconnect every other client
+//! too.
 
 use ringmesh_base::ids::ConnSlot;
 
@@ -123,6 +129,45 @@ impl SessionTable {
         }
     }
 
+    /// Like [`get`](Self::get), for a caller that knows the result to be `Some`.
+    #[must_use]
+    #[track_caller]
+    pub fn known(&self, slot: ConnSlot) -> Option<&Session> {
+        known(self.get(slot), slot)
+    }
+
+    /// Like [`get_mut`](Self::get_mut), for a caller that knows the result to be `Some`.
+    #[track_caller]
+    pub fn known_mut(&mut self, slot: ConnSlot) -> Option<&mut Session> {
+        known(self.get_mut(slot), slot)
+    }
+
+    /// Like [`route`](Self::route), for a caller that knows the result to be `Some`.
+    #[must_use]
+    #[track_caller]
+    pub fn known_route(&self, slot: ConnSlot) -> Option<&Route> {
+        known(self.route(slot), slot)
+    }
+
+    /// Like [`route_mut`](Self::route_mut), for a caller that knows the result to be `Some`.
+    #[track_caller]
+    pub fn known_route_mut(&mut self, slot: ConnSlot) -> Option<&mut Route> {
+        known(self.route_mut(slot), slot)
+    }
+
+    /// Like [`publisher`](Self::publisher), for a caller that knows the result to be `Some`.
+    #[must_use]
+    #[track_caller]
+    pub fn known_publisher(&self, slot: ConnSlot) -> Option<&Publisher> {
+        known(self.publisher(slot), slot)
+    }
+
+    /// Like [`publisher_mut`](Self::publisher_mut), for a caller that knows the result to be `Some`.
+    #[track_caller]
+    pub fn known_publisher_mut(&mut self, slot: ConnSlot) -> Option<&mut Publisher> {
+        known(self.publisher_mut(slot), slot)
+    }
+
     /// Whether there is a route in a slot.
     #[must_use]
     pub fn is_route(&self, slot: ConnSlot) -> bool {
@@ -173,6 +218,13 @@ impl SessionTable {
     pub const fn slots(&self) -> usize {
         self.slots.len()
     }
+}
+
+/// Asserts in debug builds that a lookup has succeeded.
+#[track_caller]
+fn known<T>(found: Option<T>, slot: ConnSlot) -> Option<T> {
+    debug_assert!(found.is_some(), "{slot:?} has no session of this kind");
+    found
 }
 
 #[cfg(test)]

@@ -159,10 +159,11 @@ impl<T: Copy> Outbox<T> {
 
     /// Removes the first message.
     pub(crate) fn pop(&mut self) {
-        let Some(held) = self.messages.pop_front() else { return };
+        let held = self.messages.pop_front().expect("the caller has seen the first message");
         self.removed += 1;
         self.start += held.subject_len + held.reply_len + held.body_len;
         if self.messages.is_empty() {
+            debug_assert_eq!(self.start, self.bytes.len(), "every byte belongs to a message");
             self.reset(BYTES_KEPT);
         }
     }

@@ -64,7 +64,8 @@ impl Timers {
             && at <= now
         {
             self.by_deadline.pop_first();
-            self.states.insert(timer, Phase::Fired);
+            let before = self.states.insert(timer, Phase::Fired);
+            debug_assert_eq!(before, Some(Phase::Armed(at)), "an owner has at most one timer");
             due.push(timer);
         }
     }

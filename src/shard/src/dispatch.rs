@@ -62,7 +62,7 @@ impl Reader<'_> {
             }
             return self.route().read_operation(slot, bytes);
         }
-        let Some(client) = self.conns.sessions.get(slot) else { return Ok(0) };
+        let Some(client) = self.conns.sessions.known(slot) else { return Ok(0) };
         let kind = client.kind;
         // A client that reconnects may still be over its rate limit. We answer its first PING
         // anyway: client libraries wait for that PONG while they connect, and would otherwise time
@@ -161,7 +161,7 @@ impl Connections {
     }
 
     pub(super) fn log_accepted(&self, cx: &Context, slot: ConnSlot) {
-        let Some(session) = self.sessions.get(slot) else { return };
+        let Some(session) = self.sessions.known(slot) else { return };
         let Session { peer, cid, .. } = session;
         match session.kind.protocol() {
             Protocol::Leaf => tracing::info!("{peer} - lid:{cid} - Leafnode connection created"),
@@ -241,7 +241,7 @@ impl Handshaker<'_> {
     /// Starts the protocol of an accepted connection, after its TLS handshake if it has one.
     pub(super) fn on_transport_ready(&mut self, token: Token, needs_info: bool) {
         let slot = ConnSlot::of(token);
-        let Some(session) = self.conns.sessions.get(slot) else { return };
+        let Some(session) = self.conns.sessions.known(slot) else { return };
         if session.kind == ConnectionKind::WebSocket {
             // The upgrade request selects the protocol.
             return self.await_upgrade(token);

@@ -232,6 +232,13 @@ impl Engine {
     /// Handles a completion from the ring.
     pub fn complete(&mut self, completion: Completion) {
         let Completion { token, outcome } = completion;
+        if let Outcome::Received { .. }
+        | Outcome::ReceiveEnded { .. }
+        | Outcome::Sent { .. }
+        | Outcome::Writable = outcome
+        {
+            debug_assert!(self.conns.links.is_live(token), "an operation has outlived its link");
+        }
         if let Outcome::Received { bytes } = &outcome
             && !self.conns.links.has_framed_input(ConnSlot::of(token))
         {
@@ -260,51 +267,118 @@ impl Engine {
         self.reader().resume_woken();
     }
 
-    /// Ends a turn: runs deferred work and timers, resumes publishers and flushes. Bulk input and
-    /// JetStream may be left for the next turn. `clock` only measures transport encoding.
+    /// Ends a turn: runs the work that waited for all completions, and flushes the output.
+    ///
+    /// The steps form three stages: more input, then flow control, then output. Within a stage, a
+    /// step that creates work for another step comes first, so that one turn finishes both. Work
+    /// that a step leaves behind, or creates for an earlier step, must be reported by
+    /// [`is_idle`](Self::is_idle), or the shard would sleep on it.
+    ///
+    /// `clock` only measures how long TLS and compression take.
     pub fn end_turn(&mut self, clock: &dyn Fn() -> Time) {
+        self.continue_input();
+        self.regulate_input();
+        self.send_output(clock);
+    }
+
+    /// Runs everything that can still publish in this turn.
+    fn continue_input(&mut self) {
+        // Small reads were handled as they completed. If their deliveries are waiting, bulk work
+        // yields for one turn, so that the flush is not delayed by it.
         let should_yield = self.reader().should_yield();
         if !should_yield {
+            // A connection that is let in here can have its input served in the next step.
             self.reader().continue_churn();
             self.reader().serve_waiting();
         }
+        // Timers follow the input, so that a PONG or CONNECT that has arrived beats its timeout.
         let mut due = self.conns.timers.take_due(self.cx.clocks());
         for (token, timer) in due.drain(..) {
             self.on_timer(token, timer);
             self.reader().resume_woken();
         }
         self.conns.timers.recycle(due);
+        // For the same reason, a response that has arrived does not count as overdue.
         self.routing.router.sweep_requests();
         self.routing.router.sweep_sublists();
+        // JetStream runs once, after the publishers, so that all their messages share one log entry
+        // and one fsync.
         if (!should_yield || self.services.jetstream_host.is_overdue(self.cx.now))
             && let Some(status) = self.jetstream().run_jetstream()
         {
             self.leaf().set_extension_status(status);
         }
-        // MQTT sessions publish next, and must not be paused for the previous publisher.
+        // MQTT sessions wait for the responses that JetStream has just sent. They publish in turn,
+        // and must not be paused for the recipients of the previous publisher.
         self.routing.router.load.clear();
         self.mqtt().process_responses();
         self.reader().resume_woken();
+        // Any step above can close an MQTT client, whose will is published here.
         self.mqtt().finish_disconnects();
+    }
+
+    /// Decides which connections close, continue or receive again, now that the queues have this
+    /// turn's messages.
+    fn regulate_input(&mut self) {
+        // A read closes the recipients that it has overflowed. These are the ones of timers,
+        // JetStream and MQTT. They go first, because the memory that they free may be enough.
         self.closer().close_overflowed();
         self.watchdog().enforce_memory_limit();
+        // A publisher may have been waiting for a recipient that was just closed.
         self.reader().resume_paused();
+        // By now all receive buffers of this turn are back in their pool.
         self.reader().rearm_starved();
+        // A session changes its socket only after the input of the old socket has been handled.
         self.resumer().continue_handovers();
+        // Other shards must learn in this turn that the copy of an away link's interest is outdated.
         self.subscriptions().update_away();
+    }
+
+    /// Passes the output of this turn to the control plane, the sockets and the other shards.
+    fn send_output(&mut self, clock: &dyn Fn() -> Time) {
         self.notifier().emit_events();
+        // A barrier's PING follows the interest, because its PONG proves that a route has that.
         self.sync_interest();
         self.barriers().ping_for_barriers();
+        // Without a route to wait for, the barrier has ended at once and woken its clients.
         self.reader().resume_woken();
         // Replies to gateways and redirected messages are not traced where they are queued.
         self.conns.tracer(&self.cx).forwarded(&mut self.routing.router.forwarded);
+        // The flush comes after all writers, so that each queue needs only one send.
         self.writer().flush(clock);
+        // The mailboxes come last: the flush can close a connection, which withdraws its interest
+        // from the other shards.
         let had_backlog = self.cx.mail.has_backlog();
         let is_waiting = self.cx.mail.flush();
         if had_backlog && !self.cx.mail.has_backlog() {
             self.flow.backpressure.note_progress();
         }
         self.routing.incoming.set_outbox_blocked(is_waiting);
+    }
+
+    /// Whether the shard may sleep, because no step of a turn has work left. The conditions are in
+    /// the order of their steps.
+    fn is_idle(&self) -> bool {
+        // `begin_turn` and `read_shard_messages`. Routes also report their part of `sync_interest`.
+        self.routing.teardowns.is_empty()
+            && self.peers.routes.is_idle()
+            && self.conns.woken.is_empty()
+            && self.routing.incoming.is_idle()
+            // `continue_input`
+            && self.flow.churn.is_empty()
+            && self.flow.budget.is_empty()
+            && self.services.jetstream_host.is_idle(&self.flow.backpressure.holds)
+            && self.services.mqtt.is_idle()
+            // `regulate_input`
+            && self.flow.backpressure.is_idle()
+            && self.conns.starved.is_empty()
+            && self.routing.router.is_away_current()
+            // `send_output`
+            && self.cx.events.is_empty()
+            && self.peers.leafs.is_idle()
+            && self.peers.gateways.is_idle()
+            && !self.routing.barriers.has_waiters()
+            && !self.conns.links.has_dirty()
     }
 
     /// The operations to submit. Drain the vector, so that its capacity is reused.
@@ -332,25 +406,6 @@ impl Engine {
             || self.conns.holds_much_memory(&self.cx)
             || self.conns.resumptions.has_handovers();
         if is_polling { timer.min(scheduling::TICK) } else { timer }
-    }
-
-    /// Whether no work is pending. A late stage of `end_turn` can create work for an earlier one.
-    fn is_idle(&self) -> bool {
-        let is_read = self.routing.incoming.is_idle()
-            && self.peers.routes.is_idle()
-            && self.conns.starved.is_empty()
-            && self.conns.woken.is_empty()
-            && self.flow.budget.is_empty()
-            && self.flow.churn.is_empty()
-            && self.routing.teardowns.is_empty()
-            && self.routing.router.is_away_current()
-            && self.services.jetstream_host.is_idle(&self.flow.backpressure.holds)
-            && self.services.mqtt.is_idle()
-            && self.flow.backpressure.is_idle();
-        let is_sent = self.cx.events.is_empty()
-            && self.peers.leafs.is_idle()
-            && self.peers.gateways.is_idle();
-        is_read && is_sent && !self.routing.barriers.has_waiters() && !self.conns.links.has_dirty()
     }
 
     /// Whether shutdown is complete.

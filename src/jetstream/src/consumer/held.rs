@@ -99,6 +99,8 @@ pub(crate) struct Tag {
     kind: Kind,
     needs: Needs,
     is_held: bool,
+    /// Counts the consumer's messages, to assert their order. It wraps.
+    number: u8,
     /// When the consumer decided to send the message.
     decided_at: Time,
 }
@@ -111,6 +113,9 @@ pub(crate) struct Window {
     bytes: usize,
     /// The subscriber is falling behind, so only one delivery is held at a time.
     is_slow: bool,
+    /// The [numbers](Tag::number) of the next message to be decided, and of the next to be sent.
+    next_decided: u8,
+    next_sent: u8,
     /// The reply subjects of pull requests whose held deliveries found no subscriber when they
     /// left.
     abandoned: BTreeSet<Box<[u8]>>,
@@ -230,10 +235,12 @@ impl HeldDeliveries {
         {
             let outcome = message.publish(bus);
             if let Some(consumer) = tag.consumer(consumers) {
+                consumer.window.note_sent(tag);
                 consumer.on_released(core, stream, message, outcome);
             }
             if tag.kind == Kind::Redelivery {
-                self.redeliveries.pop_front();
+                let change_id = self.redeliveries.pop_front();
+                debug_assert_eq!(change_id, Some(gate.change_id), "each redelivery has its entry");
             }
             self.queue.pop();
             has_sent = true;
@@ -325,12 +332,20 @@ impl Window {
         if is_held {
             self.bytes += message.held_size::<Tag>();
         }
-        let tag = Tag { sender: self.sender, kind, needs, is_held, decided_at: now };
+        let number = self.next_decided;
+        self.next_decided = number.wrapping_add(1);
+        let tag = Tag { sender: self.sender, kind, needs, is_held, number, decided_at: now };
         let outcome = bus.deliver(message, tag);
         if !is_held {
+            self.note_sent(tag);
             self.is_slow = outcome == PublishOutcome::Slow;
         }
         outcome
+    }
+
+    fn note_sent(&mut self, tag: Tag) {
+        debug_assert_eq!(tag.number, self.next_sent, "a consumer's messages are sent in order");
+        self.next_sent = tag.number.wrapping_add(1);
     }
 
     /// Sends a status behind the consumer's held deliveries. `headers` holds complete lines.

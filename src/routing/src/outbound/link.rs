@@ -734,6 +734,7 @@ impl Link {
 
     /// Drops everything that is not in flight.
     pub fn discard(&mut self, pool: &mut Pool) {
+        debug_assert!(!self.is_sending(), "the queue would stop counting the batch in flight");
         self.queue.discard(pool);
         if let Some(account_queues) = &mut self.account_queues {
             account_queues.discard(pool);
@@ -855,6 +856,10 @@ impl LinkTable {
     pub fn remove(&mut self, slot: ConnSlot) -> Option<Box<Link>> {
         let entry = self.entries.get_mut(slot.index())?;
         let link = entry.link.take()?;
+        debug_assert!(
+            !link.is_sending() && !link.is_receiving(),
+            "{slot:?} is freed while an operation is in flight on its socket"
+        );
         self.pool.registered.zero_copy_links -= usize::from(link.zero_copy.is_enabled());
         // The ring keeps only 24 bits of a token's generation.
         entry.generation = (entry.generation + 1) & 0x00ff_ffff;
@@ -925,6 +930,25 @@ impl LinkTable {
     pub fn with_pool(&mut self, slot: ConnSlot) -> Option<(&mut Link, &mut Pool)> {
         let link = self.entries.get_mut(slot.index())?.link.as_deref_mut()?;
         Some((link, &mut self.pool))
+    }
+
+    /// Like [`at`](Self::at), for a caller that knows the result to be `Some`.
+    #[must_use]
+    #[track_caller]
+    pub fn known(&self, slot: ConnSlot) -> Option<&Link> {
+        known(self.at(slot), slot)
+    }
+
+    /// Like [`at_mut`](Self::at_mut), for a caller that knows the result to be `Some`.
+    #[track_caller]
+    pub fn known_mut(&mut self, slot: ConnSlot) -> Option<&mut Link> {
+        known(self.at_mut(slot), slot)
+    }
+
+    /// Like [`with_pool`](Self::with_pool), for a caller that knows the result to be `Some`.
+    #[track_caller]
+    pub fn known_with_pool(&mut self, slot: ConnSlot) -> Option<(&mut Link, &mut Pool)> {
+        known(self.with_pool(slot), slot)
     }
 
     /// Adds a link to the flush list.
@@ -998,4 +1022,12 @@ impl LinkTable {
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
+}
+
+/// Asserts in debug builds that a lookup has succeeded. A release build carries on without the
+/// connection, because a panic would disconnect every other client too.
+#[track_caller]
+fn known<T>(found: Option<T>, slot: ConnSlot) -> Option<T> {
+    debug_assert!(found.is_some(), "{slot:?} has no link");
+    found
 }

@@ -165,11 +165,13 @@ impl Queue {
 
     /// Takes the next batch, if any. The previous batch must have been [completed](Self::complete).
     pub fn take(&mut self, pool: &mut Pool) -> Option<Batch> {
+        debug_assert!(self.counts_its_bytes(), "`pending_bytes` differs from the unsent bytes");
         if let Some(rest) = self.rest.take() {
             return Some(*rest);
         }
         self.close_tail(pool);
         if self.segments.is_empty() {
+            debug_assert_eq!(self.shared_bytes, 0, "an empty queue shares no block");
             return None;
         }
         let count = self.batch_segments();
@@ -179,6 +181,15 @@ impl Queue {
         let mut list = pool.list();
         list.extend(self.segments.drain(..count));
         Some(Batch::new(list))
+    }
+
+    /// Checks `pending_bytes` while no batch is in flight. A long queue passes unchecked, or
+    /// sending it would take quadratic time.
+    fn counts_its_bytes(&self) -> bool {
+        let rest = self.rest.as_ref().map_or(0, |rest| rest.remaining());
+        self.segments.len() > BATCH_SEGMENTS_MAX
+            || self.pending_bytes
+                == rest + self.queued().map(|(bytes, _)| bytes.len()).sum::<usize>()
     }
 
     /// How many segments the next batch has.
@@ -285,6 +296,7 @@ impl Queue {
 
     /// Records that `bytes` of `batch` were sent, and keeps any remainder.
     pub fn complete(&mut self, pool: &mut Pool, mut batch: Batch, bytes: usize) {
+        debug_assert!(self.rest.is_none(), "only one batch is in flight");
         self.pending_bytes -= bytes;
         batch.advance(bytes);
         if batch.remaining() == 0 {

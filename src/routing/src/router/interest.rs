@@ -209,7 +209,8 @@ impl Router {
     pub fn unsubscribe(&mut self, id: SubscriptionId) -> Option<Subscription> {
         let subscription = self.subscriptions.try_remove(id.index())?;
         let InterestKey { account, subject, .. } = subscription.key();
-        self.sublists[account].remove(subject, subscription.membership(), id);
+        let was_listed = self.sublists[account].remove(subject, subscription.membership(), id);
+        debug_assert!(was_listed, "a subscription is in its account's sublist");
         if subscription.queue.is_some() {
             self.balancer.remove(MemberKey::Subscription(id));
         }

@@ -220,6 +220,7 @@ impl Cache {
         slot.matches.copy_from(found);
         self.heap_bytes = self.heap_bytes - before + slot.heap_bytes();
         self.shrink(index);
+        debug_assert!(self.heap_bytes <= BYTES_MAX + self.slots[index].heap_bytes());
     }
 
     /// The bytes that the slots' buffers take.

@@ -188,6 +188,7 @@ impl Trie {
     }
 
     fn link(&mut self, hashing: &Hashing, parent: u32, child: u32) {
+        debug_assert!(self.node(parent).tail().is_none(), "a node with a tail has no child");
         match self.node(child).token() {
             b"*" => self.node_mut(parent).any_one = child,
             b">" => self.node_mut(parent).any_rest = child,

@@ -53,7 +53,7 @@ impl LoginDriver<'_> {
         let Some(callout_client) = self.callout_client(slot) else { return };
         let shard = self.cx.mail.shard;
         let token = self.conns.links.token(slot);
-        if let Some(client) = self.conns.sessions.get_mut(slot) {
+        if let Some(client) = self.conns.sessions.known_mut(slot) {
             client.phase = Phase::Callout;
             client.publisher.pause(PauseReason::Login);
         }
@@ -63,7 +63,7 @@ impl LoginDriver<'_> {
 
     /// The client information for the authorization request.
     fn callout_client(&self, slot: ConnSlot) -> Option<CalloutClient> {
-        let client = self.conns.sessions.get(slot)?;
+        let client = self.conns.sessions.known(slot)?;
         let metadata = client.metadata.as_deref().cloned().unwrap_or_default();
         let (auth, credentials) = self.credentials(slot)?;
         let mut login = client.login.as_deref().cloned().unwrap_or_default();
@@ -118,7 +118,7 @@ impl LoginDriver<'_> {
         slot: ConnSlot,
         admission: Result<(AccountId, Admission), CalloutRefusal>,
     ) -> Result<LoginProgress, Disconnect> {
-        let Some(client) = self.conns.sessions.get_mut(slot) else {
+        let Some(client) = self.conns.sessions.known_mut(slot) else {
             return Ok(LoginProgress::Pending);
         };
         let (account, admission) = match admission {
@@ -155,7 +155,7 @@ impl LoginDriver<'_> {
         slot: ConnSlot,
         admission: Admission,
     ) -> Result<LoginProgress, Disconnect> {
-        let Some(client) = self.conns.sessions.get_mut(slot) else {
+        let Some(client) = self.conns.sessions.known_mut(slot) else {
             return Ok(LoginProgress::Pending);
         };
         let Admission { user, jwt, .. } = admission;

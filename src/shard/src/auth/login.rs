@@ -71,7 +71,7 @@ impl LoginDriver<'_> {
     /// Keeps the credentials of a CONNECT, which a reload checks again.
     fn store_login(&mut self, slot: ConnSlot, mut connect: Connect) {
         self.conns.add_cookies(slot, &mut connect);
-        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return };
         let auth = self.cx.options.auth_of(client);
         let Connect { user, pass, auth_token: token, nkey, sig: signature, jwt, .. } = connect;
         let jwt = auth.login_jwt(jwt);
@@ -84,7 +84,7 @@ impl LoginDriver<'_> {
 
     /// The credentials of a connection, and the authenticator of its listener.
     pub(crate) fn credentials(&self, slot: ConnSlot) -> Option<(&Authenticator, Credentials<'_>)> {
-        let client = self.conns.sessions.get(slot)?;
+        let client = self.conns.sessions.known(slot)?;
         Some((
             self.cx.options.auth_of(client),
             client.credentials(self.conns.tls_session(slot), self.cx.wall),
@@ -113,7 +113,7 @@ impl LoginDriver<'_> {
         bytes: &[u8],
     ) -> Result<bool, Disconnect> {
         self.conns.reject_plaintext(self.cx, slot)?;
-        let Some(client) = self.conns.sessions.get_mut(slot) else { return Ok(false) };
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return Ok(false) };
         match (client.kind, client.phase) {
             (kind, Phase::Unauthenticated)
                 if !kind.profile().requires_connect && !may_be_connect(bytes) =>
@@ -172,7 +172,7 @@ impl LoginDriver<'_> {
             self.request_callout(slot, account);
             return Ok(LoginProgress::Pending);
         }
-        let Some(client) = self.conns.sessions.get_mut(slot) else {
+        let Some(client) = self.conns.sessions.known_mut(slot) else {
             return Ok(LoginProgress::Pending);
         };
         match verdict {
@@ -229,7 +229,7 @@ impl LoginDriver<'_> {
         slot: ConnSlot,
         identity: Identity,
     ) -> Result<LoginProgress, Disconnect> {
-        let is_leaf = self.conns.sessions.get(slot).is_some_and(|session| session.kind.is_leaf());
+        let is_leaf = self.conns.sessions.known(slot).is_some_and(|session| session.kind.is_leaf());
         let identity = match &self.cx.options.leafnodes {
             // The leaf node listener can bind all its connections to one account.
             Some(rules) if is_leaf => rules.bind(identity),
@@ -237,7 +237,7 @@ impl LoginDriver<'_> {
         };
         self.end_anonymous_subscriptions(slot, &identity)?;
         self.open_session(slot, identity);
-        if let Some(client) = self.conns.sessions.get_mut(slot)
+        if let Some(client) = self.conns.sessions.known_mut(slot)
             && client.kind.profile().is_pinged
             && !client.pings.first_scheduled
             && client.pings.sent_at == Time::ZERO
@@ -259,7 +259,8 @@ impl LoginDriver<'_> {
         /// Removing more subscriptions at once would stall the shard. A client with more is closed
         /// instead, which removes them over several turns.
         const SUBSCRIPTIONS_MAX: usize = 1024;
-        let client = self.conns.sessions.get(slot).filter(|client| !client.has_rights_of(identity));
+        let client =
+            self.conns.sessions.known(slot).filter(|client| !client.has_rights_of(identity));
         let Some(client) = client else { return Ok(()) };
         if client.sids.len() > SUBSCRIPTIONS_MAX {
             return Err(CloseReason::MaxSubscriptionsExceeded.into());
@@ -275,10 +276,10 @@ impl LoginDriver<'_> {
     pub(crate) fn open_session(&mut self, slot: ConnSlot, identity: Identity) {
         // Keep the link's guard if the rights are unchanged. The guard remembers that an existing
         // subscription needs its deliveries filtered, and a new guard would not.
-        if !self.conns.sessions.get(slot).is_some_and(|client| client.has_rights_of(&identity)) {
+        if !self.conns.sessions.known(slot).is_some_and(|client| client.has_rights_of(&identity)) {
             self.set_permissions(slot, identity.permissions.clone());
         }
-        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return };
         client.open(identity);
         let account = self.cx.options.accounts.get(client.account);
         let was_limited = client.rate_limiter.is_some();

@@ -58,13 +58,13 @@ impl LoginDriver<'_> {
         let account = credentials
             .and_then(|(auth, credentials)| auth.account_to_look_up(&credentials, &verdict));
         let Some(account) = account else { return self.apply_verdict(slot, verdict) };
-        if let Some(client) = self.conns.sessions.get_mut(slot) {
+        if let Some(client) = self.conns.sessions.known_mut(slot) {
             client.phase = Phase::Callout;
             client.publisher.pause(PauseReason::Login);
         }
         let shard = self.cx.mail.shard;
         let token = self.conns.links.token(slot);
-        let address = self.conns.sessions.get(slot).map(|session| session.peer.ip());
+        let address = self.conns.sessions.known(slot).map(|session| session.peer.ip());
         let request = AccountRequest { shard, token, address, account };
         self.cx.emit(ShardEvent::Account(Box::new(request)));
         Ok(LoginProgress::Pending)
@@ -114,7 +114,7 @@ impl Connections {
         let Some(dialect) = Dialect::of(&self.sessions, slot) else { return false };
         let mut names = accounts_to_reserve(dialect, input, accounts);
         names.insert(String::from_utf8_lossy(name).into());
-        let Some(publisher) = self.sessions.publisher_mut(slot) else { return false };
+        let Some(publisher) = self.sessions.known_publisher_mut(slot) else { return false };
         publisher.pause(PauseReason::ControlPlane);
         let token = self.links.token(slot);
         let reservation = AccountReservation { shard: cx.mail.shard, token, names };

@@ -19,7 +19,7 @@ impl Authorizer<'_> {
         filter: &[u8],
         queue: Option<&[u8]>,
     ) -> bool {
-        let guard = self.conns.links.at_mut(slot).and_then(|link| link.guard.as_mut());
+        let guard = self.conns.links.known_mut(slot).and_then(|link| link.guard.as_mut());
         let Some(guard) = guard else { return true };
         if guard.subscribe(filter, queue) {
             return true;
@@ -57,7 +57,7 @@ impl LoginDriver<'_> {
         slot: ConnSlot,
         permissions: Option<Arc<Permissions>>,
     ) {
-        if let Some(client) = self.conns.sessions.get_mut(slot) {
+        if let Some(client) = self.conns.sessions.known_mut(slot) {
             client.permissions.clone_from(&permissions);
             // The cached control line was authorized under the old permissions.
             client.publisher.invalidate_publish_cache();
@@ -65,7 +65,7 @@ impl LoginDriver<'_> {
         let guard = |permissions| {
             Box::new(Guard::new(permissions, self.cx.options.enforcement, self.cx.seed))
         };
-        if let Some(link) = self.conns.links.at_mut(slot) {
+        if let Some(link) = self.conns.links.known_mut(slot) {
             link.guard = permissions.map(guard);
         }
     }
@@ -74,7 +74,7 @@ impl LoginDriver<'_> {
 impl Reloader<'_> {
     /// Removes the subscriptions that new permissions deny, and notifies the client.
     pub(crate) fn recheck_subscriptions(&mut self, slot: ConnSlot) {
-        let Some(client) = self.conns.sessions.get(slot) else { return };
+        let Some(client) = self.conns.sessions.known(slot) else { return };
         let account = client.account;
         for id in client.sids.ids() {
             let Some(subscription) = self.routing.router.subscriptions.get(id.index()) else {

@@ -139,7 +139,7 @@ impl Reloader<'_> {
         if !self.conns.links.is_open(slot) {
             return;
         }
-        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return };
         let [now, before] =
             [&*self.cx.options, earlier].map(|options| options.accounts.get(client.account));
         let limits = client.limits;
@@ -176,7 +176,7 @@ impl Reloader<'_> {
 
     /// Closes a client that exceeds a limit which its account has lowered.
     pub(crate) fn recheck_limits(&mut self, slot: ConnSlot) {
-        let Some(client) = self.conns.sessions.get(slot) else { return };
+        let Some(client) = self.conns.sessions.known(slot) else { return };
         if client.limits.subscriptions.is_some_and(|max| client.sids.len() > max as usize) {
             self.closer().close(slot, CloseReason::MaxSubscriptionsExceeded.into());
         } else if self.cx.options.accounts.get(client.account).connections.is_exceeded() {

@@ -83,7 +83,7 @@ impl Notifier<'_> {
 
     /// Counts a login. Fails if the account is at its connection limit.
     pub(crate) fn note_connected(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
-        let Some(client) = self.conns.sessions.get_mut(slot) else { return Ok(()) };
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return Ok(()) };
         let account = client.account;
         if !self.cx.options.accounts.get(account).connections.take() {
             return Err(CloseReason::MaxAccountConnectionsExceeded.into());
@@ -99,7 +99,9 @@ impl Notifier<'_> {
 
     /// Queues the connect event of a leaf node connection, unless it was rejected.
     pub(crate) fn note_leaf_connected(&mut self, slot: ConnSlot) {
-        let Some(account) = self.conns.sessions.get(slot).map(|leaf| leaf.account) else { return };
+        let Some(account) = self.conns.sessions.known(slot).map(|leaf| leaf.account) else {
+            return;
+        };
         self.note_account(account);
         let subject =
             format!("$SYS.ACCOUNT.{}.LEAFNODE.CONNECT", self.cx.options.accounts.name(account));
@@ -112,7 +114,7 @@ impl Notifier<'_> {
 
     /// Releases a client's share of its account's connection limit.
     pub(crate) fn leave_account(&mut self, slot: ConnSlot) {
-        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return };
         if std::mem::take(&mut client.is_counted) {
             let account = client.account;
             self.telemetry.accounts.of(account).clients -= 1;
@@ -123,6 +125,7 @@ impl Notifier<'_> {
 
     /// Queues the events of a closing connection.
     pub(crate) fn note_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
+        // A route has no client events.
         let Some(client) = self.conns.sessions.get(slot) else { return };
         let is_leaf = client.state.leaf().is_some_and(|leaf| leaf.has_joined);
         let account = client.account;
@@ -163,7 +166,8 @@ impl Notifier<'_> {
         change: ClientChange,
         reason: Option<CloseReason>,
     ) {
-        let (Some(link), Some(client)) = (self.conns.links.at(slot), self.conns.sessions.get(slot))
+        let (Some(link), Some(client)) =
+            (self.conns.links.known(slot), self.conns.sessions.known(slot))
         else {
             return;
         };

@@ -131,6 +131,7 @@ impl Connections {
     /// A client of another account is anonymous. Whatever the service import discloses about that
     /// client is in the request's `Nats-Request-Info`.
     pub(crate) fn requester(&self, slot: ConnSlot, account: AccountId) -> Option<Requester> {
+        // A message that came over a route has no requester.
         let client = self.sessions.get(slot)?;
         if ![client.account, AccountId::SYSTEM].contains(&account) {
             return Some(Requester::default());

@@ -95,7 +95,7 @@ impl Handshaker<'_> {
             self.send_info(slot);
         }
         if self.cx.options.tls_of(kind).is_some()
-            && let Some(link) = self.conns.links.at_mut(slot)
+            && let Some(link) = self.conns.links.known_mut(slot)
         {
             link.receive_mode = ReceiveMode::HANDSHAKE;
         }
@@ -110,7 +110,7 @@ impl Handshaker<'_> {
 
     /// Starts the authentication and PING timers, and logs the client in if CONNECT is optional.
     pub(crate) fn begin_session(&mut self, token: Token) {
-        let Some(client) = self.conns.sessions.get(ConnSlot::of(token)) else { return };
+        let Some(client) = self.conns.sessions.known(ConnSlot::of(token)) else { return };
         let auth = self.cx.options.auth_of(client);
         let needs_connect = auth.required() || client.kind.profile().requires_connect;
         if needs_connect {

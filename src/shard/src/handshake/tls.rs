@@ -34,7 +34,7 @@ use ringmesh_conn::{
     ClientTls, ConnectionKind, Disconnect, EngineOptions, PauseReason, ReadState, Timer,
 };
 use ringmesh_ring::{Time, Token};
-use ringmesh_routing::outbound::{Closing, ReceiveMode, Wire};
+use ringmesh_routing::outbound::{ReceiveMode, Wire};
 use ringmesh_transport::Transport;
 use ringmesh_transport::tls::ocsp::Role;
 use ringmesh_transport::tls::{self, HandshakeFirst, Tls, TlsError};
@@ -204,7 +204,7 @@ impl Handshakes {
 impl Handshaker<'_> {
     /// The TLS options of a connection's listener.
     fn tls_at(&self, slot: ConnSlot) -> Option<Arc<ClientTls>> {
-        let client = self.conns.sessions.get(slot)?;
+        let client = self.conns.sessions.known(slot)?;
         self.cx.options.tls_of(client.kind).cloned()
     }
 
@@ -212,7 +212,7 @@ impl Handshaker<'_> {
     pub(crate) fn expect_handshake(&mut self, token: Token) -> bool {
         let slot = ConnSlot::of(token);
         let Some(tls) = self.tls_at(slot) else { return false };
-        if let Some(link) = self.conns.links.at_mut(slot) {
+        if let Some(link) = self.conns.links.known_mut(slot) {
             link.wire = Wire::Handshaking;
         }
         let has_sent_info = tls.first == HandshakeFirst::No;
@@ -283,7 +283,7 @@ impl Handshaker<'_> {
     fn continue_plaintext(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let entry = self.logins.handshakes.entries.remove(&slot);
-        if let Some(link) = self.conns.links.at_mut(slot) {
+        if let Some(link) = self.conns.links.known_mut(slot) {
             link.wire = Wire::Plaintext;
         }
         if entry.is_some_and(|entry| !entry.has_sent_info) {
@@ -298,7 +298,7 @@ impl Handshaker<'_> {
         let Some(entry) = self.logins.handshakes.entries.get_mut(&slot) else {
             return TlsProgress::Pending;
         };
-        if let Some(link) = self.conns.links.at_mut(slot) {
+        if let Some(link) = self.conns.links.known_mut(slot) {
             link.receive_mode = ReceiveMode::HANDSHAKE;
         }
         match &mut entry.stage {
@@ -371,7 +371,7 @@ impl Handshaker<'_> {
         time_left: Duration,
     ) -> TlsProgress {
         let slot = ConnSlot::of(token);
-        let Some(client) = self.conns.sessions.get_mut(slot) else { return TlsProgress::Pending };
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return TlsProgress::Pending };
         client.publisher.pause(PauseReason::Login);
         let step = HandshakeStep { token, address: client.peer.ip(), tls, wire, time_left };
         // After a PROXY header the receive may be continuous, and `waiting` would have no bound.
@@ -401,7 +401,7 @@ impl Handshaker<'_> {
         };
         if has_output {
             self.conns.links.touch(slot);
-            if let Some((link, pool)) = self.conns.links.with_pool(slot) {
+            if let Some((link, pool)) = self.conns.links.known_with_pool(slot) {
                 let mut block = pool.block(0);
                 tls.take_output(&mut block);
                 link.queue.append_block(pool, block);
@@ -428,7 +428,7 @@ impl Handshaker<'_> {
         }
         if waiting.is_empty() {
             *stored = Some(tls);
-            if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
+            if let Some(publisher) = self.conns.sessions.known_publisher_mut(slot) {
                 publisher.state = ReadState::Ready;
             }
             TlsProgress::Unpaused
@@ -471,14 +471,15 @@ impl Handshaker<'_> {
         if self.tls_at(slot).is_some_and(|options| !satisfies_pins(&tls, &options.pins)) {
             return self.fail_handshake(slot, &TlsError::NotPinned);
         }
-        let Some(link) = self.conns.links.at_mut(slot) else { return TlsProgress::Pending };
+        let Some(link) = self.conns.links.known_mut(slot) else { return TlsProgress::Pending };
         // A well-behaved client cannot complete the handshake while output is still queued.
-        if link.queue.has_work() || link.closing != Closing::No {
+        if link.queue.has_work() {
+            self.closer().close(slot, CloseReason::TlsHandshakeFailure.into());
             self.closer().abort(slot);
             return TlsProgress::Pending;
         }
         link.wire = Wire::Sealed(Box::new(Transport::from(tls)));
-        let Some(client) = self.conns.sessions.get_mut(slot) else { return TlsProgress::Pending };
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return TlsProgress::Pending };
         client.is_tls_first = !has_sent_info && client.kind == ConnectionKind::Client;
         client.publisher.state = ReadState::Ready;
         self.on_transport_ready(token, !has_sent_info);

@@ -53,7 +53,7 @@ impl Handshaker<'_> {
     pub(crate) fn await_upgrade(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let Some(websocket) = self.cx.options.websocket.clone() else { return };
-        if let Some(link) = self.conns.links.at_mut(slot) {
+        if let Some(link) = self.conns.links.known_mut(slot) {
             link.wire.add_layers();
         }
         self.logins.upgrades.0.insert(slot, Vec::new());
@@ -89,7 +89,7 @@ impl Handshaker<'_> {
                 self.logins.upgrades.remove(slot);
                 let is_mqtt = agreed.is_mqtt;
                 let is_leaf = agreed.is_leaf;
-                if let Some(client) = self.conns.sessions.get_mut(slot) {
+                if let Some(client) = self.conns.sessions.known_mut(slot) {
                     if agreed.forwarded_for.is_some() {
                         client.metadata.get_or_insert_default().forwarded_for =
                             agreed.forwarded_for;
@@ -108,7 +108,7 @@ impl Handshaker<'_> {
                 let limits = Limits { message_max: UNAUTHENTICATED_MESSAGE_MAX };
                 let frames = WebSocket::new(*agreed, response, limits);
                 if let Some(transport) =
-                    self.conns.links.at_mut(slot).and_then(|link| link.wire.transport_mut())
+                    self.conns.links.known_mut(slot).and_then(|link| link.wire.transport_mut())
                 {
                     transport.frame(frames);
                 }
@@ -166,7 +166,7 @@ impl Handshaker<'_> {
             WebSocket::new(agreed, Vec::new(), Limits { message_max: UNAUTHENTICATED_MESSAGE_MAX });
         frames.keep(behind);
         if let Some(transport) =
-            self.conns.links.at_mut(slot).and_then(|link| link.wire.transport_mut())
+            self.conns.links.known_mut(slot).and_then(|link| link.wire.transport_mut())
         {
             transport.frame(frames);
         }
@@ -186,7 +186,7 @@ impl LeafDriver<'_> {
         handshake: &ClientHandshake,
         key: &Key,
     ) {
-        if let Some(link) = self.conns.links.at_mut(slot) {
+        if let Some(link) = self.conns.links.known_mut(slot) {
             link.wire.add_layers();
         }
         self.logins.upgrades.0.insert(slot, Vec::new());
@@ -197,6 +197,7 @@ impl LeafDriver<'_> {
 impl Connections {
     /// Raises the transport's message size limit once the session is authenticated.
     pub(crate) fn set_message_limits(&mut self, cx: &Context, slot: ConnSlot) {
+        // Earlier input of the same read may have closed the connection.
         let Some(client) = self.sessions.get(slot) else { return };
         let may_be_framed =
             matches!(client.kind, ConnectionKind::WebSocket | ConnectionKind::MqttWebSocket);

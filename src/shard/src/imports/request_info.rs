@@ -69,6 +69,7 @@ impl<'a> RequestInfo<'a> {
     }
 
     fn header_value(&self, slot: ConnSlot, disclosure: Disclosure) -> Vec<u8> {
+        // A request that came over a route has no client on this server.
         let Some(client) = self.sessions.get(slot) else { return Vec::new() };
         let accounts = &self.options.accounts;
         let acc = accounts.name(client.account);

@@ -14,6 +14,7 @@ use ringmesh_routing::sublist::{Importer, Owner};
 /// only streams import, because the server's APIs must not be reachable from another account.
 pub(super) fn importer(sessions: &SessionTable, owner: Owner) -> Option<Importer> {
     match owner {
+        // The subscriptions of a closed connection outlive its session until their teardown.
         Owner::Client(slot) => sessions.get(slot).map(|_| Importer::Client(slot)),
         Owner::Leaf(slot) => {
             let cluster = sessions.get(slot)?.state.leaf()?.cluster;

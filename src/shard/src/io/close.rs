@@ -40,6 +40,7 @@ const STALE_LINGER: Duration = Duration::from_millis(10);
 impl Closer<'_> {
     /// Closes a connection: stops its deliveries and sends the `-ERR`, if there is one.
     pub(crate) fn close(&mut self, slot: ConnSlot, end: Disconnect) {
+        // The connection may have been closed before, which can free its slot at once.
         let Some(link) = self.conns.links.at(slot) else { return };
         if link.closing != Closing::No {
             return;
@@ -56,7 +57,7 @@ impl Closer<'_> {
             end.reason,
             CloseReason::SlowConsumerPendingBytes | CloseReason::SlowConsumerWriteDeadline
         );
-        if slow && let Some(link) = self.conns.links.at_mut(slot) {
+        if slow && let Some(link) = self.conns.links.known_mut(slot) {
             let sessions = &self.conns.sessions;
             let accounts = &*self.cx.options.accounts;
             let recipient = Recipient { slot, link, sessions, accounts };
@@ -74,7 +75,7 @@ impl Closer<'_> {
             return self.conns.leave(self.cx, leaving);
         }
         let token = self.conns.links.token(slot);
-        let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
+        let Some((link, pool)) = self.conns.links.known_with_pool(slot) else { return };
         link.closing = Closing::Draining;
         if let Some(transport) = link.wire.transport_mut() {
             transport.set_close_frame(websocket::status(end.reason), end.reason.as_str());
@@ -121,6 +122,7 @@ impl Closer<'_> {
     }
 
     pub(crate) fn record_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
+        // `/connz` does not list closed routes.
         let (Some(link), Some(client)) = (self.conns.links.at(slot), self.conns.sessions.get(slot))
         else {
             return;
@@ -144,7 +146,7 @@ impl Closer<'_> {
     /// Advances the state machine of a closing connection.
     pub(crate) fn advance_closing(&mut self, slot: ConnSlot, is_peer_closed: bool) {
         let token = self.conns.links.token(slot);
-        let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
+        let Some((link, pool)) = self.conns.links.known_with_pool(slot) else { return };
         if is_peer_closed && link.closing == Closing::Lingering {
             link.closing = Closing::Ending;
         }
@@ -171,15 +173,29 @@ impl Closer<'_> {
             }
         }
         let is_unused = |link: &Link| link.closing == Closing::Gone && !link.is_tearing_down;
-        if self.conns.links.at(slot).is_some_and(is_unused) {
+        if self.conns.links.known(slot).is_some_and(is_unused) {
+            debug_assert!(!self.is_referred_to(slot), "{slot:?} is freed while a table has it");
             self.conns.links.remove(slot);
         }
     }
 
+    /// Whether a table has an entry for `slot`, which the next connection in that slot would
+    /// inherit.
+    fn is_referred_to(&self, slot: ConnSlot) -> bool {
+        self.conns.sessions.publisher(slot).is_some()
+            || self.conns.resumptions.is_attempt(slot)
+            || self.logins.proxied.awaits(slot)
+            || self.logins.handshakes.has(slot)
+            || self.logins.upgrades.has(slot)
+            || self.peers.routes.registered().contains(&slot)
+    }
+
     /// Shuts down both directions immediately, discarding queued output.
     pub(crate) fn abort(&mut self, slot: ConnSlot) {
+        debug_assert!(!self.conns.links.is_open(slot), "only `close` removes the session");
         let token = self.conns.links.token(slot);
-        let Some(link) = self.conns.links.at_mut(slot).filter(|link| link.closing != Closing::Gone)
+        let Some(link) =
+            self.conns.links.known_mut(slot).filter(|link| link.closing != Closing::Gone)
         else {
             return;
         };

@@ -98,6 +98,7 @@ impl Reader<'_> {
     fn decode_input(&mut self, token: Token, bytes: &[u8]) -> Progress {
         let slot = ConnSlot::of(token);
         self.conns.set_message_limits(self.cx, slot);
+        // Earlier input of the same read may have closed the connection and freed its slot.
         let Some((link, pool)) = self.conns.links.with_pool(slot) else { return Progress::Done };
         let Some(transport) = link.wire.transport_mut() else { return Progress::Done };
         let mut decoded = self.conns.memory.take_decoded();
@@ -138,12 +139,12 @@ impl Reader<'_> {
 
     /// Handles encrypted or compressed input of a route.
     pub(crate) fn decode_route_input(&mut self, slot: ConnSlot, wire: &[u8]) {
-        let Some(route) = self.conns.sessions.route_mut(slot) else { return };
+        let Some(route) = self.conns.sessions.known_route_mut(slot) else { return };
         route.publisher.last_read_at = self.cx.now;
         if !route.undecoded {
             return self.decode_chunk(slot, wire);
         }
-        let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
+        let Some((link, pool)) = self.conns.links.known_with_pool(slot) else { return };
         let Some(transport) = link.wire.transport_mut() else { return };
         let kept = transport.keep(&mut pool.scratch, wire);
         let kept = kept.map_err(|error| transport_failure(route, &error));
@@ -163,8 +164,8 @@ impl Reader<'_> {
 
     /// Decodes and handles one bounded chunk of input.
     fn decode_chunk(&mut self, slot: ConnSlot, wire: &[u8]) {
-        let Some(route) = self.conns.sessions.route_mut(slot) else { return };
-        let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
+        let Some(route) = self.conns.sessions.known_route_mut(slot) else { return };
+        let Some((link, pool)) = self.conns.links.known_with_pool(slot) else { return };
         let Some(transport) = link.wire.transport_mut() else { return };
         let mut decoded = std::mem::take(&mut self.conns.memory.decoded);
         decoded.clear();
@@ -197,6 +198,7 @@ impl Reader<'_> {
 
     /// Stops receiving from a route with too much buffered input.
     pub(crate) fn limit_route_input(&mut self, slot: ConnSlot) {
+        // The read may have closed the route.
         let Some(route) = self.conns.sessions.route(slot) else { return };
         let waiting = if route.is_paused() { route.publisher.input.buffered() } else { 0 };
         let link = if route.undecoded { self.conns.links.at(slot) } else { None };

@@ -129,6 +129,7 @@ impl Writer<'_> {
     /// Updates a dirty link's backlog statistics, and starts its next send if it can.
     fn flush_link(&mut self, slot: ConnSlot, clock: &dyn Fn() -> Time) {
         let token = self.conns.links.token(slot);
+        // The link may have been freed since it was put on the flush list.
         let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
         link.dirty = false;
         if std::mem::take(&mut link.has_messages) {
@@ -155,7 +156,7 @@ impl Writer<'_> {
             self.closer().count_slow_consumer(slot);
         }
         let is_memory_scarce = self.conns.holds_much_memory(self.cx);
-        let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
+        let Some((link, pool)) = self.conns.links.known_with_pool(slot) else { return };
         if link.is_sending() {
             return;
         }
@@ -215,7 +216,7 @@ impl Writer<'_> {
 
     /// Defers the choice of the next batch until the socket is writable.
     fn await_writable(&mut self, token: Token) {
-        let Some(link) = self.conns.links.at_mut(ConnSlot::of(token)) else { return };
+        let Some(link) = self.conns.links.known_mut(ConnSlot::of(token)) else { return };
         link.send = SendState::InFlight;
         link.batch_at = self.cx.now;
         link.arrived_at = self.telemetry.latency.send();
@@ -229,7 +230,7 @@ impl Writer<'_> {
     /// Handles a socket that has become writable.
     pub(crate) fn on_writable(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
-        let Some(link) = self.conns.links.at_mut(slot) else { return };
+        let Some(link) = self.conns.links.known_mut(slot) else { return };
         debug_assert!(link.is_sending(), "completion without a pending operation");
         link.send = SendState::Writable;
         if let Some(estimator) = &mut link.estimator {
@@ -243,10 +244,7 @@ impl Writer<'_> {
         let slot = ConnSlot::of(token);
         let Sent { batch, bytes, error, zero_copy, timely } = sent;
         let now = self.cx.now;
-        if !self.conns.links.is_live(token) {
-            return;
-        }
-        let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
+        let Some((link, pool)) = self.conns.links.known_with_pool(slot) else { return };
         debug_assert!(link.is_sending(), "completion without a pending operation");
         link.send = SendState::Idle;
         let gives_up = link.record_zero_copy(pool, bytes, zero_copy);
@@ -314,7 +312,7 @@ impl Writer<'_> {
         if self.keeper().on_connection_lost(slot, CloseReason::WriteError) {
             return;
         }
-        if let Some((link, pool)) = self.conns.links.with_pool(slot) {
+        if let Some((link, pool)) = self.conns.links.known_with_pool(slot) {
             link.discard(pool);
             self.conns.sends.count_pending(link);
         }

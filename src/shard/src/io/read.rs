@@ -76,6 +76,7 @@ impl Reader<'_> {
     /// Handles received bytes.
     pub(crate) fn received(&mut self, token: Token, bytes: &[u8]) {
         let slot = ConnSlot::of(token);
+        // Bulk input waits until the end of the turn, and the link may have been freed by then.
         let Some(link) = self.conns.links.get_mut(token) else { return };
         if link.closing != Closing::No {
             return;
@@ -117,6 +118,7 @@ impl Reader<'_> {
             return self.read_frames(slot, bytes);
         }
         let is_route = self.conns.sessions.is_route(slot);
+        // A TLS record or WebSocket frame that was decoded earlier may have closed the connection.
         let Some(publisher) = self.conns.sessions.publisher_mut(slot) else { return };
         // A lone PONG from a client does not count as activity. An active client gets no keep-alive
         // PING, so each PONG would suppress the next PING.
@@ -217,7 +219,7 @@ impl Reader<'_> {
     /// Completes the buffered operation from `bytes`, then continues with the rest. Returns the
     /// bytes consumed.
     fn read_continuation(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
-        let Some(publisher) = self.conns.sessions.publisher_mut(slot) else { return Ok(0) };
+        let Some(publisher) = self.conns.sessions.known_publisher_mut(slot) else { return Ok(0) };
         let mut waiting = publisher.input.take();
         let mut taken = 0;
         loop {
@@ -244,7 +246,7 @@ impl Reader<'_> {
     /// Appends to the partial payload, if any, and publishes it when complete. Returns the bytes
     /// consumed.
     fn read_payload(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
-        let Some(publisher) = self.conns.sessions.publisher_mut(slot) else { return Ok(0) };
+        let Some(publisher) = self.conns.sessions.known_publisher_mut(slot) else { return Ok(0) };
         let Some(mut partial) = publisher.input.partial.take() else { return Ok(0) };
         let used = bytes.len() - partial.take(bytes).len();
         if !partial.is_complete() {
@@ -254,7 +256,7 @@ impl Reader<'_> {
             let checked = client::payload_end(terminator).map_err(|error| {
                 self.conns.reject_payload_end(self.cx, slot, error, at, terminator)
             });
-            if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
+            if let Some(publisher) = self.conns.sessions.known_publisher_mut(slot) {
                 publisher.input.partial = Some(partial);
             }
             return checked.map(|_| used);
@@ -284,6 +286,7 @@ impl Reader<'_> {
 
     /// Resumes a paused connection with its buffered input.
     pub(crate) fn resume(&mut self, slot: ConnSlot) {
+        // The connection may have closed while it was paused.
         let Some(publisher) = self.conns.sessions.publisher_mut(slot) else { return };
         publisher.state = ReadState::Ready;
         let waiting = publisher.input.take();
@@ -349,6 +352,7 @@ impl Reader<'_> {
 
     /// Buffers the input of a paused connection, in a pooled buffer if possible.
     fn buffer_input(&mut self, slot: ConnSlot, bytes: &[u8]) {
+        // An operation of this read may have closed the connection.
         let Some(publisher) = self.conns.sessions.publisher_mut(slot) else { return };
         let input = &mut publisher.input;
         if !input.has_capacity(bytes.len())
@@ -375,6 +379,7 @@ impl Reader<'_> {
     /// Returns the input buffer that was taken from the connection for parsing, minus the first
     /// `used` bytes.
     fn put_back(&mut self, slot: ConnSlot, waiting: DetachedInput, used: usize) {
+        // An operation of this read may have closed the connection.
         let Some(publisher) = self.conns.sessions.publisher_mut(slot) else { return };
         if let Some(memory) = publisher.input.put_back(waiting, used)
             && self.conns.memory.inputs.len() < SPARE_INPUTS
@@ -410,7 +415,7 @@ impl Connections {
                 self.reject_payload_end(cx, slot, error, line.len() + size, &rest[size..])
             })?;
         }
-        let Some(publisher) = self.sessions.publisher_mut(slot) else { return Ok(0) };
+        let Some(publisher) = self.sessions.known_publisher_mut(slot) else { return Ok(0) };
         if line.len() + len <= INLINE_MESSAGE_MAX {
             return Ok(0);
         }
@@ -436,6 +441,7 @@ impl Connections {
     /// Running its buffered operations here would re-enter the caller, which may be in the middle
     /// of closing a route or of handling another connection's input.
     pub(crate) fn wake(&mut self, slot: ConnSlot) {
+        // The connection may have closed while it was paused.
         if let Some(publisher) = self.sessions.publisher_mut(slot) {
             publisher.state = ReadState::AwaitsTurn;
             self.woken.push_back(self.links.token(slot));

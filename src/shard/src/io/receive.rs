@@ -104,6 +104,7 @@ impl Reader<'_> {
         if !self.conns.sessions.is_paused(slot) {
             self.decode_buffered(slot);
         }
+        // The buffered input may have closed the connection.
         let Some(publisher) = self.conns.sessions.publisher(slot) else { return };
         let has_ended = publisher.has_ended;
         if self

@@ -20,7 +20,7 @@ impl Responder<'_> {
     pub(crate) fn pong(&mut self, slot: ConnSlot) {
         self.conns.tracer(self.cx).control(slot, "PONG");
         self.conns.send_static(slot, encode::PONG);
-        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return };
         if client.handshake == HandshakeProgress::Connected {
             client.handshake = HandshakeProgress::Complete;
             if client.options.async_info {
@@ -30,7 +30,7 @@ impl Responder<'_> {
     }
 
     pub(crate) fn on_pong(&mut self, slot: ConnSlot) {
-        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return };
         client.pings.outstanding = 0;
         if client.pings.sent_at > ringmesh_ring::Time::ZERO {
             client.pings.rtt = round_trip(self.cx.now - client.pings.sent_at);
@@ -80,7 +80,7 @@ impl BarrierDriver<'_> {
     /// shards and, with `sub_barrier: cluster`, all routes.
     pub(crate) fn on_ping(&mut self, slot: ConnSlot) {
         let token = self.conns.links.token(slot);
-        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return };
         let mut concerned = std::mem::take(&mut client.publisher.touched_shards);
         if std::mem::take(&mut client.touched_cluster) {
             // Wait for this shard too, because its own routes must answer a PING.

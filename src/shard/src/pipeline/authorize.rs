@@ -236,6 +236,7 @@ impl Authorizer<'_> {
     }
 
     fn permissions_of(&self, sender: Sender) -> Option<&Permissions> {
+        // A route has no permissions of this kind.
         self.conns.sessions.get(sender.slot)?.permissions.as_deref()
     }
 
@@ -295,7 +296,7 @@ impl Authorizer<'_> {
         if sender.policy.trust != Trust::Leaf {
             return true;
         }
-        let Some(session) = self.conns.sessions.get(sender.slot) else { return false };
+        let Some(session) = self.conns.sessions.known(sender.slot) else { return false };
         let is_ringmesh = session.state.leaf().is_some_and(|leaf| leaf.connect.ringmesh_fences);
         session.permissions.as_deref().map_or(is_ringmesh, |permissions| {
             let lists = &permissions.rules().publish;

@@ -50,7 +50,7 @@ impl Pipeline<'_> {
         if !self.is_repeated(slot, bytes) {
             return 0;
         }
-        let Some(publisher) = self.conns.sessions.publisher(slot) else { return 0 };
+        let Some(publisher) = self.conns.sessions.known_publisher(slot) else { return 0 };
         let Some(last) = publisher.last_publish.as_deref() else { return 0 };
         // Leave two cases to the full pipeline: a large payload, which recipients share instead of
         // copying, and `no_fast_producer_stall`, which decides for each message whether to drop it.
@@ -85,7 +85,7 @@ impl Pipeline<'_> {
         }
         let delivered = self.routing.router.publish_repeated(&mut self.conns.links, &repeated);
         self.flow.budget.spend(messages * last.work);
-        if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
+        if let Some(publisher) = self.conns.sessions.known_publisher_mut(slot) {
             publisher.active_at = self.cx.now;
             publisher.touched_shards |= shards;
         }
@@ -214,7 +214,7 @@ impl Pipeline<'_> {
                 }
             };
         }
-        let route = self.conns.sessions.route(slot)?;
+        let route = self.conns.sessions.known_route(slot)?;
         match route::next(bytes, route.names_accounts()) {
             route::Step::Op { op: RouteOp::Message(routed), .. }
                 if route.phase == RoutePhase::Registered =>
@@ -420,7 +420,7 @@ impl Connections {
         account: Option<AccountId>,
     ) -> bool {
         let is_comparable = line.len() <= LINE_COMPARED_MAX && cx.options.trace.is_none();
-        let Some(publisher) = self.sessions.publisher_mut(slot) else { return false };
+        let Some(publisher) = self.sessions.known_publisher_mut(slot) else { return false };
         if is_comparable && let Some(account) = account {
             let last = publisher.last_publish.get_or_insert_default();
             if !last.is(line) {

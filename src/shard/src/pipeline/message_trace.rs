@@ -240,6 +240,7 @@ impl TraceRecorder<'_> {
             else {
                 continue;
             };
+            // The subscriptions of a closed client outlive its session until their teardown.
             let Some(client) = self.conns.sessions.get(slot) else { continue };
             let acc = self.cx.options.accounts.name(client.account).to_owned();
             if let Some(subject) = &offer.imported_as {
@@ -368,7 +369,7 @@ impl Pipeline<'_> {
     /// Traces a `max_payload` violation, if the headers have arrived.
     pub(crate) fn trace_too_large(&mut self, slot: ConnSlot, publish: &Publish<'_>, rest: &[u8]) {
         let headers = rest.get(..publish.header_len.unwrap_or(0) as usize).unwrap_or_default();
-        let Some(client) = self.conns.sessions.get(slot) else { return };
+        let Some(client) = self.conns.sessions.known(slot) else { return };
         let sender = Sender { slot, account: client.account, policy: Policy::CLIENT };
         let request = TraceRequest { subject: publish.subject, headers, size: publish.size };
         if let TraceDecision::Publish(traced) = self.start_trace(sender, &request) {

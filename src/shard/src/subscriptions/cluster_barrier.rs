@@ -117,6 +117,7 @@ impl BarrierDriver<'_> {
             return;
         }
         let slot = ConnSlot::of(token);
+        // A client that is closing still has its link, but no session.
         let Some(client) = self.conns.sessions.get_mut(slot) else { return };
         if client.publisher.end_barrier(from) {
             self.responder().pong(slot);
@@ -134,7 +135,7 @@ impl BarrierDriver<'_> {
         let waiting = self.routing.barriers.rounds.remove(slot);
         self.telemetry.counters.barrier_timeouts += waiting.left as u64;
         for slot in self.peers.routes.registered() {
-            let Some(route) = self.conns.sessions.route(*slot) else { continue };
+            let Some(route) = self.conns.sessions.known_route(*slot) else { continue };
             if route.pings.iter().any(|ping| ping.round == Some(round)) {
                 let rid = route.rid;
                 let slot = slot.index();

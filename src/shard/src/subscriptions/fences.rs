@@ -56,7 +56,7 @@ impl Subscriptions<'_> {
             _ => return,
         };
         for slot in self.peers_fenced_by_ping(account) {
-            let Some(link) = self.conns.links.at_mut(slot) else { continue };
+            let Some(link) = self.conns.links.known_mut(slot) else { continue };
             if !is_new {
                 link.unconfirmed_fences.remove(group);
                 continue;
@@ -96,7 +96,7 @@ impl Connections {
     pub(crate) fn confirm_hub_fences(&mut self, cx: &Context, slot: ConnSlot) -> bool {
         let Some(pings) = self.hub_pings(slot) else { return false };
         let (ping, was_last) = (pings.pop_front(), pings.is_empty());
-        let Some(link) = self.links.at_mut(slot) else { return false };
+        let Some(link) = self.links.known_mut(slot) else { return false };
         if let Some(HubPing::Fences(sent_at)) = ping {
             link.unconfirmed_fences.confirm(sent_at);
         }
@@ -118,7 +118,7 @@ impl Connections {
     }
 
     fn hub_pings(&mut self, slot: ConnSlot) -> Option<&mut VecDeque<HubPing>> {
-        let leaf = self.links.at_mut(slot)?.kind.leaf_mut()?;
+        let leaf = self.links.known_mut(slot)?.kind.leaf_mut()?;
         leaf.is_fenced_by_ping().then_some(&mut leaf.pings)
     }
 }

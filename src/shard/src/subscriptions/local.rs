@@ -16,7 +16,7 @@ use crate::owners::{Connections, Context};
 impl Subscriptions<'_> {
     /// Looks up a client's subscription by sid.
     pub(crate) fn find_subscription(&self, slot: ConnSlot, sid: &[u8]) -> Option<SubscriptionId> {
-        self.conns.sessions.get(slot)?.sids.find(&self.routing.router.subscriptions, sid)
+        self.conns.sessions.known(slot)?.sids.find(&self.routing.router.subscriptions, sid)
     }
 
     pub(crate) fn subscribe_client(&mut self, slot: ConnSlot, key: InterestKey<'_>, sid: &[u8]) {
@@ -30,7 +30,7 @@ impl Subscriptions<'_> {
             max: 0,
             delivered: 0,
         });
-        if let Some(client) = self.conns.sessions.get_mut(slot) {
+        if let Some(client) = self.conns.sessions.known_mut(slot) {
             client.sids.insert(&self.routing.router.subscriptions, id, self.cx.seed);
         }
         self.telemetry.accounts.of(key.account).subscriptions += 1;

@@ -86,7 +86,7 @@ impl Closer<'_> {
         if teardown.ids.is_empty() && !self.conns.has_unacked(slot) {
             return self.finish_teardown(teardown);
         }
-        if let Some(link) = self.conns.links.at_mut(slot) {
+        if let Some(link) = self.conns.links.known_mut(slot) {
             link.is_tearing_down = true;
         }
         self.routing.teardowns.0.push_back(teardown);
@@ -123,7 +123,7 @@ impl Closer<'_> {
             EndedSession::Route => {}
             EndedSession::Client(client) => self.on_torn_down(&client),
         }
-        if let Some(link) = self.conns.links.at_mut(teardown.slot)
+        if let Some(link) = self.conns.links.known_mut(teardown.slot)
             && std::mem::take(&mut link.is_tearing_down)
         {
             self.advance_closing(teardown.slot, false);

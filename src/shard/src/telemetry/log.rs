@@ -120,6 +120,7 @@ impl<'a> Log<'a> {
     /// Logs the close reasons that need no further detail.
     pub(crate) fn close(self, slot: ConnSlot, reason: CloseReason) {
         let is_full = reason == CloseReason::MaxConnectionsExceeded;
+        // A route logs its own close.
         let Some(client) = self.sessions.get(slot) else { return };
         let Some(error) = reason.error() else { return };
         let metadata = client.metadata.as_deref();

@@ -127,6 +127,7 @@ impl<'a> Tracer<'a> {
         if self.options.trace.is_none() {
             return;
         }
+        // Only sessions are traced, not routes.
         let Some(client) = self.sessions.get(slot) else { return };
         let Some((verb, args)) = client::verb_and_args(bytes) else { return };
         let name = Unquoted(verb);
@@ -234,6 +235,7 @@ impl<'a> Tracer<'a> {
             let subscription = router.subscriptions.get(offer.subscription.index());
             let Some(subscription) = subscription else { continue };
             let Owner::Client(slot) = subscription.owner else { continue };
+            // The subscriptions of a closed client outlive its session until their teardown.
             let Some(client) = self.sessions.get(slot) else { continue };
             let headers = links.at(slot).is_some_and(|link: &Link| link.headers);
             self.delivery(client, message, &subscription.sid, headers);

@@ -140,7 +140,7 @@ impl<'a> Reporter<'a> {
         if client.kind.is_leaf() && !client.state.leaf().is_some_and(|leaf| leaf.has_joined) {
             return None;
         }
-        let link = self.links.at(slot).filter(|link| !link.is_away())?;
+        let link = self.links.known(slot).filter(|link| !link.is_away())?;
         Some(self.connection(client, link))
     }
 
@@ -196,6 +196,7 @@ impl<'a> Reporter<'a> {
         else {
             return None;
         };
+        // The subscriptions of a closed connection outlive its session until their teardown.
         let cid = self.sessions.get(slot)?.cid;
         Some(self.subscription(subscription, cid))
     }

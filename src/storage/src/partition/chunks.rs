@@ -86,6 +86,7 @@ impl Chunks {
             }
             self.newest_number = number;
         }
+        debug_assert!(self.others.last_key_value().is_none_or(|(n, _)| *n < self.newest_number));
         let is_newest = number == self.newest_number;
         let chunk =
             if is_newest { &mut self.newest } else { self.others.entry(number).or_default() };

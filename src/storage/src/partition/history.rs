@@ -40,6 +40,7 @@ pub(super) struct History {
 impl History {
     pub(super) fn propose(&mut self, mark: Mark, bytes: u64) {
         assert!(mark.index > self.applied, "entry {} follows {}", mark.index, self.applied);
+        debug_assert!(mark.change_id >= self.committed.change_id, "change ids never decrease");
         self.applied = mark.index;
         self.proposed.push_back((mark, bytes));
         self.proposed_bytes += bytes;

@@ -121,6 +121,10 @@ impl SegmentList {
         // entries causes another checkpoint, which then releases the files.
         let Some(before) = checkpoint.releases_before else { return };
         for obsolete in self.obsolete.extract_if(.., |obsolete| obsolete.epoch < before) {
+            debug_assert!(
+                self.segments.iter().all(|segment| segment.summary.file != obsolete.removal.file),
+                "the next checkpoint would name a file that is unlinked"
+            );
             self.writer.remove(obsolete.removal);
         }
         self.needs_checkpoint |= !self.obsolete.is_empty();

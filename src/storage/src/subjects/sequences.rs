@@ -103,6 +103,7 @@ impl Sequences {
             Self::Two([gone, kept] | [kept, gone]) if *gone == seq => *self = Self::One(*kept),
             Self::Empty | Self::One(_) | Self::Two(_) => return false,
             Self::Many(many) => {
+                debug_assert!(many.len >= 3, "two sequences are stored inline");
                 if !many.remove(seq) {
                     return false;
                 }

@@ -43,8 +43,12 @@ impl VolatileIndex {
     }
 
     pub(crate) fn remove(&mut self, subject: &[u8], seq: u64) {
-        let Some(known) = self.subjects.get_mut(subject) else { return };
-        if known.seqs.remove(seq) && known.seqs.is_empty() {
+        let known = self.subjects.get_mut(subject);
+        debug_assert!(known.is_some(), "every message is indexed");
+        let Some(known) = known else { return };
+        let was_indexed = known.seqs.remove(seq);
+        debug_assert!(was_indexed, "every message is indexed");
+        if known.seqs.is_empty() {
             self.subjects.remove(subject);
         }
     }

@@ -285,8 +285,14 @@ impl Writer {
         while self.in_flight.front().is_some_and(|write| matches!(write.state, WriteState::Done)) {
             let Some(write) = self.in_flight.pop_front() else { break };
             let Write { block, record, submitted_at, .. } = write;
+            debug_assert!(record >= self.written_record, "records are written in order");
             match &mut self.syncer {
                 None => {
+                    debug_assert_eq!(
+                        block,
+                        self.durable_block + 1,
+                        "blocks become durable in order"
+                    );
                     self.durable_block = block;
                     self.durable_record = record;
                 }
@@ -307,6 +313,10 @@ impl Writer {
         match self.syncer.as_mut().and_then(Syncer::take_synced) {
             None => {}
             Some(Ok((blocks, started_at))) => {
+                debug_assert!(
+                    (self.durable_record..=self.written_record).contains(&blocks.last_record),
+                    "records become durable in order, and only once they are written"
+                );
                 self.durable_block = blocks.last_block;
                 self.durable_record = blocks.last_record;
                 self.progress += 1;
@@ -452,6 +462,7 @@ impl Writer {
         // `Durable::Synced` would take less CPU time, but a direct write then completes on a kernel
         // thread that is bound to one CPU, and waits for milliseconds if that CPU is busy.
         let durable = if self.syncer.is_some() { Durable::No } else { Durable::Flushed };
+        debug_assert!(self.in_flight.len() < WRITES_MAX, "at most two blocks are in flight");
         self.in_flight.push_back(Write {
             block: at.block,
             record: last_record - u64::from(self.sent > 0),

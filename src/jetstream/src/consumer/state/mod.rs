@@ -401,6 +401,7 @@ impl AckState {
             Due::Queued => self.redeliveries.insert(seq),
             Due::At(due) => self.due.insert((due, seq)),
         };
+        self.assert_indexed();
     }
 
     /// Queues all unacknowledged messages for redelivery, except those with a NAK delay.
@@ -464,10 +465,18 @@ impl AckState {
             Due::Queued => self.redeliveries.remove(&seq),
             Due::At(due) => self.due.remove(&(due, seq)),
         };
+        self.assert_indexed();
         if let Some(keys) = &mut self.keys {
             keys.release(seq, pending.consumer_seq);
         }
         Some(pending)
+    }
+
+    fn assert_indexed(&self) {
+        debug_assert!(
+            self.due.len() + self.redeliveries.len() <= self.pending.len(),
+            "only a pending message has a deadline or is queued, and never both"
+        );
     }
 
     /// Raises the ack floor up to the first message that is unacknowledged or waits for its key.

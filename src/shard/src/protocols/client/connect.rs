@@ -14,7 +14,7 @@ impl ClientDriver<'_> {
         // A repeated CONNECT replaces the previous login.
         self.logins.rechecks.remove(slot);
         self.notifier().leave_account(slot);
-        let Some(client) = self.conns.sessions.get_mut(slot) else { return Ok(()) };
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return Ok(()) };
         let CheckedConnect { mut connect, headers, verdict } =
             match check_connect(client.take_last_connect(), json, self.cx.options.headers) {
                 Ok(checked) => checked,
@@ -31,7 +31,7 @@ impl ClientDriver<'_> {
             Verdict::Reject(reason) => return Err(reason.into()),
         };
         client.connect(&connect, headers, self.cx.now);
-        if let Some(link) = self.conns.links.at_mut(slot) {
+        if let Some(link) = self.conns.links.known_mut(slot) {
             link.headers = headers;
         }
         match self.login().authenticate_client(slot, connect, refusal)? {
@@ -53,7 +53,7 @@ impl ClientDriver<'_> {
     /// removes all its subscriptions. If the turn's budget does not cover them all, returns false,
     /// and the CONNECT is read again in a later turn.
     pub(super) fn may_connect(&mut self, slot: ConnSlot) -> bool {
-        let Some(client) = self.conns.sessions.get(slot) else { return false };
+        let Some(client) = self.conns.sessions.known(slot) else { return false };
         if !client.has_connected() {
             return true;
         }
@@ -61,7 +61,7 @@ impl ClientDriver<'_> {
             self.subscriptions().end_subscription(slot, id);
             self.flow.budget.spend_change();
         }
-        let is_free = self.conns.sessions.get(slot).is_some_and(|client| client.sids.is_empty());
+        let is_free = self.conns.sessions.known(slot).is_some_and(|client| client.sids.is_empty());
         if !is_free {
             self.flow_control().await_turn(slot);
         }

@@ -48,7 +48,7 @@ fn write_info(
     is_proxy: bool,
     extra: impl for<'a> FnOnce(&'a Session, &'a EngineOptions) -> InfoExtra<'a>,
 ) {
-    let Some(client) = responder.conns.sessions.get(slot) else { return };
+    let Some(client) = responder.conns.sessions.known(slot) else { return };
     let info = responder.cx.options.info_of(client);
     let extra = extra(client, &responder.cx.options);
     if let Some((link, pool)) = responder.conns.links.writer(slot) {

@@ -94,7 +94,7 @@ impl ClientDriver<'_> {
 
     #[inline]
     fn publisher(&self, slot: ConnSlot) -> Option<Publisher> {
-        let client = self.conns.sessions.get(slot)?;
+        let client = self.conns.sessions.known(slot)?;
         let sender = Sender { slot, account: client.account, policy: Policy::CLIENT };
         Some(Publisher {
             stages: Stages::of(self.cx, self.conns, sender),

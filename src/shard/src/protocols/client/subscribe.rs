@@ -24,7 +24,7 @@ impl ClientDriver<'_> {
         sid: &[u8],
     ) {
         let now = self.cx.now;
-        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return };
         client.publisher.active_at = now;
         let account = client.account;
         let is_restricted = client.permissions.is_some();
@@ -41,7 +41,7 @@ impl ClientDriver<'_> {
         if self
             .conns
             .sessions
-            .get(slot)
+            .known(slot)
             .is_some_and(|client| self.conns.is_at_subscription_limit(self.cx, client))
         {
             self.recorder().log_subscription_limit(slot);
@@ -63,7 +63,7 @@ impl ClientDriver<'_> {
 
     pub(super) fn on_unsubscribe(&mut self, slot: ConnSlot, sid: &[u8], max: u64) {
         let now = self.cx.now;
-        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return };
         client.publisher.active_at = now;
         let account = client.account;
         if let Some(id) = self.subscriptions().find_subscription(slot, sid) {

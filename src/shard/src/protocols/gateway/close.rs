@@ -20,7 +20,7 @@ pub(crate) fn make_room(closer: &mut Closer<'_>, max: usize) -> bool {
         return true;
     }
     let pending = slots.into_iter().filter_map(|slot| {
-        let session = closer.conns.sessions.get(slot)?;
+        let session = closer.conns.sessions.known(slot)?;
         let is_pending = session.kind == ConnectionKind::InboundGateway && !session.is_open();
         is_pending.then_some((session.cid, slot))
     });

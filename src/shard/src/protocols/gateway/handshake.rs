@@ -95,7 +95,7 @@ impl GatewayDriver<'_> {
         let names = self.cx.options.gateways.as_ref().and_then(|rules| rules.names.as_ref());
         self.conns.check_certificate_names(slot, names)?;
         self.keeper().on_connect(slot, json);
-        let Some(session) = self.conns.sessions.get_mut(slot) else { return Ok(()) };
+        let Some(session) = self.conns.sessions.known_mut(slot) else { return Ok(()) };
         session.connect(&connect, self.cx.options.headers, self.cx.now);
         match self.login().authenticate(slot, connect)? {
             LoginProgress::Accepted => self.on_authenticated(slot),
@@ -192,21 +192,21 @@ impl GatewayDriver<'_> {
 
     /// Records what the handshake has negotiated in the session and the link.
     fn join(&mut self, slot: ConnSlot, server_name: String, kind: LinkKind) {
-        if let Some(session) = self.conns.sessions.get_mut(slot) {
+        if let Some(session) = self.conns.sessions.known_mut(slot) {
             session.metadata.get_or_insert_default().name = server_name.into();
             session.state.init_gateway().interest = GatewayInterest::new(kind.shares_jetstream());
         }
-        if let Some(link) = self.conns.links.at_mut(slot) {
+        if let Some(link) = self.conns.links.known_mut(slot) {
             link.kind = kind;
         }
     }
 
     /// Opens the session and makes the gateway available to the router.
     fn open_outbound(&mut self, slot: ConnSlot, headers: bool) {
-        if let Some(link) = self.conns.links.at_mut(slot) {
+        if let Some(link) = self.conns.links.known_mut(slot) {
             link.headers = headers && self.cx.options.headers;
         }
-        let Some(session) = self.conns.sessions.get_mut(slot) else { return };
+        let Some(session) = self.conns.sessions.known_mut(slot) else { return };
         // A dialled server is identified by its address and certificate, and is not a user.
         session.open(Identity::default());
         session.handshake = HandshakeProgress::Connected;

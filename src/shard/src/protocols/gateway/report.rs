@@ -21,7 +21,7 @@ pub(crate) fn reports(
             queue_subscriptions: queues,
         };
         let connection =
-            report(session, monitor.conns.links.at(slot).filter(|link| !link.is_away())?);
+            report(session, monitor.conns.links.known(slot).filter(|link| !link.is_away())?);
         Some(GatewayReport {
             cluster: handshake.cluster().to_owned(),
             is_outbound: session.kind == ConnectionKind::OutboundGateway,

@@ -76,7 +76,7 @@ impl LeafDriver<'_> {
             Action::RequestUpgrade(handshake, key) => self.request_upgrade(slot, &handshake, &key),
             Action::PauseInput => self.flow_control().await_turn(slot),
             Action::SealOutput => {
-                if let Some((link, pool)) = self.conns.links.with_pool(slot) {
+                if let Some((link, pool)) = self.conns.links.known_with_pool(slot) {
                     link.seal_before_upgrade(pool);
                 }
             }
@@ -87,7 +87,7 @@ impl LeafDriver<'_> {
             }
             Action::Pong => self.barriers().on_ping(slot),
             Action::SetHeaders(headers) => {
-                if let Some(link) = self.conns.links.at_mut(slot) {
+                if let Some(link) = self.conns.links.known_mut(slot) {
                     link.headers = headers;
                 }
             }
@@ -114,7 +114,7 @@ impl LeafDriver<'_> {
             }
             Action::Extend(extended) => {
                 if let Some(link) =
-                    self.conns.links.at_mut(slot).and_then(|link| link.kind.leaf_mut())
+                    self.conns.links.known_mut(slot).and_then(|link| link.kind.leaf_mut())
                 {
                     match extended {
                         Extended::Replication(prefix) => link.replication = Some(prefix),
@@ -131,13 +131,13 @@ impl LeafDriver<'_> {
     }
 
     fn join(&mut self, slot: ConnSlot, origin: Option<&Name>, mut rules: Box<LeafLink>) {
-        let Some(session) = self.conns.sessions.get_mut(slot) else { return };
+        let Some(session) = self.conns.sessions.known_mut(slot) else { return };
         let leaf = session.state.init_leaf();
         leaf.cluster = self.routing.router.origins.acquire(origin);
         leaf.has_joined = true;
         rules.cluster = leaf.cluster;
         rules.cluster_name = self.routing.router.origins.cluster_name(leaf.cluster);
-        if let Some(link) = self.conns.links.at_mut(slot) {
+        if let Some(link) = self.conns.links.known_mut(slot) {
             link.kind = LinkKind::Leaf(rules);
         }
         self.conns.lift_decompression_limit(slot);

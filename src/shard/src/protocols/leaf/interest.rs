@@ -31,7 +31,7 @@ impl LeafDriver<'_> {
             refresh_imports(&mut self.subscriptions());
         }
         let tracer = self.conns.tracer(self.cx).link(slot);
-        let Some(session) = self.conns.sessions.get_mut(slot) else { return };
+        let Some(session) = self.conns.sessions.known_mut(slot) else { return };
         let account = session.account;
         let subject = leaf::loop_subject(session, &self.cx.shared.leafs, &mut self.cx.secrets);
         let trigger = leaf::deny_list_trigger(session, &self.cx.options);
@@ -49,7 +49,7 @@ impl LeafDriver<'_> {
         slot: ConnSlot,
         interest: &Interest<'_>,
     ) -> Result<(), Disconnect> {
-        let Some(session) = self.conns.sessions.get_mut(slot) else { return Ok(()) };
+        let Some(session) = self.conns.sessions.known_mut(slot) else { return Ok(()) };
         session.publisher.active_at = self.cx.now;
         match leaf::judge_interest(interest, session, self.cx.options.limits.max_subscriptions) {
             InterestVerdict::Apply(key, weight) => self.set_interest(slot, key, weight),
@@ -73,7 +73,7 @@ impl LeafDriver<'_> {
 
     /// Sets the weight of a peer's interest, and propagates the change.
     fn set_interest(&mut self, slot: ConnSlot, key: InterestKey<'_>, weight: u32) {
-        let leaf = self.conns.sessions.get(slot).and_then(|session| session.state.leaf());
+        let leaf = self.conns.sessions.known(slot).and_then(|session| session.state.leaf());
         let Some(cluster) = leaf.map(|leaf| leaf.cluster) else { return };
         if weight > 0
             && let Some(denied) = denied_imports(&mut self.conns.links, slot)
@@ -93,7 +93,7 @@ impl LeafDriver<'_> {
         );
         let others = self.cx.mail.others();
         self.conns.touch_shards(slot, others);
-        if let Some(session) = self.conns.sessions.get_mut(slot) {
+        if let Some(session) = self.conns.sessions.known_mut(slot) {
             let conn = ConnId { shard: self.cx.mail.shard, token: self.conns.links.token(slot) };
             leaf::record_interest(session, conn, &self.cx.shared.leafs, before, weight);
         }

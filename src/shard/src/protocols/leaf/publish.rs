@@ -43,7 +43,7 @@ impl LeafDriver<'_> {
     ) -> Result<(), Disconnect> {
         let routed = frame.routed;
         self.recorder().count_in(slot, 1, routed.size.into());
-        let Some(session) = self.conns.sessions.get(slot) else { return Ok(()) };
+        let Some(session) = self.conns.sessions.known(slot) else { return Ok(()) };
         let policy = if self.is_replication(slot, routed) {
             Policy::EXTENSION
         } else if session.kind == ConnectionKind::OutboundLeaf {
@@ -51,7 +51,7 @@ impl LeafDriver<'_> {
         } else {
             Policy::LEAF
         };
-        let Some(leaf) = self.conns.links.at(slot).and_then(|link| link.kind.leaf()) else {
+        let Some(leaf) = self.conns.links.known(slot).and_then(|link| link.kind.leaf()) else {
             return Ok(());
         };
         let cluster = leaf.cluster_name.clone();
@@ -76,7 +76,7 @@ impl LeafDriver<'_> {
 
     /// Whether a message is replication traffic on a connection that extends JetStream.
     fn is_replication(&self, slot: ConnSlot, message: &Routed<'_>) -> bool {
-        let leaf = || self.conns.sessions.get(slot)?.state.leaf();
+        let leaf = || self.conns.sessions.known(slot)?.state.leaf();
         message.subject.first() == Some(&b'$')
             && message.reply.is_none()
             && message.header_len.is_none()

@@ -15,7 +15,7 @@ impl LeafDriver<'_> {
         slot: ConnSlot,
         bytes: &[u8],
     ) -> Result<usize, Disconnect> {
-        let Some(session) = self.conns.sessions.get(slot) else { return Ok(0) };
+        let Some(session) = self.conns.sessions.known(slot) else { return Ok(0) };
         if !session.is_open() {
             let kind = session.kind;
             return self.read_handshake(slot, kind, bytes);
@@ -94,11 +94,11 @@ impl LeafDriver<'_> {
 
     /// Adapts the compression level to the latest round-trip time.
     fn adapt_compression(&mut self, slot: ConnSlot) {
-        let Some(session) = self.conns.sessions.get(slot) else { return };
+        let Some(session) = self.conns.sessions.known(slot) else { return };
         let rtt = session.pings.rtt;
         if let Some(compression) = session.state.leaf().and_then(|leaf| leaf.compression.as_ref())
             && !rtt.is_zero()
-            && let Some(link) = self.conns.links.at_mut(slot)
+            && let Some(link) = self.conns.links.known_mut(slot)
             && let Some(transport) = link.wire.transport_mut()
         {
             transport.choose_level(compression, rtt);

@@ -88,6 +88,7 @@ pub(super) fn retaining_user(
     slot: ConnSlot,
     subject: &str,
 ) -> Option<Box<str>> {
+    // An action of the session may have closed the connection.
     let client = conns.sessions.get(slot)?;
     let user = &client.metadata.as_ref()?.user;
     let may = cx.options.auth.user_may_publish(user, client.account, subject.as_bytes())?;

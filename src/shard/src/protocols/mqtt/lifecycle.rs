@@ -58,6 +58,7 @@ impl MqttDriver<'_> {
     /// Closes a connection that has been idle for too long, or rearms the timer.
     fn check_keep_alive(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
+        // Closing a connection does not cancel its timers.
         let Some(client) = self.conns.sessions.get(slot) else { return };
         let Some(session) = client.state.mqtt() else { return };
         // A paused connection is not read, so it cannot be considered idle.
@@ -124,6 +125,7 @@ pub(crate) fn reject_connect(conns: &mut Connections, slot: ConnSlot, text: Erro
 /// Detaches the MQTT session from a closing connection. The `Closer` cannot call the MQTT driver,
 /// so the will and everything else that publishes is left to [`MqttDriver::finish_disconnects`].
 pub(crate) fn detach_session(closer: &mut Closer<'_>, slot: ConnSlot) {
+    // Every connection passes here when it closes, including routes and NATS clients.
     let Some(client) = closer.conns.sessions.get_mut(slot) else { return };
     let account = client.account;
     let Some(session) = client.state.take_mqtt() else { return };

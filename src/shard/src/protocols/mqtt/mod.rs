@@ -210,6 +210,7 @@ impl MqttDriver<'_> {
 
     /// Pauses a connection whose session waits for JetStream or another shard.
     fn pause_if_blocked(&mut self, slot: ConnSlot) {
+        // An action of the session may have closed the connection.
         let Some(client) = self.conns.sessions.get_mut(slot) else { return };
         if client.state.mqtt().is_some_and(Session::is_blocked) {
             client.publisher.pause(PauseReason::JetStream);
@@ -218,6 +219,7 @@ impl MqttDriver<'_> {
 
     /// Resumes a connection whose session no longer waits.
     fn resume_if_unblocked(&mut self, slot: ConnSlot) {
+        // The connection may have closed while it waited.
         let Some(client) = self.conns.sessions.get(slot) else { return };
         let waits = client.state.mqtt().is_some_and(Session::is_blocked);
         if !waits && client.publisher.pause_reason() == Some(&PauseReason::JetStream) {

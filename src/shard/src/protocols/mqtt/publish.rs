@@ -125,6 +125,8 @@ impl MqttDriver<'_> {
             self.conns.log(self.cx).error(slot, "invalid subject in a stored MQTT message");
             return false;
         };
+        // A QoS 2 message is published after a response from JetStream, for which the client need
+        // not stay.
         let Some(client) = self.conns.sessions.get(slot) else { return false };
         let account = client.account;
         let origin = Origin::Client { slot, echo: client.options.echo };

@@ -30,7 +30,7 @@ impl MqttDriver<'_> {
         // A connection has only one pause reason, so another reason may have replaced the wait for
         // JetStream, and then ended. Pause again if the session is still waiting.
         self.pause_if_blocked(slot);
-        let client = self.conns.sessions.get(slot).filter(|client| !client.is_paused());
+        let client = self.conns.sessions.known(slot).filter(|client| !client.is_paused());
         let Some(client) = client else { return Ok(0) };
         let is_first = client.phase == Phase::Unauthenticated;
         match next(bytes, max_packet_len(self.cx, client)) {
@@ -90,7 +90,7 @@ impl MqttDriver<'_> {
             &mut self.cx.secrets,
         )
         .map_err(|rejection| self.reject(slot, &rejection))?;
-        let Some(client) = self.conns.sessions.get_mut(slot) else { return Ok(()) };
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return Ok(()) };
         let mut connect = ringmesh_mqtt::credentials(packet);
         client.state = ProtocolState::Mqtt(Box::new(session));
         client.describe(&mut connect);

@@ -48,7 +48,7 @@ impl Connections {
             self.log(cx).outbound_tls_error(slot, error);
             Disconnect { reason: CloseReason::TlsHandshakeFailure, error: None }
         })?;
-        if let Some(link) = self.links.at_mut(slot) {
+        if let Some(link) = self.links.known_mut(slot) {
             link.wire = Wire::Sealed(Box::new(Transport::tls(tls)));
         }
         self.links.touch(slot);
@@ -62,8 +62,8 @@ impl Connections {
         compression: &Compression,
         rtt: Duration,
     ) -> Result<(), Disconnect> {
-        let Some(publisher) = self.sessions.publisher_mut(slot) else { return Ok(()) };
-        let Some(link) = self.links.at_mut(slot) else { return Ok(()) };
+        let Some(publisher) = self.sessions.known_publisher_mut(slot) else { return Ok(()) };
+        let Some(link) = self.links.known_mut(slot) else { return Ok(()) };
         let waiting = publisher.input.take();
         link.wire.add_layers();
         let Some(transport) = link.wire.transport_mut() else { return Ok(()) };

@@ -13,13 +13,18 @@ use crate::drivers::RouteDriver;
 impl RouteDriver<'_> {
     /// Hands the CONNECT of an inbound route to the control plane, which authenticates it.
     pub(super) fn on_connect(&mut self, slot: ConnSlot, json: &[u8]) -> Result<(), Disconnect> {
-        if self.conns.sessions.route(slot).is_none_or(|route| route.phase != RoutePhase::Greeted) {
+        if self
+            .conns
+            .sessions
+            .known_route(slot)
+            .is_none_or(|route| route.phase != RoutePhase::Greeted)
+        {
             return Ok(());
         }
         let names = self.cx.options.routes.tls.as_ref().and_then(|tls| tls.names.as_ref());
         self.conns.check_certificate_names(slot, names)?;
         self.keeper().on_connect(slot, json);
-        if let Some(route) = self.conns.sessions.route_mut(slot) {
+        if let Some(route) = self.conns.sessions.known_route_mut(slot) {
             route.phase = RoutePhase::Introduced;
             route.awaits_info = true;
         }
@@ -32,7 +37,7 @@ impl RouteDriver<'_> {
     /// INFO. The route is paused until the control plane responds, even after its registration. A
     /// peer that floods us with INFO therefore cannot fill the control plane's queue.
     pub(super) fn on_info(&mut self, slot: ConnSlot, json: Option<&[u8]>) {
-        if let Some(route) = self.conns.sessions.route_mut(slot) {
+        if let Some(route) = self.conns.sessions.known_route_mut(slot) {
             route.awaits_info = false;
         }
         let conn = self.conns.conn_id(self.cx, slot);
@@ -45,7 +50,7 @@ impl RouteDriver<'_> {
 
     /// Emits an event and pauses parsing until the control plane responds.
     fn await_control_plane(&mut self, slot: ConnSlot, event: RouteEvent) {
-        if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
+        if let Some(publisher) = self.conns.sessions.known_publisher_mut(slot) {
             publisher.pause(PauseReason::ControlPlane);
         }
         emit(self.cx, event);
@@ -53,6 +58,7 @@ impl RouteDriver<'_> {
 
     /// Resumes parsing after the control plane has accepted a CONNECT or INFO.
     pub(super) fn resume_parsing(&mut self, slot: ConnSlot) {
+        // The route may have begun to close while the control plane decided.
         let Some(publisher) = self.conns.sessions.publisher(slot) else { return };
         // A route that is waiting for its turn is resumed by the scheduler.
         if !matches!(publisher.state, ReadState::AwaitsTurn) {

@@ -29,6 +29,7 @@ pub(crate) fn on_away(closer: &mut Closer<'_>, slot: ConnSlot, is_away: bool) {
 
 /// Removes the session of a closed route and starts tearing down its subscriptions.
 pub(crate) fn unregister(closer: &mut Closer<'_>, slot: ConnSlot) {
+    // A connection whose claim to a resumable session was refused has a link but no session.
     let Some(mut route) = closer.conns.sessions.remove_route(slot) else { return };
     closer.conns.drop_input(&mut route.publisher.input);
     closer.peers.routes.registered.retain(|other| *other != slot);

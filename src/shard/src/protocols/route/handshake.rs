@@ -139,6 +139,7 @@ impl RouteDriver<'_> {
         if !self.conns.links.is_live(token) {
             return Ok(());
         }
+        // The route may have begun to close while the control plane decided.
         let Some(route) = self.conns.sessions.route_mut(slot) else { return Ok(()) };
         route.compression = compression.clone();
         let rtt = self.cx.now - route.start;
@@ -153,6 +154,7 @@ impl RouteDriver<'_> {
             return;
         }
         let slot = ConnSlot::of(token);
+        // The route may have begun to close while the control plane decided.
         let Some(route) = self.conns.sessions.route_mut(slot) else { return };
         let Registration {
             headers,

@@ -26,7 +26,7 @@ impl RouteDriver<'_> {
     /// Handles `RS+`, `RS-`, `LS+` or `LS-` from a route.
     pub(super) fn on_interest(&mut self, slot: ConnSlot, interest: &Interest<'_>) {
         let account = account_of(self.cx, self.conns, slot, interest.account);
-        let Some(route) = self.conns.sessions.route_mut(slot) else { return };
+        let Some(route) = self.conns.sessions.known_route_mut(slot) else { return };
         route.publisher.active_at = self.cx.now;
         match route.interest.on_remote(interest, account, &self.cx.options.routes.export) {
             Received::Ignored => return,
@@ -56,7 +56,7 @@ impl RouteDriver<'_> {
     }
 
     pub(super) fn count_subscription(&mut self, slot: ConnSlot, before: u32, weight: u32) {
-        if let Some(route) = self.conns.sessions.route_mut(slot) {
+        if let Some(route) = self.conns.sessions.known_route_mut(slot) {
             note_interest(&mut route.subscriptions, before, weight);
         }
     }
@@ -71,7 +71,7 @@ pub(super) fn account_of(
 ) -> Option<AccountId> {
     match named {
         Some(name) => cx.options.accounts.find(name),
-        None => conns.sessions.route(slot)?.account,
+        None => conns.sessions.known_route(slot)?.account,
     }
 }
 

@@ -23,7 +23,7 @@ impl RouteDriver<'_> {
     pub(crate) fn on_message(&mut self, slot: ConnSlot, frame: &Frame<'_>) {
         let routed = frame.routed;
         self.recorder().count_in(slot, 1, routed.size.into());
-        let Some(route) = self.conns.sessions.route_mut(slot) else { return };
+        let Some(route) = self.conns.sessions.known_route_mut(slot) else { return };
         route.publisher.active_at = self.cx.now;
         if route.phase != RoutePhase::Registered {
             return;
@@ -33,7 +33,7 @@ impl RouteDriver<'_> {
         let groups = routed.queues.raw();
         let leaf_cluster = routed.origin.and_then(|name| Name::new(name).ok());
         let names_fences =
-            self.conns.links.at(slot).is_some_and(|link| link.kind.supports_fences());
+            self.conns.links.known(slot).is_some_and(|link| link.kind.supports_fences());
         let is_redirected = routed.queues_only;
         let fencing = Fencing::of(slot, names_fences);
         let origin = Origin::Route { groups, is_redirected, leaf_cluster, fencing };

@@ -16,7 +16,7 @@ impl RouteDriver<'_> {
         slot: ConnSlot,
         bytes: &[u8],
     ) -> Result<usize, Disconnect> {
-        let Some(route) = self.conns.sessions.route(slot) else { return Ok(0) };
+        let Some(route) = self.conns.sessions.known_route(slot) else { return Ok(0) };
         let awaits_connect = route.phase == RoutePhase::Greeted;
         let is_registered = route.phase == RoutePhase::Registered;
         let awaits_info = route.awaits_info;

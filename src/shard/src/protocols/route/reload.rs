@@ -33,11 +33,11 @@ impl RouteDriver<'_> {
                 self.remove_denied_interest(slot);
             }
             if now.compression.compresses()
-                && let Some(route) = self.conns.sessions.route_mut(slot)
+                && let Some(route) = self.conns.sessions.known_route_mut(slot)
             {
                 let thresholds = now.thresholds.clone();
                 route.compression = Compression { mode: now.compression, thresholds };
-                if let Some(link) = self.conns.links.at_mut(slot)
+                if let Some(link) = self.conns.links.known_mut(slot)
                     && let Some(transport) = link.wire.transport_mut()
                 {
                     route.choose_level(transport);
@@ -52,7 +52,7 @@ impl RouteDriver<'_> {
         if !self.conns.links.is_live(token) || !self.peers.routes.registered.contains(&slot) {
             return;
         }
-        let Some(route) = self.conns.sessions.route_mut(slot) else { return };
+        let Some(route) = self.conns.sessions.known_route_mut(slot) else { return };
         if let Some(registration) = &mut route.registration {
             registration.pinned_accounts = accounts;
         }
@@ -64,7 +64,7 @@ impl RouteDriver<'_> {
     /// previous import permission.
     fn reassign(&mut self, slot: ConnSlot, rule: &SubjectRule) {
         let tracer = self.conns.tracer(self.cx).link(slot);
-        let Some(route) = self.conns.sessions.route_mut(slot) else { return };
+        let Some(route) = self.conns.sessions.known_route_mut(slot) else { return };
         let options = &self.cx.options;
         let view = interest_view(&self.routing.interest, &self.routing.router, options);
         let mut writer = self.conns.links.writer(slot);

@@ -28,7 +28,7 @@ pub(crate) fn subscription_count(monitor: &Monitor<'_>) -> u64 {
         .routes
         .registered()
         .iter()
-        .filter_map(|slot| monitor.conns.sessions.route(*slot));
+        .filter_map(|slot| monitor.conns.sessions.known_route(*slot));
     routes.map(|route| u64::from(route.subscriptions)).sum()
 }
 
@@ -37,6 +37,7 @@ pub(crate) fn subscription_report(monitor: &Monitor<'_>, id: usize) -> Option<Su
     let subscription =
         monitor.routing.router.subscriptions.get(id).filter(|entry| !entry.key().is_fence())?;
     let (Owner::Route(slot) | Owner::RouteLeafs(slot, _)) = subscription.owner else { return None };
+    // The subscriptions of a closed route outlive its session until their teardown.
     let route = monitor.conns.sessions.route(slot)?;
     let report = Reporter::new(monitor.cx, monitor.conns, monitor.routing)
         .subscription(subscription, route.rid);
@@ -49,8 +50,8 @@ pub(crate) fn subscription_report(monitor: &Monitor<'_>, id: usize) -> Option<Su
 }
 
 fn route_report(monitor: &Monitor<'_>, slot: ConnSlot) -> Option<RouteReport> {
-    let route = monitor.conns.sessions.route(slot)?;
-    let link = monitor.conns.links.at(slot).filter(|link| !link.is_away())?;
+    let route = monitor.conns.sessions.known_route(slot)?;
+    let link = monitor.conns.links.known(slot).filter(|link| !link.is_away())?;
     let registration = route.registration.as_deref()?;
     let (pool_index, account) = match &registration.lane {
         RouteLane::Pool(slot) => (Some(*slot), None),

@@ -16,7 +16,7 @@ impl RouteDriver<'_> {
     /// Starts sending all local interest at the end of the turn.
     pub(super) fn start_sync(&mut self, slot: ConnSlot) {
         let token = self.conns.links.token(slot);
-        let Some(route) = self.conns.sessions.route_mut(slot) else { return };
+        let Some(route) = self.conns.sessions.known_route_mut(slot) else { return };
         if !route.interest.is_syncing() {
             self.peers.routes.syncing.push_back(token);
         }
@@ -39,6 +39,7 @@ impl RouteDriver<'_> {
                 continue;
             }
             let tracer = self.conns.tracer(self.cx).link(slot);
+            // A route that is closing still has its link, but no session.
             let Some(route) = self.conns.sessions.route_mut(slot) else { continue };
             let view =
                 interest_view(&self.routing.interest, &self.routing.router, &self.cx.options);

@@ -172,7 +172,7 @@ impl FlowControl<'_> {
 
     /// Handles another server's report about what this server sends it.
     pub(crate) fn on_peer_backlog(&mut self, slot: ConnSlot, backlog: Backlog<'_>) {
-        let Some(link) = self.conns.links.at_mut(slot) else { return };
+        let Some(link) = self.conns.links.known_mut(slot) else { return };
         self.flow.backpressure.note_progress();
         match backlog {
             Backlog::Recipients(report) => link.lag.reported = report,

@@ -33,6 +33,7 @@ impl Watchdog<'_> {
 
     fn pay(&mut self, slot: ConnSlot, payment: Payment) {
         let is_open = self.conns.links.is_open(slot);
+        // Closing an earlier connection of the list may have closed this one too.
         let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
         let pending = link.pending_bytes() + link.held_bytes();
         match payment {

@@ -27,7 +27,7 @@ impl FlowControl<'_> {
     #[cold]
     pub(crate) fn pause_if_over_rate(&mut self, slot: ConnSlot) -> bool {
         let since = self.cx.now;
-        let Some(client) = self.conns.sessions.get_mut(slot) else { return false };
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return false };
         let debt = client.rate_limiter.as_mut().and_then(|limiter| limiter.time_in_debt(since));
         let Some(debt) = debt else { return false };
         let until = since + debt.clamp(PAUSE_MIN, PAUSE_MAX);
@@ -38,6 +38,7 @@ impl FlowControl<'_> {
 
     /// Resumes a connection whose pause has ended.
     pub(crate) fn on_rate_pause_end(&mut self, slot: ConnSlot) {
+        // Closing a connection does not cancel its timers.
         let Some(client) = self.conns.sessions.get_mut(slot) else { return };
         let waited = match client.publisher.pause_reason() {
             Some(PauseReason::RateLimit { since, until }) if *until <= self.cx.now => {

@@ -24,6 +24,7 @@ use crate::scheduling::timers::MissedDeadline;
 impl Watchdog<'_> {
     pub(crate) fn on_ping_timer(&mut self, token: Token, after_connect: bool) {
         let slot = ConnSlot::of(token);
+        // Closing a connection does not cancel its timers.
         let Some(client) = self.conns.sessions.get_mut(slot) else { return };
         let interval = self.cx.options.ping_interval_of(client);
         // The first PING only measures the round-trip time, so postpone it while we are slowing the
@@ -78,7 +79,7 @@ impl Watchdog<'_> {
     /// closes, or goes away if it has a session.
     pub(crate) fn on_write_deadline(&mut self, token: Token) {
         let (slot, now) = (ConnSlot::of(token), self.cx.now);
-        let Some(link) = self.conns.links.get_mut(token) else { return };
+        let Some(link) = self.conns.links.known_mut(slot) else { return };
         let missed = self.conns.timers.check_progress(token, link, &self.cx.options, now);
         let Some(MissedDeadline { deadline, is_first, is_last }) = missed else { return };
         if is_last && link.resumable.is_some() {
