@@ -71,7 +71,7 @@ impl Default for InboxLimits {
 
 /// The format of acknowledgement and flow control subjects. A server accepts both, and issues the
 /// one that the feature flag `js_ack_fc_v2` selects.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AckFormat {
     /// `$JS.ACK.<stream>.<consumer>.…` and `$JS.FC.<stream>.<consumer>.…`.
     #[default]

@@ -7,151 +7,12 @@
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
-use ringmesh_base::jetstream::AckFormat;
 use ringmesh_base::report::Step;
 use ringmesh_base::subject::{Name, Subject};
 use ringmesh_replication::GroupId;
-use ringmesh_routing::router::{Delivered, InterestKey, Message, Origin, WITH_CRLF, fence};
+pub(crate) use ringmesh_routing::router::JetStreamSubscription as Subscription;
+use ringmesh_routing::router::{Delivered, InterestKey, InternalId, Message, Origin};
 use ringmesh_storage::Gather;
-
-/// The lowest id of JetStream's internal subscriptions.
-pub const FIRST_ID: u32 = WITH_CRLF;
-/// Replaces the id of a queued message whose stream was deleted. Only its trace is completed.
-pub const DISCARDED_ID: u32 = Subscription::Discarded.id();
-
-/// What an internal subscription of JetStream receives.
-///
-/// The router knows such a subscription only by a number, which it copies into each
-/// [`Delivered`]. [`id`](Self::id) and [`of`](Self::of) are the only conversions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Subscription {
-    /// API requests.
-    Api,
-    /// API requests with a domain prefix.
-    DomainApi,
-    /// Acknowledgements in this format.
-    Ack(AckFormat),
-    /// Flow control responses in this format.
-    FlowControl(AckFormat),
-    /// Pull and reset requests to one consumer.
-    Consumer,
-    /// Direct gets on one stream.
-    DirectGet,
-    /// Replication messages from other servers.
-    Replication,
-    /// See [`DISCARDED_ID`].
-    Discarded,
-    /// API requests that another shard or server has forwarded.
-    Forwarded,
-    /// The copies of `META.RESCUE` that every server receives.
-    Rescue,
-    /// The PubAcks of dead letters.
-    DeadLetterAck,
-    /// Messages published to the stream in this slot.
-    Stream(u32),
-    /// Acknowledgements of chunks, for the snapshot job in this slot.
-    Snapshot(u32),
-    /// Chunks for the restore job in this slot.
-    Restore(u32),
-    /// Direct gets that the mirror in this slot serves for its origin.
-    MirrorGet(u32),
-    /// Deliveries to the mirror or source link with this number.
-    Upstream(u32),
-    /// Receives nothing. It only advertises interest in the subjects of a stream that has a
-    /// [`fence`].
-    InterestOnly,
-}
-
-impl Subscription {
-    /// Where the ranges of the numbered variants begin.
-    const STREAMS: u32 = FIRST_ID + 0x100;
-    const SNAPSHOTS: u32 = FIRST_ID + 0x1000_0000;
-    const RESTORES: u32 = FIRST_ID + 0x1800_0000;
-    const MIRROR_GETS: u32 = FIRST_ID + 0x2000_0000;
-    const UPSTREAMS: u32 = FIRST_ID + 0x4000_0000;
-    /// The variants that carry no slot or number, in the order of their ids.
-    const SINGLE: [Self; 13] = [
-        Self::Api,
-        Self::DomainApi,
-        Self::Ack(AckFormat::V1),
-        Self::FlowControl(AckFormat::V1),
-        Self::Consumer,
-        Self::DirectGet,
-        Self::Replication,
-        Self::Discarded,
-        Self::Forwarded,
-        Self::Rescue,
-        Self::DeadLetterAck,
-        Self::Ack(AckFormat::V2),
-        Self::FlowControl(AckFormat::V2),
-    ];
-
-    /// The subscription that has received a message.
-    ///
-    /// # Panics
-    /// If the message is not for JetStream. The host passes on only ids from [`FIRST_ID`] on.
-    pub(crate) const fn of(message: &Delivered) -> Self {
-        Self::from_id(message.subscription).expect("JetStream has issued the id")
-    }
-
-    const fn from_id(id: u32) -> Option<Self> {
-        Some(match id {
-            fence::INTEREST_ONLY => Self::InterestOnly,
-            Self::UPSTREAMS.. => Self::Upstream(id - Self::UPSTREAMS),
-            Self::MIRROR_GETS.. => Self::MirrorGet(id - Self::MIRROR_GETS),
-            Self::RESTORES.. => Self::Restore(id - Self::RESTORES),
-            Self::SNAPSHOTS.. => Self::Snapshot(id - Self::SNAPSHOTS),
-            Self::STREAMS.. => Self::Stream(id - Self::STREAMS),
-            FIRST_ID.. if ((id - FIRST_ID) as usize) < Self::SINGLE.len() => {
-                Self::SINGLE[(id - FIRST_ID) as usize]
-            }
-            _ => return None,
-        })
-    }
-
-    /// The number by which the router knows the subscription.
-    pub(crate) const fn id(self) -> u32 {
-        match self {
-            Self::Api => FIRST_ID,
-            Self::DomainApi => FIRST_ID + 1,
-            Self::Ack(AckFormat::V1) => FIRST_ID + 2,
-            Self::FlowControl(AckFormat::V1) => FIRST_ID + 3,
-            Self::Consumer => FIRST_ID + 4,
-            Self::DirectGet => FIRST_ID + 5,
-            Self::Replication => FIRST_ID + 6,
-            Self::Discarded => FIRST_ID + 7,
-            Self::Forwarded => FIRST_ID + 8,
-            Self::Rescue => FIRST_ID + 9,
-            Self::DeadLetterAck => FIRST_ID + 10,
-            Self::Ack(AckFormat::V2) => FIRST_ID + 11,
-            Self::FlowControl(AckFormat::V2) => FIRST_ID + 12,
-            Self::Stream(slot) => Self::STREAMS + slot,
-            Self::Snapshot(slot) => Self::SNAPSHOTS + slot,
-            Self::Restore(slot) => Self::RESTORES + slot,
-            Self::MirrorGet(slot) => Self::MIRROR_GETS + slot,
-            Self::Upstream(number) => Self::UPSTREAMS + number,
-            Self::InterestOnly => fence::INTEREST_ONLY,
-        }
-    }
-
-    /// Whether the id contains a slot, which another stream, job or link can take over.
-    pub(crate) const fn has_slot(self) -> bool {
-        matches!(
-            self,
-            Self::Stream(_)
-                | Self::Snapshot(_)
-                | Self::Restore(_)
-                | Self::MirrorGet(_)
-                | Self::Upstream(_)
-        )
-    }
-}
-
-/// Whether an internal subscription captures the subjects of a stream.
-#[must_use]
-pub const fn is_stream_id(id: u32) -> bool {
-    matches!(Subscription::from_id(id), Some(Subscription::Stream(_) | Subscription::InterestOnly))
-}
 
 /// Whether a message is a direct get. A direct get with a domain prefix arrives on the API
 /// subscription.
@@ -185,7 +46,7 @@ pub struct Waiter {
 /// JetStream's interface to its shard: subscriptions, interest queries and publishing.
 pub trait MessageBus {
     /// Subscribes to `key`. Matching messages are delivered tagged with `id`.
-    fn subscribe(&mut self, key: InterestKey<'_>, id: u32) -> SubscriptionId;
+    fn subscribe(&mut self, key: InterestKey<'_>, id: InternalId) -> SubscriptionId;
     /// Removes a subscription.
     fn unsubscribe(&mut self, id: SubscriptionId);
     /// Whether another shard or server will publish the response to `reply`. If so, the waiter is
@@ -194,7 +55,7 @@ pub trait MessageBus {
         false
     }
     /// Discards the account's queued messages that carry `id`, so that the id can be reused.
-    fn discard_queued(&mut self, _account: AccountId, _id: u32) {}
+    fn discard_queued(&mut self, _account: AccountId, _id: InternalId) {}
     /// Whether `subject` has a subscriber or, if `queue` is given, a member of that queue group.
     fn has_interest(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool;
     /// Whether a subscription has exactly this subject and queue group, and its link is not away.
@@ -210,7 +71,12 @@ pub trait MessageBus {
     }
     /// Whether a server of this cluster answers direct gets on `subject`. This shard's own
     /// subscription `except` does not count.
-    fn has_get_responder(&mut self, _account: AccountId, _subject: &[u8], _except: u32) -> bool {
+    fn has_get_responder(
+        &mut self,
+        _account: AccountId,
+        _subject: &[u8],
+        _except: InternalId,
+    ) -> bool {
         false
     }
     /// Visits the account and subject of each subscription that was added since the last call.
@@ -320,22 +186,4 @@ fn message<'a>(
         principal,
         traced: None,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::Subscription::{InterestOnly, MirrorGet, Restore, Snapshot, Stream, Upstream};
-    use super::*;
-
-    #[test]
-    fn subscriptions_round_trip_and_other_ids_are_not_theirs() {
-        let numbered = [Stream, Snapshot, Restore, MirrorGet, Upstream];
-        let numbered = numbered.into_iter().flat_map(|variant| [variant(0), variant(1 << 26)]);
-        for subscription in numbered.chain(Subscription::SINGLE).chain([InterestOnly]) {
-            assert_eq!(Subscription::from_id(subscription.id()), Some(subscription));
-        }
-        for id in [0, FIRST_ID - 1, Stream(0).id() - 1] {
-            assert_eq!(Subscription::from_id(id), None);
-        }
-    }
 }

@@ -105,7 +105,7 @@ mod time;
 mod timers;
 
 pub use api::system_account_rejection;
-pub use bus::{DISCARDED_ID, FIRST_ID, MessageBus, PublishOutcome, Waiter, is_stream_id};
+pub use bus::{MessageBus, PublishOutcome, Waiter};
 pub use node::{FORMAT_LEVEL, JetStream, SharedState};
 pub use overload::StreamBacklog;
 pub use ringmesh_storage::Gather;

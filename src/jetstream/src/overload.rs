@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
 use ringmesh_ring::Time;
-use ringmesh_routing::router::Delivered;
+use ringmesh_routing::router::{Delivered, InternalId};
 
 use super::bus::{Destination, MessageBus, Subscription};
 use super::core::Core;
@@ -41,7 +41,7 @@ const STUCK_AFTER: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, Debug)]
 pub struct StreamBacklog {
     /// The id with which publishes to the stream are delivered.
-    pub subscription: u32,
+    pub subscription: InternalId,
     /// The stream's account.
     pub account: AccountId,
     /// The number of messages.

@@ -8,6 +8,7 @@ use ringmesh_base::mqtt::{Options, Timer};
 use ringmesh_base::secrets::Secrets;
 use ringmesh_proto::mqtt::Qos;
 use ringmesh_ring::{Time, WallTime};
+use ringmesh_routing::router::InternalId;
 
 use crate::link::{MqttLink, Resumption};
 use crate::{Node, Released, Request, Retained};
@@ -66,7 +67,7 @@ pub enum Action {
     /// Add an internal subscription for responses in the session's account.
     Listen {
         /// The internal subscription id.
-        id: u32,
+        id: InternalId,
         /// The subject filter.
         subject: String,
     },

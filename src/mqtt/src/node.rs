@@ -6,10 +6,10 @@ use std::time::Duration;
 use ringmesh_base::ids::{AccountId, ShardId};
 use ringmesh_proto::route::node_hash;
 use ringmesh_ring::Time;
+use ringmesh_routing::router::InternalId;
 
 use crate::jobs::{Jobs, Target};
 use crate::releases::Releases;
-use crate::response::{RESPONSES, TAKEOVERS};
 use crate::{Action, Attempt, Job, JobTag, Reply, SessionKey};
 
 /// A shard as JetStream's client: its name in reply subjects, and what it has set up per account.
@@ -103,7 +103,10 @@ impl Node {
             shard => node_hash(&format!("{}/{shard}", self.server_name)),
         };
         let own = format!("$MQTT.JSA.{}.AN.*", self.name);
-        actions.push(Action::Listen { id: RESPONSES, subject: own });
-        actions.push(Action::Listen { id: TAKEOVERS, subject: "$MQTT.JSA.*.SP.*.*".into() });
+        actions.push(Action::Listen { id: InternalId::MqttResponses, subject: own });
+        actions.push(Action::Listen {
+            id: InternalId::MqttTakeovers,
+            subject: "$MQTT.JSA.*.SP.*.*".into(),
+        });
     }
 }

@@ -7,17 +7,12 @@ use data_encoding::BASE64;
 use ringmesh_proto::headers;
 use ringmesh_ring::Token;
 use ringmesh_ring::WallTime;
-use ringmesh_routing::router::{Delivered, WITH_CRLF};
+use ringmesh_routing::router::{Delivered, InternalId};
 use serde::Deserialize;
 
 use crate::link::ConsumerPosition;
 use crate::{Node, SessionKey};
 
-/// The internal subscription id for this shard's responses.
-pub(crate) const RESPONSES: u32 = WITH_CRLF - 3;
-/// The internal subscription id for the acknowledgements of session records from any shard or
-/// server.
-pub(crate) const TAKEOVERS: u32 = WITH_CRLF - 4;
 /// The JetStream error for a get that found nothing.
 pub(crate) const NO_MESSAGE: u32 = 10037;
 /// The JetStream error for a stream that does not exist.
@@ -100,7 +95,7 @@ impl Recipient {
         let subject = String::from_utf8_lossy(&response.subject);
         let mut tokens = subject.split('.').skip(2);
         let from = tokens.next().unwrap_or_default();
-        if response.subscription == TAKEOVERS && from != node.name() {
+        if response.subscription == InternalId::MqttTakeovers && from != node.name() {
             let hash = tokens.nth(1).unwrap_or_default();
             return Some(Self::Holder(SessionKey { account: response.account, hash: hash.into() }));
         }
@@ -113,7 +108,7 @@ impl Recipient {
 /// Whether a delivery belongs to one of MQTT's internal subscriptions.
 #[must_use]
 pub const fn is_response(delivery: &Delivered) -> bool {
-    matches!(delivery.subscription, RESPONSES | TAKEOVERS)
+    matches!(delivery.subscription, InternalId::MqttResponses | InternalId::MqttTakeovers)
 }
 
 /// The fields of a JetStream response that MQTT uses.

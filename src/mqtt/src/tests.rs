@@ -10,11 +10,10 @@ use ringmesh_base::ids::{AccountId, ConnId, ShardId, ShardSet};
 use ringmesh_base::secrets::Secrets;
 use ringmesh_proto::mqtt::{AckKind, Connack, Packet, Publish, Qos, Step, next};
 use ringmesh_ring::{Time, Token, WallTime};
-use ringmesh_routing::router::Delivered;
+use ringmesh_routing::router::{Delivered, InternalId};
 use serde_json::{Value, json};
 
 use crate::link::{MqttLink, Resumption};
-use crate::response::RESPONSES;
 use crate::session::REPEATS_MAX;
 use crate::*;
 
@@ -170,7 +169,7 @@ impl Rig {
 
     fn response(&self, subject: &str, body: &Value) -> Delivered {
         Delivered {
-            subscription: RESPONSES,
+            subscription: InternalId::MqttResponses,
             account: self.account,
             subject: subject.as_bytes().into(),
             reply: None,

@@ -19,8 +19,8 @@ use ringmesh_base::ids::AccountId;
 use ringmesh_base::system::Scope;
 use ringmesh_config::{OperatorOptions, Options, Resolver, RouteUrl};
 use ringmesh_proto::headers;
-use ringmesh_routing::router::Delivered;
-use ringmesh_shard::{AccountRequest, InternalCommand, LOOKUP_RESPONSES, ShardCommand};
+use ringmesh_routing::router::{Delivered, InternalId};
+use ringmesh_shard::{AccountRequest, InternalCommand, ShardCommand};
 use ringmesh_transport::tls::TlsConnector;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_local};
@@ -84,7 +84,8 @@ impl Lookups {
     /// Removes the responses of full resolvers from `messages`. An empty response does not end a
     /// lookup: it comes from a resolver that lacks the account, and another may have it.
     pub(super) fn take_responses(&self, messages: &mut Vec<Delivered>) {
-        for response in messages.extract_if(.., |message| message.subscription == LOOKUP_RESPONSES)
+        for response in
+            messages.extract_if(.., |message| message.subscription == InternalId::LookupResponses)
         {
             let payload = headers::strip(&response.body, response.header_len);
             let number = String::from_utf8_lossy(&response.subject);
@@ -164,7 +165,7 @@ impl Lookups {
         let is_shared = control.derived().accounts.discovery == Discovery::Shared;
         if is_shared || control.options().operator.as_ref().is_some_and(is_cache) {
             control.send_to_first(ShardCommand::Internal(InternalCommand::Subscribe {
-                id: LOOKUP_RESPONSES,
+                id: InternalId::LookupResponses,
                 account: AccountId::SYSTEM,
                 subject: format!("{}*", self.inbox).into_bytes().into(),
                 queue: None,

@@ -15,10 +15,8 @@ use ringmesh_base::system::{CalloutRefusal, Scope};
 use ringmesh_config::{GLOBAL_ACCOUNT, Options};
 use ringmesh_monitor::Source as _;
 use ringmesh_proto::headers;
-use ringmesh_routing::router::Delivered;
-use ringmesh_shard::{
-    CALLOUT_RESPONSES, CalloutOutcome, CalloutRequest, InternalCommand, ShardCommand,
-};
+use ringmesh_routing::router::{Delivered, InternalId};
+use ringmesh_shard::{CalloutOutcome, CalloutRequest, InternalCommand, ShardCommand};
 use tokio::sync::oneshot;
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::timeout;
@@ -79,7 +77,8 @@ impl Callouts {
 
     /// Removes callout responses from `messages` and completes their requests.
     pub(super) fn take_responses(&self, messages: &mut Vec<Delivered>) {
-        for response in messages.extract_if(.., |message| message.subscription == CALLOUT_RESPONSES)
+        for response in
+            messages.extract_if(.., |message| message.subscription == InternalId::CalloutResponses)
         {
             let request = std::str::from_utf8(&response.subject).ok();
             let request = request.and_then(|subject| subject.strip_prefix(&*self.inbox));
@@ -120,7 +119,7 @@ impl Control {
             return;
         }
         self.send_to_first(ShardCommand::Internal(InternalCommand::Subscribe {
-            id: CALLOUT_RESPONSES,
+            id: InternalId::CalloutResponses,
             account,
             subject: format!("{}*", self.callouts.inbox).into_bytes().into(),
             queue: None,

@@ -8,8 +8,8 @@ use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::system::Scope;
 use ringmesh_proto::headers;
-use ringmesh_routing::router::Delivered;
-use ringmesh_shard::{DASHBOARD_MESSAGES, InternalCommand, ShardCommand};
+use ringmesh_routing::router::{Delivered, InternalId};
+use ringmesh_shard::{InternalCommand, ShardCommand};
 use tokio::sync::oneshot;
 use tokio::task::{spawn_blocking, spawn_local};
 
@@ -51,7 +51,7 @@ impl Control {
         let has_peers = self.options().has_routes() || self.options().has_replicated_jetstream();
         if has_peers && let Some(monitor) = self.monitor() {
             self.send_to_first(ShardCommand::Internal(InternalCommand::Subscribe {
-                id: DASHBOARD_MESSAGES,
+                id: InternalId::Dashboard,
                 account: AccountId::SYSTEM,
                 subject: monitor.peer_filter().into_bytes().into(),
                 queue: None,
@@ -63,7 +63,8 @@ impl Control {
     /// Removes the dashboard's messages from `messages`, and passes them to the monitor.
     pub(super) fn take_dashboard_messages(&self, messages: &mut Vec<Delivered>) {
         let Some(monitor) = self.monitor() else { return };
-        for message in messages.extract_if(.., |message| message.subscription == DASHBOARD_MESSAGES)
+        for message in
+            messages.extract_if(.., |message| message.subscription == InternalId::Dashboard)
         {
             let payload = headers::strip(&message.body, message.header_len);
             monitor.on_peer_message(&message.subject, payload);

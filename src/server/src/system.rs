@@ -15,6 +15,7 @@ use ringmesh_base::report::{
 use ringmesh_base::system::{ClientCommand, Scope};
 use ringmesh_config::Options;
 use ringmesh_monitor::{ProcessMeter, Source, cores, jetstream_statsz, resident_bytes};
+use ringmesh_routing::router::InternalId;
 use ringmesh_shard::{InternalCommand, ShardCommand};
 use ringmesh_system_account::{
     Action, ClaimsRequest, Event, Events, GatewayTraffic, Query, QueryResult, RouteTraffic,
@@ -124,7 +125,7 @@ impl Control {
                 Action::Subscribe { id, account, subject, queue, scope } => {
                     let subject = subject.into_bytes().into_boxed_slice();
                     let command = || InternalCommand::Subscribe {
-                        id,
+                        id: InternalId::System(id),
                         account,
                         subject: subject.clone(),
                         queue: queue.map(|group| group.as_bytes().into()),

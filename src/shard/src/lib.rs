@@ -92,9 +92,7 @@ use crate::telemetry::Telemetry;
 
 pub use auth::callout::{CalloutOutcome, CalloutRequest};
 pub use auth::lookup::{AccountRequest, AccountReservation};
-pub use control::internal_client::{
-    CALLOUT_RESPONSES, DASHBOARD_MESSAGES, InternalCommand, LOOKUP_RESPONSES,
-};
+pub use control::internal_client::InternalCommand;
 pub use control::messages::{HashRequest, HashWaiter, JetStreamOpener, ShardCommand, Shared};
 pub use handshake::descriptors::{DescriptorReserve, ReservePolicy};
 pub use handshake::dial::HubConnection;

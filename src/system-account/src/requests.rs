@@ -20,7 +20,7 @@ use ringmesh_base::system::ClientCommand;
 use ringmesh_monitor::{Body, Refused};
 use ringmesh_proto::headers;
 use ringmesh_ring::{Time, WallTime};
-use ringmesh_routing::router::Delivered;
+use ringmesh_routing::router::{Delivered, InternalId};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -49,7 +49,8 @@ pub(super) const INTERNAL_ERROR: u16 = 500;
 impl Events {
     /// Dispatches a message by its subscription's topic.
     pub(super) fn on_delivery(&mut self, now: Time, message: &Delivered, out: &mut Vec<Action>) {
-        let Some(topic) = self.topics.get(message.subscription as usize).copied() else { return };
+        let InternalId::System(number) = message.subscription else { return };
+        let Some(topic) = self.topics.get(number as usize).copied() else { return };
         match topic {
             Topic::PeerAlive | Topic::PeerShutdown => self.on_peer(now, topic, message, out),
             Topic::PeerCount => self.on_peer_count(now, message, out),

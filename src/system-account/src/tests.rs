@@ -10,7 +10,7 @@ use ringmesh_base::report::{AccountReport, ConnectionKind, ConnectionReport, End
 use ringmesh_base::system::{ClientChange, ClientCommand, ClientEvent, Scope};
 use ringmesh_monitor::{Body, Refused};
 use ringmesh_ring::{Clocks, Time, WallTime};
-use ringmesh_routing::router::{Delivered, Requester};
+use ringmesh_routing::router::{Delivered, InternalId, Requester};
 use serde_json::{Value, json};
 
 use super::*;
@@ -96,7 +96,7 @@ impl World {
             .map(|(id, ..)| *id)
             .collect();
         let deliveries = matching.iter().map(|id| Delivered {
-            subscription: *id,
+            subscription: InternalId::System(*id),
             account,
             subject: subject.as_bytes().into(),
             reply: (!reply.is_empty()).then(|| reply.as_bytes().into()),
@@ -646,7 +646,11 @@ fn arbitrary_input_does_not_panic() {
         let body = if random.bool() { some.clone() } else { random.choice(bodies).unwrap().into() };
         let subject = if random.bool() { filter.into_bytes() } else { some };
         let delivered = Delivered {
-            subscription: if random.u8(..10) == 0 { random.u32(..) } else { id },
+            subscription: InternalId::System(if random.u8(..10) == 0 {
+                random.u32(..)
+            } else {
+                id
+            }),
             account,
             subject: subject.into(),
             reply: random.bool().then(|| b"R".as_slice().into()),

@@ -14,7 +14,7 @@ use ringmesh_base::subject;
 use ringmesh_jetstream::{JetStream, MessageBus, PublishOutcome, SharedState};
 use ringmesh_ring::sim::{SimOptions, SimRing, SimWorld};
 use ringmesh_ring::{Completion, Outcome, Ring};
-use ringmesh_routing::router::{Delivered, InterestKey, Message};
+use ringmesh_routing::router::{Delivered, InterestKey, InternalId, Message};
 use ringmesh_storage::{Directory, Store};
 
 use super::damage::Damage;
@@ -39,11 +39,11 @@ struct Bus {
 struct Subscription {
     account: AccountId,
     filter: Vec<u8>,
-    id: u32,
+    id: InternalId,
 }
 
 impl Bus {
-    fn subscribers(&self, account: AccountId, subject: &[u8]) -> Vec<u32> {
+    fn subscribers(&self, account: AccountId, subject: &[u8]) -> Vec<InternalId> {
         let all =
             self.subscriptions.values().filter(|subscription| subscription.account == account);
         all.filter(|subscription| subject::matches(&subscription.filter, subject))
@@ -65,7 +65,7 @@ fn has_client(subject: &[u8]) -> bool {
 }
 
 impl MessageBus for Bus {
-    fn subscribe(&mut self, key: InterestKey<'_>, id: u32) -> SubscriptionId {
+    fn subscribe(&mut self, key: InterestKey<'_>, id: InternalId) -> SubscriptionId {
         self.next_id += 1;
         self.generation += 1;
         let subscription = Subscription { account: key.account, filter: key.subject.to_vec(), id };
@@ -94,7 +94,7 @@ impl MessageBus for Bus {
         let header_len = message.header_len.unwrap_or(0);
         assert!(message.body[header_len as usize..].ends_with(b"\r\n"), "malformed body");
         let message = Delivered {
-            subscription: 0,
+            subscription: InternalId::INTEREST_ONLY,
             account: message.account,
             subject: message.subject.to_vec().into(),
             reply: message.reply.map(|reply| reply.to_vec().into()),
@@ -245,7 +245,7 @@ impl Harness {
         let Publish { subject, reply, headers, payload } = message;
         if subject::is_valid_filter(subject) && reply.is_none_or(subject::is_valid_filter) {
             self.bus.enqueue(&Delivered {
-                subscription: 0,
+                subscription: InternalId::INTEREST_ONLY,
                 account,
                 subject: subject.into(),
                 reply: reply.map(Into::into),

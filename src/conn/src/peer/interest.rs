@@ -14,7 +14,7 @@ use std::ops::{Range, RangeInclusive};
 use ringmesh_auth::account::Accounts;
 use ringmesh_proto::route::{Interest, RouteOp, Step};
 use ringmesh_ring::Token;
-use ringmesh_routing::router::LocalInterest;
+use ringmesh_routing::router::{InternalId, LocalInterest};
 
 use super::Dialect;
 
@@ -33,7 +33,7 @@ pub struct InterestTables {
     /// A configuration before a reload needed `total`, so the table is still maintained.
     pub retains_total: bool,
     /// The ids of internal subscriptions whose interest is not propagated.
-    pub unannounced: BTreeSet<u32>,
+    pub unannounced: BTreeSet<InternalId>,
     /// The part of `total` that comes from leaf nodes.
     pub leafs: LocalInterest,
 }

@@ -593,7 +593,7 @@ mod tests {
         upstream.succeed(Time::ZERO, "C".into());
         let mut read = |reply: &str, status: &str| {
             let message = Delivered {
-                subscription: 0,
+                subscription: Subscription::Upstream(0).id(),
                 account: AccountId(1),
                 subject: b"$JS.S.x"[..].into(),
                 reply: None,

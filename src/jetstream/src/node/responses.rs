@@ -18,7 +18,7 @@ use ringmesh_base::report::Step;
 use ringmesh_base::secrets::Secrets;
 use ringmesh_replication::{Address, GroupId};
 use ringmesh_ring::Time;
-use ringmesh_routing::router::{Delivered, InterestKey, Message};
+use ringmesh_routing::router::{Delivered, InterestKey, InternalId, Message};
 use serde_json::Value;
 
 use super::envelope::{Caller, Outcome};
@@ -254,7 +254,7 @@ impl MessageBus for Intercept<'_> {
         PublishOutcome::Queued
     }
 
-    fn subscribe(&mut self, key: InterestKey<'_>, id: u32) -> SubscriptionId {
+    fn subscribe(&mut self, key: InterestKey<'_>, id: InternalId) -> SubscriptionId {
         self.bus.subscribe(key, id)
     }
 
@@ -277,7 +277,7 @@ impl MessageBus for Intercept<'_> {
         self.bus.count_replicated(account, messages, bytes);
     }
 
-    fn discard_queued(&mut self, account: AccountId, id: u32) {
+    fn discard_queued(&mut self, account: AccountId, id: InternalId) {
         self.bus.discard_queued(account, id);
     }
 
@@ -298,7 +298,12 @@ impl MessageBus for Intercept<'_> {
         self.bus.is_only_away(account, subject)
     }
 
-    fn has_get_responder(&mut self, account: AccountId, subject: &[u8], except: u32) -> bool {
+    fn has_get_responder(
+        &mut self,
+        account: AccountId,
+        subject: &[u8],
+        except: InternalId,
+    ) -> bool {
         self.bus.has_get_responder(account, subject, except)
     }
 

@@ -255,7 +255,7 @@ mod tests {
     fn request_info_is_stripped_before_storing() {
         let check = |block: &str, expected: &str| {
             let mut message = Delivered {
-                subscription: 0,
+                subscription: crate::bus::Subscription::Stream(0).id(),
                 account: ringmesh_base::ids::AccountId::GLOBAL,
                 subject: Box::default(),
                 reply: None,

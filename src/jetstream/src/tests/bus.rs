@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_base::report::Step;
-use ringmesh_routing::router::{InterestKey, Message};
+use ringmesh_routing::router::{InterestKey, InternalId, Message};
 
 use crate::bus::{MessageBus, PublishOutcome};
 
@@ -19,7 +19,7 @@ pub(crate) struct TestBus {
     /// Subjects whose subscriber has left, also under `in.`.
     gone: BTreeSet<String>,
     generation: u64,
-    pub(super) subscriptions: Vec<Option<(Box<[u8]>, u32)>>,
+    pub(super) subscriptions: Vec<Option<(Box<[u8]>, InternalId)>>,
     /// The highest sequence that a client was sent.
     pub(super) delivered: u64,
     /// Requests to a domain that is absent.
@@ -61,7 +61,7 @@ impl TestBus {
 }
 
 impl MessageBus for TestBus {
-    fn subscribe(&mut self, want: InterestKey<'_>, id: u32) -> SubscriptionId {
+    fn subscribe(&mut self, want: InterestKey<'_>, id: InternalId) -> SubscriptionId {
         self.subscriptions.push(Some((want.subject.into(), id)));
         SubscriptionId::at(self.subscriptions.len() - 1)
     }

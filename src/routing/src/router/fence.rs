@@ -22,8 +22,8 @@
 //! Fence groups are advertised only to Ringmesh servers that can send copies to several members of
 //! the cluster: the other members, and the hubs to which the members connect as leaf nodes. All
 //! other servers see a plain subscription, which attracts messages but delivers nothing
-//! ([`INTEREST_ONLY`]). The first server on a message's way that knows the fence group then selects
-//! it.
+//! ([`INTEREST_ONLY`](super::InternalId::INTEREST_ONLY)). The first server on a message's way that
+//! knows the fence group then selects it.
 //!
 //! A nats-server that is a member or a hub also sends several copies, but names no fence groups.
 //! Its messages are fenced by their order on the connection instead; see [`Unconfirmed`].
@@ -38,9 +38,6 @@ use ringmesh_proto::headers;
 use ringmesh_ring::Time;
 
 use super::Message;
-
-/// The id of an internal subscription that expresses interest, but receives nothing.
-pub const INTEREST_ONLY: u32 = u32::MAX;
 
 const PREFIX: &str = "_js_fence_";
 const FIRST_PREFIX: &str = "_js_fence_first_";

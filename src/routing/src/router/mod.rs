@@ -25,6 +25,7 @@ mod directory;
 pub mod fence;
 mod forward;
 mod interest;
+mod internal;
 mod load;
 mod local;
 mod local_subjects;
@@ -65,6 +66,7 @@ pub use away::AwayKeys;
 pub use cached_publish::{CachedPublish, Recipient};
 pub use directory::{Directory, Peer};
 pub use interest::{AsKey, InterestKey, WeightedInterest};
+pub use internal::{InternalId, JetStreamSubscription};
 pub use load::{Addition, RecipientLoad};
 pub use local::{LocalInterest, Part, Sum, must_announce};
 pub use local_subjects::{
@@ -344,14 +346,11 @@ pub enum RemoteTarget {
     Link(ConnSlot),
 }
 
-/// Internal subscriptions with this id or above receive bodies with their CRLF.
-pub const WITH_CRLF: u32 = 1 << 31;
-
 /// A message for an internal subscription.
 #[derive(Clone, Debug)]
 pub struct Delivered {
     /// The internal subscription id.
-    pub subscription: u32,
+    pub subscription: InternalId,
     /// The account.
     pub account: AccountId,
     /// The subject.

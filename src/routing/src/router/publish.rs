@@ -18,9 +18,7 @@ use ringmesh_proto::encode::{CRLF, MsgHead};
 use super::balanced::{BalancedRequest, draws_responses};
 use super::forward::Scope;
 use super::local_subjects::is_stored_here;
-use super::{
-    Delivered, Delivery, Message, Outcome, Refusal, RemoteTarget, Router, WITH_CRLF, fence,
-};
+use super::{Delivered, Delivery, InternalId, Message, Outcome, Refusal, RemoteTarget, Router};
 use crate::outbound::{Link, LinkTable, Pool, Queue, SHARE_BYTES_MIN, Unacked};
 use crate::sublist::{Matches, Member, Owner};
 
@@ -157,7 +155,7 @@ impl Publication<'_> {
                 Owner::Import(importer) => {
                     self.publish_to_importer(member.id, importer, message);
                 }
-                Owner::Internal(fence::INTEREST_ONLY) => {}
+                Owner::Internal(InternalId::INTEREST_ONLY) => {}
                 Owner::Internal(_) if is_gateway_reply(message) => {}
                 Owner::Internal(id) => {
                     self.publish_to_internal(id, message);
@@ -281,10 +279,10 @@ impl Publication<'_> {
     }
 
     /// Delivers to an internal subscription. Returns whether it did.
-    pub(super) fn publish_to_internal(&mut self, id: u32, message: &Message<'_>) -> bool {
+    pub(super) fn publish_to_internal(&mut self, id: InternalId, message: &Message<'_>) -> bool {
         // Only streams understand trace-only messages. Any other internal subscriber would execute
         // the request.
-        let is_for_stream = id >= WITH_CRLF && !message.subject.starts_with(b"$JS.");
+        let is_for_stream = id.is_jetstream() && !message.subject.starts_with(b"$JS.");
         if !self.has_capacity() || (message.is_trace_only() && !is_for_stream) {
             return false;
         }
@@ -296,7 +294,7 @@ impl Publication<'_> {
                 return false;
             }
         }
-        let line_end = if id >= WITH_CRLF { 0 } else { CRLF.len() };
+        let line_end = if id.is_jetstream() { 0 } else { CRLF.len() };
         let body = &message.body[..message.body.len() - line_end];
         self.outcome.internal.push(Delivered {
             subscription: id,

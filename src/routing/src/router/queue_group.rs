@@ -22,7 +22,7 @@ use super::balanced::{is_balanced, service_of};
 use super::fence::Fencing;
 use super::forward::{may_cross, may_go_to_leaf};
 use super::publish::Publication;
-use super::{Message, Origin, RemoteTarget, Router, fence, is_named};
+use super::{InternalId, Message, Origin, RemoteTarget, Router, fence, is_named};
 use crate::balance::{MemberKey, Request, Verdict};
 use crate::outbound::{Link, LinkTable};
 use crate::sublist::{Chosen, Eligible, Groups, Importer, Member, Owner, QueueMatch};
@@ -101,7 +101,7 @@ impl Router {
         links: &LinkTable,
         account: AccountId,
         subject: &[u8],
-        except: u32,
+        except: InternalId,
     ) -> bool {
         let (matches, groups) = self.sublists[account].search(subject);
         let queues = matches.queues.iter().filter(|queue| *queue.name == *RESERVED_QUEUE);
@@ -432,7 +432,7 @@ impl Publication<'_> {
         let is_delivered = match self.owner(member)? {
             Owner::Client(slot) => self.publish_to_client(member.id, slot, message, is_permitted),
             Owner::Import(importer) => self.publish_to_importer(member.id, importer, message),
-            Owner::Internal(number) => self.publish_to_internal(number, message),
+            Owner::Internal(internal) => self.publish_to_internal(internal, message),
             Owner::Shard(shard) | Owner::ShardLeafs(shard, _) | Owner::ShardGateway(shard, _) => {
                 return Some(Selected::Remote(RemoteTarget::Shard(shard)));
             }

@@ -24,7 +24,7 @@ use ringmesh_base::work;
 
 use super::forward::may_go_to_leaf;
 use super::publish::Publication;
-use super::{Message, Router, WeightedInterest, fence};
+use super::{InternalId, Message, Router, WeightedInterest, fence};
 use crate::sublist::{Importer, Owner, Subscription};
 
 /// The links between subscriptions and their shadows.
@@ -46,7 +46,7 @@ struct Shadow {
 #[derive(Debug)]
 pub struct ImportingStream {
     /// The stream's internal subscription id.
-    pub subscription: u32,
+    pub subscription: InternalId,
     /// The importing account.
     pub account: AccountId,
     /// The subject in that account.
@@ -166,7 +166,7 @@ impl Publication<'_> {
         match importer {
             Importer::Client(slot) => self.publish_to_importing_client(id, slot, message),
             Importer::Leaf(slot, _) => self.select_importing_leaf(id, slot, message),
-            Importer::Stream(fence::INTEREST_ONLY) => false,
+            Importer::Stream(InternalId::INTEREST_ONLY) => false,
             Importer::Stream(subscription) => {
                 let Some((shadow, subject)) = self.router.shadows.rename_for_server(id, message)
                 else {

@@ -13,6 +13,8 @@ use std::sync::Arc;
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
 use ringmesh_base::subject::{FilterBuf, NameBuf};
 
+use crate::router::InternalId;
+
 /// The owner of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Owner {
@@ -21,7 +23,7 @@ pub enum Owner {
     /// A subscriber of this shard in another account, through a stream import.
     Import(Importer),
     /// The server itself, with an internal subscription id.
-    Internal(u32),
+    Internal(InternalId),
     /// A cluster peer, through a route on this shard.
     Route(ConnSlot),
     /// A cluster peer's leaf nodes: the route, and the id of their origin cluster.
@@ -50,7 +52,7 @@ pub enum Importer {
     /// A leaf node or hub: its link's slot, and the origin cluster of the shadow's interest.
     Leaf(ConnSlot, u32),
     /// A JetStream stream, by its internal subscription id.
-    Stream(u32),
+    Stream(InternalId),
 }
 
 impl Owner {

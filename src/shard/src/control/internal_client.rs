@@ -10,10 +10,11 @@ use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::subject::Subject;
 use ringmesh_base::system::Scope;
-use ringmesh_routing::router::{ClientDetails, Delivered, InterestKey, Message, Origin, Requester};
+use ringmesh_routing::router::{
+    ClientDetails, Delivered, InterestKey, InternalId, Message, Origin, Requester,
+};
 
 use crate::drivers::Pipeline;
-use crate::imports::{latency, responses};
 use crate::owners::Connections;
 
 /// An operation of the internal client.
@@ -22,7 +23,7 @@ pub enum InternalCommand {
     /// Adds a subscription.
     Subscribe {
         /// The internal subscription id.
-        id: u32,
+        id: InternalId,
         /// The account.
         account: AccountId,
         /// The subject, possibly with wildcards.
@@ -109,10 +110,11 @@ impl Pipeline<'_> {
         }
         let mut inbox = std::mem::take(copies);
         self.services.mqtt.take_responses(&mut inbox);
-        for response in inbox.extract_if(.., |one| one.subscription == responses::RESPONSES) {
+        for response in inbox.extract_if(.., |one| one.subscription == InternalId::ImportResponses)
+        {
             self.forward_response(&response);
         }
-        for report in inbox.extract_if(.., |one| one.subscription == latency::REPORTS) {
+        for report in inbox.extract_if(.., |one| one.subscription == InternalId::LatencyReports) {
             self.on_latency_report(&report);
         }
         if let Some(requester) = client.and_then(|slot| self.conns.requester(slot, message.account))
@@ -154,10 +156,3 @@ impl Connections {
         })
     }
 }
-
-/// The internal subscription id for auth callout responses.
-pub const CALLOUT_RESPONSES: u32 = responses::RESPONSES - 1;
-/// The internal subscription id for responses to account lookups. MQTT has the ids in between.
-pub const LOOKUP_RESPONSES: u32 = responses::RESPONSES - 4;
-/// The internal subscription id for the messages between the dashboards of servers.
-pub const DASHBOARD_MESSAGES: u32 = responses::RESPONSES - 16;

@@ -30,10 +30,8 @@ use ringmesh_ring::Time;
 use ringmesh_routing::router::Message;
 
 use super::latency_metric::{Metric, Status, TracingHeaders, sampled_headers};
-use super::responses::{Name, RESPONSES, name_of};
+use super::responses::{Name, name_of};
 
-/// The internal subscription id for the reports of responders.
-pub(crate) const REPORTS: u32 = RESPONSES - 5;
 const REPORT_PREFIX: &str = "$SYS.LATENCY.M2.";
 /// Requests that a shard measures at once, as the requester's and as the responder's.
 const MEASUREMENTS_MAX: usize = 4096;

@@ -24,7 +24,7 @@ use ringmesh_base::ids::{AccountId, ConnSlot, SubscriptionId};
 use ringmesh_base::secrets::Secrets;
 use ringmesh_base::subject::{Subject, SubjectBuf};
 use ringmesh_ring::{Time, Token};
-use ringmesh_routing::router::{Delivered, Message, WITH_CRLF};
+use ringmesh_routing::router::{Delivered, Message};
 
 use super::pulls::ImportedPulls;
 
@@ -36,8 +36,6 @@ const PENDING_BYTES_MAX: usize = 8 << 20;
 /// of another pending request as its own reply subject. Forwarding the response then triggers
 /// another forwarding, and a long chain would overflow the stack.
 const DEPTH_MAX: u8 = 16;
-/// The internal subscription id for responses.
-pub(crate) const RESPONSES: u32 = WITH_CRLF - 1;
 
 /// The reserved prefix of generated reply subjects.
 const PREFIX: &[u8] = b"_R_.";

@@ -20,7 +20,7 @@ pub(super) fn importer(sessions: &SessionTable, owner: Owner) -> Option<Importer
             let cluster = sessions.get(slot)?.state.leaf()?.cluster;
             Some(Importer::Leaf(slot, OriginClusters::of_shadows(cluster)))
         }
-        Owner::Internal(id) => crate::jetstream::is_stream_id(id).then_some(Importer::Stream(id)),
+        Owner::Internal(id) => id.is_stream().then_some(Importer::Stream(id)),
         Owner::Import(_)
         | Owner::Route(_)
         | Owner::RouteLeafs(..)

@@ -24,10 +24,6 @@ use crate::scheduling::stalls::Holds;
 /// The JetStream of a shard. A build without the `jetstream` feature has none.
 pub enum JetStream {}
 
-pub(crate) fn is_stream_id(_: u32) -> bool {
-    false
-}
-
 pub(crate) fn system_account_rejection(_: JsOp) -> Vec<u8> {
     unreachable!("this build does not serve the JetStream API")
 }

@@ -32,7 +32,7 @@ use ringmesh_conn::INLINE_MESSAGE_MAX;
 use ringmesh_jetstream::{Gather, JetStream, MessageBus, PublishOutcome, SharedState};
 use ringmesh_ring::{FileOutcome, Time, Token};
 use ringmesh_routing::mailbox::{HoldCause, ShardMessage};
-use ringmesh_routing::router::{Delivered, InterestKey, Message, Requester, WITH_CRLF};
+use ringmesh_routing::router::{Delivered, InterestKey, InternalId, Message, Requester};
 
 use super::inbox::{Inbox, Ingress};
 use crate::drivers::{FlowControl, JetStreamDriver, Pipeline};
@@ -478,10 +478,10 @@ impl Pipeline<'_> {
         let ingress = if is_shared { Ingress::Shared } else { Ingress::Local };
         let requester =
             self.routing.incoming.requester.take().or_else(|| self.conns.audited_client(message));
-        for mut message in copies.extract_if(.., |copy| copy.subscription >= WITH_CRLF) {
+        for mut message in copies.extract_if(.., |copy| copy.subscription.is_jetstream()) {
             let account = message.account;
             message.requester.clone_from(&requester);
-            let is_for_stream = ringmesh_jetstream::is_stream_id(message.subscription);
+            let is_for_stream = message.subscription.is_stream();
             self.routing.router.work += work::stream_message(message.body.len());
             if self.services.jetstream_host.inbox.push(message, ingress) {
                 self.routing.router.load.congested = Some(account);
@@ -520,7 +520,7 @@ impl FlowControl<'_> {
 }
 
 impl MessageBus for JetStreamDriver<'_> {
-    fn subscribe(&mut self, key: InterestKey<'_>, id: u32) -> SubscriptionId {
+    fn subscribe(&mut self, key: InterestKey<'_>, id: InternalId) -> SubscriptionId {
         self.subscriptions().announce(key, 1);
         self.subscriptions().subscribe_internal(id, key)
     }
@@ -529,7 +529,7 @@ impl MessageBus for JetStreamDriver<'_> {
         self.subscriptions().unsubscribe_internal(id);
     }
 
-    fn discard_queued(&mut self, account: AccountId, id: u32) {
+    fn discard_queued(&mut self, account: AccountId, id: InternalId) {
         self.services.jetstream_host.inbox.discard(account, id);
     }
 
@@ -553,7 +553,12 @@ impl MessageBus for JetStreamDriver<'_> {
         self.routing.router.is_only_away(account, subject)
     }
 
-    fn has_get_responder(&mut self, account: AccountId, subject: &[u8], except: u32) -> bool {
+    fn has_get_responder(
+        &mut self,
+        account: AccountId,
+        subject: &[u8],
+        except: InternalId,
+    ) -> bool {
         self.routing.router.has_get_responder(&self.conns.links, account, subject, except)
     }
 

@@ -27,8 +27,8 @@ use ringmesh_auth::account::Accounts;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::jetstream::InboxLimits;
 use ringmesh_base::memory::MemoryShare;
-use ringmesh_jetstream::{DISCARDED_ID, JetStream, StreamBacklog};
-use ringmesh_routing::router::Delivered;
+use ringmesh_jetstream::{JetStream, StreamBacklog};
+use ringmesh_routing::router::{Delivered, InternalId, JetStreamSubscription};
 
 use crate::scheduling::PublisherId;
 
@@ -60,7 +60,7 @@ struct Throttle {
 /// A stream whose backlog throttles a publisher.
 #[derive(Clone, Copy)]
 struct Congested {
-    subscription: u32,
+    subscription: InternalId,
     /// The publisher would learn of a rejection.
     has_reply: bool,
 }
@@ -77,7 +77,7 @@ struct Queue {
     served: u64,
     /// For each removed subscription, by id, the value of `served` up to which its queued messages
     /// are discarded.
-    discarded: BTreeMap<u32, u64>,
+    discarded: BTreeMap<InternalId, u64>,
     /// The stream, if any, for which [`Inbox::push`] has last advised throttling.
     congested: Option<Congested>,
 }
@@ -105,7 +105,7 @@ pub(crate) struct Inbox {
     rejected: Vec<Delivered>,
     throttled: BTreeMap<PublisherId, Throttle>,
     /// The streams' backlogs as of JetStream's last run, by the subscription id of the stream.
-    backlogs: BTreeMap<u32, StreamBacklog>,
+    backlogs: BTreeMap<InternalId, StreamBacklog>,
 }
 
 impl Inbox {
@@ -224,7 +224,7 @@ impl Inbox {
         queue.bytes -= message.memory_size();
         queue.served += 1;
         if queue.discarded.get(&message.subscription).is_some_and(|last| queue.served <= *last) {
-            message.subscription = DISCARDED_ID;
+            message.subscription = JetStreamSubscription::Discarded.id();
         }
         self.len -= 1;
         self.streak += 1;
@@ -238,7 +238,7 @@ impl Inbox {
     }
 
     /// Marks the queued messages of a subscription as discarded, without scanning the queue.
-    pub(super) fn discard(&mut self, account: AccountId, subscription: u32) {
+    pub(super) fn discard(&mut self, account: AccountId, subscription: InternalId) {
         if let Some(queue) = self.queues.get_mut(account.index())
             && !queue.messages.is_empty()
         {
@@ -316,7 +316,7 @@ mod tests {
 
     fn message(account: AccountId) -> Delivered {
         Delivered {
-            subscription: ringmesh_jetstream::FIRST_ID,
+            subscription: JetStreamSubscription::Api.id(),
             account,
             subject: Box::default(),
             reply: None,
@@ -344,7 +344,7 @@ mod tests {
     #[test]
     fn the_backlog_of_a_stream_holds_up_only_its_own_publishers() {
         let mut inbox = Inbox::new(InboxLimits { messages: 100, ..InboxLimits::default() });
-        let subscription = ringmesh_jetstream::FIRST_ID + 0x100;
+        let subscription = JetStreamSubscription::Stream(0).id();
         let silent = Delivered { subscription, ..message(A) };
         let request = Delivered { reply: Some(Box::default()), ..silent.clone() };
         let [first, second] =

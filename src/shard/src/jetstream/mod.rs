@@ -8,4 +8,4 @@ mod inbox;
 
 pub(crate) use host::JetStreamHost;
 pub use ringmesh_jetstream::JetStream;
-pub(crate) use ringmesh_jetstream::{is_stream_id, system_account_rejection};
+pub(crate) use ringmesh_jetstream::system_account_rejection;

@@ -7,7 +7,7 @@
 
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_conn::Session;
-use ringmesh_routing::router::InterestKey;
+use ringmesh_routing::router::{InterestKey, InternalId};
 use ringmesh_routing::sublist::{Owner, Subscription};
 
 use crate::drivers::Subscriptions;
@@ -73,12 +73,12 @@ impl Subscriptions<'_> {
     /// Adds an internal subscription.
     pub(crate) fn subscribe_internal(
         &mut self,
-        number: u32,
+        internal: InternalId,
         key: InterestKey<'_>,
     ) -> SubscriptionId {
         self.routing.internal_subscriptions += 1;
         let id = self.routing.router.subscribe(Subscription {
-            owner: Owner::Internal(number),
+            owner: Owner::Internal(internal),
             account: key.account,
             weight: 1,
             sid: Box::default(),

@@ -20,7 +20,7 @@ use ringmesh_proto::quote::{Quoted, Unquoted};
 use ringmesh_proto::route::{RouteOp, Routed};
 use ringmesh_proto::{client, redact};
 use ringmesh_routing::outbound::{Link, LinkTable};
-use ringmesh_routing::router::{Forwarded, InterestKey, Message, Offer, Router};
+use ringmesh_routing::router::{Forwarded, InterestKey, InternalId, Message, Offer, Router};
 use ringmesh_routing::sublist::Owner;
 
 use crate::owners::{Connections, Context};
@@ -193,11 +193,16 @@ impl<'a> Tracer<'a> {
     }
 
     /// Logs a subscription of the internal client.
-    pub(crate) fn own_subscription(self, id: u32, key: InterestKey<'_>) {
+    pub(crate) fn own_subscription(self, id: InternalId, key: InterestKey<'_>) {
         if self.options.trace.is_some_and(|options| options.verbose) {
             let subject = Unquoted(key.subject);
             let queue = Unquoted(key.queue.map(Name::as_bytes).unwrap_or_default());
-            tracing::trace!("{SYSTEM} - {} [SUB {subject} {queue} {id}]", Direction::In);
+            let sid = if let InternalId::System(number) = id {
+                number.to_string()
+            } else {
+                format!("{id:?}")
+            };
+            tracing::trace!("{SYSTEM} - {} [SUB {subject} {queue} {sid}]", Direction::In);
         }
     }
 

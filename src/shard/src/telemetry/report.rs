@@ -10,8 +10,6 @@ use ringmesh_routing::outbound::{Link, LinkTable};
 use ringmesh_routing::router::Router;
 use ringmesh_routing::sublist::{self, Importer, Owner, Subscription};
 
-use crate::jetstream::is_stream_id;
-
 use crate::dispatch;
 use crate::owners::{Connections, Context, Routing};
 
@@ -187,7 +185,7 @@ impl<'a> Reporter<'a> {
         if subscription.key().is_fence() {
             return None;
         }
-        if matches!(subscription.owner, Owner::Internal(id) if is_stream_id(id)) {
+        if matches!(subscription.owner, Owner::Internal(id) if id.is_stream()) {
             return Some(self.subscription(subscription, 0));
         }
         let (Owner::Client(slot)

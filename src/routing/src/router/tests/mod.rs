@@ -13,7 +13,7 @@ use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
 use ringmesh_base::subject::valid;
 use ringmesh_ring::{OwnedSocket, Time, Token};
 
-use super::{InterestKey, Message, Origin, Provenance, RemoteTarget, Router, fence};
+use super::{InterestKey, InternalId, Message, Origin, Provenance, RemoteTarget, Router, fence};
 use crate::outbound::{Closing, Link, LinkKind, LinkTable, PendingWatermarks, RouteLink};
 use crate::sublist::{Owner, Subscription};
 
@@ -216,7 +216,9 @@ fn a_fence_group_must_be_named_only_by_ringmesh_routes_and_hubs() {
     let current = fence::group(&mut secrets, false);
     let earlier = fence::group(&mut secrets, false);
     let mut shard = Shard::new(7);
-    for (id, queue) in [(1, Some(current.clone())), (fence::INTEREST_ONLY, None)] {
+    for (id, queue) in
+        [(InternalId::System(1), Some(current.clone())), (InternalId::INTEREST_ONLY, None)]
+    {
         shard.router.subscribe(Subscription {
             owner: Owner::Internal(id),
             account: AccountId::GLOBAL,

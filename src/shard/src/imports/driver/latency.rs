@@ -15,11 +15,11 @@ use ringmesh_base::subject::{Subject, SubjectBuf};
 use ringmesh_conn::Timer;
 use ringmesh_proto::encode::CRLF;
 use ringmesh_proto::headers;
-use ringmesh_routing::router::{Delivered, InterestKey, Message, Origin};
+use ringmesh_routing::router::{Delivered, InterestKey, InternalId, Message, Origin};
 
 use crate::NO_CONNECTION;
 use crate::drivers::Pipeline;
-use crate::imports::latency::{Answered, Finished, Key, REPORTS, Sampled, measurable_name};
+use crate::imports::latency::{Answered, Finished, Key, Sampled, measurable_name};
 use crate::imports::latency_metric::{Metric, ResponderReport, Status};
 use crate::imports::request_info::RequestInfo;
 use crate::imports::responses::name_of;
@@ -66,7 +66,7 @@ impl Pipeline<'_> {
             let key = InterestKey::plain(AccountId::SYSTEM, subject.as_bytes());
             let key = key.expect("a hash is alphanumeric");
             self.subscriptions().announce(key, 1);
-            self.subscriptions().subscribe_internal(REPORTS, key);
+            self.subscriptions().subscribe_internal(InternalId::LatencyReports, key);
         }
         Some(self.routing.imports.latency.mark(reply))
     }

@@ -15,14 +15,14 @@ use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::subject::{Subject, SubjectBuf};
 use ringmesh_base::work;
 use ringmesh_conn::Timer;
-use ringmesh_routing::router::{Delivered, InterestKey, Message, Origin};
+use ringmesh_routing::router::{Delivered, InterestKey, InternalId, Message, Origin};
 
 use crate::NO_CONNECTION;
 use crate::drivers::{Pipeline, Subscriptions};
 use crate::imports::latency::{self, is_tracked};
 use crate::imports::latency_metric::Status;
 use crate::imports::pulls;
-use crate::imports::responses::{self, Destination, ImportedRequest, Name, RESPONSES, name_of};
+use crate::imports::responses::{self, Destination, ImportedRequest, Name, name_of};
 use crate::imports::rules::ImportRules;
 
 impl Pipeline<'_> {
@@ -69,7 +69,7 @@ impl Pipeline<'_> {
         if self.routing.router.has_interest(account, &inbox) {
             let key = InterestKey::plain(exporter, &reply).expect("names are alphanumeric");
             self.subscriptions().announce(key, 1);
-            let id = self.subscriptions().subscribe_internal(RESPONSES, key);
+            let id = self.subscriptions().subscribe_internal(InternalId::ImportResponses, key);
             let pull = pulls::Key { account, reply: inbox, name };
             if let Some(at) = self.routing.imports.responses.pulls.insert(pull, id, self.cx.now) {
                 self.conns.timers.schedule(at, NO_CONNECTION, Timer::ImportedPulls);
@@ -117,7 +117,7 @@ impl Pipeline<'_> {
         {
             let key = InterestKey::plain(from, &subject).expect("names are alphanumeric");
             self.subscriptions().announce(key, 1);
-            let id = self.subscriptions().subscribe_internal(RESPONSES, key);
+            let id = self.subscriptions().subscribe_internal(InternalId::ImportResponses, key);
             self.routing.imports.responses.subscriptions.insert(from, id);
         }
         let requester = request.client.filter(|slot| self.conns.wants_no_responders(*slot));

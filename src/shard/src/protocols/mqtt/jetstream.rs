@@ -16,7 +16,7 @@ use ringmesh_base::subject::{Subject, SubjectBuf};
 use ringmesh_mqtt::{
     Action, Attempt, FollowUp, Job, Recipient, Reply, Request, Session, write_message,
 };
-use ringmesh_routing::router::{Delivered, InterestKey, Message, Origin};
+use ringmesh_routing::router::{Delivered, InterestKey, InternalId, Message, Origin};
 use serde_json::json;
 
 use super::{account_at, registry};
@@ -51,7 +51,12 @@ pub(super) fn send(
 }
 
 /// Subscribes to responses in an account.
-pub(super) fn listen(pipeline: &mut Pipeline<'_>, account: AccountId, id: u32, subject: &str) {
+pub(super) fn listen(
+    pipeline: &mut Pipeline<'_>,
+    account: AccountId,
+    id: InternalId,
+    subject: &str,
+) {
     let key = InterestKey::plain(account, subject.as_bytes()).expect("a hash is alphanumeric");
     pipeline.subscriptions().announce(key, 1);
     pipeline.subscriptions().subscribe_internal(id, key);
