@@ -45,7 +45,7 @@ impl Mesh {
             ..RouteInfo::default()
         };
         let mut bytes = Vec::new();
-        info.encode_forwarded_line(&mut bytes);
+        info.encode(&mut bytes);
         step.out.push(Action::Send { conn, bytes });
     }
 }

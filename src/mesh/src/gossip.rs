@@ -188,7 +188,7 @@ impl Step<'_> {
     fn gossip(&mut self, via: ConnId, info: &RouteInfo, gossip_mode: i64) {
         let forwarded = RouteInfo { gossip_mode, nonce: String::new(), ..info.clone() };
         let mut bytes = Vec::new();
-        forwarded.encode_forwarded_line(&mut bytes);
+        forwarded.encode(&mut bytes);
         if bytes.len() <= GOSSIP_BYTES_MAX {
             self.out.push(Action::Send { conn: via, bytes });
         }

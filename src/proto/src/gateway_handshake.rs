@@ -1,81 +1,13 @@
-//! The INFO of the gateway protocol. A gateway's CONNECT has the same format as a route's, and also
-//! names the sender's cluster.
+//! The handshake of the gateway protocol.
 //!
-//! After the handshake, INFO also carries *commands*. One announces the URLs of another cluster.
-//! Two more switch an account to *interest-only mode*, in which a cluster is sent only the messages
-//! that it has subscribed to.
+//! Gateways use the INFO and the CONNECT of routes, with the name of the gateway and a few more
+//! fields.
 
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 
 use super::info::{COMPATIBLE_VERSION, LANGUAGE};
-use super::route_info::{MESSAGE_TRACES, RouteInfoError, is_default, lenient, line, parse};
-
-/// A gateway INFO, in nats-server's field order.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct GatewayInfo {
-    /// The server's public nkey.
-    #[serde(deserialize_with = "lenient")]
-    pub server_id: String,
-    /// The server's name.
-    #[serde(deserialize_with = "lenient")]
-    pub server_name: String,
-    /// The server's version.
-    #[serde(deserialize_with = "lenient")]
-    pub version: String,
-    /// The server protocol version.
-    #[serde(deserialize_with = "lenient")]
-    pub proto: i64,
-    /// The server's language.
-    #[serde(deserialize_with = "lenient")]
-    pub go: String,
-    /// The advertised host.
-    #[serde(deserialize_with = "lenient")]
-    pub host: String,
-    /// The advertised port.
-    #[serde(deserialize_with = "lenient")]
-    pub port: i64,
-    /// Whether messages may have headers.
-    #[serde(deserialize_with = "lenient")]
-    pub headers: bool,
-    /// Whether gateways must authenticate.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
-    pub auth_required: bool,
-    /// Whether TLS is required.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
-    pub tls_required: bool,
-    /// Whether gateways must present a certificate.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
-    pub tls_verify: bool,
-    /// The maximum payload.
-    #[serde(deserialize_with = "lenient")]
-    pub max_payload: i64,
-    /// The name of the cluster that the INFO is about.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
-    pub gateway: String,
-    /// The gateway URLs of that cluster.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "Vec::is_empty")]
-    pub gateway_urls: Vec<String>,
-    /// The gateway URL of this server.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
-    pub gateway_url: String,
-    /// The command of an asynchronous INFO.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
-    pub gateway_cmd: i64,
-    /// The command's account, in base64.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
-    pub gateway_cmd_payload: String,
-    /// Whether the server supports the `_GR_.` reply prefix.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
-    pub gateway_nrp: bool,
-    /// Whether the server uses interest-only mode.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
-    pub gateway_iom: bool,
-    /// The server's part in JetStream; `None` for nats-server.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ringmesh_jetstream: Option<JetStreamRole>,
-}
+use super::route_info::{MESSAGE_TRACES, RouteInfo, RouteInfoError, parse_keys};
 
 /// A Ringmesh server's part in JetStream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,10 +33,10 @@ const INTEREST_BEGINS: i64 = 2;
 /// The command that completes the switch.
 const INTEREST_ENDS: i64 = 3;
 
-impl GatewayInfo {
-    /// An INFO with the fields that are the same for every Ringmesh server.
+impl RouteInfo {
+    /// A gateway INFO with the fields that are the same for every Ringmesh server.
     #[must_use]
-    pub fn own() -> Self {
+    pub fn of_gateway() -> Self {
         Self {
             version: COMPATIBLE_VERSION.to_owned(),
             proto: MESSAGE_TRACES,
@@ -117,7 +49,7 @@ impl GatewayInfo {
 
     /// An INFO that announces another cluster's URLs.
     #[must_use]
-    pub fn gossip(server_id: &str, gateway: &str, urls: Vec<String>) -> Self {
+    pub fn gateway_gossip(server_id: &str, gateway: &str, urls: Vec<String>) -> Self {
         Self {
             server_id: server_id.to_owned(),
             gateway: gateway.to_owned(),
@@ -127,17 +59,14 @@ impl GatewayInfo {
         }
     }
 
-    /// Reads the JSON of an INFO.
+    /// Reads the JSON of a gateway INFO. The keys that only routes have count as unknown.
     ///
     /// # Errors
     /// When it is not a JSON object, or a known key has the wrong type.
-    pub fn parse(json: &[u8]) -> Result<Self, RouteInfoError> {
-        parse(json)
-    }
-
-    /// Appends the line, with its line end.
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        line(out, b"INFO ", self, b"\r\n");
+    pub fn parse_gateway(json: &[u8]) -> Result<Self, RouteInfoError> {
+        const SHARED: &str = "server_id server_name version proto go host port headers \
+            auth_required tls_required tls_verify max_payload ringmesh_jetstream";
+        parse_keys(json, |key| key.starts_with("gateway") || SHARED.split(' ').any(|k| k == key))
     }
 
     /// Why JetStream's subjects do not cross a gateway between the two servers; `None` if they do.
@@ -168,11 +97,11 @@ impl GatewayInfo {
 /// interest.
 pub fn encode_account(out: &mut Vec<u8>, gateway: &str, account: &str) {
     for gateway_cmd in [INTEREST_BEGINS, INTEREST_ENDS] {
-        let info = GatewayInfo {
+        let info = RouteInfo {
             gateway: gateway.to_owned(),
             gateway_cmd,
             gateway_cmd_payload: BASE64.encode(account.as_bytes()),
-            ..GatewayInfo::default()
+            ..RouteInfo::default()
         };
         info.encode(out);
     }
@@ -192,7 +121,7 @@ mod tests {
 
     #[test]
     fn nats_server_info_round_trips() {
-        let info = GatewayInfo::parse(REAL.as_bytes()).unwrap();
+        let info = RouteInfo::parse_gateway(REAL.as_bytes()).unwrap();
         let mut out = Vec::new();
         info.encode(&mut out);
         assert_eq!(String::from_utf8(out).unwrap(), format!("INFO {REAL}\r\n"));
@@ -206,7 +135,9 @@ mod tests {
         let text = String::from_utf8(out).unwrap();
         let commands: Vec<_> = text
             .lines()
-            .map(|line| GatewayInfo::parse(line.strip_prefix("INFO ").unwrap().as_bytes()).unwrap())
+            .map(|line| {
+                RouteInfo::parse_gateway(line.strip_prefix("INFO ").unwrap().as_bytes()).unwrap()
+            })
             .map(|info| (info.gateway_cmd, info.gateway_cmd_payload))
             .collect();
         assert_eq!(commands, [(2, "JEc=".to_owned()), (3, "JEc=".to_owned())]);
@@ -215,7 +146,8 @@ mod tests {
     #[test]
     fn jetstream_is_shared_within_a_domain_of_ringmesh_clusters() {
         let parse = |role: &str| {
-            GatewayInfo::parse(format!(r#"{{"ringmesh_jetstream":{role}}}"#).as_bytes()).unwrap()
+            RouteInfo::parse_gateway(format!(r#"{{"ringmesh_jetstream":{role}}}"#).as_bytes())
+                .unwrap()
         };
         let hub = parse(r#"{"role":"member","domain":"hub"}"#);
         for (role, is_shared) in [
@@ -232,9 +164,18 @@ mod tests {
     }
 
     #[test]
+    fn the_keys_of_the_other_protocol_are_ignored() {
+        assert_eq!(RouteInfo::parse_gateway(br#"{"cluster":1,"ln":true}"#), Ok(<_>::default()));
+        assert_eq!(
+            RouteInfo::parse(br#"{"gateway_nrp":1,"gateway_iom":true}"#),
+            Ok(<_>::default())
+        );
+    }
+
+    #[test]
     fn invalid_json_is_rejected() {
         for json in ["", "[]", r#"{"gateway":1}"#, r#"{"gateway_urls":"a"}"#] {
-            assert!(GatewayInfo::parse(json.as_bytes()).is_err(), "{json}");
+            assert!(RouteInfo::parse_gateway(json.as_bytes()).is_err(), "{json}");
         }
     }
 }

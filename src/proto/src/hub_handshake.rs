@@ -1,102 +1,11 @@
 //! The messages of an outbound leaf node connection, on which this server is the leaf node and the
 //! other server is its *hub*: the INFO that we read, and the CONNECT that we send.
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::info::COMPATIBLE_VERSION;
-use super::leaf_handshake::{ExtensionRequest, ExtensionVerdict};
-use super::route_info::{MESSAGE_TRACES, SubjectRules, is_default, lenient, line};
-
-/// The relevant fields of a hub's INFO. A leaf node also sends such an INFO, to negotiate
-/// compression.
-#[derive(Debug, Default, Deserialize, PartialEq, Eq)]
-#[serde(default)]
-pub struct HubInfo {
-    /// The hub's public nkey.
-    #[serde(deserialize_with = "lenient")]
-    pub server_id: String,
-    /// The hub's name.
-    #[serde(deserialize_with = "lenient")]
-    pub server_name: String,
-    /// Whether messages may have headers.
-    #[serde(deserialize_with = "lenient")]
-    pub headers: bool,
-    /// The protocol level.
-    #[serde(deserialize_with = "lenient")]
-    pub proto: i64,
-    /// The hub's maximum payload.
-    #[serde(deserialize_with = "lenient")]
-    pub max_payload: u32,
-    /// Whether leaf nodes must use TLS.
-    #[serde(deserialize_with = "lenient")]
-    pub tls_required: bool,
-    /// The nonce to sign.
-    #[serde(deserialize_with = "lenient")]
-    pub nonce: String,
-    /// The connection id on the hub.
-    #[serde(deserialize_with = "lenient")]
-    pub client_id: u64,
-    /// The hub's cluster.
-    #[serde(deserialize_with = "lenient")]
-    pub cluster: String,
-    /// Whether the hub has JetStream enabled.
-    #[serde(deserialize_with = "lenient")]
-    pub jetstream: bool,
-    /// The hub's JetStream domain.
-    #[serde(deserialize_with = "lenient")]
-    pub domain: String,
-    /// The hub's compression mode.
-    #[serde(deserialize_with = "lenient")]
-    pub compression: String,
-    /// Whether the hub sends a second INFO after CONNECT.
-    #[serde(deserialize_with = "lenient")]
-    pub info_on_connect: bool,
-    /// Where else leaf nodes can connect.
-    #[serde(deserialize_with = "lenient")]
-    pub leafnode_urls: Vec<String>,
-    /// Where else leaf nodes can connect by WebSocket.
-    #[serde(deserialize_with = "lenient")]
-    pub ws_connect_urls: Vec<String>,
-    /// Whether this is the INFO that follows CONNECT.
-    #[serde(deserialize_with = "lenient")]
-    pub connect_info: bool,
-    /// The bound account on the hub.
-    #[serde(deserialize_with = "lenient")]
-    pub remote_account: String,
-    /// This server's subscribe permissions.
-    #[serde(deserialize_with = "lenient")]
-    pub import: SubjectRules,
-    /// This server's publish permissions.
-    #[serde(deserialize_with = "lenient")]
-    pub export: SubjectRules,
-    /// The bound account is the hub's system account.
-    #[serde(deserialize_with = "lenient")]
-    pub acc_is_sys: bool,
-    /// The response to this server's request to extend JetStream.
-    pub ringmesh_extension: Option<ExtensionVerdict>,
-    /// See [`MemberInfo`](super::leaf_handshake::MemberInfo).
-    pub ringmesh_member: Option<String>,
-    /// The hub confirms [`HubConnect::ringmesh_fences`].
-    #[serde(deserialize_with = "lenient")]
-    pub ringmesh_fences: bool,
-    /// The hub confirms [`HubConnect::ringmesh_queues_only`].
-    #[serde(deserialize_with = "lenient")]
-    pub ringmesh_queues_only: bool,
-}
-
-impl HubInfo {
-    /// Reads the JSON of an INFO; `None` if it is invalid.
-    #[must_use]
-    pub fn parse(json: &[u8]) -> Option<Self> {
-        serde_json::from_slice(json).ok()
-    }
-
-    /// Whether this INFO comes from a leaf node listener, rather than a client or route listener.
-    #[must_use]
-    pub const fn is_for_leafs(&self) -> bool {
-        self.client_id > 0 && (self.info_on_connect || !self.leafnode_urls.is_empty())
-    }
-}
+use super::leaf_handshake::ExtensionRequest;
+use super::route_info::{MESSAGE_TRACES, is_default, line};
 
 /// A leaf node's CONNECT, in nats-server's field order.
 #[derive(Clone, Serialize)]
@@ -205,7 +114,7 @@ impl HubConnect {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::leaf_handshake::{LeafBinding, LeafConnect, LeafInfo};
+    use crate::leaf_handshake::{LeafConnect, LeafInfo};
 
     #[test]
     fn connect_and_info_round_trip_between_leaf_and_hub() {
@@ -220,22 +129,21 @@ mod tests {
         let json = out.strip_prefix(b"CONNECT ").unwrap();
         let read = LeafConnect::parse(json).unwrap();
         assert_eq!((&*read.name, &*read.cluster, &*read.remote_account), ("SP", "SPK", "L"));
-        let info = LeafInfo { server_name: "HUB".into(), client_id: 7, ..LeafInfo::default() };
-        let joined = Some(LeafBinding::to("A", false));
-        for info in [info.clone(), LeafInfo { joined, ..info }] {
+        let info = LeafInfo { server_name: "HUB".into(), client_id: 7, ..LeafInfo::own() };
+        for info in [info.clone(), LeafInfo { connect_info: true, ..info }] {
             let mut out = Vec::new();
             info.encode(&mut out);
-            let read = HubInfo::parse(out.strip_prefix(b"INFO ").unwrap()).unwrap();
+            let read = LeafInfo::parse(out.strip_prefix(b"INFO ").unwrap()).unwrap();
             assert!(read.is_for_leafs() && read.server_name == "HUB");
-            assert_eq!(read.connect_info, info.joined.is_some());
+            assert_eq!(read.connect_info, info.connect_info);
         }
     }
 
     #[test]
     fn info_of_other_listeners_is_detected() {
         for json in [r#"{"client_id":7}"#, r#"{"info_on_connect":true}"#, "{}"] {
-            assert!(!HubInfo::parse(json.as_bytes()).unwrap().is_for_leafs(), "{json}");
+            assert!(!LeafInfo::parse(json.as_bytes()).unwrap().is_for_leafs(), "{json}");
         }
-        assert_eq!(HubInfo::parse(b"[1]x"), None);
+        assert_eq!(LeafInfo::parse(b"[1]x"), None);
     }
 }

@@ -156,124 +156,139 @@ impl LeafConnect {
     }
 }
 
-/// The INFO for leaf nodes, in nats-server's field order.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+/// The INFO that a hub sends to a leaf node. A leaf node also sends one, to negotiate compression.
+///
+/// The fields that this server has no use for are written, but not read.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct LeafInfo {
     /// The server's public nkey.
+    #[serde(deserialize_with = "lenient")]
     pub server_id: String,
     /// The server's name.
+    #[serde(deserialize_with = "lenient")]
     pub server_name: String,
-    /// The fields that are the same for all servers.
-    #[serde(flatten)]
-    pub version: LeafVersion,
+    /// The advertised version of nats-server.
+    #[serde(skip_deserializing)]
+    pub version: &'static str,
+    /// The protocol level.
+    #[serde(deserialize_with = "lenient")]
+    pub proto: i64,
+    /// The server's language.
+    #[serde(skip_deserializing)]
+    pub go: &'static str,
+    /// The level of the JetStream API.
+    #[serde(skip_deserializing)]
+    pub api_lvl: u64,
+    /// Whether the hub sends a second INFO after CONNECT.
+    #[serde(deserialize_with = "lenient")]
+    pub info_on_connect: bool,
     /// The commit that the server was built from.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(skip_deserializing, skip_serializing_if = "is_default")]
     pub git_commit: String,
     /// The advertised host.
+    #[serde(skip_deserializing)]
     pub host: String,
     /// The advertised port.
+    #[serde(skip_deserializing)]
     pub port: u16,
     /// Whether messages may have headers.
+    #[serde(deserialize_with = "lenient")]
     pub headers: bool,
     /// Set in the INFO of a listener, because CONNECT is mandatory even without credentials.
+    #[serde(skip_deserializing)]
     pub auth_required: bool,
-    /// Whether TLS is required.
-    #[serde(skip_serializing_if = "is_default")]
+    /// Whether leaf nodes must use TLS.
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub tls_required: bool,
     /// Whether leaf nodes must present a certificate.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_deserializing, skip_serializing_if = "is_default")]
     pub tls_verify: bool,
     /// The maximum payload, in bytes.
+    #[serde(deserialize_with = "lenient")]
     pub max_payload: u32,
-    /// Whether this server has JetStream enabled.
-    #[serde(skip_serializing_if = "is_default")]
+    /// Whether the server has JetStream enabled.
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub jetstream: bool,
-    /// The connection id.
+    /// The id of this connection on the sender.
+    #[serde(deserialize_with = "lenient")]
     pub client_id: u64,
     /// The nonce to sign; in the first INFO only.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub nonce: Option<String>,
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    pub nonce: String,
     /// The server's cluster; its name, if it has none and is a leaf node itself.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub cluster: String,
     /// The JetStream domain.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub domain: String,
     /// The compression that the connection may have; in the first INFO only.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub compression: Option<&'static str>,
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    pub compression: String,
     /// Where else leaf nodes can connect.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub leafnode_urls: Vec<String>,
     /// Where else leaf nodes can connect by WebSocket.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub ws_connect_urls: Vec<String>,
-    /// The result of authentication; in the second INFO only.
-    #[serde(flatten)]
-    pub joined: Option<LeafBinding>,
+    /// Whether this is the second INFO, which answers CONNECT with the fields below.
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    pub connect_info: bool,
+    /// The account on the hub to which the leaf node is bound.
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    pub remote_account: String,
+    /// Whether that is the hub's system account.
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    pub acc_is_sys: bool,
+    /// The leaf node's subscribe permissions.
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    pub import: SubjectRules,
+    /// The leaf node's publish permissions.
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    pub export: SubjectRules,
+    /// The response to the leaf node's request to extend JetStream, if it made one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ringmesh_extension: Option<ExtensionVerdict>,
+    /// Confirms [`LeafConnect::ringmesh_fences`].
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    pub ringmesh_fences: bool,
+    /// Confirms [`LeafConnect::ringmesh_queues_only`].
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    pub ringmesh_queues_only: bool,
+    /// Set if this is a [`MemberInfo`].
+    #[serde(skip_serializing)]
+    pub ringmesh_member: Option<String>,
 }
 
-/// This server's version and capabilities.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct LeafVersion {
-    version: &'static str,
-    proto: i64,
-    go: &'static str,
-    api_lvl: u64,
-    info_on_connect: bool,
-}
-
-impl Default for LeafVersion {
-    fn default() -> Self {
+impl LeafInfo {
+    /// An INFO with the fields that are the same for every Ringmesh server.
+    #[must_use]
+    pub fn own() -> Self {
         Self {
             version: COMPATIBLE_VERSION,
             proto: MESSAGE_TRACES,
             go: LANGUAGE,
             api_lvl: API_LEVEL,
             info_on_connect: true,
+            ..Self::default()
         }
     }
-}
 
-/// The account and permissions of an authenticated leaf node.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct LeafBinding {
-    connect_info: bool,
-    /// The bound account.
-    pub remote_account: String,
-    /// Whether that is the system account.
-    #[serde(rename = "acc_is_sys", skip_serializing_if = "is_default")]
-    pub is_system: bool,
-    /// The leaf node's subscribe permissions.
-    #[serde(skip_serializing_if = "is_default")]
-    pub import: SubjectRules,
-    /// The leaf node's publish permissions.
-    #[serde(skip_serializing_if = "is_default")]
-    pub export: SubjectRules,
-    /// The response to the leaf node's request to extend JetStream, if it made one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ringmesh_extension: Option<ExtensionVerdict>,
-    /// Confirms [`LeafConnect::ringmesh_fences`].
-    #[serde(skip_serializing_if = "is_default")]
-    pub ringmesh_fences: bool,
-    /// Confirms [`LeafConnect::ringmesh_queues_only`].
-    #[serde(skip_serializing_if = "is_default")]
-    pub ringmesh_queues_only: bool,
-}
+    /// Reads the JSON of an INFO; `None` if it is invalid.
+    #[must_use]
+    pub fn parse(json: &[u8]) -> Option<Self> {
+        serde_json::from_slice(json).ok()
+    }
 
-impl LeafInfo {
     /// Appends the line, with its line end.
     pub fn encode(&self, out: &mut Vec<u8>) {
         line(out, b"INFO ", self, b"\r\n");
     }
-}
 
-impl LeafBinding {
-    /// A binding to an account, without restrictions.
+    /// Whether this INFO comes from a leaf node listener, rather than a client or route listener.
     #[must_use]
-    pub fn to(remote_account: &str, is_system: bool) -> Self {
-        let remote_account = remote_account.to_owned();
-        Self { connect_info: true, remote_account, is_system, ..Self::default() }
+    pub const fn is_for_leafs(&self) -> bool {
+        self.client_id > 0 && (self.info_on_connect || !self.leafnode_urls.is_empty())
     }
 }
 
@@ -316,16 +331,15 @@ mod tests {
             info.encode(&mut out);
             String::from_utf8(out).unwrap()
         };
-        let first =
-            LeafInfo { nonce: Some("n".into()), compression: Some("off"), ..LeafInfo::default() };
+        let first = LeafInfo { nonce: "n".into(), compression: "off".into(), ..LeafInfo::own() };
         let line = text(&first);
         assert!(line.starts_with("INFO {\"server_id\":") && line.ends_with("}\r\n"), "{line}");
         assert!(
             line.contains(r#""info_on_connect":true"#)
                 && !line.contains("connect_info\":true,\"remote")
         );
-        let joined = Some(LeafBinding::to("A", false));
-        let line = text(&LeafInfo { joined, ..LeafInfo::default() });
+        let line =
+            text(&LeafInfo { connect_info: true, remote_account: "A".into(), ..LeafInfo::own() });
         assert!(line.contains(r#""connect_info":true,"remote_account":"A"}"#), "{line}");
     }
 }

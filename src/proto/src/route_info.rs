@@ -12,10 +12,12 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
+use super::gateway_handshake::JetStreamRole;
+
 /// The protocol version that introduced message tracing.
 pub const MESSAGE_TRACES: i64 = 3;
 
-/// A route INFO: in the handshake, as an update, or forwarded as gossip.
+/// The INFO of a route or gateway: in the handshake, as an update, or forwarded as gossip.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RouteInfo {
@@ -130,6 +132,18 @@ pub struct RouteInfo {
     /// The gateway command.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub gateway_cmd: i64,
+    /// The command's account, in base64.
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
+    pub gateway_cmd_payload: String,
+    /// Whether the server supports the `_GR_.` reply prefix.
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    pub gateway_nrp: bool,
+    /// Whether the server uses interest-only mode.
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    pub gateway_iom: bool,
+    /// The server's part in JetStream; `None` for nats-server.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ringmesh_jetstream: Option<JetStreamRole>,
     /// The server's leaf node URL, if any.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Vec::is_empty")]
     pub leafnode_urls: Vec<String>,
@@ -237,12 +251,15 @@ pub struct RouteConnect {
 pub struct RouteInfoError;
 
 impl RouteInfo {
-    /// Reads the JSON of an INFO.
+    /// Reads the JSON of a route INFO. The keys that only gateways have count as unknown, and so
+    /// are not passed on as gossip.
     ///
     /// # Errors
     /// When it is not a JSON object, or a known key has the wrong type.
     pub fn parse(json: &[u8]) -> Result<Self, RouteInfoError> {
-        let mut info: Self = parse(json)?;
+        let of_gateways =
+            ["gateway_cmd_payload", "gateway_nrp", "gateway_iom", "ringmesh_jetstream"];
+        let mut info: Self = parse_keys(json, |key| !of_gateways.contains(&key))?;
         info.lnocu |= info.ln;
         info.lnoc |= info.ln;
         Ok(info)
@@ -253,8 +270,8 @@ impl RouteInfo {
         line(out, b"INFO ", self, b" \r\n");
     }
 
-    /// Appends a forwarded INFO, which has none.
-    pub fn encode_forwarded_line(&self, out: &mut Vec<u8>) {
+    /// Appends a forwarded INFO or a gateway INFO, which has none.
+    pub fn encode(&self, out: &mut Vec<u8>) {
         line(out, b"INFO ", self, b"\r\n");
     }
 }
@@ -294,15 +311,24 @@ impl fmt::Display for RouteInfoError {
 
 impl std::error::Error for RouteInfoError {}
 
-/// Parses through a map, so that the last duplicate key wins.
+/// Like [`parse_keys`], with all keys of `T`.
 pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, RouteInfoError> {
+    parse_keys(json, |_| true)
+}
+
+/// Parses through a map, so that the last duplicate key wins.
+pub(super) fn parse_keys<T: DeserializeOwned>(
+    json: &[u8],
+    is_known: impl Fn(&str) -> bool,
+) -> Result<T, RouteInfoError> {
     // Invalid UTF-8 is replaced, not rejected.
     let text = String::from_utf8_lossy(json);
     let Ok(Value::Object(map)) = serde_json::from_str(&text) else {
         return Err(RouteInfoError);
     };
-    let folded = map.into_iter().map(|(key, value)| (key.to_ascii_lowercase(), value)).collect();
-    serde_json::from_value(Value::Object(folded)).map_err(|_| RouteInfoError)
+    let folded = map.into_iter().map(|(key, value)| (key.to_ascii_lowercase(), value));
+    let known = folded.filter(|(key, _)| is_known(key)).collect();
+    serde_json::from_value(Value::Object(known)).map_err(|_| RouteInfoError)
 }
 
 /// Treats `null` as the default value.
@@ -356,7 +382,7 @@ mod tests {
         info.encode_info_line(&mut out);
         assert_eq!(String::from_utf8(out).unwrap(), format!("INFO {REAL} \r\n"));
         let mut out = Vec::new();
-        info.encode_forwarded_line(&mut out);
+        info.encode(&mut out);
         assert_eq!(String::from_utf8(out).unwrap(), format!("INFO {REAL}\r\n"));
     }
 

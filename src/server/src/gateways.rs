@@ -20,9 +20,9 @@ use ringmesh_conn::gateway::{GatewayEvent, GatewayRules, GatewayUrls, RemoteClus
 use ringmesh_conn::peer::{FailoverEvent, OutboundTls};
 use ringmesh_conn::route::RouteCommand;
 use ringmesh_mesh::{Event, RemoteGateways};
-use ringmesh_proto::gateway_handshake::{GatewayInfo, JetStreamRole};
+use ringmesh_proto::gateway_handshake::JetStreamRole;
 use ringmesh_proto::info::ServerInfo;
-use ringmesh_proto::route_info::RouteConnect;
+use ringmesh_proto::route_info::{RouteConnect, RouteInfo};
 use ringmesh_ring::Token;
 use ringmesh_shard::ShardCommand;
 use tokio::sync::mpsc;
@@ -242,7 +242,7 @@ impl Control {
                 let mut bytes = Vec::new();
                 for (other, urls) in self.gateways.addresses() {
                     if other != name {
-                        GatewayInfo::gossip(id, &other, urls).encode(&mut bytes);
+                        RouteInfo::gateway_gossip(id, &other, urls).encode(&mut bytes);
                     }
                 }
                 let send = RouteCommand::Send { token: conn.token, bytes };
@@ -484,7 +484,7 @@ pub(super) fn rules(
     let own = client_urls(options).gateways;
     let of_cluster = &derived.cluster.urls.gateways;
     let is_secure = gateway.tls.is_some();
-    let info = GatewayInfo {
+    let info = RouteInfo {
         server_id: info.server_id.clone(),
         server_name: info.server_name.clone(),
         host,
@@ -502,7 +502,7 @@ pub(super) fn rules(
             Some(_) if !options.has_routes() => JetStreamRole::Standalone,
             Some(jetstream) => JetStreamRole::Member { domain: jetstream.domain.clone() },
         }),
-        ..GatewayInfo::own()
+        ..RouteInfo::of_gateway()
     };
     let names = || gateway.remotes.iter().map(|remote| remote.name.clone()).collect();
     let user = gateway.login.as_ref().map(|login| &login.user);

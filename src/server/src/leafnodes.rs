@@ -55,7 +55,7 @@ pub(super) fn rules(
         domain: info.domain.clone(),
         leafnode_urls: urls,
         ws_connect_urls: ws_urls,
-        ..LeafInfo::default()
+        ..LeafInfo::own()
     };
     Some(Arc::new(LeafnodeRules {
         auth,

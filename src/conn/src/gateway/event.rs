@@ -7,7 +7,8 @@
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnId;
-use ringmesh_proto::gateway_handshake::{GOSSIP, GatewayInfo};
+use ringmesh_proto::gateway_handshake::GOSSIP;
+use ringmesh_proto::route_info::RouteInfo;
 use ringmesh_routing::mailbox::Inbound;
 
 /// The maximum number of URLs accepted from one INFO.
@@ -81,8 +82,8 @@ impl GatewayUrls {
     }
 
     /// The usable URLs of an INFO, if it has any.
-    pub(super) fn of(info: GatewayInfo) -> Option<Self> {
-        let GatewayInfo { gateway: name, gateway_urls: mut urls, gateway_cmd, .. } = info;
+    pub(super) fn of(info: RouteInfo) -> Option<Self> {
+        let RouteInfo { gateway: name, gateway_urls: mut urls, gateway_cmd, .. } = info;
         let is_complete = gateway_cmd != GOSSIP;
         urls.retain(|url| is_usable(url));
         urls.truncate(URLS_MAX);

@@ -20,9 +20,9 @@ use ringmesh_base::ids::ConnId;
 use ringmesh_proto::client::ParseError;
 use ringmesh_proto::connect::Connect;
 use ringmesh_proto::encode;
-use ringmesh_proto::gateway_handshake::{GatewayInfo, JetStreamRole};
+use ringmesh_proto::gateway_handshake::JetStreamRole;
 use ringmesh_proto::resume::Request;
-use ringmesh_proto::route_info::{MESSAGE_TRACES, RouteConnect};
+use ringmesh_proto::route_info::{MESSAGE_TRACES, RouteConnect, RouteInfo};
 use ringmesh_routing::router::Peer;
 
 use super::event::{GatewayEvent, GatewayUrls};
@@ -61,7 +61,7 @@ enum Phase {
 /// What the handshake needs to know about this server.
 pub struct LocalServer<'a> {
     /// This server's gateway INFO.
-    pub info: &'a GatewayInfo,
+    pub info: &'a RouteInfo,
     /// Whether JetStream is enabled.
     pub has_jetstream: bool,
     /// Whether this server or another member of its cluster has the given name.
@@ -238,7 +238,7 @@ impl Handshake {
         local: &LocalServer<'_>,
         conn: ConnId,
     ) -> Result<Vec<Action>, Rejection> {
-        let Ok(info) = GatewayInfo::parse(json) else {
+        let Ok(info) = RouteInfo::parse_gateway(json) else {
             let end = Disconnect { reason: CloseReason::ParseError, error: None };
             return Err(Rejection::logged("INFO cannot be read", end));
         };
@@ -260,7 +260,7 @@ impl Handshake {
 
     fn register_inbound(
         &mut self,
-        info: &GatewayInfo,
+        info: &RouteInfo,
         local: &LocalServer<'_>,
         conn: ConnId,
     ) -> Result<Vec<Action>, Rejection> {
@@ -281,7 +281,7 @@ impl Handshake {
     fn register_outbound(
         &mut self,
         remote: &RemoteCluster,
-        info: &GatewayInfo,
+        info: &RouteInfo,
         local: &LocalServer<'_>,
     ) -> Result<Vec<Action>, Rejection> {
         // The CONNECT has credentials, so it is sent only to the expected cluster.
@@ -356,7 +356,7 @@ impl Handshake {
 }
 
 /// Rejects a peer that has the name of a member of this cluster.
-fn check_name(info: &GatewayInfo, local: &LocalServer<'_>) -> Result<(), Rejection> {
+fn check_name(info: &RouteInfo, local: &LocalServer<'_>) -> Result<(), Rejection> {
     let name = &info.server_name;
     if (local.is_member)(name) {
         let log = format!("Remote server has a duplicate name: {name:?}");
@@ -368,7 +368,7 @@ fn check_name(info: &GatewayInfo, local: &LocalServer<'_>) -> Result<(), Rejecti
 /// Checks that a dialled peer belongs to the expected cluster and supports interest-only mode.
 fn check_cluster(
     expected: &str,
-    info: &GatewayInfo,
+    info: &RouteInfo,
     local: &LocalServer<'_>,
 ) -> Result<(), Rejection> {
     let found = &info.gateway;
@@ -417,10 +417,10 @@ mod tests {
     /// Feeds inputs to a server `a` of cluster `A` that admits only `B`. Describes the actions of
     /// the last input, or returns the reason of the first rejection.
     fn run(handshake: &mut Handshake, inputs: &[&str]) -> Result<String, CloseReason> {
-        let info = GatewayInfo {
+        let info = RouteInfo {
             gateway: "A".to_owned(),
             ringmesh_jetstream: Some(JetStreamRole::Member { domain: String::new() }),
-            ..GatewayInfo::own()
+            ..RouteInfo::of_gateway()
         };
         let local =
             LocalServer { info: &info, has_jetstream: true, is_member: &|name| name == "a" };

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmesh_auth::Authenticator;
-use ringmesh_proto::gateway_handshake::GatewayInfo;
-use ringmesh_proto::route_info::RouteConnect;
+use ringmesh_proto::route_info::{RouteConnect, RouteInfo};
 use ringmesh_transport::tls::user::ServerNames;
 
 use crate::ClientTls;
@@ -21,7 +20,7 @@ pub struct GatewayRules {
     /// The names that the certificate of an inbound gateway must have, if any.
     pub names: Option<ServerNames>,
     /// This server's INFO, with the name of its cluster.
-    pub info: GatewayInfo,
+    pub info: RouteInfo,
     /// The allow list of cluster names; `None` accepts any cluster.
     pub known: Option<Vec<String>>,
 }

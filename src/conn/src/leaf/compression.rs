@@ -11,7 +11,7 @@
 //! If the negotiation disables compression, the leaf node sends CONNECT immediately.
 
 use ringmesh_base::close::CloseReason;
-use ringmesh_proto::hub_handshake::HubInfo;
+use ringmesh_proto::leaf_handshake::LeafInfo;
 use ringmesh_ring::Time;
 use ringmesh_transport::{Compression, Level, Mode, UnsupportedMode, negotiate};
 
@@ -21,7 +21,7 @@ use crate::{Disconnect, Session};
 /// The mode that results from `own` and the peer's INFO. It may be [`Mode::Off`].
 pub(super) fn negotiated_mode(
     own: Mode,
-    info: &HubInfo,
+    info: &LeafInfo,
     out: &mut Vec<Action>,
 ) -> Result<Mode, Disconnect> {
     negotiate(own, Some(&info.compression)).map_err(|UnsupportedMode(mode)| {
@@ -33,7 +33,7 @@ pub(super) fn negotiated_mode(
 /// The compression of an outbound connection, given the hub's first INFO.
 pub(super) fn negotiate_with_hub(
     own: &Compression,
-    info: &HubInfo,
+    info: &LeafInfo,
     session: &Session,
     now: Time,
     out: &mut Vec<Action>,
@@ -55,6 +55,6 @@ fn is_same_host(own: &Compression, session: &Session, now: Time) -> bool {
 }
 
 /// Whether the hub does not request a specific level.
-fn has_no_preference(info: &HubInfo) -> bool {
+fn has_no_preference(info: &LeafInfo) -> bool {
     [Mode::Auto, Mode::Accept].iter().any(|mode| info.compression == mode.as_str())
 }

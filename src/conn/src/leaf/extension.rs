@@ -28,8 +28,9 @@ use ringmesh_auth::permissions::{Permissions, Rules};
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::jetstream::replication_prefix;
-use ringmesh_proto::hub_handshake::HubInfo;
-use ringmesh_proto::leaf_handshake::{ExtensionRequest, ExtensionVerdict, LeafConnect, MemberInfo};
+use ringmesh_proto::leaf_handshake::{
+    ExtensionRequest, ExtensionVerdict, LeafConnect, LeafInfo, MemberInfo,
+};
 use ringmesh_routing::router::is_jetstream_subject;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
@@ -145,7 +146,7 @@ pub(super) fn on_request(
 
 /// Handles a hub's verdict on this server's request. An acceptance is checked again here.
 pub(super) fn on_verdict(
-    info: &HubInfo,
+    info: &LeafInfo,
     acts_as_hub: bool,
     permissions: Option<&Permissions>,
     leaf: &mut Leaf,

@@ -16,8 +16,7 @@ use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::subject::Name;
 use ringmesh_proto::client::ParseError;
 use ringmesh_proto::connect::Connect;
-use ringmesh_proto::hub_handshake::HubInfo;
-use ringmesh_proto::leaf_handshake::{LeafConnect, Version};
+use ringmesh_proto::leaf_handshake::{LeafConnect, LeafInfo, Version};
 use ringmesh_proto::route::RouteOp;
 use ringmesh_proto::route_info::MESSAGE_TRACES;
 use ringmesh_routing::outbound::LeafLink;
@@ -93,7 +92,7 @@ impl Inbound {
         let offered = view.listener.map(|listener| listener.compression);
         let offered = offered.filter(|own| own.mode.negotiates() && !session.is_websocket_leaf());
         // Unless compression was offered, INFO is like any other operation before CONNECT.
-        let (Some(own), Some(info)) = (offered, HubInfo::parse(json)) else {
+        let (Some(own), Some(info)) = (offered, LeafInfo::parse(json)) else {
             return Err(CloseReason::AuthenticationFailure.into());
         };
         let mode = negotiated_mode(own.mode, &info, out)?;
@@ -231,7 +230,7 @@ fn on_later_info(
     view: &View<'_>,
     out: &mut Vec<Action>,
 ) -> Result<(), Disconnect> {
-    let Some(info) = HubInfo::parse(json) else { return Ok(()) };
+    let Some(info) = LeafInfo::parse(json) else { return Ok(()) };
     if let Some(proof) = info.ringmesh_member {
         return extension::on_proof(proof, session, view, out);
     }

@@ -1,7 +1,7 @@
 //! The INFO that is sent to inbound leaf nodes.
 
 use ringmesh_auth::permissions::Lists;
-use ringmesh_proto::leaf_handshake::{ExtensionVerdict, LeafBinding, LeafInfo};
+use ringmesh_proto::leaf_handshake::{ExtensionVerdict, LeafInfo};
 use ringmesh_proto::route_info::SubjectRules;
 use ringmesh_transport::Mode;
 
@@ -15,8 +15,10 @@ pub fn send_first_info(session: &Session, view: &View<'_>, out: &mut Vec<Action>
     // WebSocket has its own compression.
     let mode = if session.is_websocket_leaf() { Mode::Off } else { listener.compression.mode };
     send_info(session, view, out, |info| {
-        info.nonce = session.nonce.as_deref().map(ToOwned::to_owned);
-        info.compression = (mode != Mode::NotSupported).then(|| mode.as_str());
+        info.nonce = session.nonce.as_deref().unwrap_or_default().to_owned();
+        if mode != Mode::NotSupported {
+            info.compression = mode.as_str().to_owned();
+        }
     });
 }
 
@@ -32,17 +34,20 @@ pub(super) fn send_binding(
     view: &View<'_>,
     out: &mut Vec<Action>,
 ) {
-    let mut binding = LeafBinding::to(view.account.name, view.is_system());
-    if let Some(permissions) = &session.permissions {
-        binding.import = subject_rules(&permissions.rules().subscribe);
-        binding.export = subject_rules(&permissions.rules().publish);
-    }
-    binding.ringmesh_extension = verdict;
-    if let Some(leaf) = session.state.leaf() {
-        binding.ringmesh_fences = leaf.connect.ringmesh_fences;
-        binding.ringmesh_queues_only = leaf.connect.ringmesh_queues_only;
-    }
-    send_info(session, view, out, |info| info.joined = Some(binding));
+    send_info(session, view, out, |info| {
+        info.connect_info = true;
+        info.remote_account = view.account.name.to_owned();
+        info.acc_is_sys = view.is_system();
+        if let Some(permissions) = &session.permissions {
+            info.import = subject_rules(&permissions.rules().subscribe);
+            info.export = subject_rules(&permissions.rules().publish);
+        }
+        info.ringmesh_extension = verdict;
+        if let Some(leaf) = session.state.leaf() {
+            info.ringmesh_fences = leaf.connect.ringmesh_fences;
+            info.ringmesh_queues_only = leaf.connect.ringmesh_queues_only;
+        }
+    });
 }
 
 fn send_info(

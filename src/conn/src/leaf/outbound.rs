@@ -16,7 +16,7 @@ use std::time::Duration;
 use ringmesh_auth::Identity;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::subject::Name;
-use ringmesh_proto::hub_handshake::{HubConnect, HubInfo};
+use ringmesh_proto::hub_handshake::HubConnect;
 use ringmesh_proto::leaf_handshake::{LeafConnect, LeafInfo};
 use ringmesh_proto::resume::Request;
 use ringmesh_proto::route::RouteOp;
@@ -292,7 +292,7 @@ impl Outbound {
         view: &View<'_>,
         out: &mut Vec<Action>,
     ) -> Result<(), Disconnect> {
-        let mut info = HubInfo::parse(json).ok_or(PROTOCOL_VIOLATION)?;
+        let mut info = LeafInfo::parse(json).ok_or(PROTOCOL_VIOLATION)?;
         if let Some(proof) = info.ringmesh_member.take() {
             return extension::on_proof(proof, session, view, out);
         }
@@ -317,7 +317,7 @@ impl Outbound {
     }
 
     /// Records where else the hub's cluster accepts leaf nodes.
-    fn learn_urls(&mut self, info: &HubInfo) {
+    fn learn_urls(&mut self, info: &LeafInfo) {
         let is_websocket = self.hub.websocket.is_some();
         let urls = if is_websocket { &info.ws_connect_urls } else { &info.leafnode_urls };
         // We will send our credentials to these URLs. So do not accept them from an INFO that
@@ -332,7 +332,7 @@ impl Outbound {
     /// unless the hub has to repeat its INFO first.
     fn on_greeting(
         &mut self,
-        info: &HubInfo,
+        info: &LeafInfo,
         session: &mut Session,
         view: &View<'_>,
         out: &mut Vec<Action>,
@@ -387,7 +387,7 @@ impl Outbound {
     fn send_connect(
         &self,
         mode: Mode,
-        info: &HubInfo,
+        info: &LeafInfo,
         session: &mut Session,
         view: &View<'_>,
         out: &mut Vec<Action>,
@@ -415,7 +415,7 @@ impl Outbound {
     /// Completes the handshake after the hub has accepted CONNECT.
     fn join(
         &mut self,
-        info: HubInfo,
+        info: LeafInfo,
         session: &mut Session,
         view: &View<'_>,
         out: &mut Vec<Action>,
@@ -472,7 +472,7 @@ impl Outbound {
     /// Enters the connection in the registry, unless it forms a loop or is redundant.
     fn admit(
         &mut self,
-        info: &HubInfo,
+        info: &LeafInfo,
         view: &View<'_>,
         out: &mut Vec<Action>,
     ) -> Result<(), Disconnect> {
@@ -515,8 +515,8 @@ fn send_mode(mode: Mode, session: &Session, view: &View<'_>, out: &mut Vec<Actio
         server_id: view.server_id.to_owned(),
         server_name: view.server_name.to_owned(),
         client_id: session.cid,
-        compression: Some(mode.as_str()),
-        ..LeafInfo::default()
+        compression: mode.as_str().to_owned(),
+        ..LeafInfo::own()
     };
     out.push(Action::send(|bytes| info.encode(bytes)));
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use ringmesh_auth::permissions::{Lists, Permissions, Rules};
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::subject::{self, Filter, Name};
-use ringmesh_proto::hub_handshake::HubInfo;
+use ringmesh_proto::leaf_handshake::LeafInfo;
 use ringmesh_proto::route_info::SubjectRules;
 use ringmesh_routing::outbound::{DeniedImports, LeafLink};
 use ringmesh_routing::router::{
@@ -115,7 +115,7 @@ pub(super) fn may_publish_to(
 /// The permissions that this server applies to its hub; `None` if there are no restrictions. They
 /// mirror the permissions that the hub has granted: the hub may publish what this server may
 /// subscribe to, and subscribe to what this server may publish.
-pub(super) fn hub_permissions(info: &HubInfo, hub: &Hub) -> Option<Arc<Permissions>> {
+pub(super) fn hub_permissions(info: &LeafInfo, hub: &Hub) -> Option<Arc<Permissions>> {
     let lists = |rules: &SubjectRules, denied: &[String]| Lists {
         allow: rules.allow.clone(),
         deny: [&rules.deny, denied].concat(),
@@ -129,7 +129,7 @@ pub(super) fn hub_permissions(info: &HubInfo, hub: &Hub) -> Option<Arc<Permissio
 }
 
 /// What the hub or the remote's `deny_imports` forbid this server to receive.
-pub(super) fn denied_imports(info: &HubInfo, hub: &Hub, leaf: &Leaf) -> Option<DeniedImports> {
+pub(super) fn denied_imports(info: &LeafInfo, hub: &Hub, leaf: &Leaf) -> Option<DeniedImports> {
     let entries = [&*info.import.deny, &*hub.connect.deny_pub].concat();
     let implicit = (!leaf.shares_jetstream_api).then(|| jetstream_subjects(hub.account));
     DeniedImports::new(entries, implicit.into_iter().flatten())
@@ -167,7 +167,7 @@ fn without_queues(lists: &Lists) -> Lists {
 }
 
 /// This server's subscribe permissions at a hub, if they depend on queue groups.
-pub(super) fn granted_subscriptions(info: &HubInfo) -> Option<Box<Permissions>> {
+pub(super) fn granted_subscriptions(info: &LeafInfo) -> Option<Box<Permissions>> {
     let subscribe = Lists { allow: info.import.allow.clone(), deny: info.import.deny.clone() };
     let has_queues =
         subscribe.allow.iter().chain(&subscribe.deny).any(|entry| Entry::parse(entry).has_queue);

@@ -51,7 +51,7 @@ impl Server {
             cluster: name.into(),
             headers: true,
             max_payload: 1024,
-            ..LeafInfo::default()
+            ..LeafInfo::own()
         };
         Self {
             name,
