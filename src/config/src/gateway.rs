@@ -46,6 +46,15 @@ pub struct GatewayOptions {
     pub own_urls: Vec<RouteUrl>,
 }
 
+impl GatewayOptions {
+    /// How long a gateway has to authenticate: by default 2 s, or 1 s more than its TLS handshake.
+    #[must_use]
+    pub fn effective_auth_timeout(&self) -> Duration {
+        let after_tls = self.tls.as_ref().map(|tls| tls.timeout + Duration::from_secs(1));
+        self.auth_timeout.or(after_tls).unwrap_or(Duration::from_secs(2))
+    }
+}
+
 /// A user and a password.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct GatewayLogin {

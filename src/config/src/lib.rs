@@ -100,7 +100,7 @@ pub use options::{
 pub use reload::{Change, ChangedOption, Reloaded, reload};
 pub use resolver::{AccountDeletion, AccountDirectory, Resolver};
 pub use signal::{ServerSignal, SignalRequest, SignalTarget};
-pub use tls::{CertificateFiles, HandshakeFirst, TlsOptions, TlsVersion};
+pub use tls::{CertificateFiles, HandshakeFirst, TLS_TIMEOUT_DEFAULT, TlsOptions, TlsVersion};
 pub use unix_socket::UnixSocket;
 pub use websocket::WebSocketOptions;
 

@@ -417,6 +417,15 @@ pub struct Advertise {
     pub port: Option<u16>,
 }
 
+impl Advertise {
+    /// `host:port` for a listener on `port`, with brackets around an IPv6 address.
+    #[must_use]
+    pub fn address(&self, port: u16) -> String {
+        let (host, port) = (&self.host, self.port.unwrap_or(port));
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    }
+}
+
 /// Client authentication options.
 ///
 /// If authentication is [`required`](Self::required), the precedence is user list, token, single

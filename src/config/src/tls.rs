@@ -74,7 +74,7 @@ impl Default for TlsOptions {
             ca_file: None,
             verify: false,
             insecure: false,
-            timeout: TIMEOUT_DEFAULT,
+            timeout: TLS_TIMEOUT_DEFAULT,
             min_version: TlsVersion::Tls12,
             pinned_certs: Vec::new(),
             verify_and_map: false,
@@ -110,7 +110,8 @@ pub(super) fn check_mapped_user(
     Ok(())
 }
 
-const TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
+/// How long a TLS handshake may take, unless `timeout` is set.
+pub const TLS_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
 
 /// A certificate chain and its key, both as PEM.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -416,7 +417,7 @@ fn timeout(node: &Node) -> Result<Duration, ConfigError> {
     let context = "error parsing tls config, 'timeout'";
     let seconds = timeout_seconds(node, context)?;
     if seconds == 0.0 {
-        return Ok(TIMEOUT_DEFAULT);
+        return Ok(TLS_TIMEOUT_DEFAULT);
     }
     Ok(Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX))
 }

@@ -62,7 +62,8 @@ pub(super) async fn accountz(source: &dyn Source, params: &Params) -> Accountz {
                 update_time: time(info.config_load_time),
                 is_system: *accounts.name(account) == info.system_account,
                 definition: Definition::new(source, account),
-                jetstream_enabled: info.jetstream && accounts.get(account).jetstream,
+                jetstream_enabled: source.options().jetstream.is_some()
+                    && accounts.get(account).jetstream,
                 leafnode_connections: report.leafs,
                 client_connections: report.clients,
                 subscriptions: report.subscriptions,

@@ -78,7 +78,8 @@ pub(super) async fn gatewayz(source: &dyn Source, params: &Params) -> Gatewayz {
         BTreeMap::new()
     };
     let clocks = source.clocks();
-    let settings = info.gateway.as_ref();
+    let options = source.options();
+    let settings = options.gateway.as_ref();
     let mut body = Gatewayz {
         server_id: info.server_id.clone(),
         now: time(clocks.wall),

@@ -314,6 +314,7 @@ impl Monitor {
         let remotes = self.source.mesh().map_or(0, |mesh| mesh.remotes()) as u64;
         render(&Varz::new(
             info,
+            &self.source.options(),
             process,
             &requests,
             (reports, remotes),

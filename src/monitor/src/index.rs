@@ -17,7 +17,7 @@ pub(super) fn reply(info: &ServerDetails) -> HttpReply {
     let body = format!(
         "<!DOCTYPE html>\n<html lang=\"en\">\n<head><title>Ringmesh</title></head>\n<body>\n\
          <h1>Ringmesh {}</h1>\n<ul>\n{links}</ul>\n</body>\n</html>\n",
-        info.ringmesh
+        ringmesh_proto::info::OWN_VERSION
     );
     HttpReply { status: 200, kind: ContentType::Html, body }
 }

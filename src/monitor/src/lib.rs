@@ -1,8 +1,8 @@
 //! The monitoring endpoints, served over HTTP and through the system account.
 //!
 //! A [`Monitor`] runs on the control thread and gets all its data through a [`Source`], which
-//! `server` implements: statistics as [`ShardReport`]s, identity and configuration as
-//! [`ServerDetails`]. The report types are in `base`, so this crate does not depend on the shards.
+//! `server` implements: statistics as [`ShardReport`]s, its identity as [`ServerDetails`], and its
+//! [`Options`]. The report types are in `base`, so this crate does not depend on the shards.
 //! `system_account` names endpoints by [`Body`] and shares [`AccountStats`].
 //!
 //! # Modules
@@ -56,6 +56,7 @@ mod subsz;
 mod ui;
 mod varz;
 
+use std::cell::Ref;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::IpAddr;
@@ -65,7 +66,7 @@ use std::sync::Arc;
 use ringmesh_auth::HashJob;
 use ringmesh_auth::account::Accounts;
 use ringmesh_base::report::{OcspCacheReport, ReportRequest, ServerDetails, ShardReport};
-use ringmesh_config::{AccountOptions, MonitoringOptions};
+use ringmesh_config::{AccountOptions, MonitoringOptions, Options};
 use ringmesh_ring::Clocks;
 use rustls::pki_types::CertificateDer;
 
@@ -96,7 +97,10 @@ pub trait Source: 'static {
         None
     }
 
-    /// The server's identity and current configuration.
+    /// The current options. Do not hold them across an `await`, where a reload can replace them.
+    fn options(&self) -> Ref<'_, Options>;
+
+    /// The server's identity, and what it has derived from the options.
     fn details(&self) -> Arc<ServerDetails>;
 
     /// Why the server cannot serve clients; `None` when it can.

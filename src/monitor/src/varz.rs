@@ -1,12 +1,17 @@
 //! `/varz`: general server information.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use ringmesh_base::report::{
-    ClusterSettings, GatewaySettings, HubSettings, MqttSettings, OcspCacheReport, ServerDetails,
-    ShardReport, WebSocketSettings,
-};
+use data_encoding::HEXLOWER;
+use ringmesh_auth::jwt;
+use ringmesh_base::jetstream::AckFormat;
+use ringmesh_base::report::{OcspCacheReport, ServerDetails, ShardReport};
 use ringmesh_base::stats::Counters;
+use ringmesh_config::{
+    LeafRemote, Options, RouteUrl, TLS_TIMEOUT_DEFAULT, TlsOptions, WriteTimeout,
+};
+use ringmesh_proto::info::{COMPATIBLE_VERSION, LANGUAGE, OWN_VERSION};
 use ringmesh_ring::Clocks;
 use serde::Serialize;
 
@@ -46,13 +51,13 @@ pub(super) struct Varz<'a> {
     tags: &'a [String],
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     metadata: &'a BTreeMap<String, String>,
-    feature_flags: &'a BTreeMap<String, bool>,
+    feature_flags: BTreeMap<&'static str, bool>,
     #[serde(skip_serializing_if = "str::is_empty")]
     system_account: &'a str,
+    #[serde(skip_serializing_if = "<[String]>::is_empty")]
+    trusted_operators_jwt: &'a [String],
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    trusted_operators_jwt: Vec<&'a str>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    trusted_operators_claim: Vec<&'a serde_json::Value>,
+    trusted_operators_claim: Vec<serde_json::Value>,
     #[serde(skip_serializing_if = "is_zero")]
     pinned_account_fails: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -160,18 +165,18 @@ struct Settings<'a> {
     connect_urls: &'a [String],
     #[serde(skip_serializing_if = "<[String]>::is_empty")]
     ws_connect_urls: &'a [String],
-    max_connections: i64,
+    max_connections: u32,
     #[serde(skip_serializing_if = "is_zero")]
     max_subscriptions: u64,
     ping_interval: u64,
-    ping_max: i64,
+    ping_max: u32,
     http_host: &'a str,
     http_port: u16,
     http_base_path: &'a str,
     https_port: u16,
     auth_timeout: Float,
-    max_control_line: i64,
-    max_payload: i64,
+    max_control_line: u32,
+    max_payload: u32,
     max_pending: i64,
     cluster: Cluster<'a>,
     gateway: Gateway<'a>,
@@ -181,8 +186,8 @@ struct Settings<'a> {
     jetstream: Summary,
     tls_timeout: Float,
     write_deadline: u64,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    write_timeout: &'a str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    write_timeout: String,
 }
 
 /// The traffic that passes through the server.
@@ -224,8 +229,8 @@ struct Gateway<'a> {
     tls_required: bool,
     #[serde(skip_serializing_if = "is_false")]
     tls_verify: bool,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    advertise: &'a str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    advertise: String,
     #[serde(skip_serializing_if = "is_zero")]
     connect_retries: u64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -242,30 +247,34 @@ struct RemoteGateway<'a> {
     name: &'a str,
     #[serde(skip_serializing_if = "Float::is_zero")]
     tls_timeout: Float,
-    urls: &'a [String],
+    urls: Vec<String>,
 }
 
 impl<'a> Gateway<'a> {
-    fn new(settings: &'a GatewaySettings) -> Self {
-        let seconds = if settings.is_secure { settings.tls_timeout } else { 0.0 };
-        let remote = |(name, urls): &'a (String, Vec<String>)| RemoteGateway {
+    fn new(info: &'a ServerDetails, options: &'a Options) -> Self {
+        let Some(gateway) = &options.gateway else { return Self::default() };
+        let tls = gateway.tls.as_ref();
+        let remote = |(name, urls): (&'a String, &Vec<RouteUrl>)| RemoteGateway {
             name,
-            tls_timeout: Float(seconds),
-            urls,
+            tls_timeout: tls.map_or(Float(0.0), |tls| seconds(tls.timeout)),
+            urls: info.gateway_urls.get(name).cloned().unwrap_or_else(|| addresses(urls)),
         };
+        let remotes = gateway.remotes.iter().map(|remote| (&remote.name, &remote.urls));
+        let own = Some((&gateway.name, &gateway.own_urls)).filter(|(_, urls)| !urls.is_empty());
+        let advertise = gateway.advertise.as_ref();
         Self {
-            name: &settings.name,
-            host: &settings.host,
-            port: settings.port.into(),
-            auth_timeout: Float(settings.auth_timeout),
-            tls_timeout: Float(settings.tls_timeout),
-            tls_required: settings.is_secure,
-            tls_verify: settings.is_secure,
-            advertise: &settings.advertise,
-            connect_retries: settings.connect_retries.into(),
-            gateways: settings.remotes.iter().map(remote).collect(),
-            reject_unknown: settings.rejects_unknown,
-            tls_cert_not_after: settings.tls_cert_not_after.map(time_of_seconds),
+            name: &gateway.name,
+            host: &gateway.host,
+            port: gateway.port.into(),
+            auth_timeout: seconds(gateway.effective_auth_timeout()),
+            tls_timeout: seconds(tls_timeout(tls)),
+            tls_required: tls.is_some(),
+            tls_verify: tls.is_some(),
+            advertise: advertise.map_or_else(String::new, |to| to.address(gateway.port)),
+            connect_retries: gateway.connect_retries.into(),
+            gateways: remotes.chain(own).map(remote).collect(),
+            reject_unknown: gateway.rejects_unknown,
+            tls_cert_not_after: info.not_after.gateways.map(time_of_seconds),
         }
     }
 }
@@ -294,19 +303,21 @@ struct Leaf<'a> {
 }
 
 impl<'a> Leaf<'a> {
-    fn new(info: &'a ServerDetails) -> Self {
-        let remotes = info.hubs.iter().map(Remote::new).collect();
-        let Some(listener) = &info.leafnodes else { return Self { remotes, ..Self::default() } };
+    fn new(info: &'a ServerDetails, options: &'a Options) -> Self {
+        let remotes = options.leaf_remotes.iter().map(Remote::new).collect();
+        let Some(listener) = &options.leafnodes else { return Self { remotes, ..Self::default() } };
+        let tls = listener.tls.as_ref();
+        let auth_timeout = tls.map_or(2.0, |tls| tls.timeout.as_secs_f64() + 1.0);
         Self {
             host: &listener.host,
             port: listener.port.into(),
-            auth_timeout: Float(listener.auth_timeout),
-            tls_timeout: Float(listener.tls_timeout),
-            tls_required: listener.tls_required,
-            tls_verify: listener.tls_verify,
-            tls_ocsp_peer_verify: listener.tls_ocsp_peer_verify,
+            auth_timeout: listener.auth_timeout.map_or(Float(auth_timeout), seconds),
+            tls_timeout: seconds(tls_timeout(tls)),
+            tls_required: tls.is_some(),
+            tls_verify: tls.is_some_and(|tls| tls.verify),
+            tls_ocsp_peer_verify: has_ocsp_peer(tls),
             remotes,
-            tls_cert_not_after: listener.tls_cert_not_after.map(time_of_seconds),
+            tls_cert_not_after: info.not_after.leafnodes.map(time_of_seconds),
         }
     }
 }
@@ -319,22 +330,21 @@ struct Remote<'a> {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     deny: BTreeMap<&'static str, &'a [String]>,
     local_account: &'a str,
-    urls: &'a [String],
+    urls: Vec<String>,
     #[serde(skip_serializing_if = "is_false")]
     tls_ocsp_peer_verify: bool,
 }
 
 impl<'a> Remote<'a> {
-    fn new(hub: &'a HubSettings) -> Self {
-        let deny = [("exports", &*hub.deny_exports), ("imports", &*hub.deny_imports)];
-        let deny = deny.into_iter().filter(|(_, subjects)| !subjects.is_empty()).collect();
-        let tls_timeout = Float(hub.tls_timeout);
+    fn new(remote: &'a LeafRemote) -> Self {
+        let deny = [("exports", &*remote.deny_exports), ("imports", &*remote.deny_imports)];
+        let tls = remote.tls.as_ref();
         Self {
-            tls_timeout,
-            deny,
-            local_account: &hub.account,
-            urls: &hub.urls,
-            tls_ocsp_peer_verify: hub.tls_ocsp_peer_verify,
+            tls_timeout: tls.map_or(Float(0.0), |tls| seconds(tls.timeout)),
+            deny: deny.into_iter().filter(|(_, subjects)| !subjects.is_empty()).collect(),
+            local_account: &remote.account,
+            urls: addresses(&remote.urls),
+            tls_ocsp_peer_verify: has_ocsp_peer(tls),
         }
     }
 }
@@ -350,8 +360,8 @@ struct Cluster<'a> {
     cluster_port: u64,
     #[serde(skip_serializing_if = "Float::is_zero")]
     auth_timeout: Float,
-    #[serde(skip_serializing_if = "<[String]>::is_empty")]
-    urls: &'a [String],
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    urls: Vec<String>,
     #[serde(skip_serializing_if = "Float::is_zero")]
     tls_timeout: Float,
     #[serde(skip_serializing_if = "is_false")]
@@ -362,8 +372,8 @@ struct Cluster<'a> {
     pool_size: Option<i64>,
     #[serde(skip_serializing_if = "is_zero")]
     write_deadline: u64,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    write_timeout: &'a str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    write_timeout: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     tls_cert_not_after: Option<String>,
 }
@@ -389,12 +399,12 @@ struct WebSocket<'a> {
     tls_map: bool,
     #[serde(skip_serializing_if = "is_false")]
     tls_ocsp_peer_verify: bool,
-    #[serde(skip_serializing_if = "<[String]>::is_empty")]
-    tls_pinned_certs: &'a [String],
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tls_pinned_certs: Vec<String>,
     #[serde(skip_serializing_if = "is_false")]
     same_origin: bool,
-    #[serde(skip_serializing_if = "<[String]>::is_empty")]
-    allowed_origins: &'a [String],
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    allowed_origins: Vec<String>,
     #[serde(skip_serializing_if = "is_false")]
     compression: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -402,22 +412,24 @@ struct WebSocket<'a> {
 }
 
 impl<'a> WebSocket<'a> {
-    fn new(settings: &'a WebSocketSettings) -> Self {
+    fn new(info: &'a ServerDetails, options: &'a Options) -> Self {
+        let Some(websocket) = &options.websocket else { return Self::default() };
+        let tls = websocket.tls.as_ref();
         Self {
-            host: &settings.host,
-            port: settings.port.into(),
-            advertise: &settings.advertise,
-            no_auth_user: &settings.no_auth_user,
-            handshake_timeout: nanos(settings.handshake_timeout),
-            auth_timeout: Float(settings.auth_timeout),
-            no_tls: settings.no_tls,
-            tls_map: settings.tls_map,
-            tls_ocsp_peer_verify: settings.tls_ocsp_peer_verify,
-            tls_pinned_certs: &settings.tls_pinned_certs,
-            same_origin: settings.same_origin,
-            allowed_origins: &settings.allowed_origins,
-            compression: settings.compression,
-            tls_cert_not_after: settings.tls_cert_not_after.map(time_of_seconds),
+            host: &websocket.host,
+            port: websocket.port.into(),
+            advertise: websocket.advertise.as_ref().map_or("", |advertise| &advertise.text),
+            no_auth_user: websocket.auth.no_auth_user.as_deref().unwrap_or_default(),
+            handshake_timeout: websocket.handshake_timeout.map_or(0, nanos),
+            auth_timeout: seconds(websocket.auth.timeout.unwrap_or_default()),
+            no_tls: tls.is_none(),
+            tls_map: tls.is_some_and(|tls| tls.verify_and_map),
+            tls_ocsp_peer_verify: has_ocsp_peer(tls),
+            tls_pinned_certs: pins(tls),
+            same_origin: websocket.same_origin,
+            allowed_origins: websocket.allowed_origins.iter().map(ToString::to_string).collect(),
+            compression: websocket.compression,
+            tls_cert_not_after: info.not_after.websockets.map(time_of_seconds),
         }
     }
 }
@@ -441,8 +453,8 @@ struct Mqtt<'a> {
     tls_ocsp_peer_verify: bool,
     #[serde(skip_serializing_if = "Float::is_zero")]
     tls_timeout: Float,
-    #[serde(skip_serializing_if = "<[String]>::is_empty")]
-    tls_pinned_certs: &'a [String],
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tls_pinned_certs: Vec<String>,
     #[serde(skip_serializing_if = "is_zero")]
     ack_wait: u64,
     #[serde(skip_serializing_if = "is_zero")]
@@ -452,20 +464,22 @@ struct Mqtt<'a> {
 }
 
 impl<'a> Mqtt<'a> {
-    fn new(settings: &'a MqttSettings) -> Self {
+    fn new(info: &'a ServerDetails, options: &'a Options) -> Self {
+        let Some(mqtt) = &options.mqtt else { return Self::default() };
+        let tls = mqtt.tls.as_ref();
         Self {
-            host: &settings.host,
-            port: settings.port.into(),
-            no_auth_user: &settings.no_auth_user,
-            auth_timeout: Float(settings.auth_timeout),
-            tls_map: settings.tls_map,
-            tls_ocsp_peer_verify: settings.tls_ocsp_peer_verify,
-            tls_timeout: Float(settings.tls_timeout),
-            tls_pinned_certs: &settings.tls_pinned_certs,
-            js_domain: &settings.js_domain,
-            ack_wait: nanos(settings.ack_wait),
-            max_ack_pending: settings.max_ack_pending.into(),
-            tls_cert_not_after: settings.tls_cert_not_after.map(time_of_seconds),
+            host: &mqtt.host,
+            port: mqtt.port.into(),
+            no_auth_user: mqtt.auth.no_auth_user.as_deref().unwrap_or_default(),
+            auth_timeout: seconds(mqtt.auth.timeout.unwrap_or_default()),
+            tls_map: tls.is_some_and(|tls| tls.verify_and_map),
+            tls_ocsp_peer_verify: has_ocsp_peer(tls),
+            tls_timeout: seconds(tls_timeout(tls)),
+            tls_pinned_certs: pins(tls),
+            js_domain: &mqtt.js_domain,
+            ack_wait: nanos(mqtt.ack_wait),
+            max_ack_pending: mqtt.max_ack_pending.into(),
+            tls_cert_not_after: info.not_after.mqtt.map(time_of_seconds),
         }
     }
 }
@@ -492,6 +506,7 @@ impl<'a> Varz<'a> {
     /// Combines the configuration, process statistics and shard reports.
     pub(super) fn new(
         info: &'a ServerDetails,
+        options: &'a Options,
         process: ProcessStats,
         requests: &'a RequestCounts,
         (reports, remotes): (&[ShardReport], u64),
@@ -499,8 +514,9 @@ impl<'a> Varz<'a> {
         clocks: Clocks,
     ) -> Self {
         let counters = merged(reports);
+        let operators = options.operator.as_ref().map_or(&[][..], |operator| &operator.operators);
         Self {
-            settings: Settings::new(info, reports),
+            settings: Settings::new(info, options, reports),
             start: time(info.start.wall),
             now: time(clocks.wall),
             uptime: uptime(clocks.now.since(info.start.now)),
@@ -512,83 +528,98 @@ impl<'a> Varz<'a> {
             http_req_stats: requests,
             config_load_time: time(info.config_load_time),
             config_digest: &info.config_digest,
-            tags: &info.tags,
-            metadata: &info.metadata,
-            feature_flags: &info.feature_flags,
+            tags: &options.server_tags,
+            metadata: &options.server_metadata,
+            feature_flags: [(AckFormat::FLAG, options.ack_format == AckFormat::V2)].into(),
             system_account: &info.system_account,
-            trusted_operators_jwt: info.operators.iter().map(|(text, _)| &**text).collect(),
-            trusted_operators_claim: info.operators.iter().map(|(_, claims)| claims).collect(),
+            trusted_operators_jwt: operators,
+            trusted_operators_claim: operators
+                .iter()
+                .map(|text| jwt::raw_claims(text).unwrap_or_default())
+                .collect(),
             pinned_account_fails: counters.pinned_account_fails,
             ocsp_peer_cache: ocsp_cache.map(OcspCache::new),
             slow_consumer_stats: slow_consumers_by_kind(&counters),
             stale_connection_stats: stale_by_kind(&counters),
             registered_buffers: RegisteredBuffers::new(&counters, reports),
             disk_io_wait_stats: DiskWaits::default(),
-            tls_cert_not_after: info.tls_cert_not_after.map(time_of_seconds),
+            tls_cert_not_after: info.not_after.clients.map(time_of_seconds),
         }
     }
 }
 
 impl<'a> Settings<'a> {
-    fn new(info: &'a ServerDetails, reports: &[ShardReport]) -> Self {
+    fn new(info: &'a ServerDetails, options: &'a Options, reports: &[ShardReport]) -> Self {
+        let tls = options.tls.as_ref();
         Self {
             server_id: &info.server_id,
             server_name: &info.server_name,
-            version: &info.version,
+            version: COMPATIBLE_VERSION,
             proto: 1,
             git_commit: &info.git_commit,
-            go: &info.runtime,
-            ringmesh: &info.ringmesh,
+            go: LANGUAGE,
+            ringmesh: OWN_VERSION,
             io: &info.io,
             io_reason: &info.io_reason,
             host: &info.host,
             port: info.port,
             auth_required: info.auth_required,
             tls_required: info.tls_required,
-            tls_verify: info.tls_verify,
-            tls_ocsp_peer_verify: info.tls_ocsp_peer_verify,
+            tls_verify: tls.is_some_and(|tls| tls.verify),
+            tls_ocsp_peer_verify: has_ocsp_peer(tls),
             connect_urls: &info.connect_urls,
             ws_connect_urls: &info.ws_connect_urls,
-            max_connections: info.max_connections,
-            max_subscriptions: info.max_subscriptions,
-            ping_interval: nanos(info.ping_interval),
-            ping_max: info.ping_max,
-            http_host: &info.http_host,
+            max_connections: options.max_connections,
+            max_subscriptions: options.max_subscriptions.map_or(0, u64::from),
+            ping_interval: nanos(options.ping_interval),
+            ping_max: options.ping_max,
+            http_host: &options.http_host,
             http_port: info.http_port,
             http_base_path: &info.http_base_path,
             https_port: info.https_port,
-            auth_timeout: Float(info.auth_timeout),
-            max_control_line: info.max_control_line,
-            max_payload: info.max_payload,
-            max_pending: info.max_pending,
-            cluster: info.cluster.as_ref().map_or_else(Cluster::default, Cluster::new),
-            gateway: info.gateway.as_ref().map(Gateway::new).unwrap_or_default(),
-            leaf: Leaf::new(info),
-            mqtt: info.mqtt.as_ref().map_or_else(Mqtt::default, Mqtt::new),
-            websocket: info.websocket.as_ref().map_or_else(WebSocket::default, WebSocket::new),
+            auth_timeout: seconds(options.authorization.timeout),
+            max_control_line: options.max_control_line,
+            max_payload: options.max_payload,
+            max_pending: i64::try_from(options.max_pending).unwrap_or(i64::MAX),
+            cluster: Cluster::new(info, options),
+            gateway: Gateway::new(info, options),
+            leaf: Leaf::new(info, options),
+            mqtt: Mqtt::new(info, options),
+            websocket: WebSocket::new(info, options),
             jetstream: Summary::new(reports),
-            tls_timeout: Float(info.tls_timeout),
-            write_deadline: nanos(info.write_deadline),
-            write_timeout: &info.write_timeout,
+            tls_timeout: seconds(tls_timeout(tls)),
+            write_deadline: nanos(options.write_deadline),
+            write_timeout: options.write_timeout.to_string(),
         }
     }
 }
 
 impl<'a> Cluster<'a> {
-    fn new(settings: &'a ClusterSettings) -> Self {
+    fn new(info: &'a ServerDetails, options: &'a Options) -> Self {
+        let Some(cluster) = &options.cluster else { return Self::default() };
+        let name = match &*info.cluster_name {
+            "" => cluster.name.as_deref().unwrap_or_default(),
+            agreed => agreed,
+        };
+        let Some(port) = cluster.port else { return Self { name, ..Self::default() } };
+        let tls = cluster.tls.as_ref();
+        let is_overridden = cluster.write_deadline != options.write_deadline;
         Self {
-            name: &settings.name,
-            addr: &settings.addr,
-            cluster_port: settings.cluster_port.into(),
-            auth_timeout: Float(settings.auth_timeout),
-            urls: &settings.urls,
-            tls_timeout: Float(settings.tls_timeout),
-            tls_required: settings.tls_required,
-            tls_verify: settings.tls_verify,
-            pool_size: Some(settings.pool_size).filter(|size| *size != 0),
-            write_deadline: nanos(settings.write_deadline),
-            write_timeout: &settings.write_timeout,
-            tls_cert_not_after: settings.tls_cert_not_after.map(time_of_seconds),
+            name,
+            addr: &cluster.host,
+            cluster_port: port.into(),
+            auth_timeout: seconds(cluster.auth_timeout),
+            urls: addresses(&cluster.routes),
+            tls_timeout: seconds(tls_timeout(tls)),
+            tls_required: tls.is_some(),
+            tls_verify: tls.is_some(),
+            pool_size: Some(cluster.pool_size.map_or(-1, i64::from)).filter(|size| *size != 0),
+            write_deadline: if is_overridden { nanos(cluster.write_deadline) } else { 0 },
+            write_timeout: match cluster.write_timeout {
+                WriteTimeout::Default => String::new(),
+                given @ (WriteTimeout::Close | WriteTimeout::Retry) => given.to_string(),
+            },
+            tls_cert_not_after: info.not_after.routes.map(time_of_seconds),
         }
     }
 }
@@ -616,6 +647,26 @@ impl Traffic {
             subscriptions: sum(ShardReport::subscriptions),
         }
     }
+}
+
+const fn seconds(duration: Duration) -> Float {
+    Float(duration.as_secs_f64())
+}
+
+fn tls_timeout(tls: Option<&TlsOptions>) -> Duration {
+    tls.map_or(TLS_TIMEOUT_DEFAULT, |tls| tls.timeout)
+}
+
+fn has_ocsp_peer(tls: Option<&TlsOptions>) -> bool {
+    tls.is_some_and(|tls| tls.ocsp_peer.is_some())
+}
+
+fn pins(tls: Option<&TlsOptions>) -> Vec<String> {
+    tls.iter().flat_map(|tls| &tls.pinned_certs).map(|pin| HEXLOWER.encode(pin)).collect()
+}
+
+fn addresses(urls: &[RouteUrl]) -> Vec<String> {
+    urls.iter().map(RouteUrl::address).collect()
 }
 
 /// Sums the counters of all shards.

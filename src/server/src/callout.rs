@@ -15,6 +15,7 @@ use ringmesh_base::system::{CalloutRefusal, Scope};
 use ringmesh_config::{GLOBAL_ACCOUNT, Options};
 use ringmesh_monitor::Source as _;
 use ringmesh_proto::headers;
+use ringmesh_proto::info::COMPATIBLE_VERSION;
 use ringmesh_routing::router::{Delivered, InternalId};
 use ringmesh_shard::{CalloutOutcome, CalloutRequest, InternalCommand, ShardCommand};
 use tokio::sync::oneshot;
@@ -164,9 +165,9 @@ impl Control {
         let server = ServerDetails {
             name: details.server_name.clone(),
             host: details.host.clone(),
-            version: details.version.clone(),
+            version: COMPATIBLE_VERSION.to_owned(),
             cluster: derived.cluster.name.clone(),
-            tags: details.tags.clone(),
+            tags: options.server_tags.clone(),
         };
         let name = derived.accounts.name(account);
         let keys = self.keys();

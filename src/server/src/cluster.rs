@@ -339,7 +339,7 @@ pub(super) fn advertised_addresses(
     port: u16,
 ) -> Vec<String> {
     if let Some(advertise) = advertise {
-        return vec![address(&advertise.host, advertise.port.unwrap_or(port))];
+        return vec![advertise.address(port)];
     }
     if !host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
         return vec![address(host, port)];

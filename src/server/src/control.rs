@@ -138,8 +138,7 @@ impl Control {
             config_load_time: start.wall,
             ..derived::monitoring(&loaded, &identity, &derived, shards.count())
         };
-        let (system, queries) =
-            SystemEvents::new(&loaded.options, &details, &derived.cluster.name, &derived.accounts);
+        let (system, queries) = SystemEvents::new(&loaded.options, &details, &derived.accounts);
         let random = fastrand::Rng::with_seed(secrets.number());
         let control = Self {
             lookups: Lookups::new(&identity.info.server_id),
@@ -249,9 +248,8 @@ impl Control {
 
     /// Updates the URLs of remote gateways in the server details.
     pub(super) fn refresh_gateway_urls(&self) {
-        if let Some(settings) = &mut Arc::make_mut(&mut self.details.borrow_mut()).gateway {
-            self.gateways.report_urls(settings);
-        }
+        Arc::make_mut(&mut self.details.borrow_mut()).gateway_urls =
+            self.gateways.known_addresses();
     }
 
     /// Records the bound monitoring port.
@@ -393,7 +391,7 @@ impl Control {
 
     /// Updates the server metadata in system events.
     fn update_event_metadata(self: &Rc<Self>) {
-        let details = system::metadata_of(&self.details(), &self.derived.borrow().cluster.name);
+        let details = system::metadata_of(&self.details(), &self.options());
         self.step_events(Some(ringmesh_system_account::Event::ServerMetadata(Box::new(details))));
     }
 
@@ -796,6 +794,10 @@ impl Source for Control {
 
     fn ocsp_cache(&self) -> Option<OcspCacheReport> {
         self.revocations.cache.report()
+    }
+
+    fn options(&self) -> Ref<'_, Options> {
+        Self::options(self)
     }
 
     fn details(&self) -> Arc<ServerDetails> {

@@ -7,20 +7,18 @@ use ringmesh_auth::ConnectionTypes;
 use ringmesh_auth::account::mapping::Mapping;
 use ringmesh_auth::account::{self, Accounts, Discovery, StorageLimits};
 use ringmesh_auth::callout::ServerKeys;
-use ringmesh_auth::jwt;
 use ringmesh_base::ids::AccountId;
-use ringmesh_base::jetstream::{AckFormat, ConsumerLimits, JetStreamOptions};
-use ringmesh_base::report::{ClusterSettings, HubSettings, ServerDetails};
+use ringmesh_base::jetstream::{ConsumerLimits, JetStreamOptions};
+use ringmesh_base::report::{CertificateExpiries, ServerDetails};
 use ringmesh_base::store_dir::{disk_usage, home};
 use ringmesh_config::{
-    AccountOptions, Advertise, ClusterOptions, HandshakeFirst, LeafRemote, Loaded, Options,
-    Resolver, RoutePermissions, RouteUrl, SubBarrier, SubjectRules, TlsOptions, WriteTimeout,
-    domain_mappings,
+    AccountOptions, Advertise, ClusterOptions, HandshakeFirst, Loaded, Options, Resolver,
+    RoutePermissions, SubBarrier, SubjectRules, TlsOptions, WriteTimeout, domain_mappings,
 };
 use ringmesh_conn::route::{RouteOptions, RouteTls, SubjectRule};
 use ringmesh_conn::{ClientLimits, EngineOptions, TraceOptions};
 use ringmesh_mesh::ClientUrls;
-use ringmesh_proto::info::{COMPATIBLE_VERSION, InfoTemplate, LANGUAGE, OWN_VERSION, ServerInfo};
+use ringmesh_proto::info::{InfoTemplate, ServerInfo};
 use ringmesh_routing::balance;
 use ringmesh_routing::outbound::OutboundLimits;
 use rustix::fs::statvfs;
@@ -424,126 +422,41 @@ pub(super) fn monitoring(
 ) -> ServerDetails {
     let options = &loaded.options;
     let (host, port) = advertised(options.client_advertise.as_ref(), &options.host, options.port);
+    let tls = &derived.tls;
     ServerDetails {
         server_id: identity.info.server_id.clone(),
         server_name: identity.info.server_name.clone(),
-        version: COMPATIBLE_VERSION.to_owned(),
-        ringmesh: OWN_VERSION.to_owned(),
         io: identity.io.name().to_owned(),
         io_reason: identity.io.reason.clone(),
-        runtime: LANGUAGE.to_owned(),
         git_commit: identity.info.git_commit.clone(),
         host,
         port,
         auth_required: authenticator(options, &derived.accounts, ConnectionTypes::STANDARD)
             .required(),
+        tls_required: options.tls.is_some() && !is_tls_optional(options),
+        cluster_name: derived.cluster.name.clone(),
         connect_urls: derived.cluster.urls.nats.clone(),
         ws_connect_urls: derived.cluster.urls.websocket.clone(),
-        max_connections: i64::from(options.max_connections),
-        max_subscriptions: options.max_subscriptions.map_or(0, u64::from),
-        ping_interval: options.ping_interval,
-        ping_max: i64::from(options.ping_max),
-        http_host: options.http_host.clone(),
         http_port: options.http_port.unwrap_or(0),
         http_base_path: options.http_base_path.trim_end_matches('/').to_owned(),
-        auth_timeout: options.authorization.timeout.as_secs_f64(),
-        max_control_line: i64::from(options.max_control_line),
-        max_payload: i64::from(options.max_payload),
-        max_pending: i64::try_from(options.max_pending).unwrap_or(i64::MAX),
-        cluster: options
-            .cluster
-            .as_ref()
-            .map(|cluster| cluster_settings(options, cluster, derived)),
-        jetstream: options.jetstream.is_some(),
-        websocket: options
-            .websocket
-            .as_ref()
-            .map(|websocket| websocket::settings(websocket, derived)),
-        mqtt: options.mqtt.as_ref().map(|mqtt| mqtt::settings(mqtt, derived)),
-        leafnodes: options
-            .leafnodes
-            .as_ref()
-            .map(|leafnodes| leafnodes::settings(leafnodes, derived)),
-        gateway: options.gateway.as_ref().map(|gateway| gateways::settings(gateway, derived)),
-        hubs: options.leaf_remotes.iter().map(hub_settings).collect(),
-        tls_cert_not_after: derived.tls.clients.as_ref().and_then(|tls| tls.not_after),
-        tls_ocsp_peer_verify: crate::tls::has_ocsp_peer(options.tls.as_ref()),
-        tls_required: options.tls.is_some() && !is_tls_optional(options),
-        tls_verify: options.tls.as_ref().is_some_and(|tls| tls.verify),
-        tls_timeout: options
-            .tls
-            .as_ref()
-            .map_or(TLS_TIMEOUT_DEFAULT, |tls| tls.timeout.as_secs_f64()),
-        write_deadline: options.write_deadline,
+        not_after: CertificateExpiries {
+            clients: tls.clients.as_ref().and_then(|tls| tls.not_after),
+            routes: tls.routes.as_ref().and_then(|tls| tls.not_after),
+            gateways: tls.gateways.as_ref().and_then(|(tls, _)| tls.not_after),
+            leafnodes: tls.leafnodes.as_ref().and_then(|tls| tls.not_after),
+            websockets: tls.websockets.as_ref().and_then(|tls| tls.not_after),
+            mqtt: tls.mqtt.as_ref().and_then(|tls| tls.not_after),
+        },
         shards,
         config_digest: loaded.digest.clone().unwrap_or_default(),
-        tags: options.server_tags.clone(),
-        metadata: options.server_metadata.clone(),
-        feature_flags: [(AckFormat::FLAG.to_owned(), options.ack_format == AckFormat::V2)].into(),
         system_account: if options.has_system_account() {
             options.system_account.clone()
         } else {
             String::new()
         },
-        operators: (options.operator.iter().flat_map(|operator| &operator.operators))
-            .map(|text| (text.clone(), jwt::raw_claims(text).unwrap_or_default()))
-            .collect(),
-        write_timeout: options.write_timeout.to_string(),
-        domain: options
-            .jetstream
-            .as_ref()
-            .map(|jetstream| jetstream.domain.clone())
-            .unwrap_or_default(),
         ..ServerDetails::default()
     }
 }
-
-/// Cluster settings for /varz; only the name if routes are disabled.
-fn cluster_settings(
-    options: &Options,
-    cluster: &ClusterOptions,
-    derived: &DerivedOptions,
-) -> ClusterSettings {
-    let own_name = cluster.name.clone().unwrap_or_default();
-    let name = Some(derived.cluster.name.clone()).filter(|name| !name.is_empty());
-    let settings = ClusterSettings { name: name.unwrap_or(own_name), ..ClusterSettings::default() };
-    let Some(port) = cluster.port else { return settings };
-    let tls = cluster.tls.as_ref();
-    ClusterSettings {
-        addr: cluster.host.clone(),
-        cluster_port: port,
-        auth_timeout: cluster.auth_timeout.as_secs_f64(),
-        urls: cluster.routes.iter().map(RouteUrl::address).collect(),
-        tls_timeout: tls.map_or(TLS_TIMEOUT_DEFAULT, |tls| tls.timeout.as_secs_f64()),
-        tls_required: tls.is_some(),
-        tls_verify: tls.is_some(),
-        tls_cert_not_after: derived.tls.routes.as_ref().and_then(|tls| tls.not_after),
-        pool_size: cluster.pool_size.map_or(-1, i64::from),
-        write_deadline: Some(cluster.write_deadline)
-            .filter(|deadline| *deadline != options.write_deadline)
-            .unwrap_or_default(),
-        write_timeout: match cluster.write_timeout {
-            WriteTimeout::Default => String::new(),
-            given @ (WriteTimeout::Close | WriteTimeout::Retry) => given.to_string(),
-        },
-        ..settings
-    }
-}
-
-fn hub_settings(remote: &LeafRemote) -> HubSettings {
-    let urls = remote.urls.iter().map(RouteUrl::address).collect();
-    HubSettings {
-        account: remote.account.clone(),
-        urls,
-        deny_exports: remote.deny_exports.clone(),
-        deny_imports: remote.deny_imports.clone(),
-        tls_ocsp_peer_verify: crate::tls::has_ocsp_peer(remote.tls.as_ref()),
-        tls_timeout: remote.tls.as_ref().map_or(0.0, |tls| tls.timeout.as_secs_f64()),
-    }
-}
-
-/// Seconds that a TLS handshake may take unless configured otherwise.
-pub(super) const TLS_TIMEOUT_DEFAULT: f64 = 2.0;
 
 #[cfg(test)]
 mod tests {

@@ -14,7 +14,6 @@ use std::time::Duration;
 use ringmesh_auth::{AuthConfig, AuthMethod, Authenticator, User};
 use ringmesh_base::ids::ShardId;
 use ringmesh_base::jetstream::Peers;
-use ringmesh_base::report::GatewaySettings;
 use ringmesh_config::{GatewayOptions, Options, RouteUrl, TlsOptions};
 use ringmesh_conn::gateway::{GatewayEvent, GatewayRules, GatewayUrls, RemoteCluster};
 use ringmesh_conn::peer::{FailoverEvent, OutboundTls};
@@ -29,10 +28,9 @@ use tokio::sync::mpsc;
 
 use super::cluster::client_urls;
 use super::control::Control;
-use super::derived::{DerivedOptions, TLS_TIMEOUT_DEFAULT, advertised};
+use super::derived::{DerivedOptions, advertised};
 use super::failover::{Failover, Next};
 use super::leaf_remotes::{is_reported, resolve};
-use super::listener::address;
 use super::tls::server_names;
 use super::tls_names::TlsNames;
 
@@ -115,13 +113,10 @@ impl Gateways {
         known.iter().map(|(name, known)| (name.clone(), urls(known))).collect()
     }
 
-    /// Adds the discovered URLs of the configured clusters to their settings.
-    pub(super) fn report_urls(&self, settings: &mut GatewaySettings) {
-        for (name, urls) in &mut settings.remotes {
-            if let Some(known) = self.known.borrow().get(name) {
-                *urls = known.urls().map(RouteUrl::address).collect();
-            }
-        }
+    /// The configured and discovered addresses of each known cluster, for monitoring.
+    pub(super) fn known_addresses(&self) -> BTreeMap<String, Vec<String>> {
+        let addresses = |remote: &Remote| remote.urls().map(RouteUrl::address).collect();
+        self.known.borrow().iter().map(|(name, remote)| (name.clone(), addresses(remote))).collect()
     }
 
     /// All URLs of a cluster.
@@ -516,37 +511,6 @@ pub(super) fn rules(
     }))
 }
 
-/// Gateway settings for /varz.
-pub(super) fn settings(gateway: &GatewayOptions, derived: &DerivedOptions) -> GatewaySettings {
-    let tls = gateway.tls.as_ref();
-    let advertise = gateway.advertise.as_ref();
-    GatewaySettings {
-        name: gateway.name.clone(),
-        host: gateway.host.clone(),
-        port: gateway.port,
-        auth_timeout: auth_timeout(gateway).as_secs_f64(),
-        tls_timeout: tls.map_or(TLS_TIMEOUT_DEFAULT, |tls| tls.timeout.as_secs_f64()),
-        is_secure: tls.is_some(),
-        advertise: advertise
-            .map(|advertise| address(&advertise.host, advertise.port.unwrap_or(gateway.port)))
-            .unwrap_or_default(),
-        connect_retries: gateway.connect_retries,
-        rejects_unknown: gateway.rejects_unknown,
-        remotes: (gateway.remotes.iter().map(|remote| (&remote.name, &remote.urls)))
-            .chain((!gateway.own_urls.is_empty()).then_some((&gateway.name, &gateway.own_urls)))
-            .map(|(name, urls)| (name.clone(), urls.iter().map(RouteUrl::address).collect()))
-            .collect(),
-        tls_cert_not_after: derived.tls.gateways.as_ref().and_then(|(tls, _)| tls.not_after),
-    }
-}
-
-/// The effective authentication timeout.
-fn auth_timeout(gateway: &GatewayOptions) -> Duration {
-    let tls = gateway.tls.as_ref();
-    let default = tls.map_or(TLS_TIMEOUT_DEFAULT, |tls| tls.timeout.as_secs_f64() + 1.0);
-    gateway.auth_timeout.unwrap_or_else(|| Duration::from_secs_f64(default))
-}
-
 /// The authenticator for inbound gateways.
 fn authenticator(gateway: &GatewayOptions) -> Authenticator {
     let is_mapped = gateway.tls.as_ref().is_some_and(TlsOptions::maps_servers);
@@ -563,6 +527,6 @@ fn authenticator(gateway: &GatewayOptions) -> Authenticator {
         no_auth_user: None,
         allows_anonymous: false,
         permissions: None,
-        timeout: auth_timeout(gateway),
+        timeout: gateway.effective_auth_timeout(),
     })
 }

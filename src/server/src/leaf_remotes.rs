@@ -31,7 +31,6 @@ use tokio::task::AbortHandle;
 
 use super::account_lookup::Lookups;
 use super::control::Control;
-use super::derived::TLS_TIMEOUT_DEFAULT;
 use super::failover::{Failover, Next};
 use super::leaf_proxy::Tunnel;
 use super::tls_names::TlsNames;
@@ -272,7 +271,7 @@ impl Dialler {
         let remotes = &self.control.options().leaf_remotes;
         let position = remotes.iter().position(|remote| *remote == self.remote);
         let tls = position.and_then(|at| self.control.derived().tls.hub_proxies.get(at).cloned());
-        let tls_timeout = Duration::from_secs_f64(TLS_TIMEOUT_DEFAULT);
+        let tls_timeout = ringmesh_config::TLS_TIMEOUT_DEFAULT;
         Ok(Tunnel {
             proxy: proxy.url.clone(),
             target: url.address(),

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use ringmesh_auth::ConnectionTypes;
-use ringmesh_base::report::LeafnodeSettings;
-use ringmesh_config::{LeafWriteOptions, LeafnodeOptions, Options, WriteTimeout};
+use ringmesh_config::{LeafWriteOptions, Options, WriteTimeout};
 use ringmesh_conn::WriteLimit;
 use ringmesh_conn::leaf::LeafnodeRules;
 use ringmesh_proto::info::ServerInfo;
@@ -12,10 +11,7 @@ use ringmesh_proto::leaf_handshake::LeafInfo;
 
 use super::authenticators::authenticator;
 use super::cluster::client_urls;
-use super::derived::{DerivedOptions, TLS_TIMEOUT_DEFAULT, advertised};
-
-/// Seconds that a leaf node has to authenticate unless configured otherwise.
-const AUTH_TIMEOUT_DEFAULT: f64 = 2.0;
+use super::derived::{DerivedOptions, advertised};
 
 /// Derives the listener options of the shard. `info` is the client INFO.
 pub(super) fn rules(
@@ -76,21 +72,4 @@ pub(super) fn write_limit(options: &Options) -> Option<WriteLimit> {
         deadline: own.deadline.unwrap_or(options.write_deadline),
         closes_on_deadline: timeout == WriteTimeout::Close,
     })
-}
-
-/// Leaf node settings for /varz.
-pub(super) fn settings(leafnodes: &LeafnodeOptions, derived: &DerivedOptions) -> LeafnodeSettings {
-    let tls = leafnodes.tls.as_ref();
-    let tls_timeout = tls.map_or(TLS_TIMEOUT_DEFAULT, |tls| tls.timeout.as_secs_f64());
-    let auth_timeout = tls.map_or(AUTH_TIMEOUT_DEFAULT, |_| tls_timeout + 1.0);
-    LeafnodeSettings {
-        host: leafnodes.host.clone(),
-        port: leafnodes.port,
-        auth_timeout: leafnodes.auth_timeout.map_or(auth_timeout, |timeout| timeout.as_secs_f64()),
-        tls_timeout,
-        tls_required: tls.is_some(),
-        tls_verify: tls.is_some_and(|tls| tls.verify),
-        tls_ocsp_peer_verify: crate::tls::has_ocsp_peer(tls),
-        tls_cert_not_after: derived.tls.leafnodes.as_ref().and_then(|tls| tls.not_after),
-    }
 }

@@ -15,6 +15,7 @@ use ringmesh_base::report::{
 use ringmesh_base::system::{ClientCommand, Scope};
 use ringmesh_config::Options;
 use ringmesh_monitor::{ProcessMeter, Source, cores, jetstream_statsz, resident_bytes};
+use ringmesh_proto::info::COMPATIBLE_VERSION;
 use ringmesh_routing::router::InternalId;
 use ringmesh_shard::{InternalCommand, ShardCommand};
 use ringmesh_system_account::{
@@ -56,14 +57,13 @@ impl SystemEvents {
     pub(super) fn new(
         options: &Options,
         details: &ServerDetails,
-        cluster: &str,
         accounts: &Arc<Accounts>,
     ) -> (Option<Self>, mpsc::UnboundedReceiver<QueryMessage>) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let clocks = crate::read_clocks();
         let system = options.has_system_account().then(|| Self {
             events: RefCell::new(Events::new(
-                metadata_of(details, cluster),
+                metadata_of(details, options),
                 Arc::clone(accounts),
                 clocks.wall.unix_nanos(),
                 clocks,
@@ -88,18 +88,18 @@ impl SystemEvents {
 }
 
 /// The server metadata that system events carry.
-pub(super) fn metadata_of(details: &ServerDetails, cluster: &str) -> ServerMetadata {
+pub(super) fn metadata_of(details: &ServerDetails, options: &Options) -> ServerMetadata {
     ServerMetadata {
         id: details.server_id.clone(),
         name: details.server_name.clone(),
         host: details.host.clone(),
-        version: details.version.clone(),
-        cluster: cluster.to_owned(),
-        domain: details.domain.clone(),
-        jetstream: details.jetstream,
-        has_gateways: details.gateway.is_some(),
-        tags: details.tags.clone(),
-        metadata: details.metadata.clone(),
+        version: COMPATIBLE_VERSION.to_owned(),
+        cluster: details.cluster_name.clone(),
+        domain: options.jetstream.as_ref().map(|js| js.domain.clone()).unwrap_or_default(),
+        jetstream: options.jetstream.is_some(),
+        has_gateways: options.gateway.is_some(),
+        tags: options.server_tags.clone(),
+        metadata: options.server_metadata.clone(),
         start: details.start.wall,
     }
 }

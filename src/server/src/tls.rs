@@ -148,11 +148,6 @@ pub(super) fn checks_revocation(options: &Options) -> bool {
     blocks(options).any(|tls| tls.ocsp_peer.is_some())
 }
 
-/// Whether a block exists and has `ocsp_peer`.
-pub(super) fn has_ocsp_peer(tls: Option<&TlsOptions>) -> bool {
-    tls.is_some_and(|tls| tls.ocsp_peer.is_some())
-}
-
 fn clients(tls: Option<&TlsOptions>, is_optional: bool) -> Result<Option<Arc<ClientTls>>, String> {
     let Some(tls) = tls else { return Ok(None) };
     let files = for_transport(tls).ok_or("TLS for clients needs cert_file and key_file")?;

@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmesh_auth::ConnectionTypes;
-use ringmesh_base::report::WebSocketSettings;
-use ringmesh_config::{Options, WebSocketOptions};
+use ringmesh_config::Options;
 use ringmesh_conn::WebSocketRules;
 use ringmesh_proto::info::{InfoTemplate, ServerInfo};
 use ringmesh_transport::websocket::upgrade::Rules;
@@ -58,31 +57,4 @@ pub(super) fn rules(
         leaf_auth: options.leafnodes.is_some().then(|| auth_for(ConnectionTypes::LEAFNODE_WS)),
         ping_interval: websocket.ping_interval.unwrap_or(options.ping_interval),
     }))
-}
-
-/// WebSocket settings for /varz.
-pub(super) fn settings(
-    websocket: &WebSocketOptions,
-    derived: &DerivedOptions,
-) -> WebSocketSettings {
-    let tls = derived.tls.websockets.as_deref();
-    WebSocketSettings {
-        host: websocket.host.clone(),
-        port: websocket.port,
-        advertise: websocket
-            .advertise
-            .as_ref()
-            .map_or_else(String::new, |advertise| advertise.text.clone()),
-        no_auth_user: websocket.auth.no_auth_user.clone().unwrap_or_default(),
-        handshake_timeout: websocket.handshake_timeout.unwrap_or_default(),
-        auth_timeout: websocket.auth.timeout.unwrap_or_default().as_secs_f64(),
-        no_tls: websocket.tls.is_none(),
-        tls_map: tls.is_some_and(|tls| tls.maps_users),
-        tls_ocsp_peer_verify: crate::tls::has_ocsp_peer(websocket.tls.as_ref()),
-        tls_pinned_certs: tls.map_or_else(Vec::new, |tls| tls.pins.clone()),
-        same_origin: websocket.same_origin,
-        allowed_origins: websocket.allowed_origins.iter().map(ToString::to_string).collect(),
-        compression: websocket.compression,
-        tls_cert_not_after: tls.and_then(|tls| tls.not_after),
-    }
 }

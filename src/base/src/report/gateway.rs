@@ -27,30 +27,3 @@ pub struct AccountInterest {
     /// Queue subscriptions.
     pub queue_subscriptions: u32,
 }
-
-/// The gateway's options, for monitoring.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct GatewaySettings {
-    /// The name of this cluster.
-    pub name: String,
-    /// The listener's host.
-    pub host: String,
-    /// The listener's port.
-    pub port: u16,
-    /// The authentication timeout, in seconds.
-    pub auth_timeout: f64,
-    /// Seconds that a TLS handshake may take.
-    pub tls_timeout: f64,
-    /// Whether mutual TLS is enabled.
-    pub is_secure: bool,
-    /// The advertised address.
-    pub advertise: String,
-    /// Dial retries for discovered gateways.
-    pub connect_retries: u32,
-    /// Whether unconfigured clusters are rejected.
-    pub rejects_unknown: bool,
-    /// The configured gateways: name and URLs.
-    pub remotes: Vec<(String, Vec<String>)>,
-    /// When the certificate expires, in Unix seconds.
-    pub tls_cert_not_after: Option<i64>,
-}

@@ -24,7 +24,7 @@ mod route;
 mod service;
 mod trace;
 
-pub use gateway::{AccountInterest, GatewayReport, GatewaySettings};
+pub use gateway::{AccountInterest, GatewayReport};
 pub use incident::{INCIDENTS_MAX, Incident, IncidentKind, PendingSubject};
 pub use jetstream::{
     JetStreamAccount, JetStreamProblem, JetStreamReport, JetStreamRequest, MissingAsset,
@@ -388,27 +388,20 @@ impl ConnectionKind {
     }
 }
 
-/// The server's identity and configuration. Changes only on reload.
-///
-/// The names and the order are those of `/varz`.
-#[derive(Clone, Debug, Default, PartialEq)]
+/// What monitoring cannot read from the options: the server's identity, and what it has derived or
+/// learned since it started.
+#[derive(Clone, Debug, Default)]
 pub struct ServerDetails {
     /// The server's public nkey.
     pub server_id: String,
     /// The server's name; the id when none is configured.
     pub server_name: String,
-    /// The nats-server version that is advertised; clients enable features by it.
-    pub version: String,
-    /// The version of Ringmesh.
-    pub ringmesh: String,
     /// The I/O backend.
     pub io: String,
     /// Why that backend was selected.
     pub io_reason: String,
     /// The commit that was built, if known.
     pub git_commit: String,
-    /// The value of `go`: the language and its version.
-    pub runtime: String,
     /// The host advertised to clients.
     pub host: String,
     /// The port advertised to clients.
@@ -417,58 +410,22 @@ pub struct ServerDetails {
     pub auth_required: bool,
     /// Whether clients must use TLS.
     pub tls_required: bool,
-    /// Whether clients must present a certificate.
-    pub tls_verify: bool,
-    /// Whether `ocsp_peer` is on.
-    pub tls_ocsp_peer_verify: bool,
+    /// The name of the cluster, which may have been generated; empty for none.
+    pub cluster_name: String,
     /// The cluster's client URLs.
     pub connect_urls: Vec<String>,
     /// The cluster's WebSocket URLs.
     pub ws_connect_urls: Vec<String>,
-    /// The maximum number of clients.
-    pub max_connections: i64,
-    /// The maximum subscriptions per connection; zero is unlimited.
-    pub max_subscriptions: u64,
-    /// Time between PINGs.
-    pub ping_interval: Duration,
-    /// Outstanding PINGs after which a connection is stale.
-    pub ping_max: i64,
-    /// Where the monitor listens; empty when it does not.
-    pub http_host: String,
-    /// The monitor's port; zero when it does not listen.
+    /// The addresses of each known gateway, by name, including those learned by gossip.
+    pub gateway_urls: BTreeMap<String, Vec<String>>,
+    /// The port that the monitor has bound; zero when it does not listen.
     pub http_port: u16,
+    /// The TLS port that the monitor has bound; zero when it does not listen.
+    pub https_port: u16,
     /// The path prefix of all endpoints: empty, or with a leading and no trailing slash.
     pub http_base_path: String,
-    /// The monitor's TLS port; zero when it does not listen.
-    pub https_port: u16,
-    /// Seconds that a client has to authenticate.
-    pub auth_timeout: f64,
-    /// The longest protocol line.
-    pub max_control_line: i64,
-    /// The largest payload.
-    pub max_payload: i64,
-    /// The most bytes queued for one client.
-    pub max_pending: i64,
-    /// The cluster settings, if clustered.
-    pub cluster: Option<ClusterSettings>,
-    /// The WebSocket listener, if enabled.
-    pub websocket: Option<WebSocketSettings>,
-    /// The MQTT listener, if enabled.
-    pub mqtt: Option<MqttSettings>,
-    /// Hubs of which this server is a leaf node.
-    pub hubs: Vec<HubSettings>,
-    /// The gateway to other clusters, if there is one.
-    pub gateway: Option<GatewaySettings>,
-    /// The listener for leaf nodes, if there is one.
-    pub leafnodes: Option<LeafnodeSettings>,
-    /// Whether JetStream is enabled.
-    pub jetstream: bool,
-    /// Seconds that a TLS handshake may take.
-    pub tls_timeout: f64,
-    /// When the client listener's certificate expires, in Unix seconds.
-    pub tls_cert_not_after: Option<i64>,
-    /// How long pending output may make no progress.
-    pub write_deadline: Duration,
+    /// When the certificates in use expire.
+    pub not_after: CertificateExpiries,
     /// When the server started.
     pub start: Clocks,
     /// The number of shards, reported as `gomaxprocs`.
@@ -477,49 +434,20 @@ pub struct ServerDetails {
     pub config_load_time: WallTime,
     /// The configuration's digest; empty without a file.
     pub config_digest: String,
-    /// `server_tags`.
-    pub tags: Vec<String>,
-    /// `server_metadata`.
-    pub metadata: BTreeMap<String, String>,
-    /// `feature_flags`.
-    pub feature_flags: BTreeMap<String, bool>,
-    /// The JWTs of the trusted operators, each with its claims.
-    pub operators: Vec<(String, serde_json::Value)>,
-    /// `write_timeout`; empty for the default.
-    pub write_timeout: String,
-    /// The JetStream domain; empty for none.
-    pub domain: String,
     /// The system account's name; empty without one.
     pub system_account: String,
 }
 
-/// The `cluster` section of `/varz`. Empty and zero values are omitted there.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct ClusterSettings {
-    /// The cluster's name.
-    pub name: String,
-    /// The route listener's host.
-    pub addr: String,
-    /// The route listener's port.
-    pub cluster_port: u16,
-    /// Seconds that a route has to authenticate.
-    pub auth_timeout: f64,
-    /// The configured routes' hosts and ports.
-    pub urls: Vec<String>,
-    /// Seconds that a TLS handshake may take.
-    pub tls_timeout: f64,
-    /// Whether routes use TLS.
-    pub tls_required: bool,
-    /// Whether routes must present a certificate.
-    pub tls_verify: bool,
-    /// When the certificate expires, in Unix seconds.
-    pub tls_cert_not_after: Option<i64>,
-    /// The route pool size; -1 disables pooling.
-    pub pool_size: i64,
-    /// The write deadline, if overridden for routes.
-    pub write_deadline: Duration,
-    /// The `write_timeout` policy, if configured.
-    pub write_timeout: String,
+/// When the certificate of each listener expires, in Unix seconds.
+#[derive(Clone, Copy, Debug, Default)]
+#[expect(missing_docs, reason = "each field is named after its listener")]
+pub struct CertificateExpiries {
+    pub clients: Option<i64>,
+    pub routes: Option<i64>,
+    pub gateways: Option<i64>,
+    pub leafnodes: Option<i64>,
+    pub websockets: Option<i64>,
+    pub mqtt: Option<i64>,
 }
 
 /// One connection, open or closed.
@@ -600,106 +528,6 @@ impl ConnectionReport {
             &self.account_display_name
         }
     }
-}
-
-/// A leaf node remote, for monitoring.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct HubSettings {
-    /// `deny_exports`.
-    pub deny_exports: Vec<String>,
-    /// `deny_imports`.
-    pub deny_imports: Vec<String>,
-    /// Seconds that a TLS handshake may take; zero without a `tls` block.
-    pub tls_timeout: f64,
-    /// Whether `ocsp_peer` is on.
-    pub tls_ocsp_peer_verify: bool,
-    /// The local account that is bound to the remote.
-    pub account: String,
-    /// Where the hub listens.
-    pub urls: Vec<String>,
-}
-
-/// The listener for leaf nodes, for monitoring.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct LeafnodeSettings {
-    /// The listener's host.
-    pub host: String,
-    /// The listener's port.
-    pub port: u16,
-    /// Seconds that a leaf node has to authenticate.
-    pub auth_timeout: f64,
-    /// Seconds that a TLS handshake may take.
-    pub tls_timeout: f64,
-    /// Whether leaf nodes must use TLS.
-    pub tls_required: bool,
-    /// Whether leaf nodes must present a certificate.
-    pub tls_verify: bool,
-    /// Whether `ocsp_peer` is on.
-    pub tls_ocsp_peer_verify: bool,
-    /// When the certificate expires, in Unix seconds.
-    pub tls_cert_not_after: Option<i64>,
-}
-
-/// The listener for WebSockets, for monitoring.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct WebSocketSettings {
-    /// The listener's host.
-    pub host: String,
-    /// The listener's port.
-    pub port: u16,
-    /// The advertised address; empty if not configured.
-    pub advertise: String,
-    /// The listener's `no_auth_user`; empty if not configured.
-    pub no_auth_user: String,
-    /// The upgrade request timeout, if configured.
-    pub handshake_timeout: Duration,
-    /// Seconds that a client has to authenticate, where that is configured.
-    pub auth_timeout: f64,
-    /// Whether TLS is disabled.
-    pub no_tls: bool,
-    /// Whether client certificates are mapped to users.
-    pub tls_map: bool,
-    /// Whether `ocsp_peer` is on.
-    pub tls_ocsp_peer_verify: bool,
-    /// The pinned public key digests; empty allows any key.
-    pub tls_pinned_certs: Vec<String>,
-    /// Whether the `Origin` header must match the requested host.
-    pub same_origin: bool,
-    /// The allowed origins; any if empty.
-    pub allowed_origins: Vec<String>,
-    /// Messages may be compressed.
-    pub compression: bool,
-    /// When the certificate expires, in Unix seconds.
-    pub tls_cert_not_after: Option<i64>,
-}
-
-/// The MQTT listener, for monitoring.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct MqttSettings {
-    /// The JetStream domain of the MQTT streams, if configured.
-    pub js_domain: String,
-    /// The listener's host.
-    pub host: String,
-    /// The listener's port.
-    pub port: u16,
-    /// The listener's `no_auth_user`; empty if not configured.
-    pub no_auth_user: String,
-    /// Seconds that a client has to authenticate, where that is configured.
-    pub auth_timeout: f64,
-    /// Whether client certificates are mapped to users.
-    pub tls_map: bool,
-    /// Whether `ocsp_peer` is on.
-    pub tls_ocsp_peer_verify: bool,
-    /// Seconds that a TLS handshake may take.
-    pub tls_timeout: f64,
-    /// The pinned public key digests; empty allows any key.
-    pub tls_pinned_certs: Vec<String>,
-    /// How long a client may take to acknowledge a message.
-    pub ack_wait: Duration,
-    /// The maximum unacknowledged messages per subscription.
-    pub max_ack_pending: u16,
-    /// When the certificate expires, in Unix seconds.
-    pub tls_cert_not_after: Option<i64>,
 }
 
 /// The state of the cache of OCSP responses.

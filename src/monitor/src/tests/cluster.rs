@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::report::{
-    AccountReport, ClusterSettings, RouteReport, ShardReport, SublistStats, SubscriptionReport,
-    TransportCost, WireCounts,
+    AccountReport, RouteReport, ShardReport, SublistStats, SubscriptionReport, TransportCost,
+    WireCounts,
 };
 use ringmesh_proto::route_info::SubjectRules;
 use serde_json::{Value, json};
@@ -149,20 +149,11 @@ fn clustered() -> FakeServer {
         own_rules: RouteRules { import: rules(&["a"]), export: rules(&["b"]) },
         remote_rules: [7, 8, 9].map(|rid| (rid, remote.clone())).into(),
     });
-    server.info.cluster = Some(ClusterSettings {
-        name: "C".into(),
-        addr: "127.0.0.1".into(),
-        cluster_port: 6222,
-        auth_timeout: 2.0,
-        urls: vec!["127.0.0.1:1".into()],
-        tls_timeout: 2.0,
-        tls_required: true,
-        tls_verify: true,
-        pool_size: 3,
-        write_deadline: Duration::from_secs(3),
-        write_timeout: "retry".into(),
-        tls_cert_not_after: None,
-    });
+    let config = "cluster { name: C, listen: 127.0.0.1:6222, routes: [nats://127.0.0.1:1]
+        write_deadline: 3s, write_timeout: retry }";
+    let mut cluster = ringmesh_config::from_text(config).unwrap().options.cluster.unwrap();
+    cluster.tls = Some(ringmesh_config::TlsOptions::default());
+    server.options.get_mut().cluster = Some(cluster);
     server.accounts.push("A".into());
     server
 }
@@ -303,8 +294,7 @@ fn varz_counts_routes_remotes_and_remote_subscriptions() {
 #[test]
 fn cluster_with_only_a_name_is_reported() {
     let mut server = server(Vec::new());
-    let name = ClusterSettings { name: "C".into(), ..ClusterSettings::default() };
-    server.info.cluster = Some(name);
+    *server.options.get_mut() = ringmesh_config::from_text("cluster { name: C }").unwrap().options;
     let running = Running::start(server);
     assert_eq!(running.json("/varz")["cluster"], json!({"name": "C"}));
     assert_eq!(running.json("/routez")["mesh"], Value::Null);

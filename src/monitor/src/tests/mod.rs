@@ -1,6 +1,7 @@
 //! Tests of the monitor over real sockets with fake shards, including a comparison with
 //! nats-server.
 
+use std::cell::{Ref, RefCell};
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -18,6 +19,7 @@ use ringmesh_base::report::{
     SublistStats, SubscriptionReport,
 };
 use ringmesh_base::stats::Counters;
+use ringmesh_config::Options;
 use ringmesh_ring::{Clocks, Time, WallTime};
 use tokio::sync::oneshot;
 
@@ -30,6 +32,7 @@ mod options;
 #[derive(Clone, Debug)]
 struct FakeServer {
     info: ServerDetails,
+    options: RefCell<Options>,
     /// The accounts besides the global and the system account.
     accounts: Vec<String>,
     readiness_error: Option<String>,
@@ -42,6 +45,10 @@ struct FakeServer {
 impl Source for FakeServer {
     fn clocks(&self) -> Clocks {
         clocks_at(100)
+    }
+
+    fn options(&self) -> Ref<'_, Options> {
+        self.options.borrow()
     }
 
     fn details(&self) -> Arc<ServerDetails> {
@@ -131,39 +138,19 @@ fn facts() -> ServerDetails {
     ServerDetails {
         server_id: "NID".into(),
         server_name: "a<b>".into(),
-        version: "2.15.1".into(),
-        ringmesh: "0.1.0".into(),
         git_commit: "abc".into(),
-        runtime: "rust".into(),
         host: "0.0.0.0".into(),
         port: 4222,
         auth_required: true,
-        max_connections: 65536,
-        max_subscriptions: 100,
-        ping_interval: Duration::from_secs(120),
-        ping_max: 2,
-        http_host: "127.0.0.1".into(),
         http_port: 8222,
-        auth_timeout: 2.0,
-        tls_timeout: 2.0,
-        max_control_line: 4096,
-        max_payload: 1 << 20,
-        max_pending: 64 << 20,
-        write_deadline: Duration::from_secs(10),
         start: clocks_at(0),
         shards: 2,
         config_load_time: clocks_at(0).wall,
         config_digest: "sha256:0".into(),
-        tags: vec!["x".into(), "y".into()],
-        metadata: BTreeMap::from([("k".into(), "v".into())]),
-        feature_flags: FLAGS.iter().map(|flag| ((*flag).into(), false)).collect(),
         system_account: "$SYS".into(),
         ..ServerDetails::default()
     }
 }
-
-const FLAGS: [&str; 4] =
-    ["js_ack_fc_v2", "js_api_reply_v2", "js_raft_delete_range", "js_snapshot_sources"];
 
 fn connection(cid: u64) -> ConnectionReport {
     ConnectionReport {
@@ -219,6 +206,13 @@ fn server(shards: Vec<ShardReport>) -> FakeServer {
     let requests = Arc::default();
     FakeServer {
         info: facts(),
+        options: RefCell::new(Options {
+            max_subscriptions: Some(100),
+            http_host: "127.0.0.1".into(),
+            server_tags: vec!["x".into(), "y".into()],
+            server_metadata: BTreeMap::from([("k".into(), "v".into())]),
+            ..Options::default()
+        }),
         accounts: Vec::new(),
         readiness_error: None,
         mesh: None,
