@@ -2,6 +2,8 @@
 
 use std::io;
 
+use rustix::rand::{GetRandomFlags, getrandom};
+
 /// Returns random bytes from the kernel. Early in a boot it blocks until there is enough entropy.
 ///
 /// # Errors
@@ -10,12 +12,10 @@ pub fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     let mut rest = &mut bytes[..];
     while !rest.is_empty() {
-        // SAFETY: writes at most the length passed into the slice, which outlives the call.
-        let count = unsafe { libc::getrandom(rest.as_mut_ptr().cast(), rest.len(), 0) };
-        match usize::try_from(count).map_err(|_| io::Error::last_os_error()) {
+        match getrandom(&mut *rest, GetRandomFlags::empty()) {
             Ok(count) => rest = &mut rest[count..],
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
+            Err(rustix::io::Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
         }
     }
     Ok(bytes)

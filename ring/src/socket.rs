@@ -2,9 +2,13 @@
 
 use std::io;
 use std::mem;
-use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener};
+use std::os::fd::{BorrowedFd, FromRawFd, OwnedFd};
 use std::time::Duration;
+
+use rustix::event::EventfdFlags;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use socket2::{Domain, SockRef, Type};
 
 use crate::generation::Generation;
 use crate::{Direction, Errno, OwnedSocket, Socket};
@@ -34,18 +38,11 @@ pub fn listen(address: SocketAddr) -> io::Result<(OwnedSocket, SocketAddr)> {
 /// # Errors
 /// The OS error, such as `EADDRINUSE`.
 pub fn bind(address: SocketAddr) -> io::Result<(OwnedSocket, SocketAddr)> {
-    let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-    let kind = libc::SOCK_STREAM | libc::SOCK_CLOEXEC;
-    // SAFETY: the call takes no pointers.
-    let fd = check(unsafe { libc::socket(family, kind, 0) })?;
-    // SAFETY: the descriptor was just made, and nothing else owns it.
-    let socket = unsafe { OwnedFd::from_raw_fd(fd) };
-    set_option(fd, libc::SOL_SOCKET, libc::SO_REUSEADDR)?;
-    set_option(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY)?;
-    disable_loopback_pacing(fd, address);
-    let (name, len) = encode_address(address);
-    // SAFETY: `name` is a filled socket address of at least `len` bytes that outlives the call.
-    check(unsafe { libc::bind(fd, (&raw const name).cast(), len) })?;
+    let socket = socket2::Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.set_tcp_nodelay(true)?;
+    disable_loopback_pacing(&socket, address);
+    socket.bind(&address.into())?;
     let listener = TcpListener::from(socket);
     let bound = listener.local_addr()?;
     Ok((OwnedFd::from(listener).into(), bound))
@@ -59,19 +56,17 @@ pub fn start_listening(socket: Socket) -> io::Result<()> {
     if !socket.is_open() {
         return Err(io::Error::from_raw_os_error(libc::EBADF));
     }
-    // SAFETY: the call takes no pointers.
-    check(unsafe { libc::listen(socket.fd, BACKLOG) }).map(drop)
+    SockRef::from(&borrow(socket.fd)).listen(BACKLOG)
 }
 
 /// `TCP_NOTSENT_LOWAT` for server connections: enough to saturate a fast network, and small enough
 /// not to delay prioritized traffic.
-const UNSENT_BYTES_MAX: i32 = 256 << 10;
+const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
 /// Sets `TCP_NOTSENT_LOWAT`, best effort. Accepted connections inherit it.
 pub fn set_notsent_lowat(listener: Socket) {
     if listener.is_open() {
-        let _ =
-            set_number(listener.fd, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX);
+        let _ = SockRef::from(&borrow(listener.fd)).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
     }
 }
 
@@ -111,9 +106,13 @@ const SEND_BUFFER_BYTES: u64 = 256 << 10;
 pub(crate) fn set_send_buffer(fd: i32, bytes: Option<u64>) -> io::Result<()> {
     // The kernel doubles the value to allow for its bookkeeping.
     let half = bytes.unwrap_or(SEND_BUFFER_BYTES) / 2;
-    set_number(fd, libc::SOL_SOCKET, libc::SO_SNDBUF, i32::try_from(half).unwrap_or(i32::MAX))?;
+    let half = half.min(i32::MAX as u64);
+    SockRef::from(&borrow(fd)).set_send_buffer_size(usize::try_from(half).unwrap_or(usize::MAX))?;
     if bytes.is_none() {
-        set_number(fd, libc::SOL_SOCKET, SO_BUF_LOCK, 0)?;
+        let unlocked = 0_i32;
+        let value = (&raw const unlocked).cast();
+        // SAFETY: reads the four bytes of `unlocked`, which outlives the call.
+        check(unsafe { libc::setsockopt(fd, libc::SOL_SOCKET, SO_BUF_LOCK, value, 4) })?;
     }
     Ok(())
 }
@@ -136,24 +135,19 @@ pub(crate) fn shutdown(socket: Socket, how: Direction) {
         Direction::Both => Shutdown::Both,
     };
     // Fails only if the connection is already closed.
-    let _ = borrow(socket).shutdown(how);
+    let _ = SockRef::from(&borrow(socket.fd)).shutdown(how);
 }
 
 /// Resets the connection and purges its queues, but keeps the descriptor open.
 pub(crate) fn reset(socket: Socket) {
-    // SAFETY: all zeros is a valid value of this C structure. Its family is `AF_UNSPEC`.
-    let nowhere: libc::sockaddr = unsafe { mem::zeroed() };
-    #[expect(clippy::cast_possible_truncation, reason = "16 bytes")]
-    let len = size_of::<libc::sockaddr>() as libc::socklen_t;
-    // SAFETY: the address is valid for `len` bytes and outlives the call, which does not block.
-    unsafe { libc::connect(socket.fd, &raw const nowhere, len) };
+    let _ = rustix::net::connect_unspec(borrow(socket.fd));
 }
 
 /// Takes `SO_ERROR`, the result of a non-blocking connect.
 pub(crate) fn take_error(socket: Socket) -> Result<(), Errno> {
-    match borrow(socket).take_error() {
+    match SockRef::from(&borrow(socket.fd)).take_error() {
         Ok(None) => Ok(()),
-        Ok(Some(error)) | Err(error) => Err(Errno(error.raw_os_error().unwrap_or(libc::EIO))),
+        Ok(Some(error)) | Err(error) => Err(errno(&error)),
     }
 }
 
@@ -162,23 +156,12 @@ pub(crate) fn take_error(socket: Socket) -> Result<(), Errno> {
 /// # Errors
 /// When the connection is already gone.
 pub(crate) fn setup_accepted(socket: Socket) -> io::Result<SocketAddr> {
-    let peer = match borrow(socket).peer_addr() {
-        Ok(peer) => canonical(peer),
-        Err(_) if is_unix(socket) => return Ok(UNIX_PEER),
-        Err(error) => return Err(error),
-    };
-    disable_loopback_pacing(socket.fd, peer);
+    let fd = borrow(socket.fd);
+    let socket = SockRef::from(&fd);
+    let Some(peer) = socket.peer_addr()?.as_socket() else { return Ok(UNIX_PEER) };
+    let peer = canonical(peer);
+    disable_loopback_pacing(&socket, peer);
     Ok(peer)
-}
-
-fn is_unix(socket: Socket) -> bool {
-    let mut domain: i32 = 0;
-    let mut len: libc::socklen_t = 4;
-    let to = (&raw mut domain).cast();
-    // SAFETY: `to` is valid for `len` bytes, and both outlive the call.
-    let got =
-        unsafe { libc::getsockopt(socket.fd, libc::SOL_SOCKET, libc::SO_DOMAIN, to, &raw mut len) };
-    got == 0 && domain == libc::AF_UNIX
 }
 
 /// A congestion control algorithm without pacing. Always built in, and allowed for unprivileged
@@ -188,92 +171,37 @@ const UNPACED: &[u8] = b"reno";
 /// Disables pacing on loopback, where algorithms such as BBR only add timers and delay. Connections
 /// inherit the setting from a loopback listener. Those from other listeners may start paced, but
 /// their rate soon stops being a limit.
-fn disable_loopback_pacing(fd: i32, peer: SocketAddr) {
+fn disable_loopback_pacing(socket: &socket2::Socket, peer: SocketAddr) {
     if peer.ip().is_loopback() {
         // A connection without the option works, only slower.
-        let _ = set_bytes(fd, libc::IPPROTO_TCP, libc::TCP_CONGESTION, UNPACED);
+        let _ = socket.set_tcp_congestion(UNPACED);
     }
 }
 
 /// Creates a socket for an outbound connection, with `TCP_NODELAY` and close-on-exec.
 pub(crate) fn new_outbound(address: SocketAddr) -> Result<OwnedSocket, Errno> {
-    let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-    // SAFETY: the call takes no pointers.
-    let fd = unsafe { libc::socket(family, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0) };
-    if fd < 0 {
-        return Err(Errno(io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)));
-    }
-    // SAFETY: the descriptor was just made, and nothing else owns it.
-    let socket = OwnedSocket::from(unsafe { OwnedFd::from_raw_fd(fd) });
-    // A socket without the option works, only slower.
-    let _ = set_option(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY);
-    set_notsent_lowat(socket.id());
-    disable_loopback_pacing(fd, address);
-    Ok(socket)
+    let socket = socket2::Socket::new(Domain::for_address(address), Type::STREAM, None);
+    let socket = socket.map_err(|error| errno(&error))?;
+    // A socket without these options works, only slower.
+    let _ = socket.set_tcp_nodelay(true);
+    let _ = socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+    disable_loopback_pacing(&socket, address);
+    Ok(OwnedFd::from(socket).into())
 }
 
-/// Converts an address to a `sockaddr` and its length.
-pub(crate) fn encode_address(address: SocketAddr) -> (libc::sockaddr_storage, libc::socklen_t) {
-    // SAFETY: all zeros is a valid value of this C structure.
-    let mut storage: libc::sockaddr_storage = unsafe { mem::zeroed() };
-    let len = match address {
-        SocketAddr::V4(v4) => {
-            let name = libc::sockaddr_in {
-                sin_family: family(libc::AF_INET),
-                sin_port: v4.port().to_be(),
-                sin_addr: libc::in_addr { s_addr: u32::from_ne_bytes(v4.ip().octets()) },
-                sin_zero: [0; 8],
-            };
-            // SAFETY: the storage is large enough and aligned for every kind of address.
-            unsafe { (&raw mut storage).cast::<libc::sockaddr_in>().write(name) };
-            size_of::<libc::sockaddr_in>()
-        }
-        SocketAddr::V6(v6) => {
-            let name = libc::sockaddr_in6 {
-                sin6_family: family(libc::AF_INET6),
-                sin6_port: v6.port().to_be(),
-                sin6_flowinfo: v6.flowinfo(),
-                sin6_addr: libc::in6_addr { s6_addr: v6.ip().octets() },
-                sin6_scope_id: v6.scope_id(),
-            };
-            // SAFETY: as above.
-            unsafe { (&raw mut storage).cast::<libc::sockaddr_in6>().write(name) };
-            size_of::<libc::sockaddr_in6>()
-        }
-    };
-    #[expect(clippy::cast_possible_truncation, reason = "an address has a few dozen bytes")]
-    (storage, len as libc::socklen_t)
-}
-
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "2 or 10")]
-const fn family(number: i32) -> libc::sa_family_t {
-    number as libc::sa_family_t
-}
-
-fn borrow(socket: Socket) -> mem::ManuallyDrop<TcpStream> {
+/// Borrows a descriptor for one call. The caller must not close it while the result is in use.
+pub(crate) fn borrow<'a>(fd: i32) -> BorrowedFd<'a> {
     // SAFETY: the descriptor is open, as its holder promises, and is not closed here.
-    mem::ManuallyDrop::new(unsafe { TcpStream::from_raw_fd(socket.fd) })
+    unsafe { BorrowedFd::borrow_raw(fd) }
+}
+
+pub(crate) fn errno(error: &io::Error) -> Errno {
+    Errno(error.raw_os_error().unwrap_or(libc::EIO))
 }
 
 /// Unmaps the IPv4-mapped addresses of a dual-stack listener.
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
-}
-
-fn set_option(fd: i32, level: i32, option: i32) -> io::Result<()> {
-    set_number(fd, level, option, 1)
-}
-
-fn set_number(fd: i32, level: i32, option: i32, number: i32) -> io::Result<()> {
-    set_bytes(fd, level, option, &number.to_ne_bytes())
-}
-
-fn set_bytes(fd: i32, level: i32, option: i32, value: &[u8]) -> io::Result<()> {
-    #[expect(clippy::cast_possible_truncation, reason = "a few")]
-    let len = value.len() as libc::socklen_t;
-    // SAFETY: reads `len` bytes of `value`, which outlives the call.
-    check(unsafe { libc::setsockopt(fd, level, option, value.as_ptr().cast(), len) })?;
-    Ok(())
 }
 
 fn check(result: i32) -> io::Result<i32> {
@@ -283,40 +211,24 @@ fn check(result: i32) -> io::Result<i32> {
 /// Raises the soft file descriptor limit to the hard limit, and returns it.
 #[must_use]
 pub fn raise_descriptor_limit() -> u64 {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: writes the structure passed, which outlives the call.
-    unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) };
-    limit.rlim_cur = limit.rlim_max;
-    // SAFETY: reads the structure passed, which outlives the call.
-    unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) };
-    limit.rlim_cur
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    maximum.unwrap_or(u64::MAX)
 }
 
 /// An eventfd, for a doorbell.
 pub(crate) fn eventfd() -> io::Result<OwnedFd> {
-    // SAFETY: the call takes no pointers.
-    let fd = check(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) })?;
-    // SAFETY: the descriptor was just made, and nothing else owns it.
-    let owned = unsafe { OwnedFd::from_raw_fd(fd) };
-    debug_assert!(owned.as_raw_fd() == fd);
-    Ok(owned)
+    Ok(rustix::event::eventfd(0, EventfdFlags::CLOEXEC)?)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::TcpStream;
+
     use super::*;
 
     fn congestion_control(socket: &OwnedSocket) -> String {
-        let fd = socket.id().fd;
-        let mut name = [0_u8; 16];
-        #[expect(clippy::cast_possible_truncation, reason = "sixteen")]
-        let mut len = name.len() as libc::socklen_t;
-        let to = name.as_mut_ptr().cast();
-        let level = libc::IPPROTO_TCP;
-        let option = libc::TCP_CONGESTION;
-        // SAFETY: `to` is valid for `len` bytes, and both outlive the call.
-        check(unsafe { libc::getsockopt(fd, level, option, to, &raw mut len) })
-            .expect("a response");
+        let name = SockRef::from(&borrow(socket.id().fd)).tcp_congestion().expect("a response");
         name.iter().take_while(|byte| **byte != 0).map(|byte| char::from(*byte)).collect()
     }
 

@@ -3,10 +3,16 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
+use rustix::buffer::spare_capacity;
+use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
+use rustix::net::SocketFlags;
+use socket2::SockRef;
+
 use crate::buffer_pool::BufferPool;
+use crate::socket::{borrow, errno};
 use crate::{Completion, Errno, Outcome, OwnedSocket, Socket, Token, socket};
 
 /// Maximum events per `epoll_wait`.
@@ -32,27 +38,22 @@ const fn flag(number: i32) -> u32 {
 /// An epoll instance and its event buffer.
 pub(crate) struct Poller {
     epoll: OwnedFd,
-    events: Vec<libc::epoll_event>,
+    events: Vec<epoll::Event>,
 }
 
 impl Poller {
     pub(crate) fn new() -> io::Result<Self> {
-        // SAFETY: the call takes no pointers.
-        let fd = check(unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) })?;
-        // SAFETY: the descriptor was just made, and this is its only owner.
-        let epoll = unsafe { OwnedFd::from_raw_fd(fd) };
+        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         Ok(Self { epoll, events: Vec::with_capacity(EVENTS) })
     }
 
     /// Registers `fd` for edge-triggered events until it is closed.
     pub(crate) fn add(&self, fd: i32) -> Result<(), Errno> {
-        let events = READABLE | WRITABLE | ENDED | URGENT | EDGES;
-        let mut event = libc::epoll_event { events, u64: u64::from(fd.cast_unsigned()) };
-        // SAFETY: reads the event, which outlives the call.
-        let added = unsafe {
-            libc::epoll_ctl(self.epoll.as_raw_fd(), libc::EPOLL_CTL_ADD, fd, &raw mut event)
-        };
-        check(added).map(|_| ()).map_err(|error| errno(&error))
+        let events =
+            epoll::EventFlags::from_bits_retain(READABLE | WRITABLE | ENDED | URGENT | EDGES);
+        let data = epoll::EventData::new_u64(fd.cast_unsigned().into());
+        epoll::add(&self.epoll, borrow(fd), data, events)
+            .map_err(|error| Errno(error.raw_os_error()))
     }
 
     /// Stops the events of a registered descriptor that stays open.
@@ -78,46 +79,36 @@ impl Poller {
         }
         let params = Params { micros, budget: 0, is_preferred: 1, padding: 0 };
         // SAFETY: reads the structure, which has the kernel's layout and outlives the call.
-        check(unsafe { libc::ioctl(self.epoll.as_raw_fd(), SET_PARAMS, &raw const params) })
-            .map(drop)
+        let result = unsafe { libc::ioctl(self.epoll.as_raw_fd(), SET_PARAMS, &raw const params) };
+        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
     /// Waits for events for up to `timeout`, possibly rounded down to whole milliseconds.
     pub(crate) fn wait(&mut self, timeout: Duration) -> io::Result<()> {
-        let mut millis = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
-        if timeout == Duration::MAX {
-            millis = -1;
-        } else if millis == 0 && !timeout.is_zero() {
+        let millis = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
+        if millis == 0 && !timeout.is_zero() {
             self.wait_briefly(timeout)?;
         }
         self.events.clear();
-        let capacity = i32::try_from(EVENTS).unwrap_or(i32::MAX);
-        let to = self.events.as_mut_ptr();
-        // SAFETY: `to` is valid for `capacity` events.
-        let count = unsafe { libc::epoll_wait(self.epoll.as_raw_fd(), to, capacity, millis) };
-        let count = ignore_eintr(check(count))?;
-        // SAFETY: the kernel initialized `count` events, which is within the capacity.
-        unsafe { self.events.set_len(usize::try_from(count).unwrap_or(0)) };
-        Ok(())
+        let rounded = Timespec {
+            tv_sec: (millis / 1000).into(),
+            tv_nsec: (millis % 1000 * 1_000_000).into(),
+        };
+        let timeout = (timeout != Duration::MAX).then_some(&rounded);
+        ignore_eintr(epoll::wait(&self.epoll, spare_capacity(&mut self.events), timeout))
     }
 
     /// A sub-millisecond wait. `epoll_wait` lacks the resolution, and `epoll_pwait2` needs Linux
     /// 5.11.
     fn wait_briefly(&self, timeout: Duration) -> io::Result<()> {
-        let mut poll =
-            libc::pollfd { fd: self.epoll.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-        let timeout = libc::timespec { tv_sec: 0, tv_nsec: timeout.subsec_nanos().into() };
-        // SAFETY: both structures outlive the call, `nfds` is 1, and the signal mask may be null.
-        let polled = unsafe { libc::ppoll(&raw mut poll, 1, &raw const timeout, std::ptr::null()) };
-        ignore_eintr(check(polled)).map(|_| ())
+        let timeout = Timespec { tv_sec: 0, tv_nsec: timeout.subsec_nanos().into() };
+        ignore_eintr(poll(&mut [PollFd::new(&self.epoll, PollFlags::IN)], Some(&timeout)))
     }
 
     /// The event number `at` of the last wait: its descriptor and flags.
     pub(crate) fn event(&self, at: usize) -> Option<(i32, u32)> {
-        let event = self.events.get(at)?;
-        let data = event.u64;
-        let flags = event.events;
-        Some((i32::try_from(data).ok()?, flags))
+        let epoll::Event { flags, data, .. } = *self.events.get(at)?;
+        Some((i32::try_from(data.u64()).ok()?, flags.bits()))
     }
 }
 
@@ -127,10 +118,10 @@ impl AsRawFd for Poller {
     }
 }
 
-fn ignore_eintr(result: io::Result<i32>) -> io::Result<i32> {
+fn ignore_eintr(result: rustix::io::Result<usize>) -> io::Result<()> {
     match result {
-        Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(0),
-        result => result,
+        Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -197,32 +188,20 @@ pub(crate) fn accept_batch(
 
 /// Accepts a connection, if one is there.
 fn accept(listener: Socket) -> Result<OwnedSocket, Errno> {
-    let no_address = std::ptr::null_mut();
-    // SAFETY: without an address nothing is written.
-    let fd =
-        unsafe { libc::accept4(listener.fd, no_address, std::ptr::null_mut(), libc::SOCK_CLOEXEC) };
-    let fd = check(fd).map_err(|error| errno(&error))?;
-    // SAFETY: the descriptor was just made, and nothing else owns it.
-    Ok(OwnedSocket::from(unsafe { OwnedFd::from_raw_fd(fd) }))
+    let accepted = rustix::net::accept_with(borrow(listener.fd), SocketFlags::CLOEXEC);
+    accepted.map(OwnedSocket::from).map_err(|error| Errno(error.raw_os_error()))
 }
 
 /// Sets `O_NONBLOCK`, for accept and connect. Sends and receives use `MSG_DONTWAIT` instead.
 pub(crate) fn set_nonblocking(socket: Socket) -> Result<(), Errno> {
-    // SAFETY: the call takes no pointers.
-    let flags = check(unsafe { libc::fcntl(socket.fd, libc::F_GETFL) });
-    let flags = flags.map_err(|error| errno(&error))? | libc::O_NONBLOCK;
-    // SAFETY: as above.
-    let set = check(unsafe { libc::fcntl(socket.fd, libc::F_SETFL, flags) });
-    set.map(|_| ()).map_err(|error| errno(&error))
+    SockRef::from(&borrow(socket.fd)).set_nonblocking(true).map_err(|error| errno(&error))
 }
 
 /// Starts a non-blocking connect. Returns whether it completed immediately.
 pub(super) fn connect(socket: Socket, address: SocketAddr) -> Result<bool, Errno> {
     set_nonblocking(socket)?;
-    let (name, len) = socket::encode_address(address);
-    // SAFETY: `name` is a filled socket address of at least `len` bytes that outlives the call.
-    match check(unsafe { libc::connect(socket.fd, (&raw const name).cast(), len) }) {
-        Ok(_) => Ok(true),
+    match SockRef::from(&borrow(socket.fd)).connect(&address.into()) {
+        Ok(()) => Ok(true),
         Err(error) if error.raw_os_error() == Some(libc::EINPROGRESS) => Ok(false),
         Err(error) => Err(errno(&error)),
     }
@@ -230,20 +209,11 @@ pub(super) fn connect(socket: Socket, address: SocketAddr) -> Result<bool, Errno
 
 /// Whether the socket is writable or has hung up. If not, epoll reports when it becomes writable.
 pub(super) fn is_writable(socket: Socket) -> bool {
-    let events = libc::POLLOUT | libc::POLLRDHUP;
-    let mut poll = libc::pollfd { fd: socket.fd, events, revents: 0 };
-    // SAFETY: one structure is passed, and it outlives the call.
-    unsafe { libc::poll(&raw mut poll, 1, 0) != 0 }
+    let events = PollFlags::OUT | PollFlags::RDHUP;
+    let mut polled = [PollFd::from_borrowed_fd(borrow(socket.fd), events)];
+    poll(&mut polled, Some(&Timespec::default())) != Ok(0)
 }
 
 fn check_len(count: isize) -> Result<usize, Errno> {
     usize::try_from(count).map_err(|_| errno(&io::Error::last_os_error()))
-}
-
-fn check(result: i32) -> io::Result<i32> {
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
-}
-
-pub(super) fn errno(error: &io::Error) -> Errno {
-    Errno(error.raw_os_error().unwrap_or(libc::EIO))
 }

@@ -1,13 +1,13 @@
 //! File operations with blocking system calls.
 
-use std::ffi::CString;
 use std::fs;
-use std::io;
-use std::mem::{ManuallyDrop, MaybeUninit};
+use std::io::{self, IoSliceMut};
+use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+
+use rustix::io::{ReadWriteFlags, preadv2};
 
 use super::{Access, Disk, Durable, File, FileOp, FileOutcome, OwnedFile, Pages, Preallocation};
 use crate::generation::Generation;
@@ -76,14 +76,7 @@ impl Disk for LocalDisk {
     }
 
     fn free_space(&self, path: &Path) -> Result<u64, Errno> {
-        let path = CString::new(path.as_os_str().as_bytes()).map_err(|_| Errno::INVALID)?;
-        let mut stats = MaybeUninit::<libc::statvfs>::uninit();
-        // SAFETY: the path is terminated, and the buffer has the size of the structure.
-        if unsafe { libc::statvfs(path.as_ptr(), stats.as_mut_ptr()) } != 0 {
-            return Err(errno(io::Error::last_os_error()));
-        }
-        // SAFETY: the call succeeded, so it filled the structure.
-        let stats = unsafe { stats.assume_init() };
+        let stats = rustix::fs::statvfs(path).map_err(|error| Errno(error.raw_os_error()))?;
         Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 }
@@ -163,11 +156,8 @@ fn read(file: File, at: u64, bytes: &mut [u8]) -> io::Result<usize> {
 
 /// See [`Disk::read_cached`].
 pub(crate) fn read_cached(file: File, at: u64, bytes: &mut [u8]) -> usize {
-    let Ok(at) = libc::off_t::try_from(at) else { return 0 };
-    let buffer = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() };
-    // SAFETY: the descriptor is open, and the buffer is borrowed for the call.
-    let read = || unsafe { libc::preadv2(file.fd, &raw const buffer, 1, at, libc::RWF_NOWAIT) };
-    if file.is_open() { usize::try_from(read()).unwrap_or(0) } else { 0 }
+    let Ok(file) = borrow(file) else { return 0 };
+    preadv2(&*file, &mut [IoSliceMut::new(bytes)], at, ReadWriteFlags::NOWAIT).unwrap_or(0)
 }
 
 fn create(
@@ -212,6 +202,7 @@ fn reserve(file: &fs::File, size: u64) -> io::Result<()> {
     let mut at = 0;
     while at < size {
         pacing::offer_cpu();
+        // Unlike `rustix::fs::fallocate`, this also works on a file system without that call.
         // SAFETY: the descriptor is open.
         match unsafe { libc::posix_fallocate(file.as_raw_fd(), at, step.min(size - at)) } {
             0 => at += step,
@@ -235,8 +226,8 @@ fn create_empty(path: &Path, access: Access) -> io::Result<(OwnedFile, u64)> {
 
 fn advised(file: fs::File, access: Access) -> OwnedFile {
     if access == Access::Random {
-        // SAFETY: the descriptor is open. A failure only leaves read-ahead enabled.
-        unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_RANDOM) };
+        // A failure only leaves read-ahead enabled.
+        let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
     }
     OwnedFd::from(file).into()
 }

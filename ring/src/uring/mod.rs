@@ -86,7 +86,7 @@ pub struct Uring {
 struct Dial {
     token: Token,
     socket: OwnedSocket,
-    address: Box<libc::sockaddr_storage>,
+    address: Box<socket2::SockAddr>,
 }
 
 /// The kind of operation that a completion belongs to: the top byte of its user data.
@@ -259,10 +259,9 @@ impl Uring {
                 return;
             }
         };
-        let (storage, len) = socket::encode_address(address);
         let fd = types::Fd(socket.id().fd);
-        let dial = Dial { token, socket, address: Box::new(storage) };
-        let name: *const libc::sockaddr_storage = &raw const *dial.address;
+        let dial = Dial { token, socket, address: Box::new(address.into()) };
+        let (name, len) = (dial.address.as_ptr(), dial.address.len());
         let slot = self.dials.iter().position(Option::is_none).unwrap_or_else(|| {
             self.dials.push(None);
             self.dials.len() - 1
