@@ -37,7 +37,7 @@ pub struct Stuck {
 impl fmt::Display for Stuck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { seed, steps, at } = self;
-        write!(f, "SEED={seed}: no end in sight after {steps} steps, at {at:?}")
+        write!(f, "SEEDS={seed}: no end in sight after {steps} steps, at {at:?}")
     }
 }
 

@@ -23,6 +23,7 @@ mod peer;
 mod registered;
 mod ring;
 mod rng;
+mod seeds;
 mod server;
 mod trace;
 mod turn;
@@ -44,6 +45,7 @@ pub use self::faults::{DiskFaults, Faults};
 pub use self::peer::{Peer, PeerEnd, PeerListener};
 pub use self::ring::{RingId, SimRing};
 pub use self::rng::Rng;
+pub use self::seeds::{chosen_seeds, is_replay, range_variable, seeds};
 pub(crate) use self::server::socket;
 pub use self::world::Counts;
 

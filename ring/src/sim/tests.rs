@@ -226,7 +226,7 @@ impl Drop for Context {
     #[expect(clippy::print_stderr, reason = "a failing test prints its seed")]
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("SEED={}", self.0);
+            eprintln!("SEEDS={}", self.0);
         }
     }
 }
@@ -659,6 +659,6 @@ fn a_sleeping_ring_is_turned_when_its_wait_is_over_or_its_bell_rings() {
     simulation.run_for(Duration::from_secs(1), 1000).unwrap();
     assert!(simulation.node(id).unwrap().woken_at.len() > turns, "the bell was slept over");
     let error = simulation.run_until(|_| false, 1000).unwrap_err();
-    assert!(error.to_string().starts_with("SEED=1: "), "{error}");
+    assert!(error.to_string().starts_with("SEEDS=1: "), "{error}");
     assert!(simulation.world().now() > begin);
 }

@@ -2,8 +2,8 @@
 //! and causes no crash or leak.
 //!
 //! Each seed generates one connection's input: a valid, truncated, mutated or missing handshake,
-//! then route operations that are mutated before or after compression. `STREAMS=n` sets the number
-//! of seeds; `SHARDS=2 FIRST=n STREAMS=m` replays a range.
+//! then route operations that are mutated before or after compression. `SHARDS=2 SEEDS=from..to`
+//! replays a range.
 
 #![allow(clippy::print_stderr, reason = "long runs report progress")]
 
@@ -20,7 +20,7 @@ use ringmesh_test_support::{Client, Kind, TIMEOUT, poll};
 use ringmesh_transport::{Level, Progress, Scratch, Transport};
 use serde_json::Value;
 
-/// The default for `STREAMS`.
+/// The number of seeds, unless `SEEDS` is set.
 const DEFAULT_STREAMS: u64 = 4_000;
 /// The number of distinct peer identities, so that some connections are reconnects.
 const PEERS: u64 = 60;
@@ -28,7 +28,7 @@ const PEERS: u64 = 60;
 const STREAM_BYTES_MAX: usize = 128 << 10;
 #[test]
 fn malformed_route_input_gets_the_documented_errors_and_leaks_nothing() {
-    for_each_shard_count(DEFAULT_STREAMS, &[1, 2], play);
+    for_each_shard_count(ringmesh_ring::sim::seeds(0..DEFAULT_STREAMS), &[1, 2], play);
 }
 
 /// Runs a range of seeds against one server.

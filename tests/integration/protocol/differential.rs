@@ -4,15 +4,13 @@
 //! connection. Responses are compared line by line, except for delivery order and the number of
 //! pedantic warnings, which vary in nats-server itself. The broker must still work afterwards.
 //!
-//! `DIFFERENTIAL_SEEDS=100000` runs more seeds; `DIFFERENTIAL_SEED=7` replays a failing one.
+//! `SEEDS=0..100000` runs more seeds; `SEEDS=7` replays a failing one.
 
 use std::fmt::Write as _;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 
 use ringmesh_test_support::{Broker, Kind, TIMEOUT};
-
-const SEEDS: u64 = 400;
 
 #[test]
 fn random_sessions_match_nats_server() {
@@ -22,7 +20,7 @@ fn random_sessions_match_nats_server() {
         .into_iter()
         .map(|kind| (kind, Broker::start(kind, &[] as &[&str])))
         .collect();
-    for seed in seeds() {
+    for seed in ringmesh_ring::sim::seeds(0..400) {
         let stream = Generator::new(seed).into_bytes();
         let expected = response(&reference, &stream);
         for (kind, broker) in &ours {
@@ -30,7 +28,7 @@ fn random_sessions_match_nats_server() {
             assert_eq!(
                 found,
                 expected,
-                "{kind}, DIFFERENTIAL_SEED={seed}\n{}",
+                "{kind}, SEEDS={seed}\n{}",
                 stream.escape_ascii().to_string().replace("\\r\\n", "\n")
             );
         }
@@ -39,14 +37,6 @@ fn random_sessions_match_nats_server() {
         let probe = b"CONNECT {\"verbose\":false}\r\nSUB a 1\r\nPUB a 2\r\nhi\r\nend\r\n";
         assert_eq!(response(broker, probe)[0], r"-ERR \'Unknown Protocol Operation\'");
         assert_eq!(response(broker, probe)[1..], ["MSG a 1 2", "hi"]);
-    }
-}
-
-fn seeds() -> std::ops::Range<u64> {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    match number("DIFFERENTIAL_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("DIFFERENTIAL_SEEDS").unwrap_or(SEEDS),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Corrupt, repeated and endless handshakes: the server survives and bounds the memory of
 //! unauthenticated connections.
 //!
-//! `STREAMS=n` sets the number of mutated handshakes and `SEED=n` the first seed.
+//! `SEEDS=from..to` selects the mutated handshakes.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -15,7 +15,7 @@ use ringmesh_test_support::websocket::{WebSocket, deflated, frame, request};
 use ringmesh_test_support::{Broker, Kind};
 use rustls::ClientConfig;
 
-/// The default for `STREAMS`.
+/// The number of handshakes, for both kinds of WebSocket together.
 const STREAMS: u64 = 600;
 
 struct Server {
@@ -117,16 +117,11 @@ fn play(mut stream: impl Read + Write, writes: &[&[u8]]) {
     let _ = writes.and_then(|()| stream.read_to_end(&mut Vec::new()));
 }
 
-fn environment(name: &str, default: u64) -> u64 {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
-}
-
 #[test]
 fn malformed_handshakes_do_not_affect_the_server() {
-    let seed = environment("SEED", 0);
     for websocket in ["ws", "wss"] {
         let server = Server::start(2, websocket);
-        for number in seed..seed + environment("STREAMS", STREAMS) / 2 {
+        for number in ringmesh_ring::sim::seeds(0..STREAMS / 2) {
             let mut random = fastrand::Rng::with_seed(number);
             let random = &mut random;
             let listener = if random.bool() { Listener::Client } else { Listener::WebSocket };
@@ -141,7 +136,7 @@ fn malformed_handshakes_do_not_affect_the_server() {
                 }
                 _ => upgrade(stream),
             }
-            assert!(!server.broker.log().contains("panicked"), "SEED={number}");
+            assert!(!server.broker.log().contains("panicked"), "SEEDS={number}");
         }
         server.serves();
     }

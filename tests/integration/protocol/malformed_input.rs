@@ -1,7 +1,7 @@
 //! Soak test of the client listener: malformed input causes no crash or leak.
 //!
 //! Each seed generates one connection's input: mutated protocol fragments or random bytes.
-//! `STREAMS=n` sets the number of seeds; `SHARDS=2 FIRST=n STREAMS=m` replays a range.
+//! `SHARDS=2 SEEDS=from..to` replays a range.
 
 #![allow(clippy::print_stderr, reason = "long runs report progress")]
 
@@ -14,13 +14,13 @@ use ringmesh_test_support::soak::{for_each_shard_count, soak};
 use ringmesh_test_support::{Broker, Kind, TIMEOUT, poll};
 use serde_json::Value;
 
-/// The default for `STREAMS`.
+/// The number of seeds, unless `SEEDS` is set.
 const DEFAULT_STREAMS: u64 = 6_000;
 /// The maximum length of a stream of fragments; random streams are shorter.
 const STREAM_BYTES_MAX: usize = 24 << 10;
 #[test]
 fn malformed_input_causes_no_crash_or_leak() {
-    for_each_shard_count(DEFAULT_STREAMS, &[1, 2, 4], play);
+    for_each_shard_count(ringmesh_ring::sim::seeds(0..DEFAULT_STREAMS), &[1, 2, 4], play);
 }
 
 /// Runs a range of seeds against one broker.

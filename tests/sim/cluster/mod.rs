@@ -1,7 +1,7 @@
 //! Cluster simulation: after any faults the mesh recovers and all clients share one subject space.
 //!
-//! A failure prints its seed; `SEED=n cargo test -p ringmesh-sim NAME` replays it.
-//! `CLUSTER_SIM_SEEDS=0..1000` runs a range and lists all failures, and `CLUSTER_SIM_NODES=3..41`
+//! A failure prints its seed; `SEEDS=n cargo test -p ringmesh-sim NAME` replays it.
+//! `SEEDS=0..1000` runs a range and lists all failures, and `CLUSTER_SIM_NODES=3..41`
 //! sets the cluster size. Ranges are half-open.
 
 #![allow(clippy::print_stderr, reason = "a failure names its seed")]
@@ -23,6 +23,7 @@ use std::ops::Range;
 use std::panic::catch_unwind;
 
 use plan::{Plan, Stats};
+use ringmesh_ring::sim::seeds;
 use ringmesh_test_support::OnPanic;
 use scenarios::play;
 
@@ -31,17 +32,7 @@ fn replay_hint(name: &'static str, seed: u64) -> OnPanic<impl Fn() -> String> {
     OnPanic(move || {
         let key = "CLUSTER_SIM_NODES";
         let nodes = std::env::var(key).map(|nodes| format!("{key}={nodes} "));
-        format!("{}SEED={seed} cargo test -p ringmesh-sim {name}", nodes.unwrap_or_default())
-    })
-}
-
-/// Parses a range from the environment: `3..8`, or `3` for a single value.
-pub fn range(key: &str) -> Option<Range<u64>> {
-    let text = std::env::var(key).ok()?;
-    let number = |text: &str| text.parse::<u64>().unwrap();
-    Some(match text.split_once("..") {
-        Some((from, to)) => number(from)..number(to),
-        None => number(&text)..number(&text) + 1,
+        format!("{}SEEDS={seed} cargo test -p ringmesh-sim {name}", nodes.unwrap_or_default())
     })
 }
 
@@ -51,23 +42,8 @@ fn run_seeds(name: &'static str, usual: Range<u64>, plan: fn(u64) -> Plan) -> St
         let _hint = replay_hint(name, seed);
         play(&plan(seed))
     };
-    if let Some(seeds) = range("SEED") {
-        let mut sum = Stats::default();
-        seeds.for_each(|seed| {
-            let found = play(seed);
-            eprintln!("{found:?}");
-            sum.merge(&found);
-        });
-        return sum;
-    }
-    let Some(seeds) = range("CLUSTER_SIM_SEEDS") else {
-        let mut sum = Stats::default();
-        usual.for_each(|seed| sum.merge(&play(seed)));
-        eprintln!("{name}: {sum:?}");
-        return sum;
-    };
     let (mut sum, mut failed) = (Stats::default(), Vec::new());
-    for seed in seeds {
+    for seed in seeds(usual) {
         match catch_unwind(|| play(seed)) {
             Ok(found) => sum.merge(&found),
             Err(_panic) => failed.push(seed),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringmesh_ring::sim::Rng;
+use ringmesh_ring::sim::{Rng, range_variable};
 use ringmesh_transport::Mode;
 
 /// The number of servers in the largest clusters.
@@ -43,7 +43,7 @@ impl Plan {
         let mut rng = Rng::new(seed).fork(label);
         // Most clusters are small, and some are large.
         let (least, most) = if seed.is_multiple_of(64) { (12, NODES_MAX) } else { nodes };
-        let nodes = match super::range("CLUSTER_SIM_NODES") {
+        let nodes = match range_variable("CLUSTER_SIM_NODES") {
             Some(requested) => {
                 let [least, most] = [requested.start, requested.end - 1]
                     .map(|count| usize::try_from(count).unwrap());

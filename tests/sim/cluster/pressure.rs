@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use ringmesh_base::stats::Counters;
 use ringmesh_ring::Time;
-use ringmesh_ring::sim::{Peer, Rng, SimOptions};
+use ringmesh_ring::sim::{Peer, Rng, SimOptions, chosen_seeds, seeds};
 use ringmesh_transport::Mode;
 
 use super::harness::Cluster;
 use super::plan::Shape;
-use super::{range, replay_hint};
+use super::replay_hint;
 use crate::wire::{self, ServerOp};
 
 const MAX_PENDING: usize = 512 << 10;
@@ -209,24 +209,24 @@ fn run_beside_slow_recipients(seed: u64) -> Counters {
 
 #[test]
 fn a_recipient_that_keeps_up_does_not_wait_for_one_that_lags() {
-    let seeds = range("SEED");
+    let chosen = chosen_seeds();
     let mut sum = Counters::default();
-    for seed in seeds.clone().unwrap_or(0..30) {
+    for seed in seeds(0..30) {
         let _hint = replay_hint("a_recipient_that_keeps_up_does_not_wait_for_one_that_lags", seed);
         sum.merge(&run_beside_slow_recipients(seed));
     }
     let outcomes = [sum.stalled_clients, sum.slow_consumers_clients];
-    assert!(seeds.is_some() || !outcomes.contains(&0), "paused, closed: {outcomes:?}");
+    assert!(chosen.is_some() || !outcomes.contains(&0), "paused, closed: {outcomes:?}");
 }
 
 #[test]
 fn a_producer_whose_recipients_are_all_slower_loses_nothing() {
-    run_with_only_slow_recipients(range("SEED").unwrap_or(0..10));
+    run_with_only_slow_recipients(seeds(0..10));
 }
 
 #[test]
 fn a_full_link_slows_only_the_publishers_that_fill_it() {
-    for seed in range("SEED").unwrap_or(0..10) {
+    for seed in seeds(0..10) {
         let _hint = replay_hint("a_full_link_slows_only_the_publishers_that_fill_it", seed);
         run_with_a_cut_route(seed);
     }

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ringmesh_base::stats::Counters;
-use ringmesh_ring::sim::{Faults, Peer, Rng, SimOptions};
+use ringmesh_ring::sim::{Faults, Peer, Rng, SimOptions, chosen_seeds};
 use ringmesh_transport::Mode;
 
 use super::harness::Cluster;
 use super::plan::{Plan, Shape};
-use super::{range, replay_hint};
+use super::replay_hint;
 use crate::wire::{self, ServerOp};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -246,7 +246,7 @@ fn outlast_faults(seed: u64) -> u64 {
 }
 
 fn run_seeds(usual: std::ops::Range<u64>) {
-    let chosen = range("SEED").or_else(|| range("CLUSTER_SIM_SEEDS"));
+    let chosen = chosen_seeds();
     let run = |seed| {
         let _hint = replay_hint("faults_within_the_window_lose_nothing", seed);
         outlast_faults(seed)

@@ -1,7 +1,7 @@
 //! Arbitrary client input: the server survives, sends only documented responses regardless of
 //! fragmentation, and leaks nothing.
 //!
-//! `STREAMS=n` sets the number of inputs and `SEED=n` the first seed. A failure prints its seed.
+//! Each seed is one input, and `SEEDS=from..to` selects them. A failure prints its seed.
 
 #![allow(clippy::print_stderr, reason = "a failure names its seed")]
 
@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ringmesh_base::report::ReportRequest;
-use ringmesh_ring::sim::{Faults, SimOptions};
+use ringmesh_ring::sim::{Faults, SimOptions, seeds};
 use ringmesh_shard::ShardCommand;
 use ringmesh_test_support::OnPanic;
 
@@ -29,10 +29,8 @@ const MAX_PAYLOAD: u32 = 12_000;
 
 #[test]
 fn responses_match_the_model_for_any_input_fragmentation() {
-    let number = |key, usual| {
-        std::env::var(key).map_or(usual, |text| text.parse::<u64>().expect("a number"))
-    };
-    let (first, count) = (number("SEED", 0), number("STREAMS", 10_000));
+    let seeds = seeds(0..10_000);
+    let (first, count) = (seeds.start, seeds.end - seeds.start);
     let mut tally = Tally::default();
     for from in (first..first + count).step_by(usize::try_from(STREAMS_PER_SERVER).unwrap()) {
         let to = (first + count).min(from + STREAMS_PER_SERVER);
@@ -142,5 +140,5 @@ fn check_no_leaks(server: &mut Server) {
 
 /// Prints the replay command if the test fails.
 fn replay_hint(number: u64) -> OnPanic<impl Fn() -> String> {
-    OnPanic(move || format!("SEED={number} STREAMS=1 cargo test -p ringmesh-sim input::"))
+    OnPanic(move || format!("SEEDS={number} cargo test -p ringmesh-sim input::"))
 }

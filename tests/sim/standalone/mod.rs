@@ -1,7 +1,7 @@
 //! Single-server simulation: the guarantees of core NATS hold for many clients under faults.
 //!
-//! A failure prints its seed; `SEED=n cargo test -p ringmesh-sim NAME` replays it. `SEEDS=n` sets
-//! the number of seeds.
+//! A failure prints its seed; `SEEDS=n cargo test -p ringmesh-sim NAME` replays it.
+//! `SEEDS=0..1000` runs a range.
 
 #![allow(clippy::print_stderr, reason = "a failure names its seed")]
 
@@ -13,29 +13,25 @@ mod workload;
 
 use std::ops::Range;
 
+use ringmesh_ring::sim::{chosen_seeds, seeds};
 use ringmesh_test_support::OnPanic;
 use workload::{Kind, Stats, play};
 
 /// Prints the replay command if the test fails.
 fn replay_hint(name: &'static str, seed: u64) -> OnPanic<impl Fn() -> String> {
-    OnPanic(move || format!("SEED={seed} cargo test -p ringmesh-sim {name}"))
+    OnPanic(move || format!("SEEDS={seed} cargo test -p ringmesh-sim {name}"))
 }
 
-/// Runs the seeds and returns their combined statistics; `None` when replaying a single seed.
+/// Runs the seeds and returns their combined statistics; `None` if `SEEDS` has chosen them.
 fn run_seeds(name: &'static str, kind: Kind, usual: Range<u64>) -> Option<Stats> {
-    let number = |key| std::env::var(key).ok().map(|text| text.parse::<u64>().unwrap());
     let play = |seed| {
         let _hint = replay_hint(name, seed);
         play(kind, seed)
     };
-    if let Some(seed) = number("SEED") {
-        eprintln!("{:?}", play(seed));
-        return None;
-    }
     let mut sum = Stats::default();
-    number("SEEDS").map_or(usual, |count| 0..count).for_each(|seed| sum.merge(&play(seed)));
+    seeds(usual).for_each(|seed| sum.merge(&play(seed)));
     eprintln!("{name}: {sum:?}");
-    Some(sum)
+    chosen_seeds().is_none().then_some(sum)
 }
 
 #[test]

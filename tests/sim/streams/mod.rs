@@ -3,7 +3,7 @@
 //! A run has a few rounds. In each, clients work while faults strike; then the faults stop, the
 //! servers must become healthy, and everything that they store is compared with the model.
 //!
-//! `STREAM_SIM_SEEDS=0..1000` runs a range and lists all failures. `SEED=7` replays one, and
+//! `SEEDS=0..1000` runs a range and lists all failures. `SEEDS=7` replays one, and
 //! prints its faults, requests, responses and server logs. `STREAM_SIM_FAULTS=Pause,Scale` allows
 //! only those faults, and `STREAM_SIM_EXTRA=Workers` gives every seed that [workload](Extra).
 
@@ -33,10 +33,11 @@ use std::any::Any;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use ringmesh_ring::sim::{is_replay, seeds};
+
 use self::nemesis::Fault;
 use self::plan::{Extra, PathFilter, Plan};
 use self::world::{Coverage, World};
-use crate::cluster::range;
 
 #[test]
 fn a_standalone_server_keeps_its_promises() {
@@ -93,16 +94,16 @@ fn ignoring_any_class_of_fsync_is_detected() {
 
 /// Runs the seeds that the environment selects, or else the usual ones.
 fn run_seeds(name: &str, usual: Range<u64>, plan: fn(u64) -> Plan) {
-    if let Some(seeds) = range("SEED") {
-        return seeds.for_each(|seed| log::printing(|| drop(World::run(&plan(seed)))));
+    if is_replay() {
+        return seeds(usual).for_each(|seed| log::printing(|| drop(World::run(&plan(seed)))));
     }
     let (mut coverage, mut failures) = (Coverage::default(), Vec::new());
-    for seed in range("STREAM_SIM_SEEDS").unwrap_or(usual) {
+    for seed in seeds(usual) {
         match try_run(&plan(seed)) {
             Ok(covered) => coverage.merge(covered),
             Err(error) => {
-                eprintln!("replay: SEED={seed} cargo test -p ringmesh-sim {name} -- --nocapture");
-                failures.push(format!("SEED={seed}: {error:.300}"));
+                eprintln!("replay: SEEDS={seed} cargo test -p ringmesh-sim {name} -- --nocapture");
+                failures.push(format!("SEEDS={seed}: {error:.300}"));
             }
         }
     }

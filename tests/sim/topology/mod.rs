@@ -2,7 +2,7 @@
 //! leave while messages are under way.
 //!
 //! No link fails, so a plain subscriber must get each message exactly once, under the subject that
-//! it subscribed to. `TOPOLOGY_SIM_SEEDS=0..1000` runs a range, and `SEED=7` replays one,
+//! it subscribed to. `SEEDS=0..1000` runs a range, and `SEEDS=7` replays one,
 //! with the servers' logs.
 
 mod clients;
@@ -10,12 +10,11 @@ mod network;
 
 use std::time::Duration;
 
-use ringmesh_ring::sim::Rng;
+use ringmesh_ring::sim::{Rng, is_replay, seeds};
 use ringmesh_test_support::OnPanic;
 
 use self::clients::{Clients, Fault, Subscription, User};
 use self::network::{Network, Site};
-use crate::cluster::range;
 use crate::streams::log;
 
 /// Enough for interest or a burst of messages to cross every topology.
@@ -25,10 +24,10 @@ const BURST: usize = 24;
 
 #[test]
 fn subscribers_get_each_message_once_on_any_topology() {
-    let _log = range("SEED").map(|_| log::print());
-    for seed in range("SEED").or_else(|| range("TOPOLOGY_SIM_SEEDS")).unwrap_or(0..12) {
+    let _log = is_replay().then(log::print);
+    for seed in seeds(0..12) {
         let sites = Site::random(&mut Rng::new(seed));
-        let _hint = OnPanic(|| format!("SEED={seed} cargo test -p ringmesh-sim topology::"));
+        let _hint = OnPanic(|| format!("SEEDS={seed} cargo test -p ringmesh-sim topology::"));
         let faults = play(Network::start(seed, &sites, true));
         assert!(faults.is_empty(), "{} faults: {:#?}\n{sites:?}", faults.len(), faults.first());
     }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::print_stderr, reason = "long runs report progress")]
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::OnPanic;
@@ -11,11 +12,9 @@ const CONCURRENCY: u64 = 8;
 /// Tolerated growth in bytes, for buffer pools and allocator fragmentation.
 const MEMORY_SLACK: u64 = 12 << 20;
 
-/// Splits the seeds evenly among shard counts. `STREAMS`, `FIRST` and `SHARDS` override the number
-/// of seeds, the first seed and the shard count.
-pub fn for_each_shard_count(usual: u64, shards: &[u8], play: impl Fn(u8, u64, u64)) {
-    let streams = number("STREAMS").unwrap_or(usual);
-    let first = number("FIRST").unwrap_or(0);
+/// Splits the seeds evenly among shard counts. `SHARDS` gives all of them to one shard count.
+pub fn for_each_shard_count(seeds: Range<u64>, shards: &[u8], play: impl Fn(u8, u64, u64)) {
+    let (first, streams) = (seeds.start, seeds.end - seeds.start);
     if let Some(shards) = number("SHARDS") {
         return play(u8::try_from(shards).unwrap(), first, streams);
     }
@@ -64,7 +63,7 @@ fn soak_part(from: u64, count: u64, one: &(impl Fn(u64) + Sync)) {
                     if number >= from + count {
                         return;
                     }
-                    let _blame = OnPanic(|| format!("failed at FIRST={number}"));
+                    let _blame = OnPanic(|| format!("failed at SEEDS={number}"));
                     one(number);
                 }
             });

@@ -245,14 +245,10 @@ fn universe() -> Vec<String> {
     all
 }
 
-/// `PERMISSION_CASES=1000000` sets the number of cases, `SEED` the first one.
 #[test]
 fn trie_matches_the_reference_model() {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let cases = number("PERMISSION_CASES").unwrap_or(5_000);
-    let first = number("SEED").unwrap_or(0);
     let universe = universe();
-    for seed in first..first + cases {
+    for seed in ringmesh_ring::sim::seeds(0..5_000) {
         let random = &mut fastrand::Rng::with_seed(seed);
         let rules = Lists { allow: entries(random), deny: entries(random) };
         let queue = *random.choice(&[None, Some("q"), Some("s")]).unwrap();

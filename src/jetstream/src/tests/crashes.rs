@@ -8,7 +8,6 @@ use ringmesh_auth::account::{Accounts, GLOBAL};
 use ringmesh_ring::sim::{DiskFaults, Faults, Rng, SimOptions, SimWorld};
 
 use super::process::Process;
-use super::seeds;
 
 #[test]
 fn recovered_streams_attach_to_an_account_that_is_added_later() {
@@ -34,7 +33,7 @@ fn recovered_streams_attach_to_an_account_that_is_added_later() {
 #[test]
 fn uncommitted_messages_are_never_delivered() {
     let mut delivered = 0;
-    for seed in 0..seeds() {
+    for seed in ringmesh_ring::sim::seeds(0..40) {
         let mut rng = Rng::new(seed).fork("deliveries");
         let disk = DiskFaults { latency_max: Duration::from_millis(1), ..DiskFaults::NONE };
         let faults = Faults { disk, ..Faults::NONE };
@@ -123,7 +122,7 @@ fn an_expired_pull_request_receives_nothing() {
 #[test]
 fn batches_are_atomic_across_crashes() {
     let mut found = BTreeMap::new();
-    for seed in 0..seeds() {
+    for seed in ringmesh_ring::sim::seeds(0..40) {
         let mut rng = Rng::new(seed).fork("batches");
         let latency_max = Duration::from_micros(500);
         let disk = DiskFaults { latency_max, ..DiskFaults::NONE };
@@ -163,5 +162,8 @@ fn batches_are_atomic_across_crashes() {
     }
     let seqs: Vec<u64> = found.into_keys().collect();
     assert!(seqs.iter().all(|seq| *seq != 3), "{seqs:?}");
-    assert!(seeds() < 40 || seqs == [0, 1, 2, 4, 5, 6], "both happen: {seqs:?}");
+    assert!(
+        ringmesh_ring::sim::seeds(0..40).count() < 40 || seqs == [0, 1, 2, 4, 5, 6],
+        "both happen: {seqs:?}"
+    );
 }

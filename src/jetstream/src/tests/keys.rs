@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ringmesh_ring::sim::Rng;
 use serde_json::{Value, json};
 
-use super::{SECOND, Server, run_seeds, seeds};
+use super::{SECOND, Server, run_seeds};
 use crate::backup::archive::ConsumerState;
 
 const HOUR: u64 = 3600 * SECOND;
@@ -128,7 +128,7 @@ fn run(seed: u64) {
 
 #[test]
 fn deliveries_follow_the_model_across_removals_and_restarts() {
-    run_seeds(seeds() / 4, run);
+    run_seeds(0..10, run);
 }
 
 #[test]

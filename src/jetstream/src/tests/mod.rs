@@ -34,16 +34,11 @@ use self::process::Process;
 
 const SECOND: u64 = 1_000_000_000;
 
-/// The number of seeds; override with `JETSTREAM_SEEDS`.
-fn seeds() -> u64 {
-    std::env::var("JETSTREAM_SEEDS").map_or(40, |seeds| seeds.parse().expect("a number"))
-}
-
 /// Runs a scenario with each seed and reports the one that fails.
-fn run_seeds(seeds: u64, scenario: fn(u64)) {
-    for seed in 0..seeds {
+fn run_seeds(usual: std::ops::Range<u64>, scenario: fn(u64)) {
+    for seed in ringmesh_ring::sim::seeds(usual) {
         let played = std::panic::catch_unwind(|| scenario(seed));
-        assert!(played.is_ok(), "seed {seed} fails");
+        assert!(played.is_ok(), "replay with SEEDS={seed}");
     }
 }
 

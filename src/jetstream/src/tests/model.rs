@@ -13,7 +13,7 @@ use ringmesh_ring::sim::{DiskFaults, Faults, Rng, SimOptions, SimWorld};
 use serde_json::json;
 
 use super::process::Process;
-use super::{SECOND, run_seeds, seeds};
+use super::{SECOND, run_seeds};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Messages {
@@ -209,5 +209,5 @@ fn run(seed: u64) {
 
 #[test]
 fn confirmed_messages_and_acknowledgements_survive_any_crash() {
-    run_seeds(seeds(), run);
+    run_seeds(0..40, run);
 }

@@ -151,7 +151,7 @@ fn run(seed: u64) {
 
 #[test]
 fn redeliveries_follow_the_model_across_restarts() {
-    run_seeds(seeds() / 5, run);
+    run_seeds(0..8, run);
 }
 
 #[test]

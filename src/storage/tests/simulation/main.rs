@@ -2,7 +2,7 @@
 //!
 //! Two servers with tiny segments and caches replicate a few partitions through power loss, torn
 //! writes, full disks, bit flips, rollbacks, interrupted snapshots and shard count changes.
-//! `STORAGE_SEEDS=5000` sets the number of seeds, and `SEED=7` replays one.
+//! `SEEDS=0..5000` runs more seeds, and `SEEDS=7` replays one.
 
 #![expect(clippy::print_stderr, reason = "the test harness shows it after a failure")]
 
@@ -24,10 +24,10 @@ type PathFilter = fn(&Path) -> bool;
 
 #[test]
 fn committed_state_survives_every_fault() {
-    run(seeds());
+    run(ringmesh_ring::sim::seeds(0..100));
     let counts = coverage::take();
     let is_complete = coverage::EXPECTED.iter().all(|name| counts.get(name) > Some(&0));
-    assert!(is_complete || seeds().count() < 100, "{counts:?}");
+    assert!(is_complete || ringmesh_ring::sim::seeds(0..100).count() < 100, "{counts:?}");
     eprintln!("{counts:?}");
 }
 
@@ -54,21 +54,13 @@ fn ignoring_any_class_of_fsync_is_detected() {
 
 fn run(seeds: Range<u64>) {
     let failed: Vec<u64> = seeds.filter(|seed| fails(*seed, |_| false)).take(10).collect();
-    assert!(failed.is_empty(), "replay with SEED=n, for n in {failed:?}");
+    assert!(failed.is_empty(), "replay with SEEDS=n, for n in {failed:?}");
 }
 
 fn fails(seed: u64, is_ignored: PathFilter) -> bool {
     // Shown only if the test fails or runs uncaptured.
     eprintln!("seed {seed}");
     catch_unwind(|| World::run(seed, is_ignored)).is_err()
-}
-
-fn seeds() -> Range<u64> {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
-    match (number("SEED"), number("STORAGE_SEEDS")) {
-        (Some(first), count) => first..first + count.unwrap_or(1),
-        (None, count) => 0..count.unwrap_or(100),
-    }
 }
 
 /// The kind of data in a file.

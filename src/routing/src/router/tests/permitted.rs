@@ -131,13 +131,9 @@ impl Model {
     }
 }
 
-/// `PERMISSION_CASES=100000` sets the number of cases, `SEED` the first one.
 #[test]
 fn cached_permissions_match_the_model() {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let cases = number("PERMISSION_CASES").unwrap_or(100);
-    let first = number("SEED").unwrap_or(0);
-    for seed in first..first + cases {
+    for seed in ringmesh_ring::sim::seeds(0..100) {
         let random = &mut fastrand::Rng::with_seed(seed);
         let mut model = Model::new(random);
         let subjects: Vec<String> = (0..8).map(|_| entry(random, &["a", "b", "c", ""])).collect();

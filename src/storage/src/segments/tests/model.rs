@@ -31,12 +31,9 @@ struct Run {
 
 #[test]
 fn segments_match_the_model() {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let seeds = number("SEED")
-        .map_or_else(|| 0..number("SEGMENT_SEEDS").unwrap_or(40), |seed| seed..seed + 1);
-    for seed in seeds {
+    for seed in ringmesh_ring::sim::seeds(0..40) {
         let result = std::panic::catch_unwind(|| Run::new(seed).run());
-        assert!(result.is_ok(), "replay with SEED={seed}");
+        assert!(result.is_ok(), "replay with SEEDS={seed}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Logs of Raft followers through crashes, against a model. `WAL_SEEDS` sets the number of seeds.
+//! Logs of Raft followers through crashes, against a model.
 
 use std::collections::BTreeMap;
 use std::panic::catch_unwind;
@@ -44,8 +44,8 @@ struct World {
 
 #[test]
 fn durable_writes_survive_crashes() {
-    let seeds = std::env::var("WAL_SEEDS").map_or(60, |text| text.parse().unwrap());
-    let failed: Vec<_> = (0..seeds).filter(|seed| fails(*seed, |_| false)).take(3).collect();
+    let seeds = ringmesh_ring::sim::seeds(0..60);
+    let failed: Vec<_> = seeds.filter(|seed| fails(*seed, |_| false)).take(3).collect();
     assert!(failed.is_empty(), "{failed:?}");
 }
 

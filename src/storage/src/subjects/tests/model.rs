@@ -1,4 +1,4 @@
-//! Random operations and faults against a model. `SUBJECT_SEEDS=500` runs more of them.
+//! Random operations and faults against a model. `SEEDS=0..500` runs more of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -42,8 +42,7 @@ struct Simulation {
 
 #[test]
 fn the_index_agrees_with_a_model_under_faults() {
-    let seeds = std::env::var("SUBJECT_SEEDS").map_or(6, |text| text.parse().unwrap());
-    for seed in 0..seeds {
+    for seed in ringmesh_ring::sim::seeds(0..6) {
         let result = std::panic::catch_unwind(|| Simulation::new(seed).run());
         assert!(result.is_ok(), "seed {seed}");
     }
