@@ -7,10 +7,12 @@
 extern crate self as libfuzzer_sys;
 extern crate self as ringmesh_fuzz;
 
+mod client;
 mod cluster;
 mod erasure;
 mod fuzz_targets;
 mod input;
+mod process;
 mod routing;
 mod server;
 mod standalone;

@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, VecDeque};
 use ringmesh_ring::sim::Peer;
 
 use super::history::History;
-use crate::wire::{self, ServerOp};
+use crate::client::Connection;
+use crate::wire::ServerOp;
 
 pub struct Client {
     pub id: usize,
     /// The index of its server.
     pub node: usize,
-    pub peer: Peer,
+    pub peer: Connection,
     /// Its server, or its connection, is gone.
     pub is_closed: bool,
-    unread: Vec<u8>,
     /// Outstanding PINGs, each with the subscribes and unsubscribes that its PONG confirms.
     pings: VecDeque<(Vec<usize>, Vec<usize>)>,
     fresh: (Vec<usize>, Vec<usize>),
@@ -28,13 +28,13 @@ pub struct Client {
 
 impl Client {
     pub fn new(id: usize, node: usize, peer: Peer, has_barrier: bool) -> Self {
-        peer.send(b"CONNECT {\"verbose\":false,\"pedantic\":false,\"echo\":true}\r\n");
+        let peer = Connection::new(peer);
+        peer.connect(r#""verbose":false,"pedantic":false,"echo":true"#);
         Self {
             id,
             node,
             peer,
             is_closed: false,
-            unread: Vec::new(),
             pings: VecDeque::new(),
             fresh: (Vec::new(), Vec::new()),
             subs: BTreeMap::new(),
@@ -54,7 +54,7 @@ impl Client {
         self.subs.insert(self.sids, sub);
         self.fresh.0.push(sub);
         let group = queue.map_or_else(String::new, |queue| format!(" {queue}"));
-        self.peer.send(format!("SUB {filter}{group} {}\r\n", self.sids).as_bytes());
+        self.peer.subscribe(&format!("{filter}{group}"), self.sids);
     }
 
     /// Removes one of its subscriptions.
@@ -64,7 +64,7 @@ impl Client {
         let Some((sid, sub)) = live.get(at % live.len().max(1)) else { return };
         history.subs[*sub].ended_at = Some(history.tick());
         self.fresh.1.push(*sub);
-        self.peer.send(format!("UNSUB {sid}\r\n").as_bytes());
+        self.peer.unsubscribe(sid, None);
     }
 
     pub fn publish(&mut self, history: &mut History, subject: &str, padding: usize) {
@@ -72,7 +72,7 @@ impl Client {
         history.publish(self.id, self.published, subject);
         let mut payload = format!("{} {} ", self.id, self.published);
         payload.extend(std::iter::repeat_n('x', padding));
-        self.peer.send(format!("PUB {subject} {}\r\n{payload}\r\n", payload.len()).as_bytes());
+        self.peer.publish(subject, None, None, payload.as_bytes());
     }
 
     pub fn ping(&mut self) {
@@ -85,10 +85,7 @@ impl Client {
         if self.is_closed {
             return;
         }
-        let mut fresh = self.peer.take();
-        let mut bytes = std::mem::take(&mut self.unread);
-        bytes.append(&mut fresh);
-        self.unread = wire::for_each_op(bytes, |op| self.on_op(history, op));
+        self.peer.receive().ops().for_each(|op| self.on_op(history, &op));
         if self.peer.ended().is_some() {
             self.leave(history);
         }
@@ -101,8 +98,7 @@ impl Client {
 
     fn on_op(&mut self, history: &mut History, op: &ServerOp<'_>) {
         match op {
-            ServerOp::Info(_) | ServerOp::Ok => {}
-            ServerOp::Ping => self.peer.send(b"PONG\r\n"),
+            ServerOp::Info(_) | ServerOp::Ok | ServerOp::Ping => {}
             ServerOp::Pong => self.on_pong(history),
             ServerOp::Error(text) => {
                 let is_stale = text.starts_with("Stale Connection");

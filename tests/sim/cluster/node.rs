@@ -1,4 +1,4 @@
-//! Simulation nodes: shards, and a mesh driver that replaces each server's control thread.
+//! A mesh driver that replaces each server's control thread.
 
 use std::io;
 use std::sync::Arc;
@@ -11,9 +11,8 @@ use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ShardId;
 use ringmesh_conn::route::{RouteCommand, RouteEvent};
 use ringmesh_mesh::{Event, Mesh, Task};
-use ringmesh_ring::sim::{Node, SimRing};
+use ringmesh_ring::sim::SimRing;
 use ringmesh_ring::{Doorbell, Ring};
-use ringmesh_shard::event_loop::Shard;
 use ringmesh_shard::{ShardCommand, ShardEvent};
 
 /// nats-server's RTT thresholds for `s2_auto`.
@@ -23,20 +22,6 @@ const THRESHOLDS: [Duration; 4] = [
     Duration::from_millis(50),
     Duration::from_millis(100),
 ];
-
-pub enum SimNode {
-    Shard(Box<Shard<SimRing>>),
-    Control(Box<ControlLoop>),
-}
-
-impl Node for SimNode {
-    fn turn(&mut self) -> io::Result<()> {
-        match self {
-            Self::Shard(shard) => shard.turn(Duration::MAX),
-            Self::Control(control) => control.turn(),
-        }
-    }
-}
 
 /// The command channel and doorbell of each shard.
 #[derive(Clone)]

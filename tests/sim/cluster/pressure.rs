@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use ringmesh_base::stats::Counters;
 use ringmesh_ring::Time;
-use ringmesh_ring::sim::{Peer, Rng, SimOptions, chosen_seeds, seeds};
+use ringmesh_ring::sim::{Rng, SimOptions, chosen_seeds, seeds};
 use ringmesh_transport::Mode;
 
 use super::harness::Cluster;
 use super::plan::Shape;
 use super::replay_hint;
-use crate::wire::{self, ServerOp};
+use crate::client::Connection;
+use crate::wire::ServerOp;
 
 const MAX_PENDING: usize = 512 << 10;
 const ROUTE_MAX_PENDING: usize = 2 << 20;
@@ -23,10 +24,9 @@ const DELAY_MAX: Duration = Duration::from_millis(3);
 
 /// A subscriber of one subject.
 struct Reader {
-    peer: Peer,
+    peer: Connection,
     /// `None` if it reads at once.
     rate: Option<usize>,
-    unread: Vec<u8>,
     received: usize,
     longest_delay: Duration,
 }
@@ -66,18 +66,18 @@ impl World {
     }
 
     /// Connects to a random shard of one of the first `nodes` servers.
-    fn connect(&mut self, nodes: usize) -> Peer {
+    fn connect(&mut self, nodes: usize) -> Connection {
         let node = self.rng.below(nodes);
         self.connect_to(node)
     }
 
-    fn connect_to(&mut self, node: usize) -> Peer {
+    fn connect_to(&mut self, node: usize) -> Connection {
         let address = self.cluster.client_address(node);
         for _ in 0..self.rng.below(3) {
             self.cluster.sim.world().dial(address).finish();
         }
-        let peer = self.cluster.sim.world().dial(address);
-        peer.send(b"CONNECT {\"verbose\":false}\r\n");
+        let peer = Connection::dial(self.cluster.sim.world(), address);
+        peer.connect(r#""verbose":false"#);
         peer
     }
 
@@ -89,25 +89,17 @@ impl World {
 
     fn subscribe_at(&mut self, node: usize, interest: &str, rate: Option<usize>) -> usize {
         let peer = self.connect_to(node);
-        peer.send(format!("SUB {interest} 1\r\n").as_bytes());
+        peer.subscribe(interest, 1);
         self.cluster.run_for(STEP);
-        let unread = Vec::new();
-        self.readers.push(Reader {
-            peer,
-            rate,
-            unread,
-            received: 0,
-            longest_delay: Duration::ZERO,
-        });
+        self.readers.push(Reader { peer, rate, received: 0, longest_delay: Duration::ZERO });
         self.readers.len() - 1
     }
 
     /// Publishes a message that says when it was written.
-    fn publish(&self, publisher: &Peer, subject: &str, len: usize) {
+    fn publish(&self, publisher: &Connection, subject: &str, len: usize) {
         let mut payload = self.cluster.now().nanos().to_le_bytes().to_vec();
         payload.resize(len, 0);
-        publisher
-            .send(&[format!("PUB {subject} {len}\r\n").as_bytes(), &payload, b"\r\n"].concat());
+        publisher.publish(subject, None, None, &payload);
     }
 
     fn step(&mut self) {
@@ -117,8 +109,7 @@ impl World {
         self.cluster.run_for(STEP);
         let now = self.cluster.now();
         for reader in &mut self.readers {
-            reader.unread.append(&mut reader.peer.take());
-            reader.unread = wire::for_each_op(std::mem::take(&mut reader.unread), |op| {
+            reader.peer.receive().ops().for_each(|op| {
                 if let ServerOp::Message(message) = op {
                     let sent = u64::from_le_bytes(*message.payload.first_chunk().unwrap());
                     reader.longest_delay = reader.longest_delay.max(now - Time::from_nanos(sent));
@@ -139,7 +130,7 @@ impl World {
 
 /// A publisher of bulk data for slow subscribers.
 struct Source {
-    peer: Peer,
+    peer: Connection,
     len: usize,
     per_step: usize,
     /// A subscriber that keeps up, and the steps between its ticks; `None` if it gets the bulk

@@ -6,7 +6,6 @@ use ringmesh_ring::sim::{Peer, SimOptions};
 use ringmesh_transport::Mode;
 
 use super::harness::Cluster;
-use super::node::SimNode;
 use super::plan::Shape;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -67,10 +66,7 @@ fn route_waits_for_a_full_mailbox() {
     let subject = "s".repeat(400);
     peers[0].send(format!("PUB {subject} 0\r\n\r\n").repeat(MESSAGES).as_bytes());
     for _ in 0..500 {
-        let shards = cluster.sim.nodes().filter_map(|node| match node {
-            SimNode::Shard(shard) => Some(shard),
-            SimNode::Control(_) => None,
-        });
+        let shards = crate::process::shards(&mut cluster.sim);
         for (_, shard) in shards.enumerate().filter(|(at, _)| *at != 2 + stopped) {
             shard.turn(Duration::ZERO).unwrap();
         }

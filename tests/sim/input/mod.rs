@@ -9,14 +9,12 @@ mod generate;
 mod model;
 mod output;
 
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringmesh_base::report::ReportRequest;
 use ringmesh_ring::sim::{Faults, SimOptions, seeds};
-use ringmesh_shard::ShardCommand;
 use ringmesh_test_support::OnPanic;
 
+use crate::process;
 use crate::server::{Config, Server};
 use model::{Prediction, predict};
 use output::Output;
@@ -115,26 +113,12 @@ fn check(received: &Output, foreseen: &Prediction, stream: &str) {
 /// Checks that no connection or client state remains.
 #[track_caller]
 fn check_no_leaks(server: &mut Server) {
-    let reports = Arc::new(Mutex::new(Vec::new()));
-    for shard in ringmesh_base::ids::ShardId::first(server.shards) {
-        let reports = Arc::clone(&reports);
-        let response = Box::new(move |report| reports.lock().unwrap().push(report));
-        server.send(
-            shard,
-            ShardCommand::Report { request: ReportRequest::default(), respond: response },
-        );
-    }
-    let wanted = usize::from(server.shards);
-    server.run_until("every shard reports", || reports.lock().unwrap().len() == wanted);
-    for report in reports.lock().unwrap().iter() {
-        assert_eq!(report.connections_open, 0, "connections are open");
-        assert_eq!(report.subscriptions_open, 0, "subscriptions are left");
+    for report in server.reports() {
+        process::check_is_empty(&report);
         assert_eq!(report.sublist.subscriptions, 0, "filters are left");
-        assert_eq!(report.pending_bytes, 0, "bytes are queued");
-        assert_eq!(report.paused_publishers, 0, "publishers are held");
     }
-    for node in server.sim.nodes() {
-        assert_eq!(node.0.ring_mut().buffers_held(), 0, "receive buffers are held");
+    for shard in process::shards(&mut server.sim) {
+        assert_eq!(shard.ring_mut().buffers_held(), 0, "receive buffers are held");
     }
 }
 

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use ringmesh_ring::sim::{Peer, SimWorld};
+use ringmesh_ring::sim::SimWorld;
 
 use super::oracle::{ClientProfile, History, IDENTITY_LEN, Message, Timestamp, payload};
+use crate::client::Connection;
 use crate::server::Server;
 use crate::wire::{self, ServerOp};
 
@@ -38,7 +39,7 @@ pub struct ConnectOptions {
 
 pub struct Client {
     pub id: usize,
-    pub peer: Peer,
+    pub peer: Connection,
     pub behaviour: Behaviour,
     pub connect_options: ConnectOptions,
     /// The client id from INFO.
@@ -49,7 +50,6 @@ pub struct Client {
     /// It was still connected at the end of the run.
     pub has_stayed: bool,
     pub errors: Vec<String>,
-    unread: Vec<u8>,
     /// Outstanding PINGs: the send time and the number of `+OK` due before the PONG.
     pings: VecDeque<(Timestamp, usize)>,
     subs: BTreeMap<String, usize>,
@@ -80,7 +80,7 @@ impl Client {
         history.has_shards = server.shards > 1;
         Self {
             id: history.add_client(profile),
-            peer: world.dial(server.address),
+            peer: Connection::dial(world, server.address),
             behaviour,
             connect_options,
             cid: None,
@@ -88,7 +88,6 @@ impl Client {
             is_frozen: false,
             has_stayed: false,
             errors: Vec::new(),
-            unread: Vec::new(),
             pings: VecDeque::new(),
             subs: BTreeMap::new(),
             no_responders: BTreeMap::new(),
@@ -118,13 +117,13 @@ impl Client {
         let ConnectOptions { verbose, pedantic, no_echo, headers } = self.connect_options;
         let login =
             password.map_or_else(String::new, |pass| format!(r#","user":"sim","pass":"{pass}""#));
-        let line = format!(
-            "CONNECT {{\"verbose\":{verbose},\"pedantic\":{pedantic},\"echo\":{},\"headers\":{headers},\
-             \"no_responders\":{headers},\"protocol\":1,\"name\":\"c{}\"{login}}}\r\n",
+        let options = format!(
+            "\"verbose\":{verbose},\"pedantic\":{pedantic},\"echo\":{},\"headers\":{headers},\
+             \"no_responders\":{headers},\"protocol\":1,\"name\":\"c{}\"{login}",
             !no_echo, self.id
         );
         self.acknowledged();
-        self.peer.send(line.as_bytes());
+        self.peer.connect(&options);
     }
 
     /// Subscribes; a non-zero `max` auto-unsubscribes after that many messages.
@@ -161,7 +160,7 @@ impl Client {
         }
         history.end_sub(*sub);
         self.acknowledged();
-        self.peer.send(format!("UNSUB {}\r\n", history.subs[*sub].sid).as_bytes());
+        self.peer.unsubscribe(&history.subs[*sub].sid, None);
     }
 
     /// Publishes a message. Its id goes in the subject if the payload is too short for it.
@@ -181,20 +180,7 @@ impl Client {
         };
         let headers = if self.connect_options.headers { headers } else { None };
         let sent_at = history.tick();
-        let mut line = Vec::new();
-        let mut part = |text: &str| line.extend_from_slice(text.as_bytes());
-        part(if headers.is_some() { "HPUB " } else { "PUB " });
-        part(&subject);
-        part(" ");
-        reply.iter().for_each(|reply| part(&format!("{reply} ")));
-        let header_len = headers.map_or(0, <[u8]>::len);
-        if headers.is_some() {
-            part(&format!("{header_len} "));
-        }
-        part(&format!("{}\r\n", header_len + len));
-        line.extend_from_slice(headers.unwrap_or_default());
-        line.extend_from_slice(&payload(self.id, number, len));
-        line.extend_from_slice(b"\r\n");
+        self.peer.publish(&subject, reply, headers, &payload(self.id, number, len));
         let message = Message {
             subject,
             reply: reply.map(str::to_owned),
@@ -205,7 +191,6 @@ impl Client {
         };
         history.add_message(self.id, message);
         self.acknowledged();
-        self.peer.send(&line);
     }
 
     /// Sends a request that has no responders.
@@ -222,20 +207,14 @@ impl Client {
 
     /// Reads, handles and checks pending input.
     pub fn read(&mut self, history: &mut History) {
-        let mut fresh = self.peer.take();
-        if fresh.is_empty() {
-            return;
-        }
-        let mut bytes = std::mem::take(&mut self.unread);
-        bytes.append(&mut fresh);
-        self.unread = wire::for_each_op(bytes, |op| self.on_op(history, op));
+        self.peer.receive().ops().for_each(|op| self.on_op(history, &op));
     }
 
     fn on_op(&mut self, history: &mut History, op: &ServerOp<'_>) {
         match op {
             ServerOp::Info(json) => self.on_info(json),
             ServerOp::Ok => self.oks += 1,
-            ServerOp::Ping => self.peer.send(b"PONG\r\n"),
+            ServerOp::Ping => {}
             ServerOp::Pong => self.on_pong(history),
             ServerOp::Error(text) => self.errors.push((*text).to_owned()),
             ServerOp::Message(delivered) => self.on_message(history, delivered),

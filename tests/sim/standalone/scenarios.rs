@@ -81,17 +81,17 @@ impl Scenario {
     fn turn_only(&mut self, shard: usize, times: usize) {
         for _ in 0..times {
             self.server.sim.world().advance(Duration::from_millis(10));
-            self.server.sim.nodes().nth(shard).unwrap().0.turn(Duration::ZERO).unwrap();
+            self.server.shard(shard).turn(Duration::ZERO).unwrap();
         }
     }
 
     /// Runs only one shard until it has drained its input and sleeps.
     fn turn_to_sleep(&mut self, shard: usize) {
         self.turn_only(shard, 20);
-        let node = self.server.sim.nodes().nth(shard).unwrap();
-        let before = node.0.ring_mut().counters().sleeps;
-        while node.0.ring_mut().counters().sleeps == before {
-            node.0.turn(Duration::MAX).unwrap();
+        let node = self.server.shard(shard);
+        let before = node.ring_mut().counters().sleeps;
+        while node.ring_mut().counters().sleeps == before {
+            node.turn(Duration::MAX).unwrap();
         }
     }
 
@@ -269,7 +269,7 @@ fn full_mailbox_stalls_publishers_until_drained() {
     }
     // The other shard has no turn for two seconds.
     for _ in 0..200 {
-        scenario.server.sim.nodes().next().unwrap().0.turn(Duration::ZERO).unwrap();
+        scenario.server.shard(0).turn(Duration::ZERO).unwrap();
         scenario.server.sim.world().advance(Duration::from_millis(10));
     }
     let unsent: usize = publishers.iter().map(|at| scenario.clients[*at].peer.unsent()).sum();

@@ -2,19 +2,19 @@
 
 use std::net::SocketAddr;
 
-use ringmesh_ring::sim::{Peer, SimWorld};
+use ringmesh_ring::sim::SimWorld;
 
 use super::machine::Machine;
-use super::process::CLIENT_PORT;
-use crate::wire::{self, Delivered, ServerOp};
+use crate::client::Connection;
+use crate::process::CLIENT_PORT;
+use crate::wire::{Delivered, ServerOp};
 
 pub struct Client {
-    peer: Peer,
+    peer: Connection,
     pub server: usize,
     /// The id of the process that it has connected to.
     pub process: u64,
     inbox: String,
-    unread: Vec<u8>,
 }
 
 /// A message to publish.
@@ -48,12 +48,15 @@ impl Client {
     /// `None` if the server is down. `number` must be unique.
     pub fn connect(world: &SimWorld, to: &Machine, user: &str, number: u64) -> Option<Self> {
         let process = to.process.as_ref()?.id;
-        let (peer, inbox) =
-            (world.dial(SocketAddr::new(to.ip, CLIENT_PORT)), format!("_INBOX.{number}"));
+        let (peer, inbox) = (
+            Connection::dial(world, SocketAddr::new(to.ip, CLIENT_PORT)),
+            format!("_INBOX.{number}"),
+        );
         let options = r#""verbose":false,"headers":true,"no_responders":true"#;
         let login = format!(r#""user":"{user}","pass":"{user}""#);
-        peer.send(format!("CONNECT {{{options},{login}}}\r\nSUB {inbox}.* all\r\n").as_bytes());
-        Some(Self { peer, server: to.index, process, inbox, unread: Vec::new() })
+        peer.connect(&format!("{options},{login}"));
+        peer.subscribe(&format!("{inbox}.*"), "all");
+        Some(Self { peer, server: to.index, process, inbox })
     }
 
     pub fn is_closed(&self) -> bool {
@@ -62,16 +65,16 @@ impl Client {
 
     /// Subscribes without a way to read the messages, for the interest alone.
     pub fn subscribe(&self, filter: &str) {
-        self.peer.send(format!("SUB {filter} interest\r\n").as_bytes());
+        self.peer.subscribe(filter, "interest");
     }
 
     /// Subscribes to a subject, which a queue group may follow. Its messages carry `number`.
     pub fn listen(&self, number: usize, subject: &str) {
-        self.peer.send(format!("SUB {subject} {number}\r\n").as_bytes());
+        self.peer.subscribe(subject, number);
     }
 
     pub fn unsubscribe(&self, number: usize) {
-        self.peer.send(format!("UNSUB {number}\r\n").as_bytes());
+        self.peer.unsubscribe(number, None);
     }
 
     pub fn close(self) {
@@ -85,33 +88,24 @@ impl Client {
     /// A delivery has the subject of its message, so only its subscription identifies the request.
     pub fn pull(&self, number: usize, message: &Message) {
         let reply = format!("{}.pull.{number}", self.inbox);
-        self.peer.send(format!("SUB {reply} {number}\r\n").as_bytes());
+        self.peer.subscribe(&reply, number);
         self.publish(&reply, message);
     }
 
     pub fn publish(&self, reply: &str, Message { subject, headers, payload }: &Message) {
-        let head = if headers.is_empty() {
-            format!("PUB {subject} {reply} {}\r\n", payload.len())
-        } else {
-            let block = format!("NATS/1.0\r\n{headers}\r\n");
-            let (len, total) = (block.len(), block.len() + payload.len());
-            format!("HPUB {subject} {reply} {len} {total}\r\n{block}")
-        };
-        self.peer.send(&[head.as_bytes(), payload, b"\r\n"].concat());
+        let block = format!("NATS/1.0\r\n{headers}\r\n");
+        let block = (!headers.is_empty()).then_some(block.as_bytes());
+        self.peer.publish(subject, Some(reply), block, payload);
     }
 
     pub fn read(&mut self, responses: &mut Vec<Response>) {
-        let fresh = self.peer.take();
-        if fresh.is_empty() {
-            return;
+        for op in self.peer.receive().ops() {
+            match op {
+                ServerOp::Message(message) => responses.push(Response::new(&message)),
+                ServerOp::Error(text) => assert!(text.contains("Timeout"), "a client gets {text}"),
+                ServerOp::Info(_) | ServerOp::Ok | ServerOp::Ping | ServerOp::Pong => {}
+            }
         }
-        self.unread.extend_from_slice(&fresh);
-        self.unread = wire::for_each_op(std::mem::take(&mut self.unread), |op| match op {
-            ServerOp::Message(message) => responses.push(Response::new(message)),
-            ServerOp::Ping => self.peer.send(b"PONG\r\n"),
-            ServerOp::Error(text) => assert!(text.contains("Timeout"), "a client gets {text}"),
-            ServerOp::Info(_) | ServerOp::Ok | ServerOp::Pong => {}
-        });
     }
 }
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::client::{Client, Message};
 use super::machine::Machine;
 use super::plan::Plan;
-use super::process::{CLIENT_PORT, Sim};
+use crate::process::{CLIENT_PORT, Sim};
 
 const DAY: Duration = Duration::from_secs(86_400);
 

@@ -10,7 +10,7 @@ use ringmesh_ring::{FileOp, Time};
 use ringmesh_storage::{Directory, Store};
 
 use super::plan::Plan;
-use super::process::{CLIENT_PORT, MQTT_PORT, Process, ROUTE_PORT, Sim};
+use crate::process::{CLIENT_PORT, MQTT_PORT, Process, ROUTE_PORT, Sim};
 
 const STORE: &str = "/store";
 
@@ -97,6 +97,7 @@ impl Machine {
         let damage: Vec<_> = stores.iter().flat_map(Store::damage).collect();
         assert!(self.faults.is_corrupt || damage.is_empty(), "{} finds {damage:?}", self.name);
         let config = format!("{}\nshards: {}", self.config, self.shards);
+        let stores = stores.into_iter().map(Some).collect();
         self.process = Some(Process::start(sim, self.ip, &config, stores, &mut self.rng));
     }
 

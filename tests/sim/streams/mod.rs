@@ -23,7 +23,6 @@ mod machine;
 mod model;
 mod nemesis;
 mod plan;
-pub mod process;
 mod request;
 mod scenarios;
 mod workload;

@@ -12,9 +12,9 @@ use super::machine::Machine;
 use super::model::{Delivery, Kind, Span, Stream, Tick};
 use super::nemesis::Nemesis;
 use super::plan::Plan;
-use super::process::Sim;
 use super::request::{self, Outcome, Request};
 use super::{audit, workload};
+use crate::process::Sim;
 
 /// How long a client waits for a response. The model still checks those that come later.
 pub const TIMEOUT: Duration = Duration::from_secs(2);

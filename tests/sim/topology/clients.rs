@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use ringmesh_base::subject;
-use ringmesh_ring::sim::{Peer, Rng};
+use ringmesh_ring::sim::Rng;
 
 use super::network::Network;
-use crate::streams::process::CLIENT_PORT;
-use crate::wire::{self, ServerOp};
+use crate::client::{Connection, encode_publish};
+use crate::process::CLIENT_PORT;
+use crate::wire::ServerOp;
 
 /// The user of each account. The importer gets the stream `x.>` as `pre.x.>`, and calls the service
 /// `svc.*` as `ask.*`.
@@ -77,7 +78,7 @@ enum Recipient {
 }
 
 struct Client {
-    peer: Peer,
+    peer: Connection,
     server: usize,
     user: User,
 }
@@ -99,9 +100,9 @@ impl Clients {
         let mut all = Vec::new();
         for (server, ip) in network.addresses().enumerate() {
             for user in User::ALL.into_iter().flat_map(|user| [user; 3]) {
-                let peer = network.sim.world().dial(SocketAddr::new(ip, CLIENT_PORT));
+                let peer = Connection::dial(network.sim.world(), SocketAddr::new(ip, CLIENT_PORT));
                 let login = format!(r#""user":"{0}","pass":"{0}""#, user.name());
-                peer.send(format!("CONNECT {{\"verbose\":false,{login}}}\r\n").as_bytes());
+                peer.connect(&format!(r#""verbose":false,{login}"#));
                 all.push(Client { peer, server, user });
             }
         }
@@ -149,10 +150,15 @@ impl Clients {
         let mut burst = Vec::new();
         for reply in replies {
             let number = self.messages.len();
-            burst.push(format!("PUB {subject} {reply} 4\r\n{number:04}\r\n"));
+            burst.extend(encode_publish(
+                subject,
+                Some(reply),
+                None,
+                format!("{number:04}").as_bytes(),
+            ));
             self.messages.push((client, subject));
         }
-        self.all[client].peer.send(burst.concat().as_bytes());
+        self.all[client].peer.send(&burst);
     }
 
     /// Checks what has arrived since the previous round, and ends all subscriptions.
@@ -176,27 +182,26 @@ impl Clients {
                 }
             }
             let client = &self.all[self.subscriptions[sid].client];
-            client.peer.send(format!("UNSUB {sid}\r\n").as_bytes());
+            client.peer.unsubscribe(sid, None);
         }
         self.first_sid = self.subscriptions.len();
         self.messages.clear();
     }
 
     /// The sid, message number and subject of each delivery.
-    fn read(&self) -> Vec<(usize, usize, String)> {
+    fn read(&mut self) -> Vec<(usize, usize, String)> {
         let mut deliveries = Vec::new();
-        for Client { peer, .. } in &self.all {
-            let rest = wire::for_each_op(peer.take(), |op| match op {
+        for Client { peer, .. } in &mut self.all {
+            peer.receive().ops().for_each(|op| match op {
                 ServerOp::Message(message) => {
                     let number = std::str::from_utf8(message.payload).unwrap().parse().unwrap();
                     let sid = message.sid.parse().unwrap();
                     deliveries.push((sid, number, message.subject.to_owned()));
                 }
-                ServerOp::Ping => peer.send(b"PONG\r\n"),
                 ServerOp::Error(text) => panic!("a client gets {text}"),
-                ServerOp::Info(_) | ServerOp::Ok | ServerOp::Pong => {}
+                ServerOp::Info(_) | ServerOp::Ok | ServerOp::Ping | ServerOp::Pong => {}
             });
-            assert!(rest.is_empty(), "a message is still under way");
+            assert!(!peer.has_partial_op(), "a message is still under way");
         }
         deliveries
     }

@@ -16,8 +16,8 @@ use ringmesh_shard::ShardCommand;
 use ringmesh_transport::{Compression, Mode};
 
 use super::clients::User;
+use crate::process::{CLIENT_PORT, GATEWAY_PORT, LEAF_PORT, Process, ROUTE_PORT, Sim};
 use crate::server::STEPS_MAX;
-use crate::streams::process::{CLIENT_PORT, GATEWAY_PORT, LEAF_PORT, Process, ROUTE_PORT, Sim};
 
 /// Only the clusters at the top import. A leaf node with the same imports would be a second path.
 const SHARING: &str = r#"accounts {
@@ -83,8 +83,7 @@ impl Network {
                 let config = config(sites, site, member, network.servers.len());
                 let stores = (0..shards).map(|_| None).collect();
                 let ip = ip(site, member);
-                let process =
-                    Process::start_shards(&mut network.sim, ip, &config, stores, &mut rng);
+                let process = Process::start(&mut network.sim, ip, &config, stores, &mut rng);
                 network.servers.push(Server { process, site, shards });
             }
         }

@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use ringmesh_ring::Time;
 use ringmesh_ring::sim::Peer;
 
-use super::super::process::MQTT_PORT;
 use super::super::world::World;
 use super::BACKOFF;
+use crate::process::MQTT_PORT;
 
 const CONNACK: u8 = 2;
 const PUBLISH: u8 = 3;

@@ -22,9 +22,9 @@ use tracing::subscriber::DefaultGuard;
 
 use super::client::{Client, Message, Response};
 use super::plan::Plan;
-use super::process::{CLIENT_PORT, ROUTE_PORT};
 use super::world::World;
 use super::{audit, log};
+use crate::process::{CLIENT_PORT, ROUTE_PORT};
 
 /// Each user has an account of its own. `app` imports a subject of `other`.
 const ACCOUNTS: &str = r#"

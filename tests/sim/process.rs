@@ -1,4 +1,6 @@
-//! A server process: its shards, their stores and its mesh, from a configuration file.
+//! A server process: its shards, their stores and its mesh, wired as in production.
+//!
+//! Every simulation starts its servers here, usually from a configuration file.
 
 use std::cell::Cell;
 use std::io;
@@ -9,16 +11,16 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use ringmesh_base::ids::ShardId;
-use ringmesh_base::report::{JetStreamReport, JetStreamRequest, ReportRequest};
+use ringmesh_base::report::{JetStreamReport, JetStreamRequest, ReportRequest, ShardReport};
 use ringmesh_base::secrets::Secrets;
 use ringmesh_conn::EngineOptions;
 use ringmesh_jetstream::{JetStream, SharedState};
 use ringmesh_mesh::{Mesh, MeshOptions};
 use ringmesh_ring::sim::{Node, RingId, Rng, SimRing, Simulation};
-use ringmesh_ring::{Doorbell, OwnedSocket, Ring};
+use ringmesh_ring::{Doorbell, OwnedSocket, Ring, Time};
 use ringmesh_routing::mailbox::{self, ListenerKind};
 use ringmesh_shard::event_loop::Shard;
-use ringmesh_shard::{Engine, ShardCommand, Shared};
+use ringmesh_shard::{Engine, HashRequest, ShardCommand, Shared};
 use ringmesh_storage::Store;
 
 use crate::cluster::node::{ControlLoop, ShardHandles};
@@ -34,6 +36,14 @@ pub type Sim = Simulation<Thread>;
 pub enum Thread {
     Shard(Box<ShardThread>),
     Control(Box<ControlLoop>),
+}
+
+/// The shards of all running servers, in the order in which they were started.
+pub fn shards(sim: &mut Sim) -> impl Iterator<Item = &mut Shard<SimRing>> {
+    sim.nodes().filter_map(|thread| match thread {
+        Thread::Shard(thread) => Some(&mut thread.shard),
+        Thread::Control(_) => None,
+    })
 }
 
 impl Node for Thread {
@@ -60,14 +70,18 @@ struct Startup {
 }
 
 impl ShardThread {
+    fn listen(&mut self) {
+        for (socket, kind) in self.listeners.drain(..) {
+            self.shard.listen(socket, kind, self.startup.shards);
+        }
+    }
+
     fn turn(&mut self) -> io::Result<()> {
-        let Startup { shards, started, first } = &*self.startup;
-        if started.get() == *shards {
-            self.listeners
-                .drain(..)
-                .for_each(|(socket, kind)| self.shard.listen(socket, kind, *shards));
+        if self.startup.started.get() == self.startup.shards {
+            self.listen();
         }
         self.shard.turn(Duration::MAX)?;
+        let Startup { started, first, .. } = &*self.startup;
         if !self.has_started && self.shard.engine_mut().has_started_jetstream() {
             self.has_started = true;
             started.set(started.get() + 1);
@@ -87,6 +101,8 @@ pub struct Process {
     paused: Vec<(RingId, Thread)>,
     pub handles: ShardHandles,
     pub options: Arc<EngineOptions>,
+    pub shared: Arc<Shared>,
+    hash_requests: mpsc::Receiver<HashRequest>,
     has_mesh_ended: Arc<AtomicBool>,
     shutdown: Shutdown,
 }
@@ -99,27 +115,32 @@ enum Shutdown {
 }
 
 impl Process {
-    /// Starts one shard for each store.
-    pub fn start(
-        sim: &mut Sim,
-        ip: IpAddr,
-        config: &str,
-        stores: Vec<Store>,
-        rng: &mut Rng,
-    ) -> Self {
-        Self::start_shards(sim, ip, config, stores.into_iter().map(Some).collect(), rng)
-    }
-
     /// Starts one shard for each entry of `stores`, which are `None` without JetStream.
-    pub fn start_shards(
+    pub fn start(
         sim: &mut Sim,
         ip: IpAddr,
         config: &str,
         stores: Vec<Option<Store>>,
         rng: &mut Rng,
     ) -> Self {
+        Self::start_with(sim, ip, config, stores, rng, |_, _| {})
+    }
+
+    /// Like [`start`](Self::start). `adjust` can set what no configuration file can, such as a tiny
+    /// budget for each turn.
+    pub fn start_with(
+        sim: &mut Sim,
+        ip: IpAddr,
+        config: &str,
+        stores: Vec<Option<Store>>,
+        rng: &mut Rng,
+        adjust: impl FnOnce(&mut EngineOptions, &mut Option<MeshOptions>),
+    ) -> Self {
         let (id, shards) = (rng.any(), u16::try_from(stores.len()).unwrap());
-        let (options, mesh) = derive_options(config, id, ip);
+        let (mut options, mut mesh) = derive_options(config, id, ip);
+        adjust(&mut options, &mut mesh);
+        let options = Arc::new(options);
+        let (hashing, hash_requests) = mpsc::channel();
         let ring = sim.world().ring_at(ip);
         let rings: Vec<_> = stores.iter().map(|_| ring.sibling()).collect();
         let bells: Vec<_> = rings.iter().map(SimRing::doorbell).collect();
@@ -142,8 +163,7 @@ impl Process {
                 let secrets = Secrets::simulated(rng.any());
                 JetStream::open(own, place, store, &options.cluster_name, (secrets, clocks))
             });
-            // No client has a hashed password.
-            let (hashing, shared) = (mpsc::channel().0, Arc::clone(&shared));
+            let (hashing, shared) = (hashing.clone(), Arc::clone(&shared));
             let mut engine = Engine::new(
                 Arc::clone(&options),
                 shared,
@@ -163,7 +183,10 @@ impl Process {
             }
             let (ring_id, shard) = (ring.id(), Shard::new(ring, engine));
             let (listeners, startup) = (std::mem::take(&mut listeners), Rc::clone(&startup));
-            let thread = ShardThread { shard, listeners, has_started: false, startup };
+            let mut thread = ShardThread { shard, listeners, has_started: false, startup };
+            if options.jetstream.is_none() {
+                thread.listen();
+            }
             sim.add(ring_id, Thread::Shard(Box::new(thread)));
         }
         let mut has_mesh_ended = Arc::default();
@@ -176,7 +199,18 @@ impl Process {
             sim.add(control.ring.id(), Thread::Control(Box::new(control)));
         }
         let (paused, shutdown) = (Vec::new(), Shutdown::No);
-        Self { id, ring, threads, paused, handles, options, has_mesh_ended, shutdown }
+        Self {
+            id,
+            ring,
+            threads,
+            paused,
+            handles,
+            options,
+            shared,
+            hash_requests,
+            has_mesh_ended,
+            shutdown,
+        }
     }
 
     pub fn kill(self, sim: &mut Sim, loses_power: bool) {
@@ -214,12 +248,33 @@ impl Process {
         }
     }
 
+    /// Stops the mesh, and tells the shards to close their connections.
+    pub fn end(&self) {
+        self.has_mesh_ended.store(true, Relaxed);
+        self.handles.broadcast(|| ShardCommand::End);
+    }
+
+    /// The control loop of a server that has a mesh.
+    pub fn control<'a>(&self, sim: &'a mut Sim) -> &'a mut ControlLoop {
+        match sim.node(*self.threads.last().unwrap()) {
+            Some(Thread::Control(control)) => control,
+            Some(Thread::Shard(_)) | None => panic!("no control loop"),
+        }
+    }
+
+    /// Serves the shards' password checks in place of the control thread.
+    pub fn check_passwords(&self) {
+        for HashRequest { shard, token, job, .. } in self.hash_requests.try_iter() {
+            let is_right = job.is_right();
+            self.handles.send(shard, ShardCommand::Verdict { token, job, is_right });
+        }
+    }
+
     /// Advances a shutdown, and returns whether the process exits.
     pub fn poll_shutdown(&mut self, sim: &mut Sim) -> bool {
         match &self.shutdown {
             Shutdown::Resigning(waiting) if Arc::strong_count(waiting) == 1 => {
-                self.has_mesh_ended.store(true, Relaxed);
-                self.handles.broadcast(|| ShardCommand::End);
+                self.end();
                 self.shutdown = Shutdown::Closing;
                 false
             }
@@ -255,33 +310,84 @@ impl Process {
 
     /// What `/jsz` and `/healthz` would show, without the totals.
     pub fn report(&self, sim: &mut Sim) -> JetStreamReport {
-        let (sender, receiver) = mpsc::channel();
         let [accounts, streams, consumers, config, health] = [true; 5];
         let details =
             JetStreamRequest { accounts, streams, consumers, config, health, ..Default::default() };
+        let request = ReportRequest { jetstream: Some(details), ..Default::default() };
+        let reports = self.reports(sim, &request, 10_000).into_iter();
+        let mut reports: Vec<_> = reports.map(|report| report.jetstream.unwrap()).collect();
+        // Merging keeps the settings of the first report, and only shard 0 can lead the metadata.
+        reports.sort_by_key(|report| !report.leads);
+        reports.into_iter().reduce(JetStreamReport::merge).unwrap()
+    }
+
+    /// Asks every shard for a report, and runs the simulation until all have answered.
+    pub fn reports(
+        &self,
+        sim: &mut Sim,
+        request: &ReportRequest,
+        steps_max: usize,
+    ) -> Vec<ShardReport> {
+        let (sender, receiver) = mpsc::channel();
         self.handles.broadcast(|| {
             let sender = sender.clone();
-            ShardCommand::Report {
-                request: ReportRequest { jetstream: Some(details.clone()), ..Default::default() },
-                respond: Box::new(move |report| sender.send(report.jetstream.unwrap()).unwrap()),
-            }
+            let respond = Box::new(move |report| sender.send(report).unwrap());
+            ShardCommand::Report { request: request.clone(), respond }
         });
         let mut reports = Vec::new();
         let is_complete = |_: &mut Sim| {
             reports.extend(receiver.try_iter());
             reports.len() == self.handles.0.len()
         };
-        sim.run_until(is_complete, 10_000).unwrap();
-        // Merging keeps the settings of the first report, and only shard 0 can lead the metadata.
-        reports.sort_by_key(|report| !report.leads);
-        reports.into_iter().reduce(JetStreamReport::merge).unwrap()
+        sim.run_until(is_complete, steps_max).unwrap();
+        reports
     }
 }
 
-fn derive_options(config: &str, id: u64, ip: IpAddr) -> (Arc<EngineOptions>, Option<MeshOptions>) {
+/// Shuts down all servers of a simulation, and checks that they have leaked nothing. Returns
+/// when the last socket was closed.
+#[track_caller]
+pub fn end_all(sim: &mut Sim, processes: &[&Process], steps_max: usize) -> Time {
+    processes.iter().for_each(|process| process.end());
+    let has_ended = |sim: &mut Sim| {
+        shards(sim)
+            .all(|shard| shard.engine_mut().has_ended() && shard.ring_mut().sockets_open() == 0)
+    };
+    sim.run_until(has_ended, steps_max).expect("the servers end and close their sockets");
+    let ended_at = sim.world().now();
+    // The kernel keeps the memory of a zero-copy send to a silent peer until it gives up.
+    sim.run_until(|sim| sim.world().unreleased_sends() == 0, steps_max).unwrap();
+    for shard in shards(sim) {
+        assert_eq!(shard.ring_mut().buffers_held(), 0, "receive buffers are held");
+        assert_eq!(shard.ring_mut().in_flight(), 0, "operations are in flight");
+    }
+    for process in processes {
+        let Shared { clients, pending_bytes, inbound_bytes, .. } = &*process.shared;
+        assert_eq!(clients.load(Relaxed), 0, "clients are counted");
+        assert_eq!(pending_bytes.load(Relaxed), 0, "bytes are counted");
+        assert_eq!(inbound_bytes.load(Relaxed), 0, "bytes are held for the control plane");
+        process.reports(sim, &ReportRequest::default(), steps_max).iter().for_each(check_is_empty);
+    }
+    assert_eq!(sim.world().counts().buffers_held_over, 0, "receive buffers outlive their turn");
+    ended_at
+}
+
+/// Checks that a shard keeps nothing of the connections that it had.
+#[track_caller]
+pub fn check_is_empty(report: &ShardReport) {
+    assert_eq!(report.connections_open, 0, "connections are open");
+    assert_eq!(report.routes_open, 0, "routes are open");
+    assert_eq!(report.subscriptions_open, 0, "subscriptions are left");
+    assert_eq!(report.subscriptions_routed, 0, "interest is left");
+    assert_eq!(report.pending_bytes, 0, "bytes are queued");
+    assert_eq!(report.registered_pool.used, 0, "registered buffers are held");
+    assert_eq!(report.paused_publishers, 0, "publishers are held");
+}
+
+fn derive_options(config: &str, id: u64, ip: IpAddr) -> (EngineOptions, Option<MeshOptions>) {
     let loaded = ringmesh_config::load_text(config.as_bytes()).unwrap();
     let (engine, mesh) = ringmesh_server::derive_options(&loaded.options, &format!("N{id:016X}"));
-    (Arc::new(engine), mesh.map(|mesh| MeshOptions { interfaces: vec![ip], ..mesh }))
+    (engine, mesh.map(|mesh| MeshOptions { interfaces: vec![ip], ..mesh }))
 }
 
 fn listen(ring: &SimRing, options: &EngineOptions) -> Vec<(OwnedSocket, ListenerKind)> {
