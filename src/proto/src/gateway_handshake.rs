@@ -2,6 +2,10 @@
 //!
 //! Gateways use the INFO and the CONNECT of routes, with the name of the gateway and a few more
 //! fields.
+//!
+//! After the handshake, INFO also carries *commands*. One announces the URLs of another cluster.
+//! Two more switch an account to *interest-only mode*, in which a cluster is sent only the messages
+//! that it has subscribed to.
 
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
