@@ -25,8 +25,9 @@ pub(crate) const SMALL_HOT: u16 = 32;
 /// For one-shot bulk receives.
 pub(crate) const LARGE: PoolLayout = PoolLayout { bytes: BULK_RECEIVE_BYTES_MAX, count: 16 };
 
-/// Padding between buffers, so that their starts, which are all that small receives touch, map to
-/// different cache sets. Measured 3 % less CPU at 1,000 and 20,000 routed messages per second.
+/// Padding between buffers. A small receive touches only the start of its buffer, and without
+/// padding all those starts would compete for the same cache sets. Measured 3 % less CPU at 1,000
+/// and 20,000 routed messages per second.
 const STAGGER: usize = 256;
 const PAGE: usize = 4096;
 

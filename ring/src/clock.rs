@@ -1,4 +1,8 @@
-//! Time for the kernel-backed rings.
+//! The clocks of the io_uring and epoll rings.
+//!
+//! A date is computed as the monotonic time plus one offset that all threads share, so that dates
+//! do not jitter between shards. The wall clock is read only to notice when it has been stepped by
+//! more than a millisecond, and the offset is then measured again.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
@@ -26,7 +30,8 @@ pub(crate) fn clocks_at(now: Time) -> Clocks {
     static OFFSET: AtomicI64 = AtomicI64::new(0);
     let mut offset = OFFSET.load(Relaxed);
     if offset_from(now).abs_diff(offset) > STEP_MIN {
-        // The thread may only have been preempted since it read `now`.
+        // The difference may not be a step: this thread may just have been preempted since it read
+        // `now`. Measure again, and use the most precise of three measurements.
         let (error, measured) = measure_offset().min(measure_offset()).min(measure_offset());
         if measured.abs_diff(offset) > STEP_MIN + error {
             // If several threads notice a step, the first measurement holds.

@@ -1,4 +1,8 @@
-//! Cross-thread wakeups.
+//! The *doorbell*, with which another thread wakes a ring.
+//!
+//! A shard that posts a message to another shard rings that shard's doorbell. If the other shard is
+//! busy, this only sets a flag. Only if it is asleep in the kernel does the sender pay for a system
+//! call, by writing to an eventfd.
 
 use std::fs::File;
 use std::io::Write;
@@ -68,7 +72,7 @@ impl Doorbell {
     #[must_use]
     pub(crate) fn sleep(&self) -> bool {
         self.shared.asleep.swap(true, Ordering::Relaxed);
-        // Pairs with the fence in `ring`.
+        // Pairs with the fence in `announce`.
         fence(Ordering::SeqCst);
         if self.shared.rung.load(Ordering::Relaxed) {
             self.awake();

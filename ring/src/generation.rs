@@ -7,6 +7,9 @@
 //! The table is process-wide, like the kernel's, because descriptors move between threads. Relaxed
 //! ordering suffices: the kernel orders a close before the open that reuses its number, and a use
 //! that is not ordered after the close is a use in flight, which callers must not have.
+//!
+//! For example, a connection on descriptor 7 closes, and a new client gets descriptor 7. A late
+//! send with the old handle fails with `EBADF`, instead of writing one client's message to another.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};

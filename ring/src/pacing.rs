@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 /// How long a background thread runs before it offers its CPU.
 const RUN: Duration = Duration::from_micros(100);
-/// A thread that had to wait for its CPU then runs for at least this fraction of the wait, so that
-/// busy neighbours cannot starve it.
+/// A thread that had to wait for its CPU then runs for at least an eighth of that wait before it
+/// offers the CPU again. Otherwise busy neighbours could starve it.
 const SHARE_DIVISOR: u32 = 8;
 
 thread_local! {

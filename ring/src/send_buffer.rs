@@ -5,6 +5,9 @@
 //! trips plus a small margin, and restores autotuning when that would be large.
 //!
 //! Invariant: a socket's entry is removed before its descriptor is reused.
+//!
+//! For example, at 10 MB/s and a round trip of 1 ms, the buffer gets 21 KB: two round trips and 100
+//! us of data.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,8 +34,8 @@ impl SendBuffers {
         let target = rate
             .and_then(|rate| Some((rate, socket::round_trip(socket)?)))
             .and_then(|(rate, round_trip)| bytes_for(rate, round_trip))
-            // Shrink gradually. A socket is writable only below two thirds of its buffer size, and
-            // until then no progress is visible.
+            // Never shrink below what is already queued. A socket is writable only below two thirds
+            // of its buffer size, so it would otherwise show no progress for a long time.
             .map(|bytes| bytes.max(socket::queued_bytes(socket)));
         let current = self.sizes.get(&socket).copied();
         if is_significant(current, target) && socket::set_send_buffer(socket, target).is_ok() {

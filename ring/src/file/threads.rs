@@ -3,8 +3,11 @@
 //! Their number is fixed, and they start together, so a later shortage of threads cannot fail an
 //! operation. They do nothing but disk work: a hung disk may occupy them all.
 //!
-//! Each operation belongs to a [`Strand`], which orders it among those of its ring, and each strand
-//! to a [`Class`], which limits the threads that it may occupy.
+//! Each operation belongs to a [`Strand`]: a sequence of one ring's operations that run one at a
+//! time and in order, such as its log writes. Each strand belongs to a [`Class`], which limits how
+//! many threads it may occupy. For example, checkpoints get at most two of eight threads, and
+//! everything other than log operations at most seven, so a log write never waits for a
+//! checkpoint's thread.
 //!
 //! **No operation may wait for one that has not started**, because every thread that could start it
 //! may be waiting too. There is one exception: a job that is out of descriptors may wait for a
@@ -241,9 +244,9 @@ impl Sleeper {
         self.changed.notify_one();
     }
 
-    /// Waits to be woken, and trims the thread's heap if that takes long. Each thread has pages of
-    /// its own, whose blocks the shards free. Only the thread itself can release them, so it would
-    /// keep the most pages that it ever needed, and the server would grow for hours.
+    /// Waits to be woken, and trims the thread's heap if that takes long. The allocator gives each
+    /// thread its own pages. Shards free the blocks in those pages, but only this thread can return
+    /// the pages to the kernel. Without the trim, the server's memory would grow for hours.
     fn sleep(&self) {
         let (mut is_woken, _) = self
             .changed

@@ -1,4 +1,8 @@
-//! One ring's use of the [`ThreadPool`].
+//! Connects one ring to the [`ThreadPool`], which runs blocking file operations.
+//!
+//! The ring submits an operation here and goes on with its turn. A thread of the pool runs the
+//! operation, stores the outcome, and rings the ring's doorbell. The ring then takes the outcome as
+//! an ordinary completion.
 
 use std::sync::{Arc, Mutex};
 

@@ -3,8 +3,10 @@
 //! Multishot receives use the small buffers and one-shot bulk receives the large ones, so bulk
 //! traffic cannot starve other connections.
 //!
-//! Only a hot subset is published to the kernel at a time, which keeps received data in the CPU
-//! cache. Released buffers are republished in LIFO order.
+//! The kernel cycles through all buffers that are *published* in its ring. If all 256 small buffers
+//! were published, each receive would write to memory that has left the CPU cache. So only 32 are
+//! published at first, and the buffer that was released last is published again first. The number
+//! doubles when a receive finds no buffer, and shrinks slowly afterwards.
 //!
 //! Invariant: every buffer is published, in a `RecvBuffer`, or free; never two of these.
 

@@ -168,8 +168,9 @@ impl Files {
         let Some(Slot { token, file, pending }) = self.slots.try_remove(at as usize) else {
             return;
         };
-        // The kernel starts its workers on demand, and cancels an operation for which it can start
-        // none. That says nothing about the disk. The pool's threads exist already.
+        // The kernel starts its workers on demand, and cancels an operation if it cannot start a
+        // worker. That is not a disk error, so run the operation again on our pool, whose threads
+        // already exist.
         if result == -libc::ECANCELED {
             return self.worker.push_later(token, pending.into_op(file));
         }

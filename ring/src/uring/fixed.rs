@@ -1,4 +1,4 @@
-//! The kernel's table of fixed buffers.
+//! Registers a ring's pool with the kernel, as its one fixed buffer.
 
 use std::io;
 use std::ptr;
@@ -13,8 +13,8 @@ use crate::registered::registration::BufferTable;
 pub(super) const POOL_INDEX: u16 = 0;
 
 impl Queues {
-    /// Whether vectored sends can use a fixed buffer. That cannot be probed for, but came in Linux
-    /// 6.15 together with vectored writes, which can.
+    /// Whether vectored sends can use a fixed buffer. There is no probe for that. It came in Linux
+    /// 6.15 together with vectored writes from a fixed buffer, so we probe for those.
     pub(super) fn supports_fixed_sends(&self) -> bool {
         let mut probe = Probe::new();
         self.submitter.register_probe(&mut probe).is_ok()
@@ -23,8 +23,10 @@ impl Queues {
 }
 
 impl BufferTable for Queues {
-    /// The kernel does not report how much memory a user has locked. To make sure that headroom
-    /// remains, this also registers aliases of the pool, which are charged again, and removes them.
+    /// A registration must leave some of the user's locked memory free, but the kernel does not
+    /// report how much is in use. So this also registers the start of the pool again, for
+    /// `HEADROOM_BYTES` in total. The kernel charges those aliases too, so success proves that the
+    /// headroom exists. The aliases are then removed.
     unsafe fn register(&mut self, memory: libc::iovec) -> io::Result<()> {
         let alias = |at| libc::iovec { iov_len: memory.iov_len.min(HEADROOM_BYTES - at), ..memory };
         let aliases = (0..HEADROOM_BYTES).step_by(memory.iov_len).map(alias);

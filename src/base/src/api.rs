@@ -1,10 +1,15 @@
-//! The table of server APIs: every request subject, its exact shape and the account that may use
-//! it.
+//! The table of the server's APIs: every `$JS.API.` and `$SYS.` request subject, its exact shape,
+//! and the accounts that may call it.
 //!
-//! Permissions are written in terms of subjects, so a handler that tolerated an extra token would
-//! bypass a deny rule. Handlers therefore never parse request subjects; they get a [`Call`] from
-//! [`resolve`]. Subjects must be normalized first (no JetStream domain or gateway prefix).
-//! The system API subscribes to exactly the patterns of its rows, in the accounts of their scope.
+//! Operators write permissions in terms of subjects, so a handler must not accept a subject that
+//! differs from the documented shape. For example, a user is denied `$JS.API.STREAM.DELETE.*`. If
+//! the handler ignored extra tokens, that user could still delete a stream with
+//! `$JS.API.STREAM.DELETE.ORDERS.x`.
+//!
+//! Handlers therefore never parse a request subject. They get a [`Call`] from [`resolve`], which
+//! matches the subject against the table token for token. The caller must first remove any
+//! JetStream domain or gateway prefix. The system API subscribes to exactly the patterns in its
+//! rows, in the accounts that each row's scope admits.
 
 use crate::ids::AccountId;
 
@@ -15,9 +20,9 @@ pub enum Scope {
     Tenant,
     /// The system account only.
     System,
-    /// The system account, and the global account of a server that has no others configured. Such
-    /// a server has no system user, and its clients own all streams. The handler checks that
-    /// condition.
+    /// The system account, and also the global account if the server has no other accounts. Such a
+    /// server has no system user, and its clients own all streams. `Scope` admits the global
+    /// account on every server, so the handler must check that no accounts are configured.
     Owner,
     /// Every account.
     Any,
@@ -382,7 +387,9 @@ pub fn resolve(account: AccountId, subject: &[u8]) -> Option<Call<'_>> {
 /// The suffix of a fast batch's reply subject.
 pub const FAST_BATCH_SUFFIX: &[u8] = b".$FI";
 
-/// The end of a reply subject that describes a fast batch, from the dot before its id.
+/// A publisher describes a fast batch in the last six tokens of its reply subject, from the batch's
+/// id to `$FI`. Returns those tokens with the dot before them, or `None` for any other reply
+/// subject.
 #[must_use]
 pub fn fast_batch_tokens(reply: &[u8]) -> Option<&[u8]> {
     let inbox = reply.strip_suffix(FAST_BATCH_SUFFIX)?.rsplitn(6, |byte| *byte == b'.').nth(5)?;

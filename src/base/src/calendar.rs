@@ -1,7 +1,9 @@
-//! Deadlines that are dates, and therefore move when the wall clock is stepped.
+//! Timers whose deadline is a date, such as the time at which a message expires.
 //!
-//! The [`Wheel`](crate::timer::Wheel) is for intervals. A date that is converted to a monotonic
-//! deadline once would fire late after a step forward, and early after a step back.
+//! The [`Wheel`](crate::timer::Wheel) measures intervals on the monotonic clock, which is wrong for
+//! dates. Suppose that a timer is due at 12:00, and at 11:00 someone sets the clock to 11:30. A
+//! deadline that had been converted to "in one hour" would fire at 12:30. A `Calendar` keeps the
+//! date itself, and compares it with the wall clock each time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,8 +18,9 @@ pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timers that fire once the wall clock has reached their date, at most one per key.
 ///
-/// With a slot as the key, the size is bounded without cancellation. The owner of a timer checks
-/// whether it still applies.
+/// Timers cannot be cancelled: when a timer fires, its owner checks whether the timer still
+/// applies. Callers use a table slot as the key, so the calendar never has more timers than the
+/// table has slots.
 #[derive(Debug)]
 pub struct Calendar<K, V> {
     timers: BTreeMap<K, (WallTime, V)>,

@@ -35,7 +35,8 @@ pub fn os_error(error: &io::Error) -> String {
         .map_or_else(|| error.to_string(), |code| ringmesh_ring::Errno(code).to_string())
 }
 
-/// The contents of the ports file: URLs by listener. Disabled listeners are omitted.
+/// The contents of the ports file, from which scripts learn the ports that the system has picked.
+/// It lists the URLs of each enabled listener.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Ports {
     /// The URLs for clients.

@@ -1,7 +1,8 @@
 //! A fixed-size latency histogram.
 //!
-//! Buckets are log-linear, with 16 per power of two, so percentiles are overestimated by at most
-//! 1/16. Recording takes constant time and does not allocate.
+//! Each power of two is divided into 16 buckets of equal width. For example, latencies from 1,024
+//! to 2,047 ns fall into buckets of 64 ns. A percentile is reported as the upper edge of its
+//! bucket, so it is too high by at most 1/16. Recording takes constant time and does not allocate.
 //!
 //! Invariant: `count` is the sum of all buckets.
 

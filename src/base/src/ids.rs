@@ -51,7 +51,7 @@ impl fmt::Display for ShardId {
 pub struct AccountId(pub u16);
 
 impl AccountId {
-    /// The account of all clients that belong to no other: `$G`.
+    /// The global account `$G`, for clients that are not assigned to any other account.
     pub const GLOBAL: Self = Self(0);
     /// The system account.
     pub const SYSTEM: Self = Self(1);

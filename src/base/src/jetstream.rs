@@ -69,15 +69,15 @@ impl Default for InboxLimits {
     }
 }
 
-/// The format of acknowledgement and flow control subjects. A server accepts both, and issues the
-/// one that the feature flag `js_ack_fc_v2` selects.
+/// The format of acknowledgement and flow control subjects. A server accepts both formats. The
+/// feature flag `js_ack_fc_v2` selects the format that its consumers issue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AckFormat {
     /// `$JS.ACK.<stream>.<consumer>.…` and `$JS.FC.<stream>.<consumer>.…`.
     #[default]
     V1,
-    /// With `<domain>.<account hash>` before the stream, which tells apart the streams of one name
-    /// in different domains and accounts.
+    /// Like `V1`, but with `<domain>.<account hash>` before the stream's name. Streams that have
+    /// the same name in different domains or accounts then get different subjects.
     V2,
 }
 
@@ -107,7 +107,8 @@ pub struct JetStreamOptions {
     pub memory_budget: Option<u64>,
     /// Total bytes of file streams.
     pub max_storage: u64,
-    /// Limits of what may wait to be processed.
+    /// The limits of each account's queue of requests and publishes that JetStream has yet to
+    /// process.
     pub inbox_limits: InboxLimits,
     /// The storage directory.
     pub store_dir: PathBuf,
@@ -125,12 +126,14 @@ pub struct JetStreamOptions {
     pub ignores_unknown_fields: bool,
     /// The format of the acknowledgement and flow control subjects that consumers issue.
     pub ack_format: AckFormat,
-    /// The server is a member of a cluster, or extends a hub.
+    /// Whether the server shares JetStream with other servers: it is a member of a cluster, or a
+    /// leaf node that extends its hub's JetStream.
     pub is_replicated: bool,
     /// Whether the server extends a hub. The value at startup applies.
     pub extends_hub: bool,
-    /// Accounts whose remotes may be bound to an account of another name at the hub. They have no
-    /// JetStream while this server is an observer.
+    /// Local accounts with a leaf node remote, for which the hub has not confirmed that it binds
+    /// the remote to its account of the same name. While this server extends the hub's JetStream,
+    /// these accounts get no JetStream, because they would reach the streams of the wrong account.
     pub unconfirmed_accounts: Vec<String>,
     /// The name reported as `leader` in responses.
     pub server_name: String,

@@ -16,9 +16,10 @@ pub const MAX_PAYLOAD_WARN: u32 = 8 * 1024 * 1024;
 /// So it always fits `u32`, and the parser needs no overflow check.
 pub const SIZE_DIGITS_MAX: usize = 9;
 
-/// The longest argument list of a line between servers, in bytes.
+/// The longest argument list of a control line between servers, in bytes.
 ///
-/// It holds the subject of a client's longest line, an account and a long list of queue groups.
+/// That is enough for the longest subject that a client can send, an account name, and a long list
+/// of queue groups.
 pub const ROUTE_CONTROL_LINE_MAX: usize = 16 * MAX_CONTROL_LINE_DEFAULT;
 
 /// The overhead of a control line: the longest operation with its separator (`CONNECT `) and CRLF.

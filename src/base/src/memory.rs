@@ -1,12 +1,16 @@
 //! The division of the process's memory budget among the caches and buffers of its shards.
 //!
-//! Each cache and buffer has a *full size*, beyond which it gains nothing. If a shard's part of the
-//! budget is less than their sum, they all shrink by the same factor. The division is fixed at
-//! startup, so that shards need not coordinate and no stream can take another shard's memory.
+//! Each cache and buffer has a *full size*, beyond which more memory would gain nothing. The full
+//! sizes of one shard add up to 405 MiB. If a shard's part of the budget is less, all its caches
+//! and buffers shrink by the same factor. For example, with a budget of 162 MiB for two shards,
+//! each shard gets 81 MiB, and each cache a fifth of its full size.
+//!
+//! The division is fixed at startup, so that shards need not coordinate, and no stream can take
+//! another shard's memory.
 
 /// The sum of the full sizes of one shard, as listed in docs/storage.md.
 const SHARD_BYTES_FULL: u64 = 405 << 20;
-/// Smaller caches would not hold a few batches of messages.
+/// A shard gets at least this much, or its caches could not hold even a few batches of messages.
 const SHARD_BYTES_MIN: u64 = SHARD_BYTES_FULL / 256;
 
 /// One shard's part of the memory budget. The default allows the full sizes.

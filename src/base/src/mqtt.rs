@@ -1,4 +1,7 @@
-//! What connections know of MQTT sessions, so that they work without the `mqtt` crate.
+//! The options and timers of MQTT sessions.
+//!
+//! They are here, and not in the `mqtt` crate, so that the configuration and the connection table
+//! also compile in a build without MQTT.
 
 use std::time::Duration;
 
@@ -28,13 +31,14 @@ pub struct Options {
 pub enum Timer {
     /// Checks whether the client has been idle for longer than its keep-alive allows.
     KeepAlive,
-    /// Closes the connection as a duplicate, because its client id is flapping.
+    /// Closes the connection as a duplicate. Its client id is *flapping*: two clients keep taking
+    /// the session from each other.
     Flapping,
     /// Checks whether the earlier connections with the same client id have finished.
     Queued,
     /// Times out the session's JetStream requests.
     Request,
-    /// Repeats the session's save of its packet ids.
+    /// Tries again to save the session's packet ids in JetStream.
     Ids,
     /// Resumes the delivery of retained messages to a slow client.
     Retained,

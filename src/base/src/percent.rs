@@ -1,4 +1,4 @@
-//! Strict percent decoding.
+//! Percent decoding of URLs that, like Go, rejects a malformed escape such as `%zz`.
 
 use percent_encoding::percent_decode_str;
 
@@ -9,7 +9,8 @@ pub struct InvalidEscape(pub String);
 /// Percent-decodes `text`, replacing invalid UTF-8.
 ///
 /// # Errors
-/// An escape is malformed. Go's `net/url` rejects these, whereas the library passes them through.
+/// If an escape is malformed. Go's `net/url` rejects such text, whereas the `percent-encoding`
+/// crate would pass it through unchanged.
 pub fn decode(text: &str) -> Result<String, InvalidEscape> {
     for (at, _) in text.match_indices('%') {
         let escape = &text.as_bytes()[at..text.len().min(at + 3)];

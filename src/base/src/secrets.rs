@@ -1,8 +1,9 @@
 //! Names and keys that a peer must not be able to guess.
 //!
-//! Tenants see output of the seeded generators (`fastrand`), such as the choice of a queue member,
-//! and can compute their state from it. Nonces, private subjects and hash keys therefore come from
-//! [`Secrets`], whose outputs reveal nothing about each other.
+//! The server makes its ordinary random choices, such as the member of a queue group, with
+//! `fastrand`. A tenant can observe those choices, compute the generator's state, and predict its
+//! next output. Nonces, private subjects and hash keys therefore come from [`Secrets`], a
+//! cryptographic generator whose outputs reveal nothing about each other.
 
 use std::{fmt, io};
 
@@ -51,7 +52,8 @@ impl Secrets {
         bytes
     }
 
-    /// A uniformly distributed number. It may seed a weaker generator, which then reveals only it.
+    /// A uniformly distributed number. It is safe as the seed of a weaker generator: a peer that
+    /// recovers the seed learns nothing about other secrets.
     pub fn number(&mut self) -> u64 {
         self.0.next_u64()
     }

@@ -1,8 +1,12 @@
-//! A hash index of table slots with bounded rehash latency.
+//! A hash index that grows without a long pause.
 //!
-//! Rehashing a million entries takes tens of milliseconds, which would stall every client. A large
-//! index is therefore partitioned into tables that grow independently. Hashes are stored with the
-//! slots, so rehashing never reads the keys.
+//! The index maps the hash of a key to a *slot*, which is a position in a table that the caller
+//! owns. An ordinary hash table rehashes all its entries when it grows. With a million entries that
+//! takes tens of milliseconds, during which the shard serves no client.
+//!
+//! Above 16,384 entries, this index therefore splits into 64 tables that grow independently, so one
+//! insert rehashes at most about a 64th of the entries. Each hash is stored with its slot, so
+//! rehashing never reads the caller's keys.
 
 use std::hash::{BuildHasher, Hash};
 
@@ -74,7 +78,7 @@ impl<S: Copy + PartialEq> SlotIndex<S> {
         candidates.filter(move |entry| entry.hash == hash).map(|entry| entry.slot)
     }
 
-    /// A slot with this hash, for callers to which the hash is the key.
+    /// Any slot with this hash. For callers that treat the hash itself as the key.
     pub fn find_mut(&mut self, hash: u32) -> Option<&mut S> {
         let found = self.table_mut(hash).find_mut(spread(hash), |entry| entry.hash == hash);
         found.map(|entry| &mut entry.slot)

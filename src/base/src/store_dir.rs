@@ -1,4 +1,9 @@
 //! Where Ringmesh keeps its files below a `store_dir`.
+//!
+//! Normally that is `<store_dir>/jetstream`, the directory that nats-server uses too. If
+//! nats-server has already left a store there, Ringmesh converts it into
+//! `<store_dir>/jetstream-ringmesh` and leaves the original unchanged, so that the operator can go
+//! back.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -10,8 +15,8 @@ pub const JETSTREAM: &str = "jetstream";
 pub const STORE: &str = "store";
 /// The [`home`] of a store that was converted from nats-server's, beside `<store_dir>/jetstream`.
 pub const CONVERTED: &str = "jetstream-ringmesh";
-/// A file in [`CONVERTED`] with one line for each source: its fingerprint and, unless it is beside
-/// the store, its path.
+/// A file in [`CONVERTED`] that lists the nats-server stores that were converted. Each line has a
+/// store's fingerprint, and also its path unless that store is beside the converted store.
 pub const SOURCES: &str = "imported-from";
 
 /// The directory of JetStream for a configured `store_dir`: `<store_dir>/jetstream`, unless that is
@@ -44,8 +49,8 @@ pub fn has_store(home: &Path) -> bool {
     home.join(STORE).join("shards").is_dir()
 }
 
-/// The directory with Ringmesh's files, given `<store_dir>/jetstream`: that one, unless a
-/// nats-server store was converted.
+/// The directory with Ringmesh's files. `directory` is `<store_dir>/jetstream`, and is also the
+/// result, unless a nats-server store was converted.
 #[must_use]
 pub fn home(directory: &Path) -> PathBuf {
     let converted = directory.with_file_name(CONVERTED);

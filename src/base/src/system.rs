@@ -1,4 +1,8 @@
-//! The events and commands that the shards and the system account exchange about clients.
+//! What the shards and the system account tell each other about clients.
+//!
+//! A shard reports events, such as a login or a rejected certificate, which the system account
+//! publishes under `$SYS`. In the other direction, a `$SYS` request such as `KICK` becomes a
+//! command for the client's shard.
 
 use crate::ids::AccountId;
 use crate::report::{ConnectionKind, ConnectionReport};
@@ -15,7 +19,7 @@ pub struct ClientEvent {
     pub client: ConnectionReport,
 }
 
-/// A peer that `ocsp_peer` has found fault with.
+/// A peer whose certificates did not pass the revocation check of `ocsp_peer`.
 #[derive(Debug)]
 pub struct OcspEvent {
     /// The peer's own certificate.
@@ -29,9 +33,10 @@ pub struct OcspEvent {
 /// The type of an [`OcspEvent`].
 #[derive(Debug)]
 pub enum OcspFinding {
-    /// This certificate, in one of the peer's certification paths, is not cleared.
+    /// This certificate, in one of the peer's certification paths, did not pass the check.
     InvalidLink(CertificateSummary),
-    /// No path is cleared, and a connection of this kind is closed.
+    /// No certification path passed the check, so the server closes the connection, which is of
+    /// this kind.
     Rejected(ConnectionKind),
 }
 
@@ -61,7 +66,7 @@ pub enum ClientChange {
     RefusedByCallout(CalloutRefusal),
 }
 
-/// A rejection by, or for lack of, the auth service.
+/// A login that the auth callout service has rejected, or has not answered.
 #[derive(Debug)]
 pub struct CalloutRefusal {
     /// The account of the service, in which the rejection is published.

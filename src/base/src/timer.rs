@@ -1,12 +1,18 @@
-//! Deadlines of one shard: a hierarchical timer wheel.
+//! The timers of one shard: a hierarchical timer wheel.
 //!
-//! Each level has 64 slots, each spanning the whole level below; together they cover every
-//! [`Time`]. An entry is stored at the level where its tick first differs from the current tick. It
-//! cascades at most once per level, and idle time costs nothing. There is no cancellation: when a
-//! timer fires, its owner checks whether it still applies.
+//! Time is counted in ticks of 4 ms. Each level of the wheel has 64 slots. A slot of level 0 spans
+//! one tick, a slot of level 1 spans 64 ticks, and so on, until the levels cover every [`Time`]. A
+//! timer is stored at the highest level at which its tick differs from the current tick. When the
+//! wheel reaches that slot, the timer fires or moves to a lower level (it *cascades*).
 //!
-//! Invariant: at every level, the occupied slots lie after the one that holds the wheel's tick, and
-//! all slots of a level come before those of the next.
+//! For example, at tick 0 a timer for tick 200 goes into slot 3 of level 1, which spans ticks 192
+//! to 255. If the wheel advances to tick 195, the timer moves to slot 8 of level 0. A timer moves
+//! at most once per level, and the wheel skips empty slots, so idle time costs nothing.
+//!
+//! Timers cannot be cancelled. When a timer fires, its owner checks whether it still applies.
+//!
+//! Invariant: at every level, the occupied slots lie after the slot that holds the current tick,
+//! and all timers of a level are due before any timer of the next level.
 
 use std::time::Duration;
 

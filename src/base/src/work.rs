@@ -1,5 +1,11 @@
 //! The cost model used to divide a turn of the event loop fairly among connections.
 //!
+//! A shard must not let one connection keep it busy while others wait. Counting bytes would not be
+//! enough, because one small message can match thousands of subscriptions. The shard therefore adds
+//! up the estimated *work* of what it does, and moves on when a connection has used its share. For
+//! example, a message of 100 bytes with 10 subscribers costs about 120 + 10 × (7 + 50), plus a unit
+//! for every 4 bytes received or sent.
+//!
 //! One unit is roughly a nanosecond of CPU time on a small machine, including kernel I/O. The
 //! values were derived from single-core throughput. They need not be exact: a turn that takes twice
 //! its estimate is still short.

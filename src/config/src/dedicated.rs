@@ -113,7 +113,8 @@ impl Settings {
                 return Err("napi_busy_poll replaces busy_poll: remove one of them".into());
             }
             Some(busy_poll) => busy_poll,
-            // A shard that has a CPU to itself takes nobody's time by polling.
+            // A shard that has its own CPU polls by default, because no other thread wants that
+            // CPU.
             None if self.shard_cpus.is_some() && !is_kernel_polling => BusyPoll::Always,
             None => BusyPoll::Off,
         };

@@ -1,4 +1,8 @@
 //! `default_js_domain`: the JetStream domain that an account's `$JS.API` requests go to.
+//!
+//! An account without JetStream on this server can use the JetStream of a hub, although its clients
+//! name no domain. The option becomes a set of subject mappings. With the domain `hub`, for
+//! example, `$JS.API.STREAM.INFO.ORDERS` is rewritten to `$JS.hub.API.STREAM.INFO.ORDERS`.
 
 use std::collections::BTreeMap;
 

@@ -6,8 +6,9 @@
 use super::keys::ConfigReader;
 use super::syntax::tree::{Map, Node, Value};
 
-/// The keys that lead to a setting, separated by dots. `|` separates the aliases of a key, `*` is
-/// any key, and a list stands for each of its items.
+/// The keys that lead to a setting, separated by dots, as in
+/// `leafnodes|leaf.remotes.account|local`. `|` separates the aliases of a key, and `*` is any key.
+/// If a value on the way is a list, the path continues into each of its items.
 type Path = &'static str;
 
 /// A setting, the condition under which it differs, and the warning.

@@ -1,7 +1,7 @@
 //! The Cargo features that a configuration or a command may need.
 //!
-//! Every build parses all options, so that one which it cannot serve is reported as such, and not
-//! as an unknown key.
+//! Every build parses all options. A build without JetStream can then tell the user which feature
+//! is missing, instead of reporting `jetstream` as an unknown key.
 
 /// An optional part of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

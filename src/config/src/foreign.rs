@@ -1,4 +1,8 @@
-//! The `store_dir` of another process, which is a nats-server.
+//! Works out where a running nats-server keeps its streams.
+//!
+//! Ringmesh must not import a store that nats-server is still using. The caller finds nats-server
+//! processes in `/proc`, and this module reads such a process's flags and configuration file as
+//! that process would have.
 
 use std::path::PathBuf;
 
@@ -10,8 +14,9 @@ use super::{NATS_SERVER, keys};
 /// The `store_dir` of a nats-server with these arguments; `None` if it has no JetStream, or its
 /// configuration is unreadable.
 ///
-/// `resolve` turns a path of that process into one of this process, and `variable` reads its
-/// environment. Errors in other settings are ignored, because nats-server may support those.
+/// `resolve` turns a path as that process sees it into a path that this process can open.
+/// `variable` reads that process's environment. Errors in other settings are ignored, because
+/// nats-server may support settings that Ringmesh rejects.
 pub fn store_dir_of(
     args: &[String],
     resolve: &dyn Fn(&str) -> PathBuf,
@@ -26,7 +31,7 @@ pub fn store_dir_of(
     let tree = config.and_then(|path| parser::parse_file(&path, &inputs).ok());
     let mut settings =
         tree.map(|tree| keys::read(&tree, Settings::default()).settings).unwrap_or_default();
-    // The flags of JetStream apply before any that can fail.
+    // Ignore errors: `apply` sets the JetStream flags before it reaches any flag that can fail.
     _ = flags.apply(&mut settings);
     let store_dir = settings.jetstream.store_dir.filter(|path| !path.is_empty());
     // An explicit directory is evidence enough, even if the file that enables JetStream is gone.

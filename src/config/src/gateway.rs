@@ -78,7 +78,7 @@ pub struct GatewayRemote {
     pub name: String,
     /// `url`, or `urls`
     pub urls: Vec<RouteUrl>,
-    /// `tls`: replaces that of the block for connections to this cluster.
+    /// `tls`: replaces `gateway.tls` for connections to this cluster.
     pub tls: Option<TlsOptions>,
 }
 

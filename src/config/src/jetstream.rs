@@ -52,8 +52,8 @@ pub struct JetStreamConfig {
     pub store_dir: String,
     /// `max_memory_store`: bytes of messages in memory.
     pub max_memory: u64,
-    /// The memory that those messages may take together with their indexes: 75 % of what the
-    /// machine or the cgroup has, or `max_memory_store` if that is more.
+    /// The memory that the messages of memory streams may take together with their indexes: 75 % of
+    /// what the machine or the cgroup has, or `max_memory_store` if that is more.
     pub max_footprint: u64,
     /// The bytes for the caches and buffers of storage and replication: a quarter of what the
     /// machine or the cgroup has.
@@ -173,9 +173,9 @@ impl Options {
         self.has_routes() || self.extends_jetstream()
     }
 
-    /// Whether a remote leads to the hub that this server extends: its hosts, ports and paths are
-    /// those of the system account's remote. What a hub says about its identity cannot decide this,
-    /// because another hub could repeat it.
+    /// Whether a remote leads to the hub whose JetStream this server extends. It does if it has the
+    /// same hosts, ports and paths as the system account's remote. We cannot go by what a hub says
+    /// about its identity, because another hub could claim the same.
     #[must_use]
     pub fn is_extension_remote(&self, remote: &LeafRemote) -> bool {
         let locations = |remote: &LeafRemote| -> BTreeSet<String> {
@@ -185,7 +185,8 @@ impl Options {
             && self.system_remotes().any(|system| locations(system) == locations(remote))
     }
 
-    /// Rejects `will_extend` on a server that would wait forever, or could join either of two hubs.
+    /// Rejects `will_extend` if the configuration has no remote over which the server could join a
+    /// hub, or has several, or otherwise rules out an extension.
     pub(super) fn validate_extension(&self) -> Result<(), String> {
         let obstacle = if !self.extends_jetstream() {
             return Ok(());
@@ -204,7 +205,8 @@ impl Options {
         Err(format!("jetstream extension_hint \"will_extend\" {obstacle}"))
     }
 
-    /// The remotes that could carry replication.
+    /// The remotes that could carry replication messages: the unrestricted remotes of the system
+    /// account.
     fn system_remotes(&self) -> impl Iterator<Item = &LeafRemote> {
         self.leaf_remotes.iter().filter(|remote| {
             remote.account == self.system_account
@@ -280,9 +282,10 @@ impl ConfigReader {
             "sync_interval" | "sync" => {
                 self.settings.jetstream.sync_interval = self.sync_interval(node);
             }
-            // The catalog's log is compacted with the checkpoints of its shard.
+            // Accepted without effect. Ringmesh compacts its metadata log at each checkpoint.
             "meta_compact" | "meta_compact_size" | "meta_compact_sync" => {}
-            // nats-server limits the threads that block on disk I/O, which are fixed here.
+            // Checked as in nats-server, but without effect. Ringmesh sizes its disk threads
+            // itself.
             "max_concurrent_io" if matches!(node.value, Value::Integer(4..=8192)) => {}
             "max_concurrent_io" => {
                 self.errors.push(node.error("max_concurrent_io must be between 4 and 8192"));
@@ -346,7 +349,7 @@ impl ConfigReader {
     }
 }
 
-/// The lower bound is three heartbeats.
+/// Parses `failure_timeout`. The lower bound of 300 ms is three heartbeats.
 fn failure_timeout(node: &Node) -> Result<Duration, ConfigError> {
     let bounds = Duration::from_millis(300)..=Duration::from_secs(60);
     let text = decode::<String>(node).ok();

@@ -1,7 +1,12 @@
-//! Maps top-level configuration keys to settings.
+//! Reads the keys of a parsed configuration file into `Settings`.
 //!
-//! Keys are decoded independently, in file order, so that all errors are reported at once. Messages
-//! follow nats-server's, except that they name types in everyday words and may add a remedy.
+//! A `ConfigReader` visits the top-level keys in the order of the file. The module of each block,
+//! such as `cluster` or `mqtt`, adds the methods that read that block. An invalid value does not
+//! stop the reader: it records the error and goes on, so that the user sees all errors at once.
+//! Defaults and the checks between options come later, in `settings`.
+//!
+//! Error messages follow nats-server's, except that they name types in everyday words and may add a
+//! remedy.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -214,8 +219,9 @@ impl ConfigReader {
         }
     }
 
-    /// nats-server's other flags select details of its own replication, and it ignores those that
-    /// it does not know.
+    /// Reads `feature_flags`. Only `js_ack_fc_v2` has an effect. nats-server's other flags select
+    /// details of its own replication, and it ignores unknown flags, so any other flag only causes
+    /// a warning.
     fn feature_flags(&mut self, node: &Node) {
         if self.take(decode::<BTreeMap<String, bool>>(node)).is_none() {
             return;

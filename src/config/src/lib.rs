@@ -8,9 +8,15 @@
 //!
 //! # Modules
 //!
-//! A file passes through `syntax` (lexer, parser and value tree), `keys` (tree to raw settings),
-//! `flags` (overrides) and `settings` (defaults and validation), and ends up as the types of
-//! `options`.
+//! A configuration is loaded in four steps:
+//!
+//! 1. `syntax` parses the file into a tree of values.
+//! 2. `keys` reads the tree into *settings*: the values as the user wrote them, not yet validated.
+//! 3. `flags` overrides settings from the command line.
+//! 4. `settings` applies defaults and validates. The result is the *options*, whose types are in
+//!    `options`.
+//!
+//! The other modules:
 //!
 //! - `accounts`, `authorization`, `cluster`, `gateway`, `jetstream`, `leafnodes`, `mqtt`, `tls` and
 //!   `websocket` each hold the keys, the validation and the options of one block.
@@ -187,8 +193,8 @@ pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
     let mut args = args.map(|arg| arg.to_string_lossy().into_owned());
     let program = program_name(args.next().as_deref());
     let mut args: Vec<String> = args.collect();
-    // Containers of the official image may be given the program's name again, in front of the
-    // flags.
+    // The official image accepts the program's name before the flags, as in
+    // `docker run nats nats-server -js`.
     if program == NATS_SERVER && args.first().is_some_and(|arg| arg == NATS_SERVER) {
         args.remove(0);
     }
@@ -277,8 +283,9 @@ fn run(program: &str, flags: Flags, config: Option<String>, check: bool) -> Invo
     }
 }
 
-/// `-t`: checks the file without cross-option validation. As in nats-server, its warnings count as
-/// errors. Those that only Ringmesh has do not, so that a script that checks the file goes on.
+/// `-t`: checks the file, but not the constraints between options. A warning that nats-server also
+/// has fails the check, as it does there. A warning that only Ringmesh has does not, so that a
+/// deployment script that passes with nats-server passes with Ringmesh too.
 fn check_file(program: &str, path: &str, flags: &Flags) -> Invocation {
     let file = flags.check_features().and_then(|()| read_file(path, flags.credentials()));
     let found = file.and_then(|file| match file.diagnostics() {
@@ -421,8 +428,9 @@ impl File {
         all.map(|warning| warning.to_string() + "\n").collect()
     }
 
-    /// The line about a route listener that is, or would be, more open than the client listener.
-    /// That depends on the flags and on other blocks, so options that do not load have none.
+    /// The warning about a route listener that is more open than the client listener, or that stays
+    /// closed for that reason. This depends on the flags and on other blocks, so there is no
+    /// warning if the options do not load.
     fn exposure(&self, flags: &Flags) -> Option<String> {
         let loaded = finish(self.reader.settings.clone(), flags, Environment::default()).ok()?;
         let text = loaded.standalone_warning().or_else(|| exposure::warning(&loaded.options))?;

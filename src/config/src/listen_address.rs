@@ -34,8 +34,8 @@ impl ListenAddress {
         optional_port(self.port) != Ok(None)
     }
 
-    /// The host and port, or `None` if the listener is disabled. The host defaults to that of the
-    /// client listener.
+    /// The host and port, or `None` if the listener is disabled. The host defaults to the client
+    /// listener's host.
     pub(super) fn validate(&self, options: &Options) -> Result<Option<(String, u16)>, String> {
         let host = self.host.as_ref().filter(|host| !host.is_empty()).unwrap_or(&options.host);
         Ok(optional_port(self.port)?.map(|port| (host.clone(), port)))

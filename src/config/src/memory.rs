@@ -1,4 +1,8 @@
 //! Detects the memory available to the process.
+//!
+//! The defaults of several limits, such as `max_pending_total`, are shares of this amount. In a
+//! container with 256 MiB on a host with 64 GiB, they must follow the 256 MiB, or the kernel would
+//! kill the server before it reached them.
 
 use rustix::system::sysinfo;
 
@@ -20,8 +24,8 @@ fn limit(content: &str) -> Option<u64> {
     content.trim().parse().ok().filter(|bytes| *bytes > 0)
 }
 
-/// The limit files for a line of /proc/self/cgroup, up to the root, because a container often sees
-/// its own cgroup as the root.
+/// The files with the memory limits of the cgroup in a line of `/proc/self/cgroup`, and of all its
+/// ancestors. The root is included, because a container often sees its own cgroup mounted there.
 fn group_files(line: &str) -> Vec<String> {
     let mut fields = line.splitn(3, ':').skip(1);
     let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else {

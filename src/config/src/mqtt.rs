@@ -154,7 +154,8 @@ impl MqttSettings {
             return Err("mqtt js_domain must be a single subject token".into());
         }
         let has_domain = !self.js_domain.is_empty() || !options.default_js_domain.is_empty();
-        // A mapping can lead the requests to the streams of a hub.
+        // With leaf node connections, MQTT can work without local JetStream: a mapping can send its
+        // requests to the streams of another server.
         let has_hub = !options.leaf_remotes.is_empty() || options.leafnodes.is_some();
         if options.jetstream.is_none() && !has_routes && !has_domain && !has_hub {
             return Err("mqtt requires JetStream to be enabled if running in standalone mode: \

@@ -1,7 +1,17 @@
-//! Operator mode: accounts that JWTs define (`operator`, `resolver`, `resolver_preload`).
+//! Operator mode, in which JWTs define the accounts (`operator`, `resolver`, `resolver_preload`).
 //!
-//! JWTs are decoded after all keys are parsed. An account with an invalid JWT is logged and accepts
-//! no users.
+//! An account JWT becomes an `AccountOptions` in two steps:
+//!
+//! 1. It is *checked* once: signatures, issuer and claims. The result is a `CheckedAccount`.
+//! 2. It is *resolved* whenever the time or other accounts may have changed the outcome: whether
+//!    the JWT is valid now, whether its activation tokens are, and whether its exporters still
+//!    export what it imports.
+//!
+//! For example, an activation token expires at 12:00. The resolution at 11:00 enables the import
+//! and sets `outdated_at` to 12:00. The server resolves again at that time, which removes the
+//! import without verifying any signature again.
+//!
+//! An account with an invalid JWT does not stop the server. It is logged, and accepts no users.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -79,8 +89,8 @@ pub struct OperatorOptions {
     pub pinned_accounts: BTreeSet<Box<str>>,
 }
 
-/// An account JWT after the checks that depend neither on the time nor on other accounts. They
-/// include verifying signatures, so they run once per JWT and not at every resolution.
+/// An account JWT after the checks that depend neither on the time nor on other accounts. These
+/// checks verify signatures, which is slow, so they run once per JWT and not at every resolution.
 #[derive(Clone, Debug)]
 pub struct CheckedAccount {
     /// The account without its imports. An invalid one has no `jwt`.
@@ -269,8 +279,9 @@ impl OperatorOptions {
         resolved
     }
 
-    /// Adds or replaces accounts without looking at the others, and returns their indices.
-    /// `checked` must include every account that imports from one whose JWT has changed.
+    /// Resolves the accounts in `checked`, adds them to `result` or replaces them there, and
+    /// returns their indices. Other accounts are left as they are, so `checked` must also include
+    /// every importer of an account whose JWT has changed.
     pub fn update<'a>(
         &self,
         result: &mut ResolvedAccounts,
@@ -294,7 +305,8 @@ impl OperatorOptions {
         let bare = || AccountOptions { name: jwt.subject.to_string(), ..Default::default() };
         let mut options = options_of(jwt).unwrap_or_else(|_| bare());
         let validity = self.check(jwt).and_then(|validity| {
-            // Logins check the period themselves, so that clients learn why they are closed.
+            // Keep the JWT even outside its validity period. A login checks the period itself, and
+            // can then tell the client that the account has expired.
             options.jwt = Some(Arc::new(JwtAccount::new(jwt.clone(), validity)?));
             Ok(validity)
         });
@@ -390,14 +402,16 @@ impl Resolution<'_> {
         Ok(())
     }
 
-    /// Brings `outdated_at` forward to the next time at which `validity` begins or ends.
+    /// Makes sure that `outdated_at` is no later than the next time at which `validity` begins or
+    /// ends.
     fn watch(&mut self, validity: Validity) {
         let next = validity.next_transition(self.now);
         self.result.outdated_at = self.result.outdated_at.into_iter().chain(next).min();
     }
 
-    /// Whether the activation token of a validated import is in force. The exporter controls
-    /// that, so a failure disables only the import and not the importing account.
+    /// Whether an import's activation token is in force. If it is not, only that import is
+    /// disabled. The exporter can revoke the token at any time, and must not be able to disable the
+    /// whole importing account that way.
     fn is_activated(&mut self, import: &jwt::Import, token: &Jwt<Activation>) -> bool {
         self.watch(token.validity);
         let index = self.result.positions.get(&import.account);
@@ -518,8 +532,9 @@ fn pinned_key(node: &Node) -> Result<Box<str>, ConfigError> {
     Err(node.error(format!("pinned account key {key} is not a valid public account nkey")))
 }
 
-/// Reads `default_sentinel`; `None` if it is empty. Clients cannot sign for it, so it must be a
-/// bearer token. Under a scoped signing key, the template decides that at each login.
+/// Reads `default_sentinel`; `None` if it is empty. Clients do not have its private key, so it must
+/// be a bearer token. If it may have been issued with a scoped signing key, that key's template
+/// decides at each login whether it is a bearer token.
 fn sentinel(node: &Node) -> Result<Option<Box<str>>, ConfigError> {
     let text: String = decode(node)?;
     if text.is_empty() {

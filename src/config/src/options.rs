@@ -283,7 +283,8 @@ impl Options {
         use ConnectionTypes as C;
         let websocket = self.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
         let tunnels = websocket.is_some_and(|tls| tls.verify || tls.verify_and_map);
-        // Leaf nodes with users of their own are mapped to those.
+        // If the `leafnodes` block has its own users, the certificates of leaf nodes are mapped to
+        // those users, and not to this user.
         let leafs = self.leafnodes.as_ref().is_some_and(|leafnodes| leafnodes.users.is_empty());
         let mapped = self.mapped_connection_types();
         [

@@ -1,4 +1,7 @@
 //! The `rate_limit` block of a user, or of an account's `limits`.
+//!
+//! `rate_limit { msgs: 100, bytes: 1MB }` limits what each connection may publish per second.
+//! nats-server does not have this option.
 
 use std::num::NonZeroU64;
 

@@ -13,14 +13,15 @@ use super::syntax::tree::{Node, Value};
 /// The source of account JWTs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Resolver {
-    /// `resolver_preload`.
+    /// Only the JWTs in `resolver_preload`.
     #[default]
     Memory,
-    /// A directory of all accounts, which clients of the system account update.
+    /// A directory with the JWTs of all accounts. Clients of the system account push updates to it.
     Full(AccountDirectory),
-    /// Full resolvers on other servers, and a directory of the accounts that were in use.
+    /// Asks the full resolvers of other servers for an account when it is needed, and caches the
+    /// JWTs in a directory.
     Cache(AccountDirectory),
-    /// An account server, whose URL ends in a slash.
+    /// Fetches an account from this HTTP server when it is needed. The URL ends in a slash.
     Url(RouteUrl),
 }
 

@@ -1,5 +1,9 @@
-//! Raw settings from the file and the flags. [`Settings::into_options`] applies defaults and
-//! performs all cross-option validation.
+//! Turns the settings from the file and the flags into validated options.
+//!
+//! `Settings` holds the values as the user wrote them: most are optional, and numbers are not yet
+//! checked against their ranges. [`Settings::into_options`] applies the defaults, and checks the
+//! constraints between options, such as that `max_payload` does not exceed `max_pending`. These
+//! checks must wait until the flags have been applied, because a flag can override either side.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -411,7 +415,7 @@ fn payload_over_pending(payload: u32, pending: impl fmt::Display) -> String {
     format!("max_payload ({payload}) cannot be higher than max_pending ({pending})")
 }
 
-/// Sets a limit of which 0 means the default.
+/// Sets a limit, unless the value is absent or 0, which keep the default.
 fn set_number<T: TryFrom<i64>>(slot: &mut T, name: &str, value: Option<i64>) -> Result<(), String> {
     match value {
         None | Some(0) => return Ok(()),

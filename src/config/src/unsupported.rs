@@ -1,7 +1,9 @@
 //! nats-server keys that Ringmesh does not support, with remedies.
 //!
-//! A key that guards access or data is rejected. Any other is ignored with a warning, so that a
-//! file that starts nats-server starts Ringmesh too. A value that disables the feature is accepted.
+//! A file that starts nats-server should start Ringmesh too, so most of these keys are ignored with
+//! a warning. A key that guards access or data is rejected instead. For example, ignoring
+//! `jetstream.tpm` would store messages unencrypted although the operator expects encryption. A
+//! value that turns the feature off, such as `false`, is always accepted.
 
 use ringmesh_base::duration::quote;
 

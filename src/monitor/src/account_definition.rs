@@ -45,7 +45,8 @@ impl Definition {
         let (options, token) = source.account(accounts.name(id)).unwrap_or_default();
         let claims = options.jwt.as_ref().map(|account| &account.jwt.claims);
         let decoded_jwt = token.as_deref().and_then(jwt::raw_claims).unwrap_or_default();
-        // Only the validity period can disable an account that has usable claims.
+        // An account whose JWT has usable claims can have only one problem: it is outside its
+        // validity period.
         let expired = options.problem.is_some() && claims.is_some();
         let issue = |description| Issue { description, blocking: !expired, time_check: expired };
         let mapping = |mapping: &Mapping| {
@@ -144,7 +145,8 @@ struct Import {
     latency: Option<Latency>,
 }
 
-/// The imports that are in force, and then those that have failed.
+/// The account's imports: first the imports that are in force, and then the imports that have
+/// failed.
 fn imports(account: &AccountOptions) -> Vec<Import> {
     let import = |kind: ShareKind, exporter: &str, subject: &str, local: &str| Import {
         subject: subject.into(),

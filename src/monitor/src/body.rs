@@ -1,5 +1,9 @@
-//! Dispatch of the JSON endpoints. Options come from an HTTP query string or from the JSON payload
-//! of a system account request.
+//! Dispatches a request to the JSON endpoint that it names.
+//!
+//! Each endpoint, here called a `Body`, can be reached in two ways: over HTTP with a query string,
+//! as in `/connz?subs=1`, or through the system account with JSON options, as in
+//! `$SYS.REQ.SERVER.PING.CONNZ`. Both forms are parsed into the same `Params`, and the same code
+//! collects the response. A `Renderer` then turns the response into an HTTP reply or a JSON value.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,4 +1,9 @@
 //! `/connz`: the connections, open and closed.
+//!
+//! A request asks for one page of a sorted list, but the connections arrive from the shards in no
+//! useful order. `Page` therefore scans all of them, and from time to time sorts what it has and
+//! drops everything behind the end of the page. Listing the top 10 of 100,000 connections thus
+//! never holds all 100,000 in memory.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};

@@ -25,8 +25,9 @@ pub(super) fn json_compact(value: &impl Serialize) -> String {
 
 pub(super) const SERIALIZABLE: &str = "a struct with string keys always has a JSON form";
 
-/// Collects JSON and escapes it as Go does. A page can have megabytes, so it also lets a shard that
-/// shares this thread's CPU run in between.
+/// Collects JSON and escapes it as Go does. Formatting a page of several megabytes takes
+/// milliseconds, so it also offers the CPU now and then, in case a shard is waiting for the same
+/// CPU.
 struct Json {
     text: Vec<u8>,
     /// The length at which the CPU is offered next.
@@ -47,7 +48,8 @@ impl Json {
 }
 
 impl io::Write for Json {
-    /// The escaped characters occur only inside strings, and the serializer never splits one.
+    /// Escapes without parsing the JSON. That is safe because these characters occur only inside
+    /// strings, and the serializer never splits a character between two writes.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut rest = bytes;
         while let Some(at) = rest.iter().position(|byte| matches!(byte, b'<' | b'>' | b'&' | 0xe2))

@@ -1,4 +1,9 @@
-//! Scans shard tables in small slices, so that monitoring never stalls message delivery.
+//! Scans the shards' tables of connections and subscriptions in small slices.
+//!
+//! A shard that reported 100,000 connections at once would deliver no message for milliseconds. The
+//! functions here ask every shard for slots 0 to 127 of a table, then for slots 128 to 255, and so
+//! on, and the shards serve their clients in between. The result is not a snapshot: a connection
+//! that opens or closes during the scan may or may not appear.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +43,8 @@ pub(super) async fn subscriptions(source: &dyn Source, mut visit: impl FnMut(Sub
     .await;
 }
 
-/// Calls `visit` for every subscription, and for its shadows in exporting accounts.
+/// Calls `visit` for every subscription, and for its *shadows*: the subscriptions that the server
+/// adds in exporting accounts when a client subscribes to an imported subject.
 pub(super) async fn subscriptions_and_shadows(
     source: &dyn Source,
     mut visit: impl FnMut(SubscriptionReport),

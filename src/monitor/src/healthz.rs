@@ -1,4 +1,8 @@
 //! `/healthz`: whether the server can serve clients.
+//!
+//! The check fails if the server is starting or in lame duck mode, if a shard does not answer in
+//! time, or if JetStream reports a problem. Parameters narrow the JetStream checks, or add a check
+//! of the routes.
 
 use ringmesh_base::report::{JetStreamProblem, JetStreamRequest, MissingAsset};
 use serde::{Deserialize, Serialize};
@@ -123,7 +127,9 @@ impl Monitor {
             let error = format!("a shard has not answered within {limit:?}");
             return vec![Problem::new(503, "CONNECTION", error)];
         };
-        // Readiness probes use `js-server-only`, and are all that stops some rollouts.
+        // If JetStream is configured but off, fail even with `js-server-only`. Readiness probes use
+        // that parameter, and in some rollouts only a failed probe keeps the next server from being
+        // replaced too.
         if let Some(reason) = report.as_ref().and_then(|report| report.off_reason.clone()) {
             return vec![Problem::new(503, "JETSTREAM", reason)];
         }
@@ -177,7 +183,8 @@ struct Problem {
     status: u16,
     kind: &'static str,
     error: String,
-    /// The account and stream, if they are not those of the request.
+    /// The account and stream that have the problem. `None` stands for the account and stream that
+    /// the request names.
     stream: Option<(String, String)>,
 }
 

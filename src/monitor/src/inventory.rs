@@ -1,7 +1,14 @@
-//! A bounded selection of the streams and consumers of a server, for `/metrics`.
+//! Selects the streams and consumers for which `/metrics` has separate series.
 //!
-//! Shards first report all replicas in pages, and then the consumers and sources of those that were
-//! selected. Accounts get equal shares of each limit, so that none can crowd out another.
+//! Tenants can create so many streams and consumers that a scrape of all would overload Prometheus,
+//! so their number is limited. The shards first report all stream replicas, page by page. This
+//! module selects some of them, and then asks only for the *children* (consumers and sources) of
+//! the selected streams. A *led* stream is a stream that this server leads; only the leader knows
+//! its children.
+//!
+//! Accounts get equal shares of each limit, so that no account can crowd out another. For example,
+//! with a limit of 1,000 streams, account A has 5,000 and account B has 200. All 200 of B are
+//! selected, and the oldest 800 of A.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -36,7 +43,8 @@ const CHILDREN_MAX: usize = 2000;
 /// Maximum consumers and sources selected from one stream, so that it cannot hide the other streams
 /// of its account.
 const CHILDREN_PER_STREAM_MAX: u64 = 500;
-/// An object counts against a limit once for each this many bytes of labels that tenants choose.
+/// Tenants choose names and descriptions, which become labels. An object counts against a limit
+/// once for every 256 bytes of its labels.
 const LABEL_BYTES_PER_UNIT: usize = 256;
 
 impl Inventory {
@@ -114,7 +122,8 @@ impl Inventory {
         for stream in &mut self.streams {
             if let (Some(led), Some(children)) = (&mut stream.led, found.remove(&stream.group)) {
                 led.children = children;
-                // Sources may differ only in their filters, which would be duplicate series.
+                // Two sources may differ only in their filters, which are not labels. Keep only the
+                // source with the larger lag, or the scrape would have a duplicate series.
                 let sources = &mut led.children.sources;
                 sources.sort_by(|a, b| a.labels.cmp(&b.labels).then(b.lag.cmp(&a.lag)));
                 sources.dedup_by(|a, b| a.labels == b.labels);
@@ -144,7 +153,8 @@ impl Inventory {
         limits
     }
 
-    /// Applies the limit again, now that the labels are known.
+    /// Applies the limit on children again. The first selection could count only objects, because
+    /// the lengths of their labels were not known yet.
     fn limit_children(&mut self) {
         let mut costs = Vec::new();
         for StreamMetrics { account, name, led, .. } in &self.streams {
@@ -188,8 +198,10 @@ fn cost<'a>(labels: impl IntoIterator<Item = &'a String>) -> usize {
     labels.into_iter().map(escaped_len).sum::<usize>().div_ceil(LABEL_BYTES_PER_UNIT).max(1)
 }
 
-/// Max-min fair selection among `items`, each an account and a cost. An account gets its first
-/// items, and the next one is always that of the account that has used least of the `budget`.
+/// Divides `budget` fairly among accounts (max-min fairness), and returns for each item whether it
+/// is selected. An item is an account and a cost. Each account's items are taken in their order,
+/// and the next item always comes from the account that will then have used the least of the
+/// budget.
 pub(super) fn share<'a>(
     items: impl Iterator<Item = (&'a str, usize)>,
     mut budget: usize,

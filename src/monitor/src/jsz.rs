@@ -185,7 +185,8 @@ pub(super) struct Jsz {
     total: u64,
 }
 
-/// The levels of the disk and wire formats. They differ until an upgrade is finalized.
+/// The level of the disk and wire formats in use, and the highest level that this version supports.
+/// After an upgrade, they differ until the operator finalizes it.
 #[derive(Debug, Serialize)]
 struct Format {
     level: u32,

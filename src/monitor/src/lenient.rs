@@ -53,7 +53,8 @@ impl RequestPart {
     }
 }
 
-/// Whether a byte is passed through unencoded. Control characters are, so that hyper rejects them.
+/// Whether a byte is passed through unencoded. Control characters are passed through, so that hyper
+/// still rejects them.
 const fn is_passed_through(byte: u8) -> bool {
     !matches!(byte, b'"' | b'<' | b'>' | b'\\' | b'^' | b'`' | b'{' | b'|' | b'}' | 0x80..)
 }

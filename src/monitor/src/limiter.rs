@@ -1,5 +1,9 @@
-//! Limits concurrent HTTP connections. At the limit, the longest idle connection is evicted, so
-//! that idle or slow clients cannot lock out a health probe.
+//! Limits the concurrent connections of the monitoring port.
+//!
+//! If a new connection were refused at the limit, anyone could fail the server's health probe by
+//! opening 64 connections and leaving them idle. A new connection is therefore always admitted, and
+//! evicts the connection that has been idle longest. A busy connection is evicted only if none is
+//! idle.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -24,10 +24,12 @@ pub(super) enum Access {
     Denied,
 }
 
-/// Checks logins. Every request carries its password, so a hash is computed only for the first.
+/// Checks logins. Every HTTP request carries its password, and a bcrypt hash takes 100 ms or more,
+/// so passwords that have been verified are remembered.
 #[derive(Default)]
 pub(super) struct Logins {
-    /// Each entry includes the configured hash, so it stops matching when a reload changes that.
+    /// The verified passwords. Each entry includes the configured hash, so it stops matching when a
+    /// reload changes the user's password.
     verified: RefCell<VecDeque<HashJob>>,
 }
 

@@ -34,7 +34,9 @@ pub(super) async fn collect(source: &dyn Source) -> Vec<ServiceReport> {
     shared_among_accounts(merged.into_values().collect(), SERVICES_MAX)
 }
 
-/// Keeps `limit` of the ordered `services`, so that no account displaces those of another.
+/// Keeps at most `limit` of the `services`, which are sorted by account. It takes the first service
+/// of every account, then the second of every account, and so on, so that one account with many
+/// services cannot crowd out the others.
 fn shared_among_accounts(services: Vec<ServiceReport>, limit: usize) -> Vec<ServiceReport> {
     let accounts = services.chunk_by(|a, b| a.account == b.account);
     let mut ranked: Vec<(usize, usize)> = accounts.flat_map(|own| 0..own.len()).zip(0..).collect();

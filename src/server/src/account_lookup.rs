@@ -1,9 +1,21 @@
-//! Loads accounts on demand, from an account server or from full resolvers.
+//! Fetches the JWT of an account that this server does not have yet.
 //!
-//! An account takes effect together with the exporters of its imports, so that its first client
-//! already has them. Unauthenticated peers can cause lookups, so concurrent ones for an account are
-//! shared, and end when no login waits for them any more. Only a bounded number of requests is in
-//! flight. The others are queued fairly, and a request that gets no response makes way for them.
+//! In operator mode, a client can log in to an account that the server has never seen. The login
+//! then waits while the server asks an *account server* by HTTP (the URL resolver), or asks other
+//! servers that store all JWTs (*full resolvers*) through the system account. A *load* fetches the
+//! account, and also every missing account that it imports from. All of them take effect together,
+//! so that the first client already has its imports.
+//!
+//! A peer that has not authenticated can cause a load just by naming an account, so the work is
+//! bounded:
+//!
+//! - Logins to the same account share one load, and the load is cancelled when no login waits for
+//!   it any more.
+//! - Only a limited number of requests is in flight. Each holds a *slot*, and the other requests
+//!   wait in a fair queue.
+//! - A request that gets no response gives up its slot if others are waiting. For example, a peer
+//!   names 256 accounts that do not exist, which takes all slots for full resolvers. After 50 ms
+//!   those requests make way, so a valid login need not wait for their timeouts.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +48,8 @@ use super::logins::{LoginTasks, Registration};
 /// Maximum requests to full resolvers that await their first response. More could overflow the
 /// queue of a resolver's control plane.
 const REQUESTS_MAX: usize = 256;
-/// How long such a request keeps its slot while others wait. Its response still counts afterwards.
+/// How long a request to full resolvers keeps its slot while other requests wait. A response that
+/// arrives after that is still accepted.
 const REQUEST_PATIENCE: Duration = Duration::from_millis(50);
 /// How long a request to the account server keeps its connection while others wait.
 const CONNECTION_PATIENCE: Duration = Duration::from_millis(500);
@@ -61,11 +74,12 @@ pub(super) struct Lookups {
     connection_slots: Rc<FairSlots>,
 }
 
-/// The load of an account, which runs while it has a receiver.
+/// A load in progress. It is cancelled when the last receiver of `done` is dropped.
 struct Load {
     /// Dropping all senders wakes the waiters.
     done: watch::Sender<()>,
-    /// Keeps a load running that the server itself wants.
+    /// A receiver of `done`, for a load that the server itself needs. The load then continues
+    /// although no login waits for it.
     own: Option<watch::Receiver<()>>,
 }
 

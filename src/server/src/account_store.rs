@@ -1,7 +1,18 @@
-//! The account JWTs of the full, cache and URL resolvers, which change at runtime.
+//! The account JWTs of the full, cache and URL resolvers, which change while the server runs.
 //!
-//! A directory has each account as `<public key>.jwt`. The most recently issued JWT wins. An
-//! account stays loaded when a cache evicts its file.
+//! A JWT arrives by a push (`nsc push`), by a lookup, or by a sync with another server. The store
+//! keeps the most recently issued JWT of each account in memory. The full and cache resolvers also
+//! write it to their directory, as `<public key>.jwt`. An account stays in memory when a cache
+//! evicts its file.
+//!
+//! Storing a JWT does not yet affect clients. The JWT must also be *resolved*: turned into the
+//! account's entry in `Options`, with its imports checked against the exporters. When an account
+//! changes, its importers are therefore resolved again too.
+//!
+//! A deleted account must not come back by accident. For example, the operator deletes account A,
+//! whose JWT was issued at 10:00, while server 2 is down. Server 2 returns and offers its old copy
+//! in a sync. The store remembers "deleted, issued at 10:00", and accepts from a sync only a JWT
+//! that was issued later.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, DirBuilder};
@@ -40,7 +51,7 @@ pub(super) struct AccountStore {
     /// Accounts deleted since startup, kept as expired JWTs so that their clients get an expiry
     /// error.
     expired: BTreeMap<Box<str>, CheckedAccount>,
-    /// The log lines of the last resolution, which the next one does not repeat.
+    /// The warnings from the last time that all accounts were resolved. They are not logged again.
     notices: BTreeSet<String>,
     /// The accounts that import from each account.
     importers: BTreeMap<Box<str>, BTreeSet<Box<str>>>,
@@ -283,8 +294,8 @@ impl AccountStore {
         self.save(operator, jwt, text)
     }
 
-    /// Deletes the accounts listed in an operator-signed request. Returns how many it lists, so
-    /// that a repeated request gets the same response.
+    /// Deletes the accounts that an operator-signed request lists. Returns the number of listed
+    /// accounts, even if some were already gone, so that a repeated request gets the same response.
     fn delete(
         &mut self,
         operator: &OperatorOptions,
@@ -378,8 +389,8 @@ impl AccountStore {
         Ok(Some(store))
     }
 
-    /// Resolves the accounts that have changed, and those that import from them, in `options`.
-    /// Returns their indices.
+    /// Resolves the changed accounts and their importers, and updates them in `options`. Returns
+    /// their indices in `options.accounts`.
     pub(super) fn define_changed(&mut self, options: &mut Options) -> Vec<usize> {
         let Some(operator) = &mut options.operator else { return Vec::new() };
         let changed = std::mem::take(&mut self.changed);
@@ -413,7 +424,9 @@ impl AccountStore {
     /// Replaces the accounts in `options` with the stored ones, and logs those that are invalid.
     pub(super) fn define_accounts(&mut self, options: &mut Options) {
         let system = &*options.system_account;
-        // An unreadable file may hold revocations, so only a missing one is substituted.
+        // A full resolver that lacks the system account's JWT uses a stand-in, so that the operator
+        // can log in and push the JWT. If the file exists but is unreadable, there is no stand-in:
+        // the file may revoke users whom the stand-in would admit.
         let has_file = self.path(system).is_some_and(|path| path.exists());
         let is_missing = !self.resolver.is_on_demand() && !self.contains(system) && !has_file;
         let bootstrap = match &options.operator {
@@ -494,8 +507,9 @@ pub(super) fn define_preloaded_accounts(options: &mut Options) {
     }
 }
 
-/// Completes once the wall clock has reached the Unix second `at`, or has been stepped back since
-/// it was last `checked`. A step back can make an expired JWT valid again.
+/// Completes when the accounts must be resolved again. That is when the wall clock reaches the Unix
+/// second `at`, or when the clock has been stepped back since it was last `checked`, because a step
+/// back can make an expired JWT valid again.
 pub(super) async fn outdated(at: Option<i64>, checked: &mut Clocks) {
     loop {
         let clocks = crate::read_clocks();

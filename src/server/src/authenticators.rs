@@ -1,4 +1,11 @@
-//! Builds the authenticator for each listener of clients and leaf nodes.
+//! Decides which credentials apply to each kind of client and leaf node connection.
+//!
+//! The server's users, or its operator, apply to every listener. The `mqtt` and `websocket` blocks
+//! can have a user or token of their own, which applies if the server has no list of users. The
+//! `leafnodes` block can have its own users, which replace the server's.
+//!
+//! MQTT clients and leaf nodes can also connect through the WebSocket listener. Such a connection
+//! is *tunnelled*, and must not be an easier way in than either listener alone.
 
 use std::sync::Arc;
 
@@ -35,8 +42,9 @@ pub(super) fn authenticator(
     } else {
         (for_clients(options, accounts, None), None)
     };
-    // A tunnel must bypass neither the credentials of the WebSocket listener nor the mutual TLS of
-    // the protocol's own listener.
+    // If the protocol's own listener needs no credentials, a tunnelled connection still needs the
+    // credentials of the WebSocket listener. And if the protocol's own listener verifies client
+    // certificates, a tunnelled connection must present a certificate too.
     let auth = if is_tunnelled && !auth.required() {
         for_clients(options, accounts, websocket)
     } else {
@@ -48,7 +56,8 @@ pub(super) fn authenticator(
     })
 }
 
-/// Leaf nodes log in as the users of their block or, if it has none, like clients.
+/// Leaf nodes log in with the users of the `leafnodes` block. If that block has no users, they log
+/// in like clients.
 fn for_leafnodes(
     options: &Options,
     accounts: &Arc<Accounts>,
@@ -81,8 +90,8 @@ fn for_leafnodes(
     })
 }
 
-/// Builds an authenticator for clients. The server's users apply to every listener. Without any, a
-/// listener may have its `own` credentials.
+/// Builds an authenticator for clients. `own` has the settings of the listener's block. Its user or
+/// token applies only if the server has neither an operator nor a list of users.
 fn for_clients(
     options: &Options,
     accounts: &Arc<Accounts>,

@@ -1,7 +1,12 @@
-//! Runs auth callout requests and returns the results to the clients' shards.
+//! Auth callout: asks an external service whether a client may log in.
 //!
-//! Requests are published through the first shard, and responses arrive on an inbox in the
-//! service's account. Signing and verification run on blocking threads with bounded concurrency.
+//! The client's shard hands the login to the control thread. The control thread signs a request,
+//! and publishes it through the first shard in the service's account. The response arrives on an
+//! inbox with a random name. The control thread verifies it, and sends the shard either the
+//! client's account and permissions, or the reason for a rejection.
+//!
+//! Anyone who can connect can cause a callout. Signing and verifying therefore run on blocking
+//! threads, two at a time, and client addresses take turns.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +38,7 @@ const CRYPTO_TASKS_MAX: usize = 2;
 /// The length of the secret tokens of a reply subject.
 const NAME_LEN: usize = 8;
 
-/// The reason for a rejection that is not the service's.
+/// The reason for a rejection when the server could not make the callout at all.
 const FAILED: &str = "Authorization callout failed";
 
 /// A client's account and grant, or the reason for its rejection.
@@ -68,7 +73,8 @@ impl Callouts {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let slot = self.work.acquire(source).await;
-        // Another task owns the slot, because the thread keeps running if the callout is cancelled.
+        // If the callout is cancelled, the blocking thread keeps running. A separate task holds the
+        // slot until the thread is done, or a peer could exceed the limit by disconnecting.
         let task = spawn_local(async move {
             let _slot = slot;
             spawn_blocking(work).await.ok()

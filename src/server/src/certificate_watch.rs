@@ -1,8 +1,12 @@
 //! Reloads certificates, keys and CAs when their files change.
 //!
-//! The files' contents are polled. Unlike inotify or timestamps, that is independent of how they
-//! are replaced: in place, by a rename, by Kubernetes' swap of a symlinked directory, or from
-//! another host of a network file system.
+//! The server hashes the contents of the files once a second. Unlike inotify or timestamps, that
+//! works however the files are replaced: in place, by a rename, by Kubernetes' swap of a symlinked
+//! directory, or from another host of a network file system.
+//!
+//! A renewal often writes the certificate first and the key a moment later. The server therefore
+//! loads the files only when two polls in a row have found the same new contents. If the new files
+//! are invalid, it logs that once and keeps the old certificates.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
@@ -64,7 +68,7 @@ fn paths(tls: &TlsOptions) -> impl Iterator<Item = &String> {
 pub(super) struct CertificateWatch {
     interval: Interval,
     changes: Changes,
-    /// When the rejected files become valid.
+    /// When to try again, if the files were rejected because a certificate is not valid yet.
     retry_at: Option<WallTime>,
 }
 
@@ -125,7 +129,8 @@ impl Changes {
     /// A change counts once two consecutive polls agree, so that a half-written chain, or a new
     /// certificate with the old key, is not loaded.
     fn should_load(&mut self, found: Fingerprint, loaded: Fingerprint) -> bool {
-        // A reload may replace the loaded files with ones that no poll sees.
+        // `found == loaded` also clears the flag. A configuration reload may later load files that
+        // no poll sees, and the files found now must then count as a change again.
         if self.previous.replace(found) != Some(found) || found == loaded {
             self.is_attempted = false;
             return false;

@@ -1,5 +1,13 @@
-//! Drives the sans-io [`Mesh`]: feeds it route events and timeouts, forwards its commands to
-//! shards, and runs its DNS lookups and password checks.
+//! Runs the cluster's membership logic on the control thread.
+//!
+//! The [`Mesh`] decides which servers to dial and which routes to keep, but does no I/O. This
+//! module feeds it the route events of the shards and its timeouts, and carries out its actions.
+//! DNS lookups and password checks run here as tasks, and their results go back to the mesh as
+//! events. Everything else, such as a command for a shard, is returned to the control loop as an
+//! `Outcome`.
+//!
+//! The module also works out the addresses that this server advertises to clients and other
+//! servers.
 
 use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr};
@@ -189,8 +197,9 @@ impl Cluster {
         let results = self.results.clone();
         let verified = Arc::clone(&self.verified);
         tokio::task::spawn_local(async move {
-            // Serialize the checks, so that later ones hit the cache. They wait here and not on a
-            // thread, because a flood of them would take all threads from DNS lookups.
+            // The lock runs the checks one at a time, so that later checks find the cached success.
+            // A check waits here and not on a blocking thread, because a flood of checks would
+            // otherwise occupy all the threads that DNS lookups need.
             let mut verified = verified.lock().await;
             let accepted = verified.as_ref().is_some_and(|known| job.is_same(known)) || {
                 let check = tokio::task::spawn_blocking(move || job.is_right().then_some(job));
@@ -257,7 +266,8 @@ pub(super) fn mesh_options(
                     .map(|user| auth(user, url.password.as_deref().unwrap_or_default())),
             })
             .collect(),
-        // The shard checks certificates, before it passes CONNECT on.
+        // If certificates replace the route password, the mesh checks no credentials. The shard has
+        // already checked the certificate when it passes CONNECT on.
         auth: match &cluster.authorization {
             Some(route) if !cluster.maps_certificates() => Some(auth(&route.user, &route.password)),
             _ => None,
@@ -325,8 +335,8 @@ pub(super) fn client_urls(options: &Options) -> ClientUrls {
     }
 }
 
-/// A cluster that gets no URL cannot connect back, so a host with only a loopback interface
-/// advertises its wildcard address, as nats-server does.
+/// The addresses of the gateway listener. A remote cluster needs at least one to connect back, so a
+/// host with only a loopback interface advertises its wildcard address, as nats-server does.
 fn gateway_urls(gateway: &GatewayOptions) -> Vec<String> {
     let urls = advertised_addresses(gateway.advertise.as_ref(), &gateway.host, gateway.port);
     if urls.is_empty() { vec![address(&gateway.host, gateway.port)] } else { urls }
@@ -352,7 +362,8 @@ pub(super) fn advertised_addresses(
         .collect()
 }
 
-/// Excludes loopback addresses, and link-local ones, whose zone differs between hosts.
+/// Whether another host could use this address. It cannot use a loopback address, nor a link-local
+/// address, whose zone differs between hosts.
 fn is_reachable(ip: IpAddr) -> bool {
     let is_link_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local(),

@@ -1,4 +1,15 @@
-//! The control loop: signals, reloads, lame duck mode and monitoring queries.
+//! The control loop, and the state of the control plane.
+//!
+//! One thread does everything that is not message traffic. `Control::run` waits for the next event
+//! and handles it: a signal, an event from a shard, a result for the mesh or for a system query, or
+//! a timer. Handlers do not wait. Work that takes time, such as an account lookup or lame duck
+//! mode, runs as a task on the same thread, and shares `Control` through an `Rc`. A task must not
+//! hold one of the `RefCell` borrows across an `await`.
+//!
+//! The control plane never touches a shard's state. After a change, such as a reload or a new
+//! account JWT, it derives a complete new set of options and sends that to every shard
+//! (`broadcast_options`). A reload first does everything that can fail, and only then replaces the
+//! old state, so a rejected reload leaves the old configuration in effect.
 
 use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::net::IpAddr;
@@ -179,8 +190,9 @@ impl Control {
         self.send_to(ShardId::FIRST, command);
     }
 
-    /// Assigns an outbound leaf node or gateway connection to a shard, round-robin. It keeps that
-    /// shard across reconnects. The first shard, which runs the JetStream API, comes last.
+    /// Picks the shard for a leaf node remote or an outbound gateway, round-robin. The connection
+    /// stays on that shard when it reconnects. The first shard is picked last, because it also runs
+    /// the JetStream API.
     pub(super) fn assign_shard(&self) -> ShardId {
         let shard = (self.last_assigned.get().0 + 1) % self.shards.borrow().count();
         self.last_assigned.set(ShardId(shard));
@@ -317,7 +329,8 @@ impl Control {
         *self.files.ports_file.borrow_mut() = None;
     }
 
-    /// Whether clients wait until this server knows the subscriptions of the others.
+    /// Whether the server is still learning the subscriptions of the other servers. It greets no
+    /// client until it has them.
     fn is_starting(&self) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| cluster.is_starting())
     }
@@ -380,8 +393,9 @@ impl Control {
             QueryMessage::Reload(query_id) => (query_id, QueryResult::Done(self.reload(logging))),
             QueryMessage::Claims(query_id, request) => (query_id, self.handle_claims(request)),
         };
-        // A reload or a JWT update has replaced the account table, so the response must wait for
-        // the shards.
+        // If the query has changed the accounts, hold its response until every shard has the new
+        // accounts. An operator who has revoked a user may rely on that as soon as the response
+        // arrives.
         if !Arc::ptr_eq(&accounts, &self.derived().accounts) {
             self.complete_when_applied(query_id, response);
             return Next::Wait;
@@ -507,7 +521,8 @@ impl Control {
             .broadcast(|| ShardCommand::CloseSome { left: Arc::clone(&left), reason });
     }
 
-    /// Records whether the extended hub binds a remote to its account of the same name.
+    /// Records whether the hub, whose JetStream this server extends, has bound `remote` to the
+    /// hub's account of the same name. See `leaf_bindings` for why that matters.
     pub(super) fn record_binding(self: &Rc<Self>, remote: &LeafRemote, is_confirmed: bool) {
         let has_changed = self.derived.borrow_mut().bindings.record(remote, is_confirmed);
         if has_changed {
@@ -594,8 +609,10 @@ impl Control {
         self.resolve_changed_accounts();
     }
 
-    /// Gives ids to accounts that another server uses, so that its interest is kept until they
-    /// arrive here. Then lets the connection to that server continue.
+    /// Assigns ids to accounts that another server has subscribed in, but that this server does not
+    /// have. Without an id, the shard would have to drop those subscriptions, and messages would be
+    /// lost once the account is added here. The connection to that server is paused until this
+    /// function answers.
     fn reserve_accounts(self: &Rc<Self>, reservation: &AccountReservation) {
         let mut accounts = Accounts::clone(&self.derived().accounts);
         let known = accounts.len();
@@ -684,8 +701,9 @@ impl Control {
             let store = AccountStore::apply(options, self.accounts.borrow().as_ref())?;
             let accounts = derived::accounts_after(options, &self.derived.borrow().accounts)?;
             let store_dir = self.open_store_if_enabled(options)?;
-            // The store is replaced only after every step that can fail, because it has checked its
-            // JWTs against the new operators.
+            // Replace the account store last, after every step that can fail. The new store has
+            // checked its JWTs against the new operators, so it must not be used if the reload is
+            // rejected.
             if store.is_some() {
                 *self.accounts.borrow_mut() = store;
             }

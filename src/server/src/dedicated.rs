@@ -1,7 +1,11 @@
-//! Applies `shard_cpus`, `lock_memory` and `napi_busy_poll`.
+//! Applies the options for a host with dedicated cores.
 //!
-//! An option that the host cannot honour fails the start: a server that silently ran without it
-//! would miss its latency targets for no visible reason.
+//! - `shard_cpus` pins each shard to a CPU, and keeps all other threads off those CPUs.
+//! - `lock_memory` keeps the process's memory resident, so that no message waits for a page fault.
+//! - `napi_busy_poll` lets a shard poll the network device instead of waiting for an interrupt.
+//!
+//! If the host cannot honour one of them, the server does not start. Otherwise it would run with a
+//! higher latency than the operator expects, for no visible reason.
 
 use std::io;
 use std::time::Duration;

@@ -1,4 +1,12 @@
-//! Derives the options of shards, JetStream and monitoring from the server options.
+//! Turns the configuration into the options that shards and JetStream run with.
+//!
+//! Some of what a shard needs is not in the configuration file: the server's id and keys
+//! (`Identity`), and the table of accounts, the cluster's URLs and the loaded certificates
+//! (`DerivedOptions`). The control plane combines these with `Options` at startup and after every
+//! change, and sends the result to all shards.
+//!
+//! Connections and subscriptions refer to an account by its id. When the table of accounts is
+//! rebuilt, every account therefore keeps the id that it had.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -178,8 +186,11 @@ fn define_account(
     accounts.import(id, account.streams.clone(), account.services.clone());
 }
 
-/// The limit of a standalone server that the JetStream limits in an account's JWT exceed. The
-/// default of `max_file_store` follows the free space, so it must not decide whether streams open.
+/// Checks the JetStream limits in an account's JWT against the limits of a standalone server.
+/// Returns the name of the server option that they exceed, if any.
+///
+/// `max_file_store` counts only if it is configured. Its default depends on the free disk space,
+/// and a fuller disk must not disable an account's JetStream at the next start.
 fn exceeded_server_limit(options: &Options, account: &AccountOptions) -> Option<&'static str> {
     let is_checked =
         account.jetstream && account.jwt.is_some() && !options.has_replicated_jetstream();
@@ -200,7 +211,8 @@ fn exceeded_server_limit(options: &Options, account: &AccountOptions) -> Option<
         .map(|_| "max_file_store")
 }
 
-/// Sets an account's own mappings and, unless it has JetStream, those of its default domain.
+/// Sets an account's subject mappings. If the account has no JetStream of its own but a
+/// `default_js_domain`, this adds the mappings that send its JetStream requests to that domain.
 fn set_mappings(accounts: &mut Accounts, options: &Options, id: AccountId, own: &[Mapping]) {
     let domain = options.default_js_domain.get(accounts.name(id)).map(String::as_str);
     let has_own = id != AccountId::GLOBAL && accounts.get(id).jetstream;
@@ -220,7 +232,8 @@ pub(super) fn accounts_after(options: &Options, before: &Accounts) -> Result<Acc
     Ok(accounts(options, Some(before)))
 }
 
-/// The accounts after those at some indices of the options have changed.
+/// The table of accounts after some accounts have changed. `indices` are their positions in
+/// `options.accounts`.
 ///
 /// # Errors
 /// The new accounts would exhaust the account ids.
@@ -379,7 +392,8 @@ fn default_max_storage(store_dir: &str) -> u64 {
 
 /// Derives the route options of the shards.
 fn routes(options: &Options, tls: Option<Arc<RouteTls>>) -> RouteOptions {
-    // Gateways have the same limits, also where there is no cluster.
+    // Gateways take their limits from these options too, so a server without a `cluster` block
+    // still needs the defaults.
     let none =
         ClusterOptions { write_deadline: options.write_deadline, ..ClusterOptions::default() };
     let cluster = options.cluster.as_ref().unwrap_or(&none);

@@ -1,4 +1,14 @@
-//! Divides the file descriptors of the process between clients and the server's own needs.
+//! Divides the limit on open files between clients and the server's own needs.
+//!
+//! If clients could take every file descriptor, a flood of connections would keep the server from
+//! opening a storage file, accepting a route or answering a health probe. The server therefore
+//! reserves the highest descriptor numbers, and closes a new client whose socket has a number in
+//! that reserve. Each of the server's needs gets a share of the limit, and the reserve is at most
+//! half of it.
+//!
+//! For example, with a limit of 1,024, a standalone server with JetStream and one shard reserves 16
+//! descriptors for basic needs, 64 for the store, 128 for segment files and 64 for monitoring.
+//! Clients get the numbers below 752.
 
 use ringmesh_auth::account::Discovery;
 use ringmesh_conn::EngineOptions;
@@ -45,12 +55,14 @@ impl Shares {
         (self.limit / 16).clamp(4, 256)
     }
 
-    /// The connections that the server dials, and as many routes and gateways that it accepts.
+    /// The number of connections that the server may dial to other servers. It may accept the same
+    /// number of routes and gateways.
     pub(super) fn servers(self) -> usize {
         (self.limit / 8).min(256)
     }
 
-    /// What clients must leave to a server with these options: at most half of the limit.
+    /// The descriptors that clients may not use on a server with these options: at most half of the
+    /// limit.
     pub(super) fn reserve(self, options: &EngineOptions, shards: usize) -> DescriptorReserve {
         let is_clustered = options.routes.enabled || options.has_gateways();
         let servers_max = if is_clustered { self.servers() } else { 0 };
@@ -59,7 +71,8 @@ impl Shares {
             own += shards * (STORE_PER_SHARD + self.segments_per_shard(shards));
         }
         if options.jetstream.is_some() || is_clustered {
-            // Otherwise a flood of either kind could take the rest of the reserve.
+            // Monitoring connections and account lookups get shares of their own. Otherwise a flood
+            // of either could take the descriptors that storage and routes need.
             own += self.monitoring();
             if options.accounts.discovery == Discovery::OnDemand {
                 own += self.account_server();

@@ -82,7 +82,8 @@ impl Machine {
     fn probe(options: &Options, governor: Option<String>) -> Self {
         let io_uring = uring::probe().map_err(|error| error.to_string());
         let epoll = || Epoll::new(BusyPoll::Off).err().map(|error| error.to_string());
-        // The server does not raise this limit, unlike that of open files.
+        // The server raises its limit on open files, but not its limit on locked memory, so the
+        // soft limit applies here.
         let locked_bytes_max = getrlimit(Resource::Memlock).current;
         let pool = uring::probe_pool(RegisteredPool::size_for(locked_bytes_max, 1));
         let system = sysinfo();
@@ -171,7 +172,8 @@ impl Machine {
         }
     }
 
-    /// Every kernel that passes the probe of io_uring has zero-copy sends. They lock their memory.
+    /// Every kernel that passes the io_uring probe has zero-copy sends. But such a send locks its
+    /// memory, so it also needs a high enough limit on locked memory.
     fn zero_copy(&self) -> Finding {
         if self.locked_bytes_max.is_some_and(|bytes| bytes <= ZERO_COPY_BYTES_MIN as u64) {
             let text = "Zero-copy sends are not used: the locked memory limit is too low. The \

@@ -89,7 +89,8 @@ pub(crate) fn client_url(options: &Options, bound: SocketAddr) -> String {
     let address = if bound.ip().is_unspecified() {
         SocketAddr::from((Ipv4Addr::LOCALHOST, bound.port())).to_string()
     } else {
-        // The configured name, because a certificate may be valid for it and not for the address.
+        // Use the configured host name, because the certificate may be valid for the name and not
+        // for the address.
         crate::listener::address(&options.host, bound.port())
     };
     format!("{scheme}://{address}")

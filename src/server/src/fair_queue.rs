@@ -1,10 +1,16 @@
-//! Queues for the work that peers cause before they have authenticated.
+//! Queues for the work that peers cause before they have authenticated, such as TLS handshakes and
+//! account lookups.
 //!
-//! Such a queue must not refuse anybody when it is long, or filling it would lock everybody out.
-//! Instead each entry belongs to a connection and ends with it or with its timeout. Sources take
-//! turns, so a flood from some addresses does not delay the others. Within a source the newest
-//! entry goes first, because clients behind a proxy share an address: under overload, first-in
-//! first-out would serve only entries that are about to time out.
+//! Anyone can fill such a queue. If a full queue refused new entries, an attacker could lock every
+//! client out, so these queues refuse nobody. They are bounded all the same, because each entry
+//! belongs to a connection, and ends when that connection closes or times out.
+//!
+//! Two rules decide who is next:
+//!
+//! - *Sources* (client addresses) take turns. If one address has queued 1,000 entries and another
+//!   address queues one, the second address is served within two turns.
+//! - Within a source, the newest entry goes first. All clients behind a proxy share one address,
+//!   and under overload first-in first-out would serve only entries that are about to time out.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,10 +88,12 @@ pub(super) struct FairSlots {
     waiting: RefCell<FairQueue<oneshot::Sender<()>>>,
 }
 
-/// A slot, or while it is being acquired a place in the queue. Dropping it gives up either.
+/// One permit of `FairSlots` or, while `acquire` is waiting, a place in its queue. Dropping the
+/// value gives up whichever it is.
 pub(super) struct Slot {
     slots: Rc<FairSlots>,
-    /// The number in the queue. Whoever is no longer queued has a slot.
+    /// The entry's number in the queue; `None` if it never had to wait. Once the number is no
+    /// longer in the queue, this value holds a permit.
     number: Option<u64>,
 }
 

@@ -34,7 +34,7 @@ use super::leaf_remotes::{is_reported, resolve};
 use super::tls::server_names;
 use super::tls_names::TlsNames;
 
-/// Delays the first connection so that the local cluster can form.
+/// The delay before a configured gateway is first dialled, so that the local cluster can form.
 const FIRST_DIAL_AFTER: Duration = Duration::from_secs(1);
 /// The reconnect delay.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);

@@ -1,8 +1,12 @@
-//! Worker threads for TLS handshake cryptography.
+//! Worker threads for the cryptography of TLS handshakes.
 //!
-//! Workers run at low priority, so that a connection storm uses only the CPU time that shards leave
-//! idle. A starved worker passes steps to a fallback thread of higher priority. Both take
-//! their steps from a [`FairQueue`].
+//! A handshake step takes up to a millisecond. If shards did that work, 1,000 reconnecting clients
+//! would delay the messages of everyone else. Shards therefore hand each step to a worker. Workers
+//! run at a low priority, so they use only the CPU time that the shards leave idle.
+//!
+//! A shard that is always busy leaves almost none, and handshakes would time out. So a worker that
+//! has been *starved* of CPU time for 20 ms passes its steps to a fallback thread with a higher
+//! priority. The workers and the fallback thread take their steps from a [`FairQueue`].
 
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
@@ -17,8 +21,8 @@ use super::shards::lock;
 
 /// Maximum workers. A step takes 0.1 to 1 ms.
 const THREADS_MAX: usize = 4;
-/// The nice value of workers. Their priority is low enough that a waking shard preempts a worker
-/// immediately; at 5 it waited up to 2 ms.
+/// The nice value of workers. At 15, a shard that wakes up preempts a worker at once. At 5, the
+/// shard waited for up to 2 ms.
 const NICE: i32 = 15;
 /// The nice value that gives the fallback thread a quarter of a CPU that it shares with a shard.
 const NICE_FALLBACK: i32 = 5;
@@ -70,7 +74,9 @@ impl Steps {
         }
         let (number, oldest) = self.waiting.oldest()?;
         let since = oldest.since;
-        // A late step costs nothing, and would otherwise stay queued for as long as a flood lasts.
+        // The queue serves the newest step first, so a step whose handshake has timed out would
+        // stay queued for as long as a flood lasts. Take such a step out of turn: running it costs
+        // nothing.
         let is_late = oldest.step.is_late(since.elapsed());
         let job = if is_late { self.waiting.remove(number) } else { self.waiting.pop() };
         Some((job?, since))
@@ -132,8 +138,9 @@ fn work(
     }
 }
 
-/// Whether a worker is starved: it began its last step at `began`, and has begun no other for too
-/// long although one has been queued since `since`. A long queue alone is not starvation.
+/// Whether a worker is starved. It began its last step at `began`, and the oldest waiting step was
+/// queued at `since`. The worker is starved if both are long ago: there was work, but the worker
+/// did not get to begin any. A worker that makes progress through a long queue is not starved.
 fn is_starved(now: Instant, began: Instant, since: Instant) -> bool {
     now - began.max(since) > STARVED_AFTER
 }

@@ -1,12 +1,14 @@
 //! bcrypt worker threads with fair scheduling.
 //!
-//! A hash takes 100 ms or more, so one client must not monopolize the workers. Disconnected clients
-//! are skipped, and recently served addresses and users get lower priority. No request is refused:
-//! a connection has at most one, which ends with its authentication timeout.
+//! Checking a bcrypt password takes 100 ms or more, so it runs on a worker and not on the shard.
+//! One client must not monopolize the workers. They skip clients that have disconnected, and prefer
+//! the addresses and user names that appear least among the last 64 hashes. No request is refused.
+//! The queue is still bounded, because a connection has at most one request, which ends with its
+//! authentication timeout.
 //!
-//! A [`FairQueue`](super::fair_queue::FairQueue) knows only addresses. With it, somebody who
-//! guesses one user's password from a thousand addresses would delay every other user by a thousand
-//! hashes.
+//! A [`FairQueue`](super::fair_queue::FairQueue) would not be enough, because it knows only
+//! addresses. An attacker who guesses one user's password from a thousand addresses would then
+//! delay every other user by a thousand hashes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, mpsc};

@@ -1,7 +1,13 @@
-//! Which remotes of an extending leaf node are bound to the hub's account of the same name.
+//! Remembers which leaf node remotes the hub has bound to its account of the same name.
 //!
-//! Only the hub knows the account of a remote's credentials. Its confirmation is persisted, as an
-//! empty file per remote, so that local streams are served after a restart without the hub.
+//! A leaf node can *extend* its hub's JetStream: both then share the same streams, and identify an
+//! account by its name. Suppose that the leaf node's account `SHOP` connects with credentials for
+//! the hub's account `GUESTS`. It must not reach the streams of the hub's `SHOP`. Only the hub
+//! knows which account the credentials belong to, and it says so in the handshake. An account with
+//! remotes gets JetStream only once the hub has *confirmed* that the two names match.
+//!
+//! Each confirmation is saved as an empty file, named after a digest of the remote. A leaf node
+//! that restarts while the hub is unreachable can then still serve its local streams.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -28,7 +34,8 @@ pub(super) struct Bindings {
 }
 
 impl Bindings {
-    /// Reads the persisted confirmations. One that cannot be read is repeated by the hub.
+    /// Reads the saved confirmations. If they cannot be read, the hub confirms again at the next
+    /// handshake.
     pub(super) fn load(options: &Options) -> Self {
         let Some(config) = &options.jetstream else { return Self::default() };
         Self::load_from(home(Path::new(&config.store_dir)).join(DIRECTORY))
@@ -39,8 +46,9 @@ impl Bindings {
         Self { directory: Some(directory), confirmed, is_unsaved: false }
     }
 
-    /// The accounts that have remotes, none of which the extended hub has confirmed. Disabled
-    /// remotes count, or disabling one would give its account the streams of its namesake.
+    /// The accounts that have remotes, but no remote that the hub has confirmed. Disabled remotes
+    /// count too. Otherwise disabling an account's remote would give that account the streams of
+    /// the hub's account with the same name.
     pub(super) fn unconfirmed_accounts(&self, options: &Options) -> Vec<String> {
         if !options.extends_jetstream() {
             return Vec::new();
@@ -114,7 +122,8 @@ fn read_keys(directory: &Path) -> io::Result<BTreeSet<String>> {
     }
 }
 
-/// A digest of the settings that select the hub's account. It omits passwords, which select none.
+/// A digest of the settings that decide which account the hub binds the remote to. Passwords are
+/// left out, because they do not select an account.
 fn key(remote: &LeafRemote) -> String {
     let logins = remote
         .urls

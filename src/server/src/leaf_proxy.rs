@@ -1,9 +1,12 @@
 //! Connects to a hub through an HTTP proxy.
 //!
-//! Once an `http` proxy has agreed to the tunnel, its socket is like any other, and a shard takes
-//! it over. With an `https` proxy, everything must also be encrypted for the proxy, below the TLS
-//! to the hub. Rather than give every connection's transport a second layer, a thread of its own
-//! relays between such a proxy and a loopback connection, whose other end the shard gets.
+//! The control plane connects to the proxy and asks for a tunnel with `CONNECT`. With an `http`
+//! proxy, the socket then behaves like a direct connection to the hub, and a shard takes it over.
+//!
+//! With an `https` proxy, everything must also be encrypted for the proxy, on top of any TLS to the
+//! hub. A shard's transport has only one layer of TLS. So each such connection gets a *relay*
+//! thread, which holds the TLS connection to the proxy (`far`) and one end of a loopback connection
+//! (`near`), and copies between the two. The shard gets the other end of the loopback connection.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -27,7 +30,7 @@ const RELAY_BUFFER_BYTES: usize = 64 << 10;
 /// How long a relay keeps one direction open after the other has ended.
 const RELAY_LINGER: Duration = Duration::from_secs(2);
 
-/// The way to a hub.
+/// The settings for one tunnel through a proxy to a hub.
 pub(super) struct Tunnel {
     /// The proxy and its credentials.
     pub(super) proxy: RouteUrl,
@@ -75,7 +78,7 @@ impl Tunnel {
         Ok((stream, received.to_vec()))
     }
 
-    /// Opens the tunnel on a new thread, which ends with it.
+    /// Opens the tunnel on a new relay thread. The thread ends when the tunnel closes.
     async fn start_relay(self) -> Result<Opened, String> {
         let failed = |error| format!("cannot start the relay to the proxy: {error}");
         let (opened, outcome) = oneshot::channel();
@@ -111,7 +114,8 @@ impl Tunnel {
     }
 }
 
-/// The relay's and the shard's end of a new connection, on which the shard will first read `first`.
+/// Creates a loopback connection, and returns the relay's end and the shard's end. `first` has the
+/// bytes that the hub has already sent, which the shard will read first.
 ///
 /// A Unix socket pair would be simpler, but shards use features of TCP, such as zero-copy sends, on
 /// every link whose peer is on another host.
@@ -155,7 +159,7 @@ async fn relay(mut near: TcpStream, far: impl Stream) {
     }
 }
 
-/// Takes a socket from tokio, in the mode of those that a ring connects.
+/// Takes a socket from tokio and makes it blocking, like the sockets that a ring connects.
 fn into_blocking(stream: TcpStream) -> io::Result<std::net::TcpStream> {
     let stream = stream.into_std()?;
     stream.set_nonblocking(false)?;

@@ -140,8 +140,9 @@ impl Dialler {
     async fn run(mut self) {
         let mut attempt = 0;
         let mut is_first = true;
-        // Another shard may still have the connection that this one replaces, which would make this
-        // one a standby. The empty report is a barrier: shards execute commands in order.
+        // After a reload, another shard may still have the old connection to this hub, and our new
+        // connection would become its standby. Shards execute commands in order, so once all have
+        // answered an empty report, they have closed the old connection.
         self.control.reports(ReportRequest::default()).await;
         while !self.control.is_lame_duck() {
             let Some(url) = self.urls.first().cloned() else { return };
@@ -266,7 +267,7 @@ impl Dialler {
         })
     }
 
-    /// The way through the proxy, with its certificates as they are now.
+    /// The settings for a tunnel through the proxy, with the certificates that are loaded now.
     fn tunnel(&self, proxy: &LeafProxy, url: &RouteUrl) -> Result<Tunnel, String> {
         let remotes = &self.control.options().leaf_remotes;
         let position = remotes.iter().position(|remote| *remote == self.remote);
@@ -281,7 +282,8 @@ impl Dialler {
         })
     }
 
-    /// Compares a tenant's name with that of the account that the hub at `at` has bound it to.
+    /// The hub at `at` has bound this remote to its account `bound`. Records whether that is the
+    /// local account's name, and logs why JetStream is not extended over this remote, if it is not.
     fn check_binding(&self, at: &str, bound: &str) {
         let local = &self.remote.account;
         if self.extends {

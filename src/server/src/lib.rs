@@ -26,13 +26,15 @@
 //! - `logging` writes the log. [`signals`], [`doctor`] and [`run_store_command`] implement the
 //!   commands of the executable that start no server.
 //!
-//! Without the Cargo feature `jetstream`, a small `absent.rs` takes the place of `streams`, and
-//! without `migrate` that of `streams::import`. Nothing else in the crate depends on the features.
+//! Without the Cargo feature `jetstream`, a small `absent.rs` replaces `streams`. Without
+//! `migrate`, another replaces `streams::import`. Nothing else in the crate depends on the
+//! features.
 //!
 //! # Invariants
 //!
 //! - The control plane changes a shard only by sending it a command, and a shard executes its
-//!   commands in order. A query that every shard has answered is therefore a barrier.
+//!   commands in order. Once every shard has answered a query, all earlier commands have taken
+//!   effect.
 //! - A rejected reload leaves the old configuration in effect.
 //! - An embedded server changes nothing that is process-wide: neither the log subscriber, nor
 //!   signal handlers, nor the descriptor limit.
@@ -300,14 +302,14 @@ fn control_runtime() -> std::io::Result<tokio::runtime::Runtime> {
         .thread_keep_alive(std::time::Duration::MAX)
         .thread_name("blocking")
         .build()?;
-    // When the system refuses a thread, Tokio queues the task for an existing one, and panics if it
-    // has none. So the first one starts now, and never exits.
+    // If the system refuses to start a thread, tokio queues the task for an existing thread, and
+    // panics if there is none. So start one blocking thread now. It never exits.
     drop(runtime.spawn_blocking(|| ()));
     Ok(runtime)
 }
 
-/// Opens the JetStream store, if there is one. Also returns the number of shards to start, which
-/// is the store's.
+/// Opens the JetStream store, if there is one. Also returns the number of shards to start. That can
+/// differ from the configured number, because a store on a full disk keeps the number that it has.
 fn open_store(
     options: &Options,
     identity: &Identity,

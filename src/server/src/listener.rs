@@ -1,7 +1,9 @@
 //! Binds the server's listeners.
 //!
-//! Sockets are bound at startup but listen only after the shards have started and JetStream has
-//! recovered, so that clients fail over in the meantime. [`announce`] then logs the addresses.
+//! The server binds its sockets early, so that a port in use fails the start at once. It listens
+//! only when the shards have opened their stores. Until then the kernel refuses connections, so
+//! clients try another server instead of waiting for this one. [`announce`] then logs the
+//! addresses.
 
 use std::io::{ErrorKind, Read};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
@@ -110,8 +112,8 @@ fn cannot_bind(address: SocketAddr, error: &std::io::Error) -> String {
     format!("listen tcp {address}: bind: {}", os_error(error))
 }
 
-/// Binds, retrying briefly if the address is in use but no broker responds: a server that was
-/// just killed may not have exited yet.
+/// Binds a socket. If the address is in use but no broker answers there, retries for 200 ms: a
+/// server that was just killed may not have released the port yet.
 fn bind_with_retry(address: SocketAddr) -> std::io::Result<(OwnedFd, SocketAddr)> {
     const STEP: Duration = Duration::from_millis(10);
     const TRIES: u32 = 20;

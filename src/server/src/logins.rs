@@ -1,6 +1,8 @@
-//! The tasks that logins wait for: account lookups and auth callouts.
+//! The control plane's tasks on behalf of a login: account lookups and auth callouts.
 //!
-//! A task ends with its connection, so the limits on connections bound their number.
+//! Peers start these tasks before they have authenticated. A shard reports when such a connection
+//! closes, and its task is then cancelled. A peer therefore cannot pile up tasks by connecting and
+//! disconnecting, and the limit on connections also limits the tasks.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -42,8 +44,8 @@ impl LoginTasks {
     }
 }
 
-/// The entry of a request in a table of pending ones. Dropping it removes the entry, also when its
-/// task is cancelled.
+/// A guard that keeps a request in a table of pending requests. Dropping the guard removes the
+/// entry, so a cancelled task leaves nothing behind.
 pub(super) struct Registration<'a, K: Ord, V> {
     table: &'a RefCell<BTreeMap<K, V>>,
     key: K,

@@ -1,4 +1,8 @@
-//! What the monitor needs besides reports: messages to other servers, and password hashes.
+//! Two services that the control plane provides to the monitor.
+//!
+//! - It checks the bcrypt passwords of `http_users`, away from the control thread.
+//! - It carries the messages with which the dashboards of a cluster ask each other for data. They
+//!   travel over the routes, in the system account.
 
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -29,14 +33,16 @@ impl HttpHasher {
     pub(super) async fn verify(&self, address: IpAddr, job: HashJob) -> bool {
         let slot = self.0.acquire(address.into()).await;
         let (sender, verdict) = oneshot::channel();
-        // A task owns the slot, because the hash continues if the peer disconnects.
+        // The hash keeps running if the peer disconnects. A separate task holds the slot until the
+        // hash is done, or a peer could start many hashes at once by disconnecting.
         spawn_local(async move {
             let started = crate::read_clocks().now;
             let is_right = spawn_blocking(move || job.is_right()).await.unwrap_or(false);
             // The peer may have disconnected.
             let _ = sender.send(is_right);
             if !is_right {
-                // The pause limits those who guess to half a core.
+                // After a wrong password, pause for as long as the hash took. Someone who guesses
+                // passwords then uses at most half a core.
                 tokio::time::sleep(crate::read_clocks().now.since(started)).await;
             }
             drop(slot);

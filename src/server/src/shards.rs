@@ -1,4 +1,18 @@
-//! Starts the shard threads and sends them commands.
+//! Starts the shard threads, and sends them commands.
+//!
+//! Shards start in four steps:
+//!
+//! 1. Each thread creates its ring and opens its store, and then waits at a barrier
+//!    (`Start::gate`). If any shard has failed, all threads exit and the server does not start.
+//! 2. Each shard runs until it has loaded its streams. The first shard, which accepts connections
+//!    for all, also waits for the other shards, so that a client's first publish finds its stream.
+//!    This step ends after 30 s at the latest.
+//! 3. The first shard accepts routes and gateways.
+//! 4. Once the server knows the subscriptions of its cluster, the control plane calls
+//!    `Shards::admit_clients`, and the first shard accepts clients and leaf nodes too.
+//!
+//! To send a command, the control plane puts it into the shard's channel, and wakes the shard with
+//! its *doorbell*.
 
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
@@ -210,7 +224,8 @@ impl Shards {
             threads,
             store_dir: None,
         };
-        // These come last, because under a limit on threads they can do with fewer.
+        // Start the disk threads last. If the system limits the number of threads, their pool can
+        // work with fewer than it asks for.
         if start.store_dir.is_some() {
             shards.start_disk_threads()?;
         }
@@ -388,8 +403,8 @@ fn run_shard<R: Ring>(
     let mut started = await_recovery(start, &mut loop_, listeners.is_some());
     if let Some(listeners) = listeners {
         let Listeners { clients, routes, mqtt, websockets, leafnodes, gateways, unix } = listeners;
-        // Servers are accepted first, because a backlog of clients takes all free descriptors until
-        // the next turn closes those in the reserve.
+        // Accept servers before clients. A backlog of clients would take every free descriptor,
+        // until the next turn closes the clients that are in the reserve.
         for (socket, kind) in [(routes, ListenerKind::Routes), (gateways, ListenerKind::Gateways)] {
             if let Some(socket) = socket {
                 loop_.listen(socket.into_socket(), kind, shards);
@@ -468,8 +483,9 @@ pub(super) fn shard_count(shards: ringmesh_config::Shards) -> u16 {
     }
 }
 
-/// A small container without a CPU limit sees all CPUs of its host. So many shards would each get
-/// too little of its memory to be of use.
+/// One shard for every four CPUs, from 1 to 8, and at most one for every 128 MiB. Memory counts
+/// because a small container without a CPU limit sees all CPUs of its host, and eight shards would
+/// each get too little memory to be of use.
 fn auto_shard_count(cpus: usize, memory_bytes: u64) -> u16 {
     let count = (cpus as u64 / 4).min(memory_bytes / (128 << 20));
     u16::try_from(count.clamp(1, 8)).expect("it is at most 8")

@@ -1,5 +1,12 @@
-//! Drives the sans-io [`Events`] state machine of the system account: forwards its messages to
-//! shards and runs each of its queries in a task.
+//! Runs the system account's logic on the control thread.
+//!
+//! The [`Events`] state machine decides which `$SYS` events to publish and how to answer `$SYS`
+//! requests, but does no I/O. This module carries out its actions: it subscribes and publishes
+//! through the shards.
+//!
+//! To answer a request such as `$SYS.REQ.SERVER.PING`, the state machine needs data from the
+//! shards, and issues a *query*. Each query runs as a task, so that a slow shard does not block the
+//! control loop, and its result goes back to the state machine as an event.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -274,8 +281,9 @@ impl Control {
         }
     }
 
-    /// Publishes the shutdown event and waits for it to be flushed, because stopping shards no
-    /// longer read their mailboxes.
+    /// Lets JetStream transfer its leaderships, and then publishes the shutdown event. Waits until
+    /// the shards have passed the event on, because a shard that is stopping no longer reads its
+    /// mailboxes.
     pub(super) async fn publish_shutdown(self: &Rc<Self>) {
         // A stuck shard must not block shutdown.
         let _ =
@@ -291,8 +299,9 @@ impl Control {
         let _ = timeout(QUERY_TIMEOUT, self.barrier()).await;
     }
 
-    /// Waits for shards to process earlier commands and the messages that those caused. This takes
-    /// several round trips, because a shard responds before it reads its peers' mailboxes.
+    /// Waits until the shards have executed all earlier commands, and have handled the messages
+    /// that those commands sent to other shards. One round of reports is not enough, because a
+    /// shard answers before it reads its mailboxes from the other shards.
     async fn barrier(self: &Rc<Self>) {
         for _ in 0..4 {
             self.reports(ReportRequest::default()).await;

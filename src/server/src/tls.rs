@@ -1,4 +1,8 @@
-//! Loads the configured certificates and keys.
+//! Loads the certificates and keys of all `tls` blocks, and builds an acceptor or connector for
+//! each kind of connection.
+//!
+//! They are loaded as one set, at startup, on a reload and when their files change. If any file is
+//! invalid, the whole set is rejected, and a running server keeps its old certificates.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -90,8 +94,9 @@ impl Certificates {
     /// Reads the certificates that replace these.
     ///
     /// # Errors
-    /// As [`read`](Self::read), and if peers would reject a chain at `now`. One that is unchanged
-    /// is not checked, so that its expiry does not prevent the renewal of others.
+    /// As [`read`](Self::read), and if a changed chain is malformed, expired or not yet valid at
+    /// `now`. An unchanged chain is not checked, or one expired certificate would block the renewal
+    /// of all others.
     pub(super) fn renew(&self, options: &Options, now: WallTime) -> Result<Self, Rejection> {
         let renewed = Self::read(options).map_err(|reason| Rejection { reason, retry_at: None })?;
         let now = now.since_epoch().as_secs().cast_signed();
@@ -125,7 +130,7 @@ fn chains(options: &Options) -> BTreeMap<String, Chain> {
 fn resolver(options: &Options) -> Result<Option<TlsConnector>, String> {
     let is_secure =
         |resolver: &Resolver| matches!(resolver, Resolver::Url(url) if url.scheme == "https");
-    // An `http` URL may redirect to `https`.
+    // `resolver_tls` also applies to an `http` URL, which may redirect to `https`.
     let operator = (options.operator.as_ref())
         .filter(|operator| is_secure(&operator.resolver) || operator.resolver_tls.is_some());
     let tls = operator.map(|operator| files(&operator.resolver_tls.clone().unwrap_or_default()));
@@ -197,8 +202,8 @@ pub(super) fn server_names<'a>(
     })
 }
 
-/// Builds the connectors of the remote gateways that have a `tls` block. The pins of the `gateway`
-/// block also apply to a remote that has none.
+/// Builds the connectors of the remote gateways that have their own `tls` block. A remote without
+/// `pinned_certs` inherits the pins of the `gateway` block.
 fn gateway_remotes(options: &Options) -> Result<BTreeMap<String, OutboundTls>, String> {
     let Some(gateway) = &options.gateway else { return Ok(BTreeMap::new()) };
     let mut remotes = BTreeMap::new();

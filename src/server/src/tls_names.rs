@@ -1,8 +1,12 @@
 //! The name against which the certificate of a dialled hub or gateway is verified.
 //!
 //! Servers advertise each other by IP address, but a certificate may list host names, addresses or
-//! both. An address is first verified against a host name of the same cluster. After a failed
-//! handshake the next attempt uses the other form.
+//! both, and we cannot know which before the handshake.
+//!
+//! For example, the configured URL is `hub.example.com`, and that hub advertises a second server at
+//! `10.0.0.2`. We first verify the second server's certificate against `hub.example.com`. If that
+//! handshake fails, the next attempt verifies it against `10.0.0.2`. Each further failure switches
+//! between the two.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,7 +17,8 @@ use ringmesh_config::RouteUrl;
 /// The TLS server names for the URLs of one remote cluster.
 #[derive(Default)]
 pub(super) struct TlsNames {
-    /// The URLs that are verified against their own host. At most one entry per current URL.
+    /// The URLs with an IP address whose next handshake is verified against that address. Entries
+    /// of URLs that are no longer known are removed.
     literal: BTreeSet<String>,
 }
 

@@ -1,8 +1,9 @@
 //! Unix sockets: the files of listeners, and the dial of a leaf node remote.
 //!
-//! A server that is killed leaves its socket file behind, and the next one must replace it. A file
-//! is stale if connecting to it is refused. That also holds for the socket of a server that is
-//! still starting, so a server locks `PATH.lock` until it listens.
+//! A server that is killed leaves its socket file behind, and the next server must replace that
+//! file. It takes a file for stale if connecting to it is refused. But a server that has bound its
+//! socket and does not listen yet refuses connections too. So that a second server does not remove
+//! that socket, a server holds a lock on `PATH.lock` from before it binds until it listens.
 
 use std::fs::{self, File, Metadata, Permissions, TryLockError};
 use std::io::{self, ErrorKind};
@@ -63,7 +64,8 @@ impl SocketFiles {
         let socket = new_socket(SocketFlags::empty())?;
         net::bind(&socket, &SocketAddrUnix::new(path.as_str())?)?;
         self.files.push((path.clone(), file_id(&fs::symlink_metadata(path)?)));
-        // Nobody can connect under the umask's mode, because the socket does not listen yet.
+        // Until this call, the file has the mode that the umask gave it. That is safe, because the
+        // socket does not listen yet.
         fs::set_permissions(path, Permissions::from_mode(*mode))?;
         Ok(socket)
     }
@@ -79,7 +81,8 @@ impl Drop for SocketFiles {
     fn drop(&mut self) {
         self.unlock();
         for (path, id) in &self.files {
-            // A successor may be replacing the file, or may have done so.
+            // Remove the file only if it is still ours. A new server may be replacing it, or may
+            // already have done so.
             if let Ok(_lock) = lock(path)
                 && fs::symlink_metadata(path).is_ok_and(|metadata| file_id(&metadata) == *id)
             {

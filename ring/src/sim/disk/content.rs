@@ -1,6 +1,10 @@
 //! The bytes of a simulated file.
 //!
-//! Invariant: the durable bytes change only by a sync or a power failure.
+//! A file has two versions: what reads see (the page cache), and what is on the disk. A write
+//! changes the first and marks its sectors as dirty. A sync copies dirty sectors to the second. A
+//! power failure copies a random subset of them, and then discards the page cache.
+//!
+//! Invariant: the durable bytes change only by a sync, a power failure or injected damage.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,4 +1,8 @@
-//! The execution of file operations on a simulated disk.
+//! Executes file operations on a simulated disk, and injects its faults.
+//!
+//! Every operation that changes the disk is counted as a *mutation*. The count lets a test cut the
+//! power during the n-th change, and tells a flush which writes it covers: only those that came
+//! before it was submitted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -211,8 +215,8 @@ impl Drive {
         Ok(count)
     }
 
-    /// Reads up to the first page that is not cached. A page does not change sides, so that a
-    /// read which has just succeeded can be repeated, as on a real machine.
+    /// Reads up to the first page that is not cached. Whether a page is cached follows from a hash
+    /// and never changes, so a read that has just succeeded can be repeated, as on a real machine.
     pub(super) fn read_cached(&mut self, file: File, at: u64, bytes: &mut [u8]) -> usize {
         let mut count = 0;
         if let Ok(inode) = self.aligned(file, at, bytes)

@@ -1,4 +1,8 @@
-//! File operations that were submitted to a simulated ring.
+//! Decides when the file operations of simulated rings complete.
+//!
+//! Each operation gets a random latency, and takes effect when that has passed, so concurrent
+//! operations complete in any order. Only the jobs of one queue keep their order. A crash applies a
+//! random part of the operations that are still in flight.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -70,7 +74,8 @@ impl World {
         let faults = &self.options.faults.disk;
         let is_full = matches!(op, FileOp::Create { .. } | FileOp::Replace { .. })
             && self.disk_rng.happens(faults.no_space);
-        // The world's error rate spares the blocking operations of startup.
+        // Apply the world's error rate only for this operation, so that the blocking operations of
+        // a server's startup are spared.
         let own_rate = disk.drive().error_rate;
         disk.set_error_rate(own_rate.max(faults.error));
         disk.drive().release(&op);

@@ -1,4 +1,8 @@
-//! Parts of a stream backup of nats-server up to 2.14, which is a tar archive of its file store.
+//! Parsers for the stream backups of nats-server 2.14 and older.
+//!
+//! Such a backup is a tar archive of the stream's directory in nats-server's file store. This
+//! module parses the tar headers, and the file `o.dat`, in which nats-server keeps a consumer's
+//! state.
 
 use crate::varint;
 
@@ -8,11 +12,13 @@ pub const BLOCK: usize = 512;
 /// The header of a file in a tar archive.
 #[derive(Debug)]
 pub struct TarHeader {
-    /// The first 100 bytes of the path. A longer one is in a [preceding file](pax_path).
+    /// The first 100 bytes of the path. For a longer path, the archive has a
+    /// [preceding file](pax_path) with the whole path.
     pub name: String,
     /// The bytes of content, without padding.
     pub size: u64,
-    /// The type flag: `0` or NUL for a regular file, `x` for the attributes of the next one.
+    /// The type flag: `0` or NUL for a regular file, and `x` for a file that holds the PAX
+    /// attributes of the next file.
     pub kind: u8,
 }
 
@@ -80,7 +86,9 @@ impl ConsumerFile {
             let signed = |number: u64| (number >> 1).cast_signed() ^ -(number & 1).cast_signed();
             let base = signed(number()?);
             for _ in 0..count {
-                // The offset of a sequence below the ack floor has wrapped around.
+                // Sequences are stored as offsets from the ack floor. For a sequence below the
+                // floor, nats-server's unsigned subtraction has wrapped, so the addition must wrap
+                // too.
                 let stream_seq = ack_floor.1.wrapping_add(number()?);
                 let consumer_seq = ack_floor.0.wrapping_add(number()?);
                 let seconds = u64::try_from(base.saturating_sub(signed(number()?))).unwrap_or(0);

@@ -1,4 +1,9 @@
-//! Incidents of recipients that did not keep up.
+//! The incidents that `/slowz` lists.
+//!
+//! A shard records an incident when a connection does not read its messages fast enough: the
+//! connection falls behind, is closed as a slow consumer, or has messages dropped. The incident
+//! says who the peer was and which subjects filled its queue, so that an operator can find the
+//! cause after the connection is gone.
 
 use std::net::SocketAddr;
 
@@ -37,7 +42,8 @@ pub struct Incident {
     pub name: String,
     /// The user that a client logged in as, if any.
     pub user: String,
-    /// The account that was shed, or else the connection's; empty if it carries several.
+    /// The account whose messages were dropped, or else the connection's account. Empty if the
+    /// connection carries several accounts.
     pub account: String,
     /// The bytes not yet sent.
     pub pending_bytes: usize,

@@ -1,4 +1,7 @@
-//! JetStream monitoring data.
+//! The data behind `/jsz` and the JetStream checks of `/healthz`.
+//!
+//! The monitor sends a `JetStreamRequest` to every shard. Each shard answers with a
+//! `JetStreamReport` about the streams that it hosts, and the monitor merges those reports.
 
 use std::collections::BTreeMap;
 
@@ -26,10 +29,11 @@ pub struct JetStreamRequest {
     pub account: String,
     /// The stream of that account to check or describe; empty for all.
     pub stream: String,
-    /// A consumer of that stream whose existence is checked, and the only one to describe; empty
-    /// to check none and describe all.
+    /// A consumer of that stream. The shard checks that it exists, and describes no other consumer.
+    /// If empty, the shard describes all consumers.
     pub consumer: String,
-    /// Describe only as many streams as a turn allows, and report nothing else. Holds each shard's
+    /// Asks for one page of stream descriptions and nothing else. A page has as many streams as a
+    /// shard can describe in one turn. The list has each shard's last
     /// [`next_page`](JetStreamReport::next_page), and is empty for the first page.
     pub page: Option<Vec<Option<u64>>>,
 }
@@ -115,7 +119,7 @@ pub struct JetStreamReport {
     pub max_storage: u64,
     /// `max_ha_assets`; 0 for no limit.
     pub max_ha_assets: u64,
-    /// Consumers of a stream without a limit of its own or of its account.
+    /// The limit on a stream's consumers, if neither the stream nor its account sets a limit.
     pub default_max_consumers: u64,
     /// `unique_tag`; empty for none.
     pub unique_tag: String,

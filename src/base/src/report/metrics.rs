@@ -1,4 +1,9 @@
-//! JetStream data for `/metrics` and the dashboard, which shards report in pages.
+//! JetStream data for `/metrics` and the dashboard.
+//!
+//! A shard may host thousands of streams and consumers. Describing them all in one turn of its
+//! event loop would delay its clients, so the monitor asks for one page at a time. It first lists
+//! the streams, and then asks for the *children* (consumers and sources) of the streams that it
+//! wants to show. A stream is identified by the id of its Raft *group*.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -10,12 +15,15 @@ use super::JetStreamReport;
 /// Requests one page from each shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MetricsRequest {
-    /// The replicas, without their consumers and sources. For each shard, the group with which it
-    /// continues, or `None` once it is done. Empty for the first page.
+    /// Asks for the stream replicas, without their consumers and sources. The list has one entry
+    /// per shard: the group at which that shard continues, or `None` once the shard is done. It is
+    /// empty for the first page.
     Streams(Vec<Option<u64>>),
-    /// The consumers and sources of streams: a group, and how many of them at most.
+    /// Asks for consumers and sources. Each entry is a stream's group, and the most consumers and
+    /// sources to report for that stream.
     Children(Vec<(u64, usize)>),
-    /// Consumers of streams: a group, and their positions in the order of their names.
+    /// Asks for consumers. Each entry is a stream's group, and a range of positions in that
+    /// stream's consumers, sorted by name.
     Consumers(Vec<(u64, Range<usize>)>),
     /// The streams of all servers. Only the first shard has the catalog, and responds.
     Catalog {
@@ -64,7 +72,8 @@ pub struct Placement {
     pub servers: Vec<String>,
 }
 
-/// Counts problems over all replicas, including those without series of their own.
+/// Counts the problems of all replicas, including replicas for which `/metrics` has no separate
+/// series.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReplicaHealth {
     /// Replicas that know no leader, or whose stream has failed to start.
@@ -307,7 +316,7 @@ pub struct ConsumerPosition {
     pub age: Option<Duration>,
 }
 
-/// The accounts of a server that get series of their own.
+/// The most accounts for which `/metrics` has separate series.
 pub const METRICS_ACCOUNTS_MAX: usize = 1000;
 /// The work after which a page ends. A replica or a consumer is one unit, about a microsecond.
 pub const METRICS_PAGE_WORK: usize = 256;

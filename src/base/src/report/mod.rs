@@ -1,8 +1,9 @@
 //! Monitoring data: the requests that the monitor sends to shards, and their reports.
 //!
-//! Large tables are paged so that a shard never scans one in a single turn. The monitor requests
-//! successive [`Slots`] ranges up to, for example, [`ShardReport::connection_slots`]. Entries never
-//! move between slots, so none is reported twice.
+//! A shard that listed 100,000 connections in one turn would delay all its clients, so large tables
+//! are read in pages. The monitor asks for one range of [`Slots`] after another, until it reaches
+//! the end that the shard reports, such as [`ShardReport::connection_slots`]. An entry never moves
+//! to another slot, so it is never reported twice.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -52,7 +53,7 @@ pub struct ReportRequest {
     pub subscriptions: Option<Slots>,
     /// All routes, unpaged.
     pub routes: bool,
-    /// Sends PING on the routes, for the next report.
+    /// Also sends a PING on each route, so that the next report has a fresh round-trip time.
     pub probe_routes: bool,
     /// All gateways, unpaged.
     pub gateways: bool,
@@ -73,8 +74,9 @@ pub struct ReportRequest {
 }
 
 impl ReportRequest {
-    /// Whether this request continues a scan. Its report omits the totals that take a pass over all
-    /// connections or accounts, which would make the scan quadratic.
+    /// Whether this request asks for a later page of a table. The report then omits the totals that
+    /// take a pass over all connections or accounts, because one such pass per page would make the
+    /// whole scan quadratic.
     #[must_use]
     pub fn is_continuation(&self) -> bool {
         let tables = [self.connections, self.closed, self.subscriptions, self.route_subscriptions];
@@ -513,8 +515,8 @@ pub struct ConnectionReport {
     pub is_isolated: bool,
     /// Whether this is a leaf node that is connected by WebSocket.
     pub is_websocket: bool,
-    /// The subscriptions that the connection had when it closed. Those of open connections are
-    /// requested separately.
+    /// The subscriptions that the connection had when it closed. The subscriptions of open
+    /// connections are requested separately.
     pub closed_subscriptions: Vec<SubscriptionReport>,
 }
 
@@ -593,7 +595,8 @@ pub struct SubscriptionReport {
     pub max: u64,
     /// The id of the client that the subscription belongs to.
     pub cid: u64,
-    /// Whether this is a shadow: the stand-in, in an exporting account, for a subscription of a
-    /// client that imports the stream.
+    /// Whether this is a *shadow* subscription. When a client subscribes to an imported subject,
+    /// the server adds a shadow in the exporting account, which receives the messages for the
+    /// client.
     pub is_shadow: bool,
 }

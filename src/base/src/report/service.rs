@@ -1,8 +1,11 @@
-//! Statistics of the queue groups that respond to requests.
+//! Statistics of *services*: queue groups whose members respond to requests.
+//!
+//! A shard sees both a request to a queue group and its response, so it can report a service's
+//! latency and errors without any help from the clients.
 
 use crate::hist::Hist;
 
-/// The services of a shard that have statistics, and those of a server that are reported.
+/// The most services for which a shard keeps statistics, and the most that a server reports.
 pub const SERVICES_MAX: usize = 1000;
 
 /// The requests that the members of one queue group have received for one filter.

@@ -1,4 +1,8 @@
-//! Message trace events.
+//! The events of a message trace.
+//!
+//! A publisher asks for a trace with the header `Nats-Trace-Dest`. Each server that handles the
+//! message records what it does with the message as a list of steps, and publishes that list to the
+//! subject in the header. The field names are nats-server's, so that `nats trace` can read them.
 
 use ringmesh_ring::WallTime;
 use serde::{Serialize, Serializer};

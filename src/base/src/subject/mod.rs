@@ -1,9 +1,11 @@
 //! Subject validation and wildcard matching.
 //!
-//! A subject is bytes, split into tokens by `.`; no charset is required. `*` as a whole token
-//! matches one token, `>` as the last one matches all that follow, at least one; anywhere else both
-//! are ordinary bytes (`foo*` and `a>` are literal tokens). The matcher here is the naive one that
-//! needs no preparation; the subscription table is tested against it.
+//! A subject is bytes in any encoding, split into tokens by `.`. The token `*` matches one token.
+//! The token `>` at the end matches one or more tokens. Inside a longer token, both are ordinary
+//! bytes: `foo*` and `a>` are literals.
+//!
+//! The functions here compare one filter with one subject, and need no preparation. The router uses
+//! a trie instead, which is tested against these functions.
 
 pub mod transform;
 mod types;
@@ -33,7 +35,7 @@ pub fn has_wildcard(subject: &[u8]) -> bool {
     memchr2(b'*', b'>', subject).is_some() && has_wildcard_token(subject)
 }
 
-/// How many tokens `subject` has; the empty subject has one, an empty one.
+/// How many tokens `subject` has. The empty subject counts as one empty token.
 pub fn token_count(subject: &[u8]) -> usize {
     1 + memchr_iter(b'.', subject).count()
 }

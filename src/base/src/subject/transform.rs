@@ -1,6 +1,9 @@
 //! Subject transforms, such as `orders.*` to `new.{{wildcard(1)}}`.
 //!
-//! Account mappings and streams use them. Error messages are nats-server's.
+//! Account mappings, imports and streams use transforms. A transform has a source filter and a
+//! destination template. With the source `orders.*.*` and the destination `{{wildcard(2)}}.new`,
+//! the subject `orders.42.eu` becomes `eu.new`. The destination is parsed once into `Segment`s, one
+//! per token. Error messages match nats-server's.
 
 use super::{Bounds, SubjectBuf, SubjectError, is_valid_filter, matches};
 use crate::work;
@@ -168,7 +171,8 @@ impl Transform {
                 Segment::Random(below) => write_number(random.u32(..(*below).max(1)), &mut found),
                 Segment::Rest => found.extend_from_slice(self.rest(subject)),
             }
-            // A template may repeat a token, so stop before the result multiplies.
+            // A template can repeat a long token hundreds of times. Stop as soon as the result is
+            // too long, instead of allocating all of it.
             if found.len() > Bounds::INPUT.bytes {
                 break;
             }
@@ -356,7 +360,8 @@ fn inside(token: &str) -> Option<&str> {
 
 /// Validates a destination's tokens, apart from functions.
 fn check_tokens(dest: &str) -> Result<(), String> {
-    // Each argument of a function costs as much per message as a token.
+    // Function arguments count as tokens, because each argument costs as much work per message as a
+    // token does.
     let Bounds { bytes, tokens } = Bounds::INPUT;
     if dest.len() > bytes || dest.split(['.', ',']).count() > tokens {
         return Err(format!(

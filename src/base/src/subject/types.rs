@@ -1,7 +1,9 @@
 //! Subjects, filters and names that are safe to write into a protocol line.
 //!
-//! Every constructor validates. A value is not empty and has no space or ASCII control character,
-//! so it is exactly one word of a line; its length is bounded, so the line fits the peer's limit.
+//! Accounts share routes. If a tenant could get a space or a line break into a subject, it could
+//! forge protocol lines in other accounts. So every constructor validates. A value is not empty and
+//! has no space or ASCII control character, which makes it exactly one word of a line. Its length
+//! is bounded, so the line fits the peer's limit.
 //!
 //! There are two bounds. `parse` applies [`Bounds::INPUT`] to what a tenant supplies. `new` applies
 //! [`Bounds::WIRE`] to what a server derives from that, such as `$JS.ACK.….@<subject>`. The gap

@@ -1,4 +1,8 @@
-//! The keys of `exports` and `imports` in an account.
+//! Reads the `exports` and `imports` lists of an account.
+//!
+//! This module checks only the form of each entry, because the account that an import names may
+//! come later in the file. `imports` matches the imports with the exports once all accounts have
+//! been read.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,12 @@
-//! Resolves account imports against exports.
+//! Matches each account's imports with the exports of other accounts.
 //!
-//! Resolution runs after all accounts are parsed, so their order in the file does not matter.
+//! This runs after all accounts have been read, so their order in the file does not matter. An
+//! import is *resolved* if the exporter has an export that covers its subject and admits the
+//! importer, and if the import closes no cycle. For example, if A imports the service `help` from
+//! B, and B imports `help` from A, a request would go round for ever.
+//!
+//! A resolved import moves from `AccountOptions::imports` to `streams` or `services`. An import
+//! that fails stays behind, and is reported.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +21,9 @@ use super::AccountOptions;
 use crate::keys::ConfigReader;
 use crate::syntax::tree::Node;
 
-/// Subject comparisons that cycle detection may spend on all imports of one account from another.
-/// The budget is per pair, so that an exporter can only exhaust it for imports from itself.
+/// The most subject comparisons that the search for cycles may spend on all imports of one account
+/// from one exporter. Each pair has its own budget, so an exporter with a tangle of imports cannot
+/// make the imports from other exporters fail.
 const CYCLE_SEARCH_MAX: usize = 1 << 20;
 
 /// The kind of an import or export.
@@ -54,7 +61,8 @@ pub struct Export {
     pub accounts: Vec<String>,
     /// Whether importers need an activation token.
     pub needs_token: bool,
-    /// The token that must be the importing account's name, counted from 1.
+    /// The position, counted from 1, of the subject token that must equal the importing account's
+    /// name. With the export `orders.*` and position 2, account `A` may import only `orders.A`.
     pub(crate) token_position: Option<usize>,
     /// Response type and threshold. Services only.
     pub responses: ResponsePolicy,
@@ -234,7 +242,7 @@ impl Import {
         services && self.account == other.account && self.local == other.local
     }
 
-    /// Fails if a chain of imports leads from this one back to the importer. The search follows
+    /// Fails if a chain of imports leads from this import back to the importer. The search follows
     /// each import at most once, however many paths reach it.
     fn check_cycles(
         &self,

@@ -58,8 +58,7 @@ fn limit(limits: &mut StorageLimits, key: &str, node: &Node) -> Option<ConfigErr
             limits.max_bytes_required = *boolean;
             return None;
         }
-        // This key is validated for compatibility, but does not select the account for replication
-        // traffic.
+        // The key is checked so that nats-server's files load, but it has no effect.
         "cluster_traffic" => {
             let fine = matches!(value, Value::Text(text) if text == "system" || text == "owner");
             let text = "Expected 'system' or 'owner' string value for";

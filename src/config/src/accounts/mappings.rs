@@ -1,4 +1,7 @@
-//! `mappings`, of the global account at the top level and of others in their blocks.
+//! Reads `mappings`, which rewrite the subjects of published messages.
+//!
+//! At the top level of the file they apply to the global account, and in an account's block to that
+//! account. A source subject maps to one destination, or to several with weights in percent.
 
 use ringmesh_auth::account::mapping::{Mapping, WeightedDestination};
 use ringmesh_base::duration::quote;

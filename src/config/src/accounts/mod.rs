@@ -31,7 +31,7 @@ use imports::{Export, Import};
 /// A configured account. The global and system accounts exist without an entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccountOptions {
-    /// The name; never that of the global account.
+    /// The account's name, which is never `$G`.
     pub name: String,
     /// `users`; names are unique across accounts.
     pub users: Vec<User>,
@@ -61,7 +61,7 @@ pub struct AccountOptions {
     pub imports: Vec<Import>,
 }
 
-/// The account of clients that belong to no other one.
+/// The account of clients that are not assigned to any other account.
 pub const GLOBAL_ACCOUNT: &str = "$G";
 
 /// The system account unless `system_account` names another one.
@@ -81,7 +81,7 @@ impl ConfigReader {
                 let users = self.settings.users.iter().flatten();
                 let mut users = users.map(|user| user.user.clone()).collect();
                 for (name, entry) in node.entries() {
-                    // A key that is referenced as a variable does not define an account.
+                    // A key that the file uses as a variable (`$NAME`) is not an account.
                     if !entry.used {
                         self.account(name, entry, &mut users);
                     }

@@ -1,8 +1,12 @@
-//! Whether the route listener lets in those whom the client listener keeps out.
+//! Keeps the route port from becoming a way around the login of clients.
 //!
-//! A route can read and write in every account. nats-server listens for routes only on a port that
-//! the configuration names, so a leftover `cluster` block is harmless there. The default port must
-//! not turn such a block into a way around the clients' authentication.
+//! A route can publish and subscribe in every account. Suppose that a file requires passwords of
+//! clients, and has a leftover `cluster` block with `routes` but with no port and no credentials.
+//! nats-server opens a route port only if the file names one, so that block is harmless there.
+//! Ringmesh defaults to port 6222, which would let anyone in without a password.
+//!
+//! In that case Ringmesh *withholds* the default port, and runs standalone. An explicit port is
+//! always opened, but `-t` warns if it is more open than the client port.
 
 use std::net::IpAddr;
 
@@ -22,10 +26,10 @@ pub(crate) const WITHHELD: &str = "the cluster block has no port, and routes wou
     credentials although clients do, so this server runs standalone: to form a cluster, give the \
     block authorization or tls, or a port";
 
-/// Whether clients prove who they are, and routes do not.
+/// Whether clients must authenticate, but routes need not.
 ///
-/// It does not matter that some clients may stay anonymous, as with `no_auth_user`: they get one
-/// account, and a route gets all.
+/// That is also the case if some clients may stay anonymous, as with `no_auth_user`. An anonymous
+/// client reaches only one account, whereas a route reaches all accounts.
 pub(crate) fn bypasses_login(options: &Options, cluster: &ClusterOptions) -> bool {
     let verifies_clients = options.tls.as_ref().is_some_and(|tls| tls.verify);
     (options.auth_required() || verifies_clients) && admits_anyone(cluster)

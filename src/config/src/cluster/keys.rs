@@ -160,7 +160,8 @@ impl ConfigReader {
                 Err(error @ RouteUrlError::Malformed) => {
                     self.errors.push(entry.error(error.describe_route(text)));
                 }
-                // nats-server starts with such a route, and never connects it.
+                // Warn instead of failing, because nats-server starts with such a URL and just
+                // never connects.
                 Err(error) => {
                     let text = format!("route is ignored: {}", error.describe_route(text));
                     self.ignored.push(entry.warning(&text));

@@ -12,7 +12,8 @@ pub struct RoutePermissions {
     /// `import`: limits interest sent to other servers and messages received from them. `None`
     /// allows everything.
     pub import: Option<SubjectRules>,
-    /// `export`: the interest that is accepted from others. `None` is everything.
+    /// `export`: limits the subscriptions accepted from other servers, and so the messages sent to
+    /// them. `None` allows everything.
     pub export: Option<SubjectRules>,
 }
 

@@ -1,7 +1,8 @@
 //! Compares cluster options on reload.
 //!
-//! nats-server logs one line for the whole block. Individual options are also recorded, without log
-//! lines, so that each can be applied separately.
+//! nats-server logs a single line if anything in the block has changed, and so do we. The server
+//! also needs to know which options have changed, so each is recorded as a *silent* change, which
+//! has no log line.
 
 use std::time::Duration;
 
@@ -110,14 +111,15 @@ impl Changes {
     }
 }
 
-/// An option of the cluster that defaults to one of the server.
+/// The change of a cluster option whose default is a top-level option, such as `ping_interval`.
 struct Inherited {
     changed: bool,
     /// The cluster overrides the server's value, before or after the reload.
     own: bool,
 }
 
-/// The options of the cluster; without one, those of a cluster that neither listens nor dials.
+/// The cluster options. Without a `cluster` block, these are defaults that neither listen nor dial,
+/// so that the two sides of a reload can always be compared.
 fn cluster(options: &Options) -> ClusterOptions {
     options.cluster.clone().unwrap_or_else(|| ClusterOptions {
         port: None,

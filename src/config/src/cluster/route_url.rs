@@ -1,7 +1,8 @@
 //! URLs of routes, gateways and leaf node remotes: `nats://user:password@host:6222`.
 //!
-//! The syntax is that of Go's `net/url`, which no library follows; see `docs/decisions.md`. The
-//! host is required and the port optional.
+//! A URL must mean the same as it does to nats-server, so this module follows the rules of Go's
+//! `net/url`. No Rust library does; see `docs/decisions.md`. The host is required, and the port is
+//! optional.
 
 use std::fmt;
 
@@ -205,8 +206,8 @@ impl Url {
             path: String::new(),
         };
         if !rest.starts_with('/') {
-            // With a scheme, the text is an opaque URL, and without one it is a path. Neither has a
-            // host.
+            // Without a leading `//`, Go finds no host. It reads `host:6222` as the scheme `host`
+            // with opaque data, and text without a scheme as a path.
             let first = rest.split('/').next().unwrap_or_default();
             if scheme.is_empty() && first.contains(':') {
                 return Err("first path segment in URL cannot contain colon".into());

@@ -41,7 +41,8 @@ impl Flags {
         over(&mut settings.client_advertise, &self.client_advertise);
         over(&mut settings.debug, &self.debug);
         over(&mut settings.trace, &self.trace);
-        // The combined flags win over the single ones, in Go's order: by name.
+        // Go applies flags in the order of their names, so `-DV` and `-DVV` override `-D`. They
+        // override `-V` here too, and `-VV` is applied last.
         for combined in [&self.debug_trace, &self.debug_trace_verbose] {
             over(&mut settings.debug, combined);
             over(&mut settings.trace, combined);

@@ -21,7 +21,8 @@ use super::tls::{Side, TlsOptions};
 use super::unsupported;
 use remotes::{LeafRemote, ParentSettings, RemoteSettings, into_remotes, positive};
 
-/// Older leaf nodes do not understand the minimum version error.
+/// The lowest value of `min_version`. Leaf nodes before 2.8.0 do not understand the error with
+/// which they would be refused.
 const MIN_VERSION: Version = Version([2, 8, 0]);
 
 /// Options of the leaf node listener.

@@ -31,7 +31,7 @@ pub struct LeafProxy {
     /// `timeout`: the time to connect to the proxy, and again for its response. `None` selects the
     /// remote's `dial_timeout`.
     pub timeout: Option<Duration>,
-    /// `tls`: for the connection to an `https` proxy, not for that to the hub.
+    /// `tls`: for the connection to an `https` proxy, not for the connection to the hub.
     pub tls: Option<TlsOptions>,
 }
 
@@ -81,7 +81,8 @@ impl ConfigReader {
 }
 
 impl ProxySettings {
-    /// The errors are nats-server's. None of them quotes the URL, which may hold a password.
+    /// Validates the block, with nats-server's error messages. No message quotes the URL, which may
+    /// hold a password.
     fn validate(self) -> Result<Option<LeafProxy>, String> {
         let Self { url, username, password, timeout, tls } = self;
         if url.is_empty() {

@@ -1,12 +1,15 @@
-//! Finds the key that a reload has changed in the block of a listener. Only the contents of their
-//! `tls` blocks, the remotes of `leafnodes`, and the settings of new MQTT streams and consumers may
-//! change.
+//! Rejects a reload that changes the `websocket`, `mqtt`, `leafnodes` or `gateway` block in a way
+//! that needs a restart. The error names the key.
+//!
+//! A reload may change only the contents of their `tls` blocks, the remotes of `leafnodes`, and the
+//! settings of new MQTT streams and consumers.
 
 use super::needs_restart;
 use crate::{GatewayOptions, LeafnodeOptions, MqttOptions, Options, TlsOptions, WebSocketOptions};
 
-/// The key of the first listed field that differs. The pattern has no `..`, so a new field does
-/// not compile until it is classified.
+/// Compares two values of a struct, and returns the configuration key of the first field that
+/// differs. Fields after `..` are not compared. Every field must be named in one of the two lists,
+/// so that nobody can add an option without deciding whether a reload may change it.
 macro_rules! changed_key {
     ($old:expr, $new:expr, $type:ident { $($field:ident: $key:literal,)* ..[$($other:ident),*] }) => {{
         let $type { $($field,)* $($other: _),* } = $old;

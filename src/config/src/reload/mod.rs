@@ -198,8 +198,9 @@ pub fn reload(current: &Loaded) -> Result<Reloaded, String> {
     Ok(Reloaded { loaded, changes })
 }
 
-/// Whether the default route port is open depends on the credentials, which a reload can change.
-/// The listener itself opens and closes only with a restart.
+/// Whether the default route port opens depends on the credentials (see `exposure`), and a reload
+/// can change those. But the listener opens and closes only at a restart. So this rejects a reload
+/// that would need an open port to close, and keeps a withheld port closed.
 fn keep_route_listener(current: &Loaded, new: &mut Loaded) -> Result<(), String> {
     if current.options.has_routes() && new.default_port == Some(DefaultPort::Withheld) {
         return Err(
@@ -219,7 +220,8 @@ fn keep_route_listener(current: &Loaded, new: &mut Loaded) -> Result<(), String>
 fn read_again(current: &Loaded, path: &str) -> Result<Loaded, String> {
     let file = read_file(path, Settings::default())?;
     if file.reader.lacks_operator {
-        // Report the removal of the operator, not a key that it has left behind.
+        // If the operator was removed, report that. An error about a leftover key such as
+        // `resolver_preload` would hide the real problem.
         require_same_trust(&current.options, false)?;
     }
     let named = file.reader.settings.server_name.clone().filter(|name| !name.is_empty());
@@ -408,7 +410,8 @@ impl Changes {
         }
         match (&old.jetstream, &new.jetstream) {
             (Some(was), Some(is)) => self.jetstream(was, is)?,
-            // A cluster bootstraps from the JetStream servers that it sees at startup.
+            // A reload can enable JetStream only on a standalone server. A cluster forms its
+            // JetStream from the servers that have it at startup.
             (None, Some(_)) if !new.has_replicated_jetstream() => {
                 self.add(O::JetStream, "Reloaded: JetStream")
             }

@@ -577,7 +577,8 @@ impl Lexer<'_> {
                     self.back();
                     return self.emit(Token::Integer);
                 }
-                // nats-server reads on here, and then fails because the array has no end.
+                // nats-server takes this `]` for part of a string, so `[1, 2]` fails there because
+                // the array never ends. We end the number instead.
                 ']' if self.is_last_bracket() => {
                     self.back();
                     return self.emit(Token::Integer);

@@ -115,8 +115,9 @@ struct Parser<'t, 'b, 'w> {
     lexer: Lexer<'t>,
     file: Arc<str>,
     contexts: Vec<Context>,
-    /// Keys that await a value. A key whose value is skipped stays on the stack and ends up naming
-    /// the enclosing map. This nats-server quirk affects the digest.
+    /// Keys that await a value. If a value is skipped, such as a number with an unknown suffix, its
+    /// key stays on the stack and ends up naming the enclosing map. nats-server has the same quirk,
+    /// and we keep it so that the digests of such a file match.
     keys: Vec<Key>,
     /// The nesting depth at which this source is included.
     depth: usize,

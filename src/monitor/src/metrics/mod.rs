@@ -227,7 +227,8 @@ impl Scrape<'_> {
         if mesh.members.is_empty() {
             return;
         }
-        // Only the id tells two servers behind one URL apart, and only the URL two unreached ones.
+        // Both labels are needed. Two servers behind one URL differ only in their ids, and two
+        // servers that were never reached have no id yet, so they differ only in their URLs.
         let labels = |Member { id, name, url, .. }: &Member| {
             self.labels(&[("remote_id", id), ("remote_name", name), ("url", url)])
         };

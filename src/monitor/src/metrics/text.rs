@@ -1,8 +1,9 @@
 //! A writer for the Prometheus text format, version 0.0.4.
 //!
-//! Prometheus discards a whole scrape for one malformed line, so this module alone writes the
-//! page, and no input makes it invalid: names are [`MetricName`]s, label values are escaped by
-//! [`Labels`], and a repeated metric or series is left out.
+//! Prometheus discards a whole scrape if one line is malformed, and tenants choose many of the
+//! names in it. So only this module writes the page, and no input can make the page invalid: names
+//! are [`MetricName`]s, label values are escaped by [`Labels`], and a repeated metric or series is
+//! left out.
 
 use std::collections::BTreeSet;
 use std::fmt::{Display, Write as _};
@@ -100,7 +101,8 @@ impl Text {
     }
 }
 
-/// Writes the series of one metric. It borrows the page, because they must be adjacent.
+/// Writes the series of one metric. The format requires them to be adjacent, so this borrows the
+/// page and no other metric can be written in between.
 pub(super) struct Family<'a> {
     /// `None` if the page already has a metric of this name.
     out: Option<&'a mut String>,

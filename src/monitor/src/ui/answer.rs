@@ -1,4 +1,11 @@
-//! This server's answers to the dashboard's questions. Tenants cannot make one exceed its limit.
+//! Computes this server's answers to the dashboard's questions.
+//!
+//! Most answers are the response of a monitoring endpoint, such as `/varz`. Streams and consumers
+//! are sent as *tables* with one short row each.
+//!
+//! Tenants choose how many streams they have and how long their names are, but must not be able to
+//! make an answer too large to send. Long texts and lists are therefore cut. A table has a budget
+//! of bytes, which the accounts share equally, and says how many rows it has left out.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -25,7 +32,7 @@ const TABLE_BYTES_MAX: usize = 1 << 20;
 const ROW_BYTES: usize = 192;
 /// Longer texts are cut. No name of a stream or consumer is longer.
 const TEXT_BYTES_MAX: usize = 256;
-/// Longer lists are cut, except in tables, which have a budget and count what they omit.
+/// Longer lists are cut. Tables are not: they have a budget of bytes instead.
 const LIST_MAX: usize = 1000;
 
 /// An answer as JSON, or why there is none.
@@ -97,7 +104,8 @@ fn clip(value: &mut Value) {
             items.iter_mut().for_each(clip);
         }
         Value::Object(members) => {
-            // The text of a failed health check ends with the operator's choices.
+            // Do not cut `error`. The text of a failed health check ends with what the operator can
+            // do about it.
             let others = members.iter_mut().filter(|(key, _)| *key != "error");
             others.for_each(|(_, member)| clip(member));
         }
@@ -258,7 +266,8 @@ async fn streams(source: &dyn Source, question: &Question) -> Answer {
     });
     replicas.sort_unstable_by_key(|stream| stream.group);
     let mut rows: Vec<_> = replicas.iter().map(StreamRow::new).collect();
-    // If rows must be omitted, they are those of healthy streams.
+    // Put unhealthy streams first, so that only healthy streams are left out if the table is too
+    // large.
     rows.sort_by_key(StreamRow::is_healthy);
     table(&rows, |row| {
         let followers = row.followers.iter().flatten().map(|follower| follower.name);
@@ -318,12 +327,14 @@ async fn consumers(source: &dyn Source, question: &Question) -> Answer {
             );
         }
     }
-    // If rows must be omitted, they are those with the least lag and no blocked dead letters.
+    // Put consumers with blocked dead letters first, and then the consumers that lag most, because
+    // rows at the end are left out if the table is too large.
     rows.sort_by_key(|row| Reverse((row.blocked > 0, row.pending.saturating_add(row.ack_pending))));
     table(&rows, |row| vec![row.account, row.stream, &row.name])
 }
 
-/// Splits the consumers of streams, each a group and a count, into requests of bounded work.
+/// Splits the consumers of many streams into requests that a shard can each answer in one turn. An
+/// item of `streams` is a stream's group id and its number of consumers.
 fn batches(streams: impl Iterator<Item = (u64, u64)>) -> Vec<Vec<(u64, Range<usize>)>> {
     let mut batches: Vec<Vec<_>> = Vec::new();
     let mut room = 0;

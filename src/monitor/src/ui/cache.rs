@@ -1,8 +1,12 @@
 //! The latest answer of each server to each question.
 //!
-//! However many viewers poll, a question is in flight only once, and is not repeated while its
-//! answer is fresh. A viewer waits only briefly for a new answer, and otherwise gets the previous
-//! one. Entries remove themselves soon after the last poll.
+//! Ten open dashboards must not cost the cluster ten times as much as one. So a question is in
+//! flight to a server only once, and is not asked again while its answer is *fresh*. An answer
+//! stays fresh for three times as long as it took, between 0.5 and 5 s. For example, a list of
+//! consumers that took one second is reused for three seconds.
+//!
+//! A viewer waits only briefly for a new answer, and otherwise gets the previous answer. An entry
+//! is removed 30 s after its last answer.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,13 +21,14 @@ use tokio::time::sleep;
 use super::answer::Answer;
 use super::question::{Question, Topic};
 
-/// How long an answer is reused at least. It is below the page's shortest interval.
+/// The shortest time for which an answer is reused. It is below the page's shortest polling
+/// interval.
 const FRESH_MIN: Duration = Duration::from_millis(500);
 /// How long an answer is reused at most.
 const FRESH_MAX: Duration = Duration::from_secs(5);
 /// A costly answer is reused for this multiple of the time that it took.
 const FRESH_FACTOR: u32 = 3;
-/// How long an answer is kept. It exceeds the page's longest interval.
+/// How long an answer is kept. It exceeds the page's longest polling interval.
 const RETENTION: Duration = Duration::from_secs(30);
 /// Maximum entries.
 const ENTRIES_MAX: usize = 2048;
@@ -127,7 +132,8 @@ impl Cache {
 
 /// How long an answer that took this long is reused.
 fn freshness(topic: Topic, took: Duration) -> Duration {
-    // The page judges by this topic whether a server is alive.
+    // The page uses `Varz` to tell whether a server is alive, so a slow answer must not delay the
+    // next question.
     if topic == Topic::Varz { FRESH_MIN } else { (took * FRESH_FACTOR).clamp(FRESH_MIN, FRESH_MAX) }
 }
 

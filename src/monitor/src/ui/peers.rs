@@ -1,9 +1,13 @@
-//! Questions and answers between servers.
+//! Carries the dashboard's questions and answers between servers.
 //!
-//! A server subscribes to `$RM.UI.<hash of its name>.*` in the system account. The last token is
-//! `ask` for a question, and otherwise the number of the question that the message answers. Only
-//! servers can publish or receive below `$RM.`, and those subjects reach exactly the cluster and
-//! the servers that share its JetStream. nats-server is asked through its system requests instead.
+//! The browser talks to one server, which asks the others over the cluster's own connections. The
+//! other servers therefore need no monitoring port.
+//!
+//! Each server subscribes to `$RM.UI.<hash of its name>.*` in the system account. To send its
+//! question number 7 to server B, server A publishes to `$RM.UI.<hash of B>.ask`, and B answers on
+//! `$RM.UI.<hash of A>.7`. Only servers can publish or receive below `$RM.`, and those subjects
+//! reach exactly the cluster and the servers that share its JetStream. A nats-server does not know
+//! these subjects, and is asked with its `$SYS` requests instead.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -39,7 +43,8 @@ const VARZ_TIMEOUT: Duration = Duration::from_secs(3);
 /// The questions in flight between this server and others.
 pub(super) struct Peers {
     waiting: RefCell<BTreeMap<u64, oneshot::Sender<Answer>>>,
-    /// Starts at the date, so that an answer to an earlier process of this name matches nothing.
+    /// The number of the next question. It starts at the current time in nanoseconds, so that a
+    /// late answer to this server's previous process matches no question.
     last_number: Cell<u64>,
     serving: Arc<Semaphore>,
 }
@@ -131,7 +136,8 @@ impl Monitor {
         let refuse =
             |text: &str| self.source.publish(reply.clone(), None, encode(&Err(text.into())));
         if !request.has_login && !self.source.monitoring_options().users.is_empty() {
-            // Otherwise one open port would bypass the logins of all other servers.
+            // This server requires a login, and the server that asks does not. Answering would let
+            // one open monitoring port bypass the logins of all other servers.
             return refuse(
                 "requires a login, and this dashboard has none: set http_users here too",
             );
@@ -173,7 +179,9 @@ fn decode(payload: &[u8]) -> Answer {
     }
     let envelope: Envelope = serde_json::from_slice(payload).map_err(|_| "malformed answer")?;
     match envelope.data {
-        // nats-server's lists of streams stay whole, because they could not say what they omit.
+        // Cut an answer from nats-server as we cut our own. Its lists of streams are the exception:
+        // they have no field for the number of omitted rows, so the page could not tell that some
+        // are missing.
         Some(data) if envelope.server.is_some() && data.get("account_details").is_none() => {
             answer::encode_clipped(data)
         }

@@ -1,4 +1,6 @@
-//! What the dashboard can ask a server. Every question only reads, and none reaches a payload.
+//! The questions that the dashboard can ask a server.
+//!
+//! No question changes anything, and none returns the payload of a message.
 
 use serde::de::IntoDeserializer as _;
 use serde::de::value::Error;

@@ -1,4 +1,8 @@
-//! `/ui/data`: the answers of all servers to one question.
+//! `/ui/data`: puts one question to all servers, and returns their answers side by side.
+//!
+//! One hung server must not freeze the whole dashboard. The response therefore waits at most 500 ms
+//! from when a question was asked. For a server that has not answered by then, it has the previous
+//! answer, with that answer's age and the time for which the question has been waiting.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,7 +19,7 @@ use super::question::Question;
 use crate::query::Query;
 use crate::{ContentType, HttpReply, Monitor};
 
-/// How long after a question was asked a response still waits for its answer.
+/// How long a response waits for an answer, counted from when the question was asked.
 const PATIENCE: Duration = Duration::from_millis(500);
 /// The size limit of the answers in one response.
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
@@ -59,7 +63,8 @@ impl Monitor {
         HttpReply { status: 200, kind: ContentType::PrivateJson, body }
     }
 
-    /// Watches a server's answer to a question, and asks it unless that is unnecessary.
+    /// Watches a server's answer to a question. Asks the server, unless its last answer is still
+    /// fresh or the question is already in flight.
     pub(super) fn watch(
         self: &Rc<Self>,
         server: Server,
@@ -95,7 +100,8 @@ impl Monitor {
     async fn servers(&self) -> Vec<Server> {
         let mut servers = vec![self.own_server()];
         let mut members = self.source.mesh().unwrap_or_default().members;
-        // A restarted server replaces its predecessor, to which routes may still be expected.
+        // A server that has restarted can appear twice: connected under its new id, and missing
+        // under its old id. Sort connected members first, so that the old entry is skipped.
         members.sort_by_key(|member| member.actual == 0);
         for member in members {
             let is_connected = member.actual > 0;

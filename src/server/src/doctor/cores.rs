@@ -1,5 +1,8 @@
-//! The checks of the CPUs on which the shards run. They read `/proc` and `/sys` below a `root`,
-//! which tests replace.
+//! The checks of `--doctor` for the CPUs on which the shards run.
+//!
+//! A message is delayed if the shard's CPU must first wake from a deep idle state, runs at a low
+//! frequency, or handles a device's interrupts. The checks read `/proc` and `/sys` below a `root`
+//! directory, so that tests can supply their own files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,7 +17,7 @@ use crate::dedicated;
 
 /// An idle state that takes longer than this to leave costs more than delivering a message does.
 const WAKE_MICROS_MAX: u64 = 10;
-/// The interrupts that a finding names.
+/// The most interrupts that a finding names.
 const INTERRUPTS_SHOWN: usize = 8;
 
 /// Tries the options that a host may refuse, as the server does when it starts.

@@ -53,13 +53,14 @@ impl Trial {
         // The last ancestor of a relative path is empty, and stands for the working directory.
         let path = Path::new(".").join(directory);
         let existing = closest_existing(&path)?;
-        // Removing the real directory afterwards could disturb a server that has started meanwhile,
-        // so another one proves that it can be created.
+        // If the directory does not exist, create a temporary directory instead to prove that we
+        // may. Creating and then removing the real directory could disturb a server that has
+        // started in between.
         let stand_in =
             (existing != path).then(|| Builder::new().prefix(PREFIX).tempdir_in(existing));
         let stand_in = stand_in.transpose()?;
         let parent = stand_in.as_ref().map_or(existing, |stand_in| stand_in.path());
-        // The file has a name, because btrfs does not sync one without.
+        // Use a named file, because btrfs skips the sync of an unlinked file.
         let temporary = Builder::new().prefix(PREFIX).tempfile_in(parent)?;
         // The files of an earlier server may belong to another user.
         let store = path.join(STORE);
@@ -68,7 +69,8 @@ impl Trial {
         }
         let file = temporary.as_file();
         let write = || file.write_all_at(&[0x55; 4096], 0).and_then(|()| file.sync_data());
-        // The first write also allocates the block, which the log does ahead of its writes.
+        // Do not measure the first write. It also allocates the block, whereas the WAL allocates
+        // its blocks ahead of time.
         write()?;
         let syncs = measure(write)?;
         let volume = fstatfs(file)?;

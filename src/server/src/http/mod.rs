@@ -1,7 +1,8 @@
 //! The server's HTTP client, on hyper: for the URL resolver, OCSP responders and proxy tunnels.
 //!
-//! Each request has a connection of its own, and spawns no task. Dropping its future therefore
-//! closes the socket, which is how callers time out and keep within their share of descriptors.
+//! Each request opens its own connection, and spawns no task. Dropping the request's future
+//! therefore closes the socket. Callers rely on that: after a timeout, the request no longer takes
+//! one of their file descriptors.
 
 mod environment;
 
@@ -92,7 +93,8 @@ impl Client {
             let request = log_in(request, header::PROXY_AUTHORIZATION, &proxy);
             return Ok((stream, request.uri(format!("http://{authority}{target}"))));
         }
-        // A TLS server sends nothing before the client has, so no bytes of it are dropped here.
+        // `tunnel` also returns any bytes that the server has already sent. There are none, because
+        // a TLS server waits for the client's first message.
         let (stream, _) = tunnel(stream, &proxy, &server.address()).await?;
         let stream = secure(stream, &server.host, self.tls.as_ref()).await?;
         Ok((Box::new(stream), request.uri(target)))
@@ -206,8 +208,8 @@ async fn read_body(response: Response<Incoming>, bytes_max: usize) -> io::Result
     while let Some(frame) = frames.frame().await {
         let data = match frame {
             Ok(frame) => frame.into_data().unwrap_or_default(),
-            // Many servers omit TLS's `close_notify`. JWTs and OCSP responses are signed, which
-            // reveals a truncation.
+            // Many servers close without TLS's `close_notify`, so accept that as the end of the
+            // body. An attacker gains nothing by truncating it: JWTs and OCSP responses are signed.
             Err(error) if ends_with_connection && is_eof(&error) => break,
             Err(error) => return Err(failure(error)),
         };

@@ -85,7 +85,8 @@ impl Cache {
         }
         let previous = self.close();
         let Some(options) = options.cloned() else { return };
-        // The file may be unwritable, and must then not cost the revocations that are in memory.
+        // Keep the entries in memory if the directory is unchanged. The file may have been
+        // unwritable, and reloading it would then forget revocations.
         let previous = previous.filter(|previous| previous.options.directory == options.directory);
         let entries = previous.map_or_else(|| load(&options.directory), |open| open.entries);
         let saver = spawn_local(Rc::clone(self).save_every(options.save_interval)).abort_handle();
@@ -189,8 +190,9 @@ impl Open {
 }
 
 impl Entries {
-    /// Adds an entry. At the limit, the oldest quarter makes way; revocations go last, because
-    /// forgetting one can admit its peer while the responder is unreachable.
+    /// Adds an entry. At the size limit, evicts the oldest entries until a quarter of the space is
+    /// free. Revocations are evicted last, because a revoked peer whose entry is gone may be
+    /// admitted while its responder is unreachable.
     fn insert(&mut self, key: String, entry: Entry) {
         self.remove(&key);
         self.bytes += entry.bytes();
@@ -264,7 +266,8 @@ fn load(directory: &Path) -> Entries {
 
 /// Replaces the file atomically. Returns whether it did.
 fn save(directory: &Path, text: &[u8]) -> bool {
-    // Servers may share the directory, and the last save may overlap with a periodic one.
+    // Each save gets its own temporary file. Several servers may share the directory, and the save
+    // at shutdown may overlap with a periodic save.
     static SAVES: AtomicU64 = AtomicU64::new(0);
     let number = SAVES.fetch_add(1, Ordering::Relaxed);
     let temporary = directory.join(format!("{FILE}.{}-{number}", std::process::id()));

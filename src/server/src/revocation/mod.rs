@@ -1,10 +1,16 @@
-//! `ocsp_peer`: asks the responders of a peer's certificates whether those are revoked.
+//! `ocsp_peer`: asks OCSP responders whether a peer's certificates are revoked.
 //!
-//! The decisions, log lines and events are nats-server's. Only a peer with a valid certificate can
-//! cause a request, and only to the URLs that a trusted CA has written into its chain. Concurrent
-//! checks of one certificate share a request, so a storm of clients asks once about their common
-//! intermediate CA. Every check ends by itself: it waits at most `ca_timeout` for its turn, and as
-//! long for each responder.
+//! After a TLS handshake, the shard sends the peer's certification paths to the control plane, and
+//! waits for the verdict. A path is a list of *links*, each a certificate with its issuer. A link
+//! is *cleared* if its responder says that the certificate is good, or if the policy tolerates the
+//! failure. The peer is admitted if all links of one path are cleared. The decisions, log lines and
+//! events match nats-server's.
+//!
+//! Only a peer with a valid certificate can cause a request, and only to the URLs that a trusted CA
+//! has written into its chain. Concurrent checks of one certificate share a request, so 1,000
+//! clients that connect at once cause one request for their common intermediate CA. A check needs
+//! no cancellation: it waits at most `ca_timeout` for a connection, and as long again for each
+//! responder.
 
 mod cache;
 
@@ -92,7 +98,8 @@ impl Revocations {
         });
     }
 
-    /// Whether one of the peer's paths is cleared. Reports why each one before it is not.
+    /// Whether one of the peer's certification paths is cleared. Calls `report` for each path that
+    /// fails before that.
     pub(super) async fn is_cleared(
         &self,
         check: &PeerCheck,

@@ -1,4 +1,10 @@
 //! `ringmesh store list`, `restore` and `discard`.
+//!
+//! A server sometimes has a replica that it can no longer use, for example because the stream went
+//! on with another history. That replica may hold the only copy of some messages, so the server
+//! keeps it as *abandoned* instead of deleting it. With these commands an operator lists the
+//! abandoned replicas of a stopped server, and then makes the stream continue from one of them or
+//! deletes it.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;

@@ -1,4 +1,6 @@
-//! The store directory of a build without the `jetstream` feature, which can open none.
+//! Replaces the `streams` module in a build without the `jetstream` feature.
+//!
+//! `StoreDir` has no values here, so opening a store fails, and the other methods cannot be called.
 
 use std::sync::Arc;
 use std::time::Duration;

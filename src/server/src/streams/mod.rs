@@ -1,7 +1,11 @@
-//! Locks the JetStream store directory and recovers it before clients are accepted.
+//! Opens the JetStream store at startup, or when a reload enables JetStream.
 //!
-//! `commands` and `abandoned_replicas` work on the store of a stopped server, and `import` converts
-//! that of a nats-server.
+//! `StoreDir::open` imports a nats-server store if it finds one, and locks the directory, because
+//! two servers that write to one store would corrupt it. Each shard then recovers its own part with
+//! `StoreDir::open_shard`, before the server accepts clients.
+//!
+//! The submodules `commands` and `abandoned_replicas` work on the store of a stopped server, and
+//! `import` converts the store of a nats-server.
 
 mod abandoned_replicas;
 mod commands;
@@ -168,8 +172,9 @@ pub(super) struct StoreDir {
 }
 
 impl StoreDir {
-    /// Locks the directory and lays it out for `shards` shards; `None` if JetStream is disabled.
-    /// On a full disk the store keeps its [count](Self::shards).
+    /// Locks the directory and lays it out for `shards` shards; `None` if JetStream is disabled. If
+    /// the disk is too full to change the layout, the store keeps its present
+    /// [count](Self::shards).
     ///
     /// # Errors
     /// The store is locked, incompatible or inaccessible, or is nats-server's and cannot be

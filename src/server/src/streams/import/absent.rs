@@ -1,4 +1,9 @@
-//! Refuses the stores of nats-server, in a build without the `migrate` feature.
+//! Replaces the `import` module in a build without the `migrate` feature.
+//!
+//! Such a build cannot read a store of nats-server. If it started beside one, the server would have
+//! no streams, which looks like data loss. It therefore refuses to start. It also refuses a store
+//! that another build has imported, because it cannot check whether nats-server has written to the
+//! original since.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};

@@ -1,9 +1,12 @@
-//! Finds a running nats-server that uses a store, so that it is not imported meanwhile.
+//! Finds a running nats-server that uses a store, so that the store is not imported while it
+//! changes.
 //!
-//! nats-server locks nothing, and closes the files of an idle stream. A process therefore counts if
-//! it has a file of the store open for writing, or if it is a nats-server whose flags and
-//! configuration name the store. One in another container or on another host is invisible; the
-//! import notices that one by its changes.
+//! nats-server locks nothing, and closes the files of an idle stream, so there is no single sign to
+//! look for. A process counts if it has a message block of the store open for writing, or if it is
+//! a nats-server whose flags and configuration name the store.
+//!
+//! A nats-server in another container or on another host is not visible in `/proc`. The import
+//! notices such a server only when the store's files change.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -66,7 +69,8 @@ fn written_stores(process: &Path) -> impl Iterator<Item = PathBuf> {
     let descriptors = fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
     let blocks = descriptors.filter_map(|descriptor| {
         let path = fs::read_link(descriptor.path()).ok()?;
-        // The mode of the link is that with which the file was opened.
+        // The permission bits of a link in `/proc/PID/fd` show whether the file was opened for
+        // writing.
         let is_writable =
             || descriptor.metadata().is_ok_and(|link| link.mode() & OWNER_MAY_WRITE != 0);
         (path.extension()? == "blk" && is_writable()).then_some(path)
