@@ -124,8 +124,9 @@ def reserve_port():
 
 
 def build():
-    """Builds Ringmesh with the `quick` profile and returns its path, or exits with status 2."""
+    """Builds Ringmesh as scripts/run does and returns its path, or exits with status 2."""
     command = ["cargo", "build", "--profile", "quick", "--package", "ringmesh"]
+    command += ["--no-default-features", "--features", "mqtt,ringmesh-server/migrate"]
     target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).absolute()
     try:
         subprocess.run([*command, "--target-dir", target], cwd=ROOT, check=True)
