@@ -35,7 +35,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: Swatinem/rust-cache@v2
       - uses: ./.github/actions/tools
-      - run: cargo nextest run --locked --profile ci --lib --bins --test '*' --bench micro
+      - run: cargo nextest run --locked --profile ci --lib --bins --test '*'
       - run: cargo test --locked --doc
       - name: Repeat some of the tests on epoll
         run: >

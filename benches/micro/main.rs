@@ -1,7 +1,7 @@
 //! The work of the data plane for each message, step by step and without sockets.
 //!
-//! `cargo bench --bench micro -- sublist` measures the benches whose names contain `sublist`.
-//! `cargo test --bench micro` runs each once and measures nothing.
+//! `cargo bench -p ringmesh-micro -- sublist` measures the benches whose names contain `sublist`.
+//! `cargo test -p ringmesh-micro --bench micro` runs each once and measures nothing.
 
 #![forbid(unsafe_code)]
 
