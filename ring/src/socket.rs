@@ -153,15 +153,15 @@ pub(crate) fn take_error(socket: Socket) -> Result<(), Errno> {
 
 /// Configures an accepted connection and returns the peer's address.
 ///
-/// # Errors
-/// When the connection is already gone.
-pub(crate) fn setup_accepted(socket: Socket) -> io::Result<SocketAddr> {
+/// `peer` must come from `accept`, and is `None` for a Unix socket. `getpeername` would fail if the
+/// peer has already reset the connection, although its input can still be read.
+pub(crate) fn setup_accepted(socket: Socket, peer: Option<SocketAddr>) -> SocketAddr {
     let fd = borrow(socket.fd);
     let socket = SockRef::from(&fd);
-    let Some(peer) = socket.peer_addr()?.as_socket() else { return Ok(UNIX_PEER) };
+    let Some(peer) = peer else { return UNIX_PEER };
     let peer = canonical(peer);
     disable_loopback_pacing(&socket, peer);
-    Ok(peer)
+    peer
 }
 
 /// A congestion control algorithm without pacing. Always built in, and allowed for unprivileged
@@ -249,9 +249,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address");
         let _peer = TcpStream::connect(address).expect("a connection");
-        let (accepted, _) = listener.accept().expect("a connection");
+        let (accepted, peer) = listener.accept().expect("a connection");
         let accepted = OwnedSocket::from(OwnedFd::from(accepted));
-        assert!(setup_accepted(accepted.id()).expect("a peer").ip().is_loopback());
+        assert_eq!(setup_accepted(accepted.id(), Some(peer)), peer);
         assert_eq!(congestion_control(&accepted), "reno");
         let near = new_outbound(address).expect("a socket");
         assert_eq!(congestion_control(&near), "reno");

@@ -135,9 +135,6 @@ fn check(broker: &Broker, tls: Option<&Arc<ClientConfig>>) {
     for (protocol, listener, path) in ENTRANCES {
         for end in [End::HalfClose, End::Orderly, End::Reset] {
             let is_secure = tls.is_some();
-            if !is_secure && listener == Listener::Mqtt && matches!(end, End::Reset) {
-                continue;
-            }
             let _case =
                 OnPanic(|| format!("{protocol:?} on {listener:?}, TLS: {is_secure}, {end:?}"));
             number += 1;

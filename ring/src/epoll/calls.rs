@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
-use rustix::net::SocketFlags;
 use socket2::SockRef;
 
 use crate::buffer_pool::BufferPool;
@@ -167,13 +166,10 @@ pub(crate) fn accept_batch(
 ) -> Result<bool, Errno> {
     for _ in 0..ACCEPTS_MAX {
         match accept(listener) {
-            Ok(socket) => match socket::setup_accepted(socket.id()) {
-                Ok(peer) => {
-                    done.push(Completion { token, outcome: Outcome::Accepted { socket, peer } });
-                }
-                // The peer has already disconnected.
-                Err(_) => socket::close(socket),
-            },
+            Ok((socket, peer)) => {
+                let peer = socket::setup_accepted(socket.id(), peer);
+                done.push(Completion { token, outcome: Outcome::Accepted { socket, peer } });
+            }
             Err(Errno(libc::ECONNABORTED | libc::EINTR)) => {}
             Err(Errno(libc::EAGAIN)) => return Ok(false),
             Err(error) => {
@@ -187,9 +183,10 @@ pub(crate) fn accept_batch(
 }
 
 /// Accepts a connection, if one is there.
-fn accept(listener: Socket) -> Result<OwnedSocket, Errno> {
-    let accepted = rustix::net::accept_with(borrow(listener.fd), SocketFlags::CLOEXEC);
-    accepted.map(OwnedSocket::from).map_err(|error| Errno(error.raw_os_error()))
+fn accept(listener: Socket) -> Result<(OwnedSocket, Option<SocketAddr>), Errno> {
+    let (socket, peer) =
+        SockRef::from(&borrow(listener.fd)).accept().map_err(|error| errno(&error))?;
+    Ok((OwnedFd::from(socket).into(), peer.as_socket()))
 }
 
 /// Sets `O_NONBLOCK`, for accept and connect. Sends and receives use `MSG_DONTWAIT` instead.
