@@ -1,7 +1,8 @@
 //! Sends in flight: their buffers and results.
 //!
 //! A zero-copy send has two completion entries. The first says how much the socket has taken. The
-//! second, the *notification*, comes when the peer has acknowledged those bytes.
+//! second, the *notification*, comes when the kernel no longer refers to the memory: usually when
+//! the peer has acknowledged those bytes, but also after a failure or a cancellation.
 
 use std::collections::BTreeMap;
 

@@ -32,10 +32,11 @@ impl Mesh {
         self.remote_at(target).is_some_and(|remote| remote.is_away)
     }
 
-    /// Announces the peers that have gone away or are back, and forgets those that have restarted.
+    /// Announces the peers that have gone away or are back. Also forgets a peer that has restarted;
+    /// if there are several, the following steps forget the others.
     pub(super) fn update_presence(&mut self, step: &mut Step<'_>) {
         let has_changed =
-            |remote: &Remote| remote.is_away == self.present_conns(remote).next().is_some();
+            |remote: &Remote| remote.is_away != self.present_conns(remote).next().is_none();
         let changed = self.remotes.iter().filter(|(_, remote)| has_changed(remote));
         for id in changed.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
             self.toggle_away(id, step);

@@ -45,8 +45,9 @@ use self::replay::ReplayBuffer;
 use crate::mailbox::ListenerKind;
 use crate::outbound::{Eviction, Pool, Wire};
 
-/// The input that is acknowledged at once. More would push the peer's blocks out of its CPU cache,
-/// and less would cost more sends.
+/// Once this much input is unacknowledged, an acknowledgement is sent without delay. A higher
+/// threshold would push the blocks that the peer retains out of its CPU cache, and a lower
+/// threshold would cost more sends.
 pub const ACKNOWLEDGE_BYTES: usize = 256 << 10;
 /// How long the acknowledgement of less input waits for a frame of data that can carry it.
 const ACKNOWLEDGE_DELAY: Duration = Duration::from_millis(500);
@@ -292,8 +293,9 @@ impl Resumable {
         self.can_send() && (self.is_header_due || self.replay.unsent_bytes() > 0)
     }
 
-    /// Turns `segments` into the next frame. They are new output if the session
-    /// [takes](Self::takes_output) any, and otherwise empty; about `bytes` are then sent again.
+    /// Builds the next frame in `segments`. Pass new output only if the session
+    /// [takes output](Self::takes_output). If `segments` is empty, the frame replays about `bytes`
+    /// of unsent output, or is a bare header.
     pub(crate) fn frame(&mut self, pool: &mut Pool, bytes: usize, segments: &mut Vec<Segment>) {
         if !segments.is_empty() {
             debug_assert!(self.takes_output(), "the output would be lost or out of order");

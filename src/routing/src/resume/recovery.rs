@@ -1,21 +1,23 @@
 //! Decides whether a session is connected, suspected or away, when it dials, and when it ends.
 //!
 //! No sign tells a dead peer from a faulty network, because proxies turn resets into orderly closes
-//! and accept connections for servers that are gone. So the session never guesses. It waits for the
-//! peer in every case, and the link goes *away* when nats-server would have closed it, so that
-//! nobody else has to wait.
+//! and accept connections for servers that are gone. So the session waits for its peer, unless the
+//! peer rejects it or another server answers in the peer's place. When nats-server would have
+//! closed the link, it goes *away*: the rest of the server treats it as closed, so that nobody else
+//! waits.
 //!
 //! ```text
 //!               the socket fails,                  2 s after the failure, a refused dial,
 //!               or a reply is overdue              a timeout, or a window of silence
 //!   connected ───────────────────────▶ suspected ──────────────────────────────────────▶ away
 //!       ▲                                  │                                            │    │
-//!       └──────────── input arrives ───────┴────────────────────────────────────────────┘    ▼
+//!       └─────────── the fault ends ───────┴────────────────────────────────────────────┘    ▼
 //!                                                                  ends after another window
 //! ```
 //!
 //! For example, a connection is reset at second 0, and the window is 30 s. The link is suspected
-//! and dials at once, goes away at second 2, and ends at second 32 unless a dial succeeds.
+//! and dials at once, goes away at second 2, and ends at second 32 unless a dial succeeds. What
+//! ends a fault depends on its `Symptom`.
 //!
 //! Silence counts only while the peer owes a reply: to data, or to a heartbeat. An idle link
 //! therefore needs few heartbeats, and its first message finds out within two seconds whether the

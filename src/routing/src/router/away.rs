@@ -10,8 +10,9 @@
 //! and the subject is still *reachable*. Once the client unsubscribes, it is not.
 //!
 //! Invariant: the away weight never exceeds what the away links really contribute, so that a
-//! subscriber who is present is never overlooked. Copies are therefore added in steps, but take no
-//! effect at all from the moment that a copy is withdrawn until it has been removed.
+//! subscriber who is present is never overlooked. A copy that is partly added only undercounts,
+//! which is safe. A copy that is partly removed overcounts, so the shard ignores all away weights
+//! until the removal is complete.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -31,18 +32,18 @@ const KEYS_PER_TURN: usize = 256;
 pub(super) struct AwayInterest {
     /// The away weights of the accounts that have any.
     weights: BTreeMap<AccountId, Sublist>,
-    copies: BTreeMap<(ShardId, ConnSlot), Copy>,
+    copies: BTreeMap<(ShardId, ConnSlot), InterestCopy>,
     /// The links whose copies may have keys left to add.
     adding: VecDeque<(ShardId, ConnSlot)>,
     /// The copies that are withdrawn, and not yet removed.
-    removing: Vec<Copy>,
+    removing: Vec<InterestCopy>,
     /// The links of this shard that have a copy.
     own: BTreeSet<ConnSlot>,
     /// Links of this shard that have lost interest since, so that their copy must be withdrawn.
     outdated: Vec<ConnSlot>,
 }
 
-struct Copy {
+struct InterestCopy {
     keys: AwayKeys,
     /// How many leading keys are in `weights`.
     added: usize,
@@ -85,7 +86,7 @@ impl Router {
         }
         self.away.removing.extend(self.away.copies.remove(&(shard, slot)));
         if let Some(keys) = keys {
-            self.away.copies.insert((shard, slot), Copy { keys, added: 0 });
+            self.away.copies.insert((shard, slot), InterestCopy { keys, added: 0 });
             self.away.adding.push_back((shard, slot));
         }
     }

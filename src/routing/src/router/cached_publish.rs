@@ -28,7 +28,7 @@ pub struct CachedPublish {
     pub generation: Option<u64>,
     /// Whether the fast path can serve this line. It cannot if, for example, a queue group or a
     /// stream matches the subject.
-    pub is_ordinary: bool,
+    pub takes_fast_path: bool,
     /// The cost of one message with this line, in the unit of [`work`](ringmesh_base::work).
     pub work: u64,
     /// The encoded outbound control lines, one per group.

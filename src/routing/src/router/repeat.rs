@@ -117,7 +117,8 @@ impl Router {
         let each =
             work::REPEATED_MESSAGE + work::bytes(last.bytes.len() as u64 + u64::from(last.size));
         last.work = each;
-        last.is_ordinary = self.collect(links, last, template) && self.group(links, last, template);
+        last.takes_fast_path =
+            self.collect(links, last, template) && self.group(links, last, template);
         last.work += each * u64::from(last.shards.len());
     }
 

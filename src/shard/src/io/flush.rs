@@ -297,8 +297,9 @@ impl Writer<'_> {
         }
     }
 
-    /// Lets the zero-copy sends of the links that this turn has released overlap, if their peers are
-    /// near. A simulated socket has no sample, and counts as near.
+    /// Samples the round trip of each link that received a zero-copy notification in this turn. If
+    /// the round trip is short, the link may start a zero-copy send before the previous send is
+    /// released. A simulated socket has no sample, and counts as near.
     pub(crate) fn sample_round_trips(&mut self, sample: impl Fn(Socket) -> Option<TcpStats>) {
         while let Some(token) = self.conns.sends.released.pop() {
             if let Some(link) = self.conns.links.get_mut(token) {

@@ -54,7 +54,7 @@ impl Pipeline<'_> {
         let Some(last) = publisher.last_publish.as_deref() else { return 0 };
         // Leave two cases to the full pipeline: a large payload, which recipients share instead of
         // copying, and `no_fast_producer_stall`, which decides for each message whether to drop it.
-        if !last.is_ordinary
+        if !last.takes_fast_path
             || last.size as usize > INLINE_MESSAGE_MAX
             || self.routing.router.drop_for_slow
         {
@@ -157,7 +157,7 @@ impl Pipeline<'_> {
             let template = PublishTemplate { account, subject, reply, origin };
             self.routing.router.prepare_repeated(&self.conns.links, last, &template);
         }
-        if !last.is_ordinary {
+        if !last.takes_fast_path {
             return 0;
         }
         let count = (run.bodies.len() / stride).min(self.flow.budget.messages(last.work));
@@ -426,7 +426,7 @@ impl Connections {
             if !last.is(line) {
                 last.remember(line, size, account);
             }
-            last.generation.is_none() || last.is_ordinary
+            last.generation.is_none() || last.takes_fast_path
         } else {
             publisher.invalidate_publish_cache();
             false

@@ -58,6 +58,8 @@ impl Resumer<'_> {
             }
             (Stage::Claimed, RouteOp::Session(SessionLine::Resumed { offset })) => {
                 self.set_stage(slot, Stage::Admitted { offset });
+                // Success. Closing the attempt frees its slot, and `Stage::Admitted` makes the
+                // close hand the socket to the session.
                 return Err(CloseReason::SessionResumed.into());
             }
             (Stage::Claimed, RouteOp::Err(text)) => {

@@ -10,7 +10,7 @@
 //! - A client is closed.
 //! - A link to another server *sheds*: it drops new messages while the total is above the limit. It
 //!   is closed only if the total still reaches one and a half times the limit.
-//! - A resumable session whose connection is down is closed.
+//! - A resumable session that is away, or whose connection is down, is closed.
 //! - A resumable session whose backlog is mostly sent output, kept in case it must be sent again,
 //!   forgets that output.
 //!

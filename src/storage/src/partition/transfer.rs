@@ -2,8 +2,8 @@
 //! the messages that a replica has lost to corruption.
 //!
 //! The receiver sends a [`Request`]. The sender responds with a stream of [`Record`]s, cut into
-//! numbered chunks at arbitrary offsets: a header, the table, messages and gaps in sequence order,
-//! and an end. A repair has no table.
+//! numbered chunks at arbitrary offsets: a header, the partition's key-value table, the messages
+//! and gaps in sequence order, and an end. A repair has no table.
 
 use bytes::Bytes;
 use ringmesh_base::varint;
@@ -29,6 +29,7 @@ pub(super) struct Request {
     /// The sender must have committed at least this much.
     pub(super) index: u64,
     pub(super) last_seq: u64,
+    /// How many secure erasures the receiver has applied, so that the sender notices missed ones.
     pub(super) erasures: u64,
     /// Inclusive, ascending and disjoint.
     pub(super) lost: Vec<(u64, u64)>,

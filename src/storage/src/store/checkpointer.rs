@@ -252,6 +252,8 @@ impl Checkpointer {
         while let Some(id) = collection.awaited.front() {
             let is_awaited = members.get(id).is_some_and(|member| match self.status(member) {
                 None | Some(CaptureStatus::Ready) => false,
+                // A shutdown waits for the WAL's last sync, which may still commit the capture. On
+                // a full disk that sync may never come.
                 Some(CaptureStatus::Uncommitted) => {
                     !is_late
                         || (conditions.is_closing && !conditions.is_full && !self.wal.is_durable())

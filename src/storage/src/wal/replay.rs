@@ -8,8 +8,9 @@
 //!    durable and cannot be read are a [`Gap`], and the chain continues behind it.
 //! 2. Each record is applied to the log of its partition.
 //! 3. All partitions of a shard share the WAL, so a gap makes all of them suspect, unless the next
-//!    block lists those that it had. Each record also names the previous one of its partition. If
-//!    that is the one that we saw last, the partition had nothing in the gap, and is cleared.
+//!    block lists the partitions that had records in the gap. Each record also names the previous
+//!    record of its partition. If replay saw that record last, the partition had nothing in the
+//!    gap, and is no longer suspect.
 //! 4. A partition that is still suspect at the end is marked as damaged. It keeps its log up to the
 //!    gap, and its owner decides whether to repair it from another replica or to report the loss.
 //!

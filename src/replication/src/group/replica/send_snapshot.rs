@@ -114,9 +114,11 @@ impl Replica {
             (Transfer::Ack { is_probe: true, .. }, None) => {
                 self.send(&from, Body::Transfer(id, Transfer::Abort), shard);
             }
-            (Transfer::Done, Some(at)) if self.outgoing.remove(at).is_repair => {}
-            (Transfer::Done, Some(_)) => {
-                self.consensus.end_snapshot(from.replica.0, true);
+            (Transfer::Done, Some(at)) => {
+                let done = self.outgoing.remove(at);
+                if !done.is_repair {
+                    self.consensus.end_snapshot(from.replica.0, true);
+                }
             }
             _ => {}
         }

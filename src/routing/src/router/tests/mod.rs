@@ -504,7 +504,7 @@ fn export_deny_applies_to_repeated_messages() {
             origin: Origin::Client { slot: ConnSlot::at(0), echo: true },
         };
         shard.router.prepare_repeated(&shard.links, &mut last, &template);
-        assert!(last.is_ordinary);
+        assert!(last.takes_fast_path);
         last.members.len()
     };
     assert_eq!(recipients(&["*.share".to_owned()]), 1);

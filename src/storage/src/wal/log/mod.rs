@@ -77,6 +77,7 @@ struct LogTail {
     is_changed: bool,
     /// The manifest's [`LogState`] is out of date.
     is_touched: bool,
+    /// The log is in the WAL's `active` set, which the next checkpoint visits.
     is_active: bool,
     is_removed: bool,
 }
@@ -150,6 +151,7 @@ impl Log {
             let (kind, data) = slot.relocated(*index).expect("recovery keeps entries in memory");
             last_record = writer.append(recovered.id, last_record, kind, data, Urgency::Sync);
         }
+        // The new WAL has no records of an earlier log that recovery would have to ignore.
         LogState { since: 0, last_record, ..recovered.state.clone() }
     }
 
