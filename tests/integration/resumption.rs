@@ -243,6 +243,39 @@ fn a_killed_leaf_node_disconnects_and_holds_up_no_import_or_consumer() {
     assert_eq!(counter(&hub, "sessions_abandoned"), 0);
 }
 
+#[test]
+fn a_push_consumer_is_not_inactive_while_its_client_is_away() {
+    let pair = Pair::start(
+        Listener::Leaf,
+        "leafnodes { listen: {leaf}, no_advertise: true }\njetstream { store_dir: \"{dir}\" }",
+        "leafnodes { remotes: [{ url: \"nats://{relay}\" }] }",
+    );
+    let [mut owner, mut subscriber] = pair.servers.each_ref().map(Broker::client);
+    owner.js_ok("STREAM.CREATE.S", &serde_json::json!({ "name": "S", "subjects": ["event"] }));
+    subscriber.subscribe("probe");
+    let deliveries = subscriber.subscribe("to.KEPT");
+    await_interest(&mut owner, &mut subscriber);
+    let create = |owner: &mut Client, name: &str, threshold: u64| {
+        let config = serde_json::json!({
+            "name": name, "deliver_subject": format!("to.{name}"), "inactive_threshold": threshold,
+        });
+        let request = serde_json::json!({ "stream_name": "S", "config": config });
+        owner.js_ok(&format!("CONSUMER.CREATE.S.{name}"), &request);
+    };
+    create(&mut owner, "KEPT", 100_000_000);
+    pair.relay.cut();
+    await_away(&mut owner);
+
+    // This consumer has no subscriber, and its deletion shows that several thresholds have passed.
+    create(&mut owner, "CLOCK", 500_000_000);
+    eventually("the deletion", || {
+        owner.request("$JS.API.CONSUMER.INFO.S.CLOCK", "").json()["error"].is_object()
+    });
+    owner.request("event", "during the fault");
+    pair.relay.forward_to(&pair.servers[0].address(pair.listener));
+    assert_eq!(subscriber.message_of(deliveries).text(), "during the fault");
+}
+
 /// The relay stays, and accepts connections for the server that has gone, as a proxy would.
 #[test]
 fn a_link_that_is_away_is_replaced_by_a_link_to_another_server() {

@@ -221,6 +221,11 @@ impl GatedBus<'_> {
         self.bus.has_interest(account, subject, None) && !self.bus.is_only_away(account, subject)
     }
 
+    /// See [`MessageBus::is_only_away`].
+    pub(crate) fn is_only_away(&mut self, account: AccountId, subject: &[u8]) -> bool {
+        self.bus.is_only_away(account, subject)
+    }
+
     /// See [`MessageBus::has_interest`].
     pub(crate) fn has_interest(
         &mut self,

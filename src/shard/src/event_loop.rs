@@ -174,21 +174,16 @@ impl<R: Ring> Shard<R> {
     }
 
     fn complete(&mut self, completion: Completion) {
-        let token = completion.token;
-        let index = self.acceptors.iter().position(|acceptor| acceptor.token == token);
-        let Some(acceptor) = index else { return self.engine.complete(completion) };
+        // Operations that belong to no connection use the listeners' index too, so the token alone
+        // does not say whose completion this is.
+        let acceptor = || {
+            let index = self.acceptors.iter().position(|known| known.token == completion.token);
+            index.expect("an acceptor stays until its accept has ended")
+        };
         match completion.outcome {
-            Outcome::Accepted { socket, peer } => self.accepted(acceptor, socket, peer),
-            Outcome::AcceptEnded { error } => self.accept_ended(acceptor, error),
-            Outcome::Received { .. }
-            | Outcome::ReceiveEnded { .. }
-            | Outcome::Sent { .. }
-            | Outcome::Released { .. }
-            | Outcome::Writable
-            | Outcome::Detached { .. }
-            | Outcome::Connected { .. }
-            | Outcome::ConnectFailed { .. }
-            | Outcome::File(_) => {}
+            Outcome::Accepted { socket, peer } => self.accepted(acceptor(), socket, peer),
+            Outcome::AcceptEnded { error } => self.accept_ended(acceptor(), error),
+            _ => self.engine.complete(completion),
         }
     }
 

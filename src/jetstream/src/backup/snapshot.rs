@@ -284,8 +284,10 @@ impl Snapshot {
             return Ok(Step::Blocked(None));
         };
         // Wait for a subscription to exactly this subject. The client's wildcard inbox would match
-        // earlier, before the client is ready for the chunks.
-        if !bus.has_literal_interest(self.account, &self.deliver, None) {
+        // earlier, before the client is ready for the chunks. A link that goes away in the middle
+        // keeps the chunks, and flow control bounds them.
+        let is_away = self.sent > 0 && bus.is_only_away(self.account, &self.deliver);
+        if !is_away && !bus.has_literal_interest(self.account, &self.deliver, None) {
             let is_late = self.sent > 0 || core.now >= self.started + INTEREST_TIMEOUT;
             let next = core.now + INTEREST_POLL_INTERVAL;
             return if is_late { Err("408 No Interest") } else { Ok(Step::Blocked(Some(next))) };

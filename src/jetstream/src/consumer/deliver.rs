@@ -722,6 +722,12 @@ impl Consumer {
         }
         self.check_binding(core, bus, stream.account, stream_slot);
         self.send_heartbeat(core, bus, stream);
+        // A client behind a link that is away has not been disconnected. It would not notice that
+        // its consumer had been deleted, and would receive nothing once the link is back.
+        let subject = self.config.deliver_subject.as_bytes();
+        if self.push.is_some() && bus.is_only_away(stream.account, subject) {
+            self.active_at = core.now;
+        }
         self.inactive_deadline(core.now).is_some_and(|at| at <= core.now)
     }
 }
