@@ -6,6 +6,7 @@ use std::net::TcpStream;
 use ringmesh_test_support::certificates::Authority;
 use ringmesh_test_support::relay::{Direction, Flow, Relay, reset};
 use ringmesh_test_support::{Broker, Client, Listener, await_interest, eventually, http};
+use serde_json::json;
 
 /// Longer than any test, so that a session that ends has another reason.
 const WINDOW: &str = "resume_window: \"10m\"\n";
@@ -203,7 +204,7 @@ fn a_link_that_is_away_refuses_requests_and_keeps_messages() {
 fn a_killed_leaf_node_disconnects_and_holds_up_no_import_or_consumer() {
     let hub = Broker::sharded(&format!(
         r#"{WINDOW}leafnodes {{ listen: {{leaf}} }}
-           jetstream {{ store_dir: "{{dir}}" }}
+           jetstream {{ store_dir: {{dir}} }}
            system_account: SYS
            accounts {{
              SYS {{ users: [{{ user: sys, password: pw }}] }}
@@ -217,10 +218,10 @@ fn a_killed_leaf_node_disconnects_and_holds_up_no_import_or_consumer() {
     let [mut system, mut owner, mut importer] = ["sys", "a", "b"].map(|user| hub.login(user, "pw"));
     let disconnects = system.subscribe("$SYS.ACCOUNT.A.DISCONNECT");
     system.flush();
-    owner.js_ok("STREAM.CREATE.S", &serde_json::json!({ "name": "S", "subjects": ["job"] }));
-    let config = serde_json::json!({ "durable_name": "C", "ack_policy": "explicit", "ack_wait": 600e9 as u64 });
-    owner
-        .js_ok("CONSUMER.CREATE.S.C", &serde_json::json!({ "stream_name": "S", "config": config }));
+    owner.js_ok("STREAM.CREATE.S", json!({ "name": "S", "subjects": ["job"] }));
+    let config =
+        json!({ "durable_name": "C", "ack_policy": "explicit", "ack_wait": 600_000_000_000_u64 });
+    owner.js_ok("CONSUMER.CREATE.S.C", json!({ "stream_name": "S", "config": config }));
     let mut worker = leaf.client();
     worker.subscribe("probe");
     worker.subscribe("pulled");
@@ -247,19 +248,19 @@ fn a_killed_leaf_node_disconnects_and_holds_up_no_import_or_consumer() {
 fn a_push_consumer_is_not_inactive_while_its_client_is_away() {
     let pair = Pair::start(
         Listener::Leaf,
-        "leafnodes { listen: {leaf}, no_advertise: true }\njetstream { store_dir: \"{dir}\" }",
+        "leafnodes { listen: {leaf}, no_advertise: true }\njetstream { store_dir: {dir} }",
         "leafnodes { remotes: [{ url: \"nats://{relay}\" }] }",
     );
     let [mut owner, mut subscriber] = pair.servers.each_ref().map(Broker::client);
-    owner.js_ok("STREAM.CREATE.S", &serde_json::json!({ "name": "S", "subjects": ["event"] }));
+    owner.js_ok("STREAM.CREATE.S", json!({ "name": "S", "subjects": ["event"] }));
     subscriber.subscribe("probe");
     let deliveries = subscriber.subscribe("to.KEPT");
     await_interest(&mut owner, &mut subscriber);
     let create = |owner: &mut Client, name: &str, threshold: u64| {
-        let config = serde_json::json!({
+        let config = json!({
             "name": name, "deliver_subject": format!("to.{name}"), "inactive_threshold": threshold,
         });
-        let request = serde_json::json!({ "stream_name": "S", "config": config });
+        let request = json!({ "stream_name": "S", "config": config });
         owner.js_ok(&format!("CONSUMER.CREATE.S.{name}"), &request);
     };
     create(&mut owner, "KEPT", 100_000_000);

@@ -88,8 +88,9 @@ fn the_busy_time_of_each_shard_leaves_out_polling() {
             })
         };
         eventually("the shards poll", || cpu_time() > 2e8);
+        // A sample counts no work if the shard was preempted while it polled.
+        eventually("both shards count work", || busy().iter().all(|seconds| *seconds > 0.0));
         let seconds = busy();
-        assert!(seconds.iter().all(|seconds| *seconds > 0.0), "{io}: {seconds:?}");
         assert!(seconds.iter().sum::<f64>() * 1e9 < cpu_time() / 2.0, "{io}: {seconds:?}");
     }
 }
@@ -109,7 +110,8 @@ fn cpus_that_cannot_be_used_fail_the_start() {
 #[test]
 fn the_documented_configuration_is_valid() {
     let text = fs::read_to_string(root().join("docs/latency-tuning.md")).unwrap();
-    let (example, _) = text.split("```conf\n").nth(2).unwrap().split_once("```").unwrap();
+    let (_, section) = text.split_once("## Dedicated cores").unwrap();
+    let (example, _) = section.split("```conf\n").nth(1).unwrap().split_once("```").unwrap();
     assert!(example.contains("shard_cpus"), "{example}");
     let home = tempfile::tempdir().unwrap();
     fs::write(home.path().join("server.conf"), example).unwrap();

@@ -85,6 +85,11 @@ impl ImitatedClient {
             }
         }
         self.space.ip("route replace 10.9.0.2 dev sink rto_min 100s").unwrap();
+        // Until it next sends, the server's socket keeps the deleted route, whose MTU falls to 68.
+        // A large message would be cut into so many segments that they fill the congestion window.
+        self.write(ACK, &[], b"PING\r\n");
+        self.await_transmitted("PONG\r\n".len());
+        self.acknowledge();
     }
 
     /// Waits until the server has transmitted another `bytes`.

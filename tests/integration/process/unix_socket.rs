@@ -11,10 +11,11 @@ use ringmesh_test_support::{Broker, Client, await_interest, credentials, root};
 
 const USERS: &str = "authorization { users: [{ user: ann, password: secret }] }";
 
-/// The page's first code block in this language, with its sockets in `dir`.
+/// The section's first code block in this language, with its sockets in `dir`.
 fn example(language: &str, dir: &Path) -> String {
     let text = std::fs::read_to_string(root().join("docs/latency-tuning.md")).unwrap();
-    let (_, rest) = text.split_once(&format!("```{language}\n")).unwrap();
+    let (_, section) = text.split_once("## Unix sockets").unwrap();
+    let (_, rest) = section.split_once(&format!("```{language}\n")).unwrap();
     rest.split_once("```").unwrap().0.replace("/run/ringmesh", dir.to_str().unwrap())
 }
 

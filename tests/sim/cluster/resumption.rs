@@ -417,7 +417,8 @@ fn time_to_recover(seed: u64, window: u64) -> [Duration; 2] {
 
 fn compare_recovery(usual: std::ops::Range<u64>) {
     for seed in chosen_seeds().unwrap_or(usual) {
-        let _hint = replay_hint("a_session_delays_recovery_from_a_death_by_two_seconds", seed);
+        let _hint =
+            replay_hint("a_session_delays_recovery_from_a_death_by_two_seconds_at_most", seed);
         let [with, without] = [30, 0].map(|window| time_to_recover(seed, window));
         for (with, without) in with.into_iter().zip(without) {
             assert!(with <= without + 2 * SECOND + 2 * SLICE, "{with:?} against {without:?}");

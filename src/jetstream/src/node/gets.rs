@@ -206,8 +206,10 @@ pub(super) fn route(message: Delivered, ctx: &mut Context, bus: &mut dyn Message
     if !is_confined(&message, ctx) {
         // In the account the get cannot overtake the interest in its reply subject.
         let to = Destination::new(message.principal, account, &message.subject);
-        let outcome = bus::publish(bus, to, Some(&reply), message.header_len, &message.body);
-        if outcome == PublishOutcome::NoInterest {
+        if bus.is_only_away(account, &message.subject)
+            || bus::publish(bus, to, Some(&reply), message.header_len, &message.body)
+                == PublishOutcome::NoInterest
+        {
             refuse(account, Some(&reply), ctx, bus);
         }
     } else if let Some(group) = frontend::find(account, call.names[0].unwrap_or_default(), ctx) {

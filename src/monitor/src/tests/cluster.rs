@@ -210,7 +210,8 @@ fn routes_are_listed_by_server_pool_and_account() {
 #[test]
 fn routes_report_compression_ratio_and_cost() {
     let routez = Running::start(clustered()).json("/routez");
-    let check = |index: usize, expected: Value| {
+    let check = |index: usize, mut expected: Value| {
+        expected["state"] = "connected".into();
         assert_eq!(routez["routes"][index]["ringmesh"], expected, "{index}");
     };
     check(0, json!({"pool_index": 0, "ratio": 3.333, "ns_per_byte": 2, "added_delay_us": 1.5}));

@@ -435,8 +435,8 @@ fn responses_match_nats_server() {
     }
 }
 
-/// Replaces the values in indented JSON with their types, and drops Ringmesh's extensions and the
-/// optional `rtt`.
+/// Replaces the values in indented JSON with their types. Drops Ringmesh's extensions, the optional
+/// `rtt`, and the feature flags, of which each server lists its own.
 fn shape(json: &str) -> Vec<String> {
     let kind = |value: &str| match value.as_bytes()[0] {
         b'"' => "string".to_owned(),
@@ -460,9 +460,11 @@ fn shape(json: &str) -> Vec<String> {
             .any(|own| line.contains(&format!("\"{own}\":")))
     };
     let mut lines: Vec<_> = json.lines().collect();
-    if let Some(start) = lines.iter().position(|line| line.contains("\"registered_buffers\":")) {
-        let len = lines[start..].iter().position(|line| line.contains('}')).unwrap() + 1;
-        lines.drain(start..start + len);
+    for object in ["\"registered_buffers\":", "\"feature_flags\":"] {
+        if let Some(start) = lines.iter().position(|line| line.contains(object)) {
+            let len = lines[start..].iter().position(|line| line.contains('}')).unwrap() + 1;
+            lines.drain(start..start + len);
+        }
     }
     lines.into_iter().filter(ours_or_optional).map(line).collect()
 }

@@ -164,9 +164,19 @@ impl Router {
         subject: &[u8],
         queue: Option<&[u8]>,
     ) -> bool {
-        match self.away.of(account).map(|weights| weights.exact_weight(subject, queue)) {
-            None | Some(0) => self.has_subscription_to(account, subject, queue),
-            Some(away) => self.sublists[account].exact_weight(subject, queue) > away,
+        match self.away_weight(account, subject, queue) {
+            0 => self.has_subscription_to(account, subject, queue),
+            away => self.sublists[account].exact_weight(subject, queue) > away,
         }
+    }
+
+    /// The weight that away links on any shard contribute to exactly this subject and queue group.
+    pub(super) fn away_weight(
+        &self,
+        account: AccountId,
+        subject: &[u8],
+        queue: Option<&[u8]>,
+    ) -> u64 {
+        self.away.of(account).map_or(0, |weights| weights.exact_weight(subject, queue))
     }
 }

@@ -103,16 +103,21 @@ impl Router {
         subject: &[u8],
         except: InternalId,
     ) -> bool {
+        let away = self.away_weight(account, subject, Some(RESERVED_QUEUE.as_bytes()));
         let (matches, groups) = self.sublists[account].search(subject);
         let queues = matches.queues.iter().filter(|queue| *queue.name == *RESERVED_QUEUE);
-        let members = queues.flat_map(|queue| groups.others(queue));
-        members.filter_map(|member| self.subscriptions.get(member.id.index())).any(|subscription| {
-            match subscription.owner {
-                Owner::Internal(id) => id != except,
+        let (mut weight, mut is_in_cluster) = (0, false);
+        for member in queues.flat_map(|queue| groups.others(queue)) {
+            is_in_cluster |= match self.subscriptions[member.id.index()].owner {
+                Owner::Internal(id) if id == except => continue,
                 Owner::Route(slot) => health(links, slot, RESERVED_QUEUE) == LinkHealth::Connected,
-                owner => matches!(owner, Owner::Shard(_) | Owner::ShardRoutes(_)),
-            }
-        })
+                Owner::Internal(_) | Owner::Shard(_) | Owner::ShardRoutes(_) => true,
+                _ => false,
+            };
+            weight += u64::from(member.weight);
+        }
+        // Only the weights tell whether the routes of another shard are away.
+        is_in_cluster && weight > away
     }
 }
 

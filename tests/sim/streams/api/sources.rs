@@ -58,6 +58,25 @@ fn a_new_leader_of_a_mirror_serves_the_gets_of_its_offline_origin() {
     cluster.eventually("a direct get", |cluster| cluster.direct_get("O", 1).text() == "x");
 }
 
+/// The mirrors are on different shards, and only one shard has the route that goes away.
+#[test]
+fn a_mirror_serves_the_gets_of_a_dead_origin_before_the_session_ends() {
+    let mut cluster = Cluster::with_shards(vec![3; 3], "");
+    let origins = ["O", "P", "Q"];
+    for name in origins {
+        let (mut origin, mut mirror) = (on("c"), on("a"));
+        origin["allow_direct"] = json!(true);
+        mirror["mirror"] = json!({ "name": name });
+        cluster.create(name, origin);
+        cluster.create(&format!("M{name}"), mirror);
+        cluster.store(name, 1, "x");
+    }
+    cluster.run_for(SECOND);
+    cluster.kill(2);
+    cluster.run_for(20 * SECOND);
+    origins.iter().for_each(|name| assert_eq!(cluster.direct_get(name, 1).text(), "x", "{name}"));
+}
+
 #[test]
 fn a_mirror_that_cannot_store_a_message_stops_serving_the_gets_of_its_origin() {
     let mut cluster = Cluster::start(3, "");
