@@ -44,7 +44,7 @@
 //! | [`abandoned`] | the abandoned replicas of a stopped server |
 //! | `operation`, `outbox` | the only way to produce output, and what waits for a commit |
 //! | `codec` | the encoding of persisted stream and consumer state |
-//! | `time` | the boundaries between the two kinds of time and the integers of formats |
+//! | `time` | converts monotonic and wall-clock times to and from stored and wire formats |
 //! | `timers` | one timer per stream, consumer, link and job |
 //! | `backlog` | scheduling of streams that are busy with a long task |
 //! | `limits`, `ledger`, `allowance` | the limits, each account's usage, and a shard's part of it |

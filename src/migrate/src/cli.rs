@@ -32,7 +32,7 @@ pub(crate) struct Options {
     /// Print the plan, and check every stream and message against the destination's limits
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Go on although something is not carried over. It is named in any case
+    /// Go on even if something cannot be carried over. Losses are listed either way
     #[arg(long)]
     pub(crate) accept_loss: bool,
     /// Move only this stream; may be repeated. Buckets are KV_name and OBJ_name

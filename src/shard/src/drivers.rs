@@ -133,7 +133,7 @@ driver! {
 }
 
 driver! {
-    /// Starts resumable sessions, reads their frames, and keeps them through a fault (`resume`).
+    /// Runs resumable sessions: links to servers that outlive their TCP connection (`resume`).
     keeper: SessionKeeper borrows [cx, conns, routing, flow, telemetry, services]
     calls [flow_control]
 }

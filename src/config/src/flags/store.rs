@@ -37,7 +37,7 @@ pub enum StoreCommand {
         /// Read and check everything, but write nothing
         #[arg(long)]
         dry_run: bool,
-        /// Go on although something is not carried over. It is named in any case
+        /// Go on even if something cannot be carried over. Losses are listed either way
         #[arg(long)]
         accept_loss: bool,
     },

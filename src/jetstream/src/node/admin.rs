@@ -48,8 +48,11 @@ struct StepDownRequest {
     placement: Placement,
 }
 
-/// Decides a request on the metadata leader. Its handler gets only the object that the API table
-/// lets it change.
+/// Decides a request on the metadata leader.
+///
+/// Requests are dispatched by what [`JsOp::changes`] says they may change. The handler of a request
+/// for one stream is given only that stream's group, so permission to use the request's subject
+/// does not let a client change other streams or the cluster.
 pub(super) fn decide(request: Request<'_>, ctx: &mut Context) -> Result<Decision, ApiError> {
     let Parsed { op, names: [name, _], body } = request.parsed;
     match op.changes() {
@@ -72,8 +75,8 @@ pub(super) fn decide(request: Request<'_>, ctx: &mut Context) -> Result<Decision
 }
 
 /// Refuses a request that changes the whole cluster, unless it comes from the system account or the
-/// server has no accounts configured. Only the global account needs this check: the API table keeps
-/// all other accounts from such requests.
+/// server has no accounts configured. Only the global account needs this check: the table of API
+/// subjects does not offer such requests to any other account.
 ///
 /// Both the client's server and the metadata leader check, because their accounts may differ.
 pub(super) fn check_owner(op: JsOp, account: AccountId, ctx: &Context) -> Result<(), ApiError> {
@@ -148,7 +151,9 @@ fn find_server<'a>(request: &PeerRequest, ctx: &'a Context) -> Option<&'a Server
         id => peer_id(name) == id,
     };
     let catalog = ctx.node.catalog();
-    // A server that was removed while it was online can be removed again once it is gone.
+    // A server that was removed while online is no longer a member, but keeps its replicas until
+    // they have moved. If it fails before then, the operator removes it again to give them up, so
+    // `server_named` finds such servers too.
     let member = catalog.servers().find(|server| is_named(&server.profile.name));
     member.or_else(|| catalog.server_named(&request.peer))
 }
@@ -163,13 +168,17 @@ fn remove_server(body: &[u8], ctx: &mut Context) -> Result<Decision, ApiError> {
     Ok(Decision::ServerRemoved(fields))
 }
 
+/// Moves a stream's replica off the named server. An evacuation keeps the replica until its
+/// successor has caught up. A removal sets `may_give_up`: if the server is offline, the stream
+/// continues without that replica, which can lose messages that no other replica has.
 fn replace_peer(group: GroupId, body: &[u8], may_give_up: bool, ctx: &mut Context) -> ApiResult {
     let request: PeerRequest = json::read(body, ctx.options())?;
     if request.peer.is_empty() {
         return Err(BAD_REQUEST);
     }
-    // If the named peer has a history that conflicts with the stream's, removing it resolves the
-    // conflict in favour of the history that is being served.
+    // The stream may have continued without the named peer, so that each now has messages that the
+    // other lacks. The operator must then choose between the two histories, and removing the peer
+    // chooses the history that is being served.
     let has_other_history = ctx.node.catalog().get(group).is_some_and(|assignment| {
         assignment.conflicts().any(|record| record.server == request.peer)
     });
@@ -252,6 +261,9 @@ fn step_down_metadata(body: &[u8], ctx: &mut Context) -> ApiResult {
 }
 
 /// Handles the step-down of a stream, or of a consumer, which shares its stream's leader.
+///
+/// `candidates` is the result of [`candidates`], as JSON. It is forwarded with the request, because
+/// only shard 0 has the catalog, and the stream's leader may be on any shard.
 pub(super) fn step_down(
     group: GroupId,
     message: &Delivered,

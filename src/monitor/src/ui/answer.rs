@@ -288,7 +288,7 @@ struct ConsumerRow<'a> {
     delivered: u64,
     /// Seconds since the last delivery.
     idle: Option<u64>,
-    /// Dead letters that could not be stored yet.
+    /// Messages that the consumer has given up on, but could not yet store as dead letters.
     blocked: u64,
 }
 

@@ -295,7 +295,7 @@ impl Groups {
         self.shard.links.take_frames(self.shard.now, frames);
     }
 
-    /// When the next turn is due. In the past if work is left over.
+    /// When the next turn is due. If work is left over, the time has already passed.
     pub fn next_deadline(&self) -> Option<Time> {
         let shard = &self.shard;
         let has_work = !(self.active.is_empty()

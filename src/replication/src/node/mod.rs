@@ -1,6 +1,10 @@
 //! A `Node` is one shard's part of JetStream's replication, and the crate's main interface.
 //!
-//! The *host*, our caller, sees streams that it may serve. Behind that, the node runs:
+//! Each stream is stored in a *partition*, which one Raft *group* replicates. The *catalog* has an
+//! *assignment* for each stream, which says where its replicas are. The catalog is itself
+//! replicated, by the *metadata group*.
+//!
+//! The *host*, our caller, only learns which streams it may serve. Behind that, the node runs:
 //!
 //! - the shard's store and its Raft groups (`shard`);
 //! - `replicas`, which starts and stops replicas as the catalog assigns them to this shard;
@@ -49,8 +53,9 @@ use shard::Shard;
 /// 5. Send the [frames](Self::take_frames), submit the store's operations, and sleep until
 ///    [`next_deadline`](Self::next_deadline).
 ///
-/// The catalog, the registry and the topology exist on shard 0 only. On other shards the catalog is
-/// empty and its mutations fail with `NotLeader`. All times are monotonic.
+/// Only shard 0 has the catalog, and knows which servers are members and which are connected. On
+/// other shards the catalog is empty and its mutations fail with `NotLeader`. All times are
+/// monotonic.
 pub struct Node {
     shard: Shard,
     replicas: Replicas,
@@ -77,7 +82,8 @@ impl Node {
         &mut self.shard.store
     }
 
-    /// Handles a frame from another shard or server. Malformed and foreign frames are dropped.
+    /// Handles a frame from another shard or server. A malformed frame is dropped, and so is any
+    /// frame from another cluster except a heartbeat.
     pub fn handle_frame(&mut self, now: Time, frame: Bytes) {
         let Some((envelope, body)) = Envelope::parse(&frame) else { return };
         let shard = &mut self.shard;
@@ -127,7 +133,8 @@ impl Node {
         self.shard.take_frames(frames);
     }
 
-    /// When the next turn is due, the store's included. In the past if work is left over.
+    /// When the host must run the next turn, for the node or for its store. If work is left over,
+    /// the time has already passed, so that the host does not sleep.
     pub fn next_deadline(&self) -> Option<Time> {
         // On a failed store, the catalog's changes are never proposed. If they counted as work, the
         // shard would spin.
@@ -145,9 +152,11 @@ impl Node {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Whether every local group that needs no peer is serving. That takes a few turns, and waits
-    /// for no timer. A standalone server should wait for this on all shards before it accepts
-    /// clients.
+    /// Whether a standalone server has started this shard's streams, which takes a few turns and
+    /// waits for no timer. The server should wait for this on all shards before it accepts clients.
+    ///
+    /// Always true in a cluster, where streams depend on other servers, and while the store is not
+    /// writable. In both cases the wait might never end.
     pub fn is_recovered(&self) -> bool {
         self.shard.options.clustered || !self.shard.is_writable() || self.replicas.is_recovered()
     }
@@ -167,12 +176,13 @@ impl Node {
         self.shard.id()
     }
 
-    /// Whether this server belongs to a cluster that has had an assignment.
+    /// Whether this server belongs to a cluster that has, or has ever had, a stream.
     pub fn has_history(&self) -> bool {
         self.metadata.as_ref().is_some_and(Metadata::has_history)
     }
 
-    /// Whether this server belongs to a cluster that has accepted or would accept assignments.
+    /// Whether this server belongs to a cluster that has had a stream, or is ready for its first
+    /// stream. A new cluster is not ready while it waits for its initial members.
     pub fn has_formed(&self) -> bool {
         self.has_history() || self.catalog().header().phase.is_open(self.shard.options.clustered)
     }
@@ -198,13 +208,13 @@ impl Node {
         }
     }
 
-    /// Reports a reloaded configuration.
+    /// Updates this server's tags and storage limits, after a configuration reload.
     pub fn set_profile(&mut self, profile: Profile) {
         self.shard.options.profile = profile;
         self.metadata.iter_mut().for_each(Metadata::wake);
     }
 
-    /// Reports what this server uses.
+    /// Updates the bytes that this server stores on disk and in memory, for placing new replicas.
     pub fn set_usage(&mut self, usage: Usage) {
         if let Some(metadata) = &mut self.metadata {
             metadata.set_usage(usage);

@@ -1,4 +1,9 @@
-//! The frames of a session. Each has a header, followed by a piece of the protocol's byte stream.
+//! The frames of a resumable session: a byte stream between two servers that outlives its TCP
+//! connection.
+//!
+//! A frame is a header, followed by a piece of the route, leaf node or gateway protocol. Each
+//! header also acknowledges the bytes received so far. The peer keeps its output until then, so
+//! that it can send that output again on a new connection.
 //!
 //! ```text
 //!  bit 63    62..0                63     62            61..0
@@ -23,7 +28,8 @@ pub(super) struct Header {
     pub(super) received: u64,
     /// The sender is closing the session, which therefore ends with this connection.
     pub(super) is_ending: bool,
-    /// The sender has long been waiting for input, so the connection works in one direction only.
+    /// The sender expects a reply, but has received nothing for too long. Its own frames still
+    /// arrive, so without this flag the receiver would take the connection for healthy.
     pub(super) is_deaf: bool,
     /// The frame is a heartbeat, to which the receiver must respond with a frame of its own.
     pub(super) wants_reply: bool,

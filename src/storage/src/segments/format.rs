@@ -1,8 +1,11 @@
-//! The frames of a segment file.
+//! The layout of a segment file, which stores a range of a partition's messages.
+//!
+//! After its header, the file is a series of *frames*. Each frame has its own checksum, and may be
+//! compressed and encrypted.
 //!
 //! ```text
-//! file  = header | (batch | footer | bitmap bitmap)*
-//! batch = records frame | bodies frame
+//! file  = header, then any number of: a batch, a footer, or two copies of a bitmap
+//! batch = a frame of records (metadata and subjects), then a frame of message bodies
 //! ```
 //!
 //! A *batch* holds a run of messages, a *footer* lists the batches, and a *bitmap* says which
@@ -40,7 +43,10 @@ pub(super) enum Kind {
 /// Set in a frame's kind if its payload is a Snappy block.
 pub(super) const COMPRESSED: u8 = 0x80;
 
-/// Encodes the bytes that follow the valid length of a file, and updates the summary.
+/// Encodes new frames for the end of a segment file into `out`, which the caller then writes.
+///
+/// `summary` has the segment's counters, including the file's length, and is updated with each
+/// frame. `sealer` adds the checksums and encrypts.
 pub(super) struct Appender<'a> {
     pub(super) sealer: &'a Sealer,
     pub(super) partition: PartitionId,
@@ -49,14 +55,14 @@ pub(super) struct Appender<'a> {
 }
 
 impl Extent {
-    /// The extent of the same length directly after this extent.
+    /// The extent of the same length directly after this extent, such as a bitmap's second copy.
     pub(super) fn next(self) -> Self {
         Self { offset: self.offset + u64::from(self.len), ..self }
     }
 }
 
 impl Appender<'_> {
-    /// Appends a batch, which must not be empty, and returns its directory entry.
+    /// Appends a batch, which must not be empty, and returns its entry for the footer's list.
     pub(super) fn batch(&mut self, batch: &Batch, compress: bool) -> Entry {
         let records = self.frame(Kind::Records, &batch.records.encode(), compress);
         let bodies = self.frame(Kind::Bodies, &batch.bodies, compress);
@@ -111,7 +117,8 @@ impl Appender<'_> {
     }
 }
 
-/// The id that binds frames to their file.
+/// The id of a segment file. Each frame's checksum covers this id, so a frame that belongs to
+/// another file does not pass as valid.
 pub(super) const fn file_id(partition: PartitionId, file: u64) -> u64 {
     partition.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ file
 }

@@ -7,6 +7,11 @@
 //!
 //! Operations have ascending ids. A `SyncMark` holds the id of a sync, and is durable when the
 //! queue has got that far.
+//!
+//! An *erasure* is a secure deletion of a message, and is complete only when no file has the
+//! message's bytes. Erasures are numbered from 1, and complete in order. A file that still waits to
+//! be unlinked or truncated therefore *blocks* the first erasure whose message it may hold, and all
+//! later erasures.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -196,7 +201,8 @@ impl Writer {
         self.completed.get() < self.last_sync
     }
 
-    /// Drops the writes to a file that no sync waits for.
+    /// Drops the pending writes to a file that is no longer needed. Writes that were queued before
+    /// the last sync are kept, because a [`SyncMark`] promises that they become durable.
     pub(super) fn cancel(&mut self, file: u64) {
         if self.unsynced.remove(&file).is_none() {
             return;
@@ -277,7 +283,10 @@ impl Writer {
         self.removals.iter_mut().for_each(|removal| removal.on_erase(number));
     }
 
-    /// The first erasure whose message a file may hold until it is unlinked or truncated.
+    /// The number of the first erasure that must wait for a queued unlink or truncation.
+    ///
+    /// A truncation cuts off bytes that a crash has left behind. They may hold a copy of any
+    /// message, so the result is then 0, which blocks every erasure.
     pub(super) fn blocked_erasure(&self) -> Option<u64> {
         if self.queue.iter().any(|(_, op)| matches!(op, Op::Truncate { .. })) {
             return Some(0);

@@ -199,7 +199,7 @@ impl Store {
         }
     }
 
-    /// When the next turn is due at the latest; in the past if there is work now.
+    /// When the next turn is due at the latest. If there is work now, the time has already passed.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
         let has_ready = !self.ready.is_empty()

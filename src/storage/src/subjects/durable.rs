@@ -35,7 +35,7 @@ use crate::types::{Footprint, Pending, SubjectState, Visit, is_blocking};
 ///
 /// Mutations never read the disk. A read that finds the database corrupt starts a
 /// [rebuild](Self::rebuild_from). Only the partition can feed a rebuild, so until it ends, reads
-/// are pending even inside `blocking`.
+/// are pending even inside `blocking`, which otherwise makes a read wait for the disk.
 pub(crate) struct DurableIndex {
     pub(super) store: SubjectStore,
     pub(super) state: Rc<RefCell<Layers>>,
@@ -55,8 +55,9 @@ impl DurableIndex {
         self.state_mut().change(Change::Insert, subject, seq);
     }
 
-    /// Remembers the footprint of the message that was inserted last. [`oldest`](Self::oldest)
-    /// returns it, so that the caller can later remove the message without reading it.
+    /// Remembers the *footprint* of the message that was inserted last: its length, and whether it
+    /// has headers. [`oldest`](Self::oldest) returns the footprint, so that the caller can later
+    /// remove the message and update its totals without reading the message.
     pub(crate) fn note_footprint(&self, seq: u64, footprint: Footprint) {
         // A rebuild calls this too, so it bypasses `state_mut` for the reason given in `rebuild`.
         self.state.borrow_mut().note_footprint(seq, footprint);

@@ -19,6 +19,7 @@ use crate::types::{Pending, Visit};
 
 pub(super) struct Sweep {
     steps: VecDeque<Step>,
+    /// The memory of the deferred changes, which counts against the shard's budget.
     charge: Charge,
 }
 
@@ -70,6 +71,8 @@ impl Sweep {
 
 /// Advances to the next subject that overlaps the range, and removes its sequences. Returns whether
 /// all subjects are done.
+///
+/// `from` is where the search continues. Appending a 0 byte moves it just past its subject.
 fn remove_some(
     state: &mut Layers,
     range: &RangeInclusive<u64>,

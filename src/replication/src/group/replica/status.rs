@@ -1,4 +1,8 @@
-//! The status reports of a replica, for monitoring.
+//! The status of a Raft replica: its role, its log positions and what it knows of the other
+//! members. Monitoring reports the status, and the node reads it to decide on recovery.
+//!
+//! A replica is *current* if it knows a leader, has applied the recently committed entries, and is
+//! neither waiting for a snapshot nor repairing lost messages.
 
 use super::Replica;
 use crate::group::consensus::RaftRole;
@@ -17,6 +21,8 @@ impl Replica {
             && self.repair.is_none()
             && self.partition.is_consistent();
         let members = self.membership.members();
+        // During a change of membership, Raft's joint configuration has two *halves*: the incoming
+        // and the outgoing voters. A replica that is still joining reports neither.
         let voters =
             if self.needs_snapshot() { Default::default() } else { self.membership.halves() };
         Status {
@@ -48,6 +54,9 @@ impl Replica {
         }
     }
 
+    /// What this replica knows of `member`, which may be this replica itself. `is_current` is this
+    /// replica's own state. Only a leader tracks the logs of other members, so a follower reports
+    /// them as not current, with nothing matched.
     fn member_status(&self, member: &Member, is_current: bool, shard: &Shard) -> MemberStatus {
         let (matched, current, last_contact) = if member.replica.0 == self.id() {
             (self.last_index(), is_current, Some(shard.now))
