@@ -1,4 +1,7 @@
 //! The vocabulary that all modules of the crate share.
+//!
+//! A *partition* is one replica of a stream: its messages, an index of their subjects and a
+//! key-value table, and on disk also its Raft log.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -211,7 +214,8 @@ pub(crate) fn is_blocking() -> bool {
     IS_BLOCKING.get()
 }
 
-/// A position in the series of a partition's erasures, valid until the process ends.
+/// A position in the series of a partition's erasures, valid until the process ends. An erasure is
+/// a removal that also destroys the message's bytes, in both the log and the segment files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ErasureMark {
     pub(crate) log: u64,

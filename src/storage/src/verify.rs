@@ -1,4 +1,9 @@
 //! The offline check of a storage directory.
+//!
+//! Each shard has a *manifest* with the last checkpoint of its partitions (the replicas of
+//! streams), a WAL with their later log entries, and a subject index. The messages are in *segment*
+//! files. The check runs the server's own recovery on a disk that refuses changes, and then reads
+//! every segment that the checkpoints name.
 
 use std::io;
 use std::path::Path;
@@ -68,6 +73,8 @@ pub fn verify(
 }
 
 impl Verification {
+    /// Checks a shard's manifest, subject index and WAL, and the messages in segments to which its
+    /// log entries point. Returns the logs of its partitions.
     fn verify_shard(
         &mut self,
         fs: &Fs,

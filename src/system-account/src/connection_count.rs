@@ -1,4 +1,5 @@
-//! The account connections advisory.
+//! The JSON payload in which a server announces how many connections one account has on it. Other
+//! servers add up these counts to enforce the account's connection limit across the cluster.
 
 use ringmesh_monitor::AccountStats;
 use serde::Serialize;

@@ -1,4 +1,7 @@
-//! S2 compression levels.
+//! The levels of S2 compression on links between servers, and how a connection chooses its level.
+//!
+//! The configured `Mode` either names a level, or is `s2_auto`. That mode compresses harder the
+//! longer the round-trip time (RTT) is, since a distant link is likely to have less bandwidth.
 
 use std::time::Duration;
 

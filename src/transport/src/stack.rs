@@ -338,9 +338,9 @@ impl Transport {
         Ok(progress)
     }
 
-    /// Takes over the compression settings and the counts from the transport of the socket that
-    /// this transport replaces. Both directions start a new S2 stream. The peer has already logged
-    /// in, so its input has no budget.
+    /// Takes over the compression settings and the counts from `previous`, when a link between
+    /// servers continues on a new socket. Both directions start a new S2 stream. The peer has
+    /// already logged in, so its input has no budget.
     pub fn succeed(&mut self, previous: Self) {
         self.s2 = previous.s2.map(|s2| Box::new(S2 { decoder: Decoder::new(usize::MAX), ..*s2 }));
         self.counts.wire_in += previous.counts.wire_in;
@@ -376,7 +376,8 @@ impl Transport {
         }
     }
 
-    /// Sets the remaining decompression budget; `usize::MAX` for an authenticated peer.
+    /// Sets how many more bytes S2 input may expand to. The limit keeps a peer that has not logged
+    /// in from causing much work, and is `usize::MAX` for an authenticated peer.
     pub fn set_budget(&mut self, byte_budget: usize) {
         if let Some(s2) = &mut self.s2 {
             s2.decoder.set_budget(byte_budget);

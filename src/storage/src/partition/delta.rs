@@ -1,5 +1,6 @@
-//! Tracks which keys of a partition's table have changed, so that a checkpoint writes only those
-//! keys to the manifest.
+//! Tracks which keys of a partition's key-value table have changed, so that a checkpoint writes
+//! only those keys. It writes them as edits to the *manifest*, the file that holds each partition's
+//! last checkpoint.
 //!
 //! Changes are relative to the last *capture*, which is the state that the previous checkpoint
 //! took. If a value of 10,000 bytes has since been extended by 20, only the 20 bytes are written.
@@ -17,6 +18,8 @@ const TABLE: u8 = b't';
 #[derive(Debug, Default)]
 pub(super) struct Delta {
     keys: BTreeMap<Key, Change>,
+    /// The whole table was replaced, so the checkpoint must delete all stored keys and write the
+    /// table anew.
     is_replaced: bool,
 }
 
@@ -34,6 +37,8 @@ impl Delta {
         Self { keys: BTreeMap::new(), is_replaced: true }
     }
 
+    /// Records that a key was set or deleted. `existed` and `exists` say whether the table had the
+    /// key before, and has it now.
     pub(super) fn on_set(&mut self, key: &Key, existed: bool, exists: bool) {
         let first = if existed { Change::Overwritten } else { Change::Created };
         match self.keys.entry(Key::clone(key)).or_insert(first) {
@@ -43,6 +48,7 @@ impl Delta {
         }
     }
 
+    /// Records that bytes were appended to a value. `len_before` is `None` if that created the key.
     pub(super) fn on_extend(&mut self, key: &Key, len_before: Option<usize>) {
         let first = len_before.map_or(Change::Created, Change::Extended);
         self.keys.entry(Key::clone(key)).or_insert(first);
@@ -54,6 +60,7 @@ impl Delta {
         self.keys.extend(earlier.keys.into_keys().map(|key| (key, Change::Overwritten)));
     }
 
+    /// The edits that bring the manifest from the capture to the current `values`.
     pub(super) fn edits(&self, values: &Values) -> Vec<Edit> {
         let name = |key: &[u8]| [&[TABLE], key].concat();
         if self.is_replaced {

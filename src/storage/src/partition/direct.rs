@@ -1,16 +1,18 @@
 //! Direct writes, which keep a large unreplicated entry from being written to disk twice.
 //!
 //! Normally a message is written to the WAL as part of a log entry, and later to a segment file. If
-//! the partition has no other replica, nobody else needs the entry. So when a turn appends much
-//! data, the segments write it at once, and the log entry only has a *reference* to its place:
+//! the partition has no other replica, nobody else needs the entry. So when one turn of the event
+//! loop appends much data, the messages go to the segment file at once, and the log entry only has
+//! a *reference* to its place:
 //!
 //! ```text
 //! entry = DIRECT | reference (byte string) | effects, whose appends have only a sequence and time
 //! ```
 //!
-//! The log holds such an entry back until the segment is synced, or a crash could leave a reference
-//! to data that was never written. Only recovery applies the entry: it reads the messages from the
-//! referenced place, and appends them again.
+//! An *effect* is one encoded change, such as an append or a removal. The log holds such an entry
+//! back until the segment is synced, or a crash could leave a reference to data that was never
+//! written. Only recovery applies the entry: it reads the messages from the referenced place, and
+//! appends them again.
 
 use bytes::Bytes;
 
@@ -70,7 +72,8 @@ impl Durable {
 }
 
 /// Reads the batches that a log entry refers to, if it is a direct one. Returns the entry with its
-/// messages in place of the reference, and what of them is corrupt.
+/// messages in place of the reference, and a report of the corrupt messages. The entry is `None` if
+/// it is not direct or is malformed.
 pub(crate) fn resolve_entry(
     verifier: &Verifier,
     id: PartitionId,
@@ -107,6 +110,8 @@ fn strip(entry: &[u8]) -> Option<(u64, Vec<u8>)> {
     Some((first?, out))
 }
 
+/// Rebuilds an ordinary entry from the stripped effects in `input` and the messages in `from`. The
+/// append of a message that could not be read becomes a skip of its sequence.
 fn expand(index: u64, mut input: Reader<'_>, from: &Referenced) -> Result<Expanded, InvalidEntry> {
     let mut messages = from.messages().peekable();
     let mut out = vec![VERSION];

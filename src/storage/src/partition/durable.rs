@@ -1,7 +1,9 @@
 //! The messages of a durable partition: its segments, and the subject index over them.
 //!
-//! The segments hold the messages, and the index is derived from them. Every append and removal
-//! here changes both. Two things can make them disagree, and this module mends both:
+//! A durable partition stores one replica of a stream on disk. Its *segments* are the files that
+//! hold the messages. The index maps each subject to its sequences, and is derived from the
+//! segments. Every append and removal here changes both. Two things can make them disagree, and
+//! this module mends both:
 //!
 //! - The segments find corruption and drop a range of messages. `absorb_losses` removes that range
 //!   from the index, and runs before every read of the index.
@@ -46,9 +48,10 @@ impl Durable {
         }
     }
 
-    /// Whether the index stores each message's footprint, so that the message can be removed
-    /// without being read. That pays only if messages are removed by subject, which is what a limit
-    /// per subject does. The same limit sets `has_random_reads`.
+    /// Whether the index stores each message's footprint (its length and whether it has headers),
+    /// so that the message can be removed without being read. That pays only if messages are
+    /// removed by subject, which is what a limit per subject does. The same limit sets
+    /// `has_random_reads`.
     fn keeps_footprints(&self) -> bool {
         self.segments.settings().has_random_reads
     }
@@ -76,6 +79,8 @@ impl Durable {
         is_removed
     }
 
+    /// Removes a message. With `is_erasure`, its bytes are also destroyed wherever they are on
+    /// disk, the WAL included.
     pub(super) fn remove(&self, seq: u64, is_erasure: bool) -> Option<Meta> {
         if is_erasure {
             let meta = self.segments.erase(seq)?;
@@ -178,6 +183,8 @@ impl Durable {
         has_more
     }
 
+    /// Indexes the next messages of a rebuild, if one is in progress. Returns whether the next step
+    /// can follow at once, without waiting for the disk.
     fn rebuild_some(&self) -> bool {
         self.absorb_losses();
         let Some(from) = self.subjects.rebuild_from() else { return false };

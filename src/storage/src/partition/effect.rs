@@ -1,4 +1,5 @@
-//! The encoding of log entries: a version byte, then the *effects* of one turn.
+//! The encoding of log entries: a version byte, then the *effects*, which are the changes that one
+//! turn of the event loop has made to a partition's messages and its key-value table.
 //!
 //! An effect is a result, not a command. For a publish to a full stream, the leader logs "append
 //! message 101 with this timestamp" and "remove message 1". A follower therefore needs no clock and
@@ -36,14 +37,19 @@ pub(super) enum Effect<'a> {
     Append(Message<'a>),
     /// Removes whatever exists in an inclusive range.
     Remove(u64, u64),
-    /// Removes a message if it exists. The effect carries the subject and the footprint, so that a
-    /// follower need not read the message from disk.
+    /// Removes a message if it exists. The effect carries the subject and the footprint (the body's
+    /// length and whether it has headers), so that a follower need not read the message from disk.
     RemoveKnown(u64, &'a [u8], Footprint),
+    /// Removes a message, and destroys its bytes on disk.
     Erase(u64),
+    /// Removes all messages, and keeps the last sequence.
     Clear,
+    /// Raises the last sequence without storing a message.
     Skip(u64),
     Configure(Settings),
+    /// Sets a key of the table to a value.
     Put(&'a [u8], &'a [u8]),
+    /// Appends bytes to the value of a key.
     Extend(&'a [u8], &'a [u8]),
     Delete(&'a [u8]),
 }

@@ -1,9 +1,10 @@
 //! Tracks which of a partition's log entries have committed, and the state at the end of each.
 //!
-//! A leader changes its partition before the changes commit. For each entry that it proposes, the
-//! history keeps a `Mark` with the partition's counters at that point. If entry 5 ended at change
-//! id 8 and sequence 42, then committing entry 5 makes those the committed change id and sequence,
-//! even if the partition has reached sequence 50 by then. A rollback returns to the committed mark.
+//! A leader changes its partition before the changes commit, and numbers them with ascending
+//! *change ids*. For each entry that it proposes, the history keeps a `Mark` with the partition's
+//! counters at that point. If entry 5 ended at change id 8 and sequence 42, then committing entry 5
+//! makes those the committed change id and sequence, even if the partition has reached sequence 50
+//! by then. A rollback returns to the committed mark.
 //!
 //! The history also keeps *annotations*: the Raft term and membership from some index on. A
 //! checkpoint or a snapshot stores the annotation that is in force at its index.
@@ -20,6 +21,7 @@ pub(super) struct Mark {
     pub(super) last_seq: u64,
     pub(super) last_time: u64,
     pub(super) settings: Settings,
+    /// How many messages have been securely erased so far.
     pub(super) erasures: u64,
 }
 
@@ -29,6 +31,7 @@ pub(super) struct History {
     /// The entries that were proposed and have not committed, with their sizes in bytes.
     proposed: VecDeque<(Mark, u64)>,
     pub(super) proposed_bytes: u64,
+    /// The last entry that the partition's state includes. On a leader, it may be uncommitted.
     pub(super) applied: u64,
     /// In order of index. The first is the annotation in force at `checkpoint`, or at the commit
     /// index if there is no checkpoint.

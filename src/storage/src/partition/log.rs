@@ -1,7 +1,8 @@
 //! The methods with which Raft uses a durable partition's log, which is stored in the shard's WAL.
 //!
-//! Writes return at once, and reach the disk later, in order. To learn when, the caller takes
-//! `log_mark` after a write, and waits until `durable_mark` has reached that mark.
+//! Writes return at once, and reach the disk later, in order. A *mark* is a position in the series
+//! of the log's writes. To learn when a write is durable, the caller takes `log_mark` after a
+//! write, and waits until `durable_mark` has reached that mark.
 
 use std::cell::Ref;
 use std::ops::Range;

@@ -11,7 +11,7 @@ pub struct Pin(Partition);
 
 impl Partition {
     /// Whether a follower may answer reads: its state is exactly the committed state at one log
-    /// index, and it has lost no messages.
+    /// index, and it has lost no messages to disk corruption.
     pub fn is_readable(&self) -> bool {
         self.is_consistent()
             && !self.is_applying()

@@ -1,7 +1,8 @@
-//! Reading messages, subjects and the table.
+//! The reads of a partition, which is one replica of a stream: its messages, its index of their
+//! subjects, and its key-value *table*, which holds other state such as the consumers.
 //!
-//! Reads never block: on a cache miss they start the I/O and return [`Pending`]. They see
-//! uncommitted changes.
+//! Reads never block. On a cache miss they start the I/O and return [`Pending`], and the caller
+//! repeats the read when the store reports the partition as *ready*. Reads see uncommitted changes.
 
 use std::ops::Bound;
 
@@ -49,7 +50,7 @@ impl Partition {
         self.state().messages.nth_newest(n)
     }
 
-    /// The first message at or after `time`, or `last_seq + 1`.
+    /// The sequence of the first message at or after `time`, or `last_seq + 1` if there is none.
     pub fn first_at(&self, time: u64) -> Result<u64, Pending> {
         self.state().messages.first_at(time)
     }
@@ -83,7 +84,8 @@ impl Partition {
         self.state().messages.subject(subject)
     }
 
-    /// The sequence and the footprint of a subject's oldest message.
+    /// The sequence of a subject's oldest message, and its footprint: the body's length and whether
+    /// it has headers.
     ///
     /// With [`Settings::has_random_reads`](super::Settings::has_random_reads), the subject index
     /// has the footprints of subjects with up to 64 messages. Otherwise the message is read.

@@ -30,11 +30,13 @@ use crate::types::Message;
 #[derive(Debug)]
 pub struct SnapshotReceiver {
     partition: Partition,
-    /// The partition's generation when the transfer began. If that changes, the transfer is
-    /// cancelled. `None` once the transfer is complete or has failed.
+    /// The partition's generation when the transfer began. The generation changes when the state is
+    /// replaced, for example by a rollback, and that cancels the transfer. `None` once the transfer
+    /// is complete or has failed.
     generation: Option<u64>,
     request: Request,
     next_page: Option<u64>,
+    /// How many corrupt ranges the partition had dropped when the transfer began.
     losses: u64,
     /// The number of the chunk that is being consumed, or else is next.
     chunk_number: u64,
@@ -48,6 +50,7 @@ pub struct SnapshotReceiver {
     header: Option<Header>,
     /// The hash of the snapshot's last entry.
     hash: u64,
+    /// The snapshot's key-value table. It replaces the partition's table only at the end.
     table: Values,
 }
 
@@ -325,8 +328,9 @@ impl SnapshotReceiver {
         state.partial_snapshot = None;
         state.commit_all(header.index);
         if let Some(log) = state.messages.as_durable().map(|durable| durable.log.clone()) {
-            // A capture from before the snapshot may have the same index. The log would take its
-            // publication as proof that the snapshot is durable.
+            // A checkpoint may have captured the state from before the snapshot, with the same
+            // index. The log would take the end of that checkpoint as proof that the snapshot is
+            // durable.
             if log.cancel_capture() {
                 state.end_capture(false);
             }
@@ -353,6 +357,8 @@ impl PartitionData {
         }
     }
 
+    /// Removes the messages of an inclusive range in which the sender has none. With `is_erasure`,
+    /// their bytes are destroyed too.
     fn install_gap(
         &mut self,
         first: u64,

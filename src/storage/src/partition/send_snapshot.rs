@@ -1,4 +1,5 @@
-//! The sending side of snapshots and repairs.
+//! The sending side of snapshots, which catch up a whole replica, and of *repairs*, which send only
+//! the messages that a replica has lost to disk corruption.
 //!
 //! A snapshot describes the partition at the commit index at which the transfer began, but the
 //! partition keeps changing while it is sent. The key-value table is read through a copy-on-write
@@ -33,11 +34,15 @@ const WAITING_MAX: usize = 4;
 #[derive(Debug)]
 pub struct SnapshotSender {
     partition: Partition,
-    /// `None` if this replica cannot serve the request.
+    /// The partition's generation when the transfer began. The generation changes when the state is
+    /// replaced, for example by a rollback, and that aborts the transfer. `None` if this replica
+    /// cannot serve the request, or the transfer is over.
     generation: Option<u64>,
     header: Header,
+    /// How many secure erasures the receiver has applied. If our count differs, the receiver must
+    /// erase the messages in our gaps instead of just removing them.
     receiver_erasures: u64,
-    /// The partition's count of losses when the transfer began.
+    /// How many corrupt ranges the partition had dropped when the transfer began.
     losses: u64,
     /// The view of the table and the last key that was sent, until the whole table has been sent.
     table: Option<(View, Option<Key>)>,
@@ -47,8 +52,8 @@ pub struct SnapshotSender {
     encoded: Vec<u8>,
     previous: Previous,
     body: Vec<u8>,
-    /// Encoded records, each with the change id of the last removal before they were read. They may
-    /// be sent once that change id has committed.
+    /// Encoded records, each with the change id (the partition's serial number of a mutation) of
+    /// the last removal before they were read. They may be sent once that change id has committed.
     blocks: VecDeque<(ChangeId, Bytes)>,
     chunk_number: u64,
 }

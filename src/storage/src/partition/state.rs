@@ -1,9 +1,10 @@
 //! The state behind a [`Partition`](super::Partition) handle, and how effects change it.
 //!
-//! An *effect* is one change, such as an append or a removal. The leader *performs* an effect on
-//! its state, and *records* it for the next log entry. A follower only performs it. Each of the
-//! leader's mutations takes the next *change id*, which labels its undo record until the entry
-//! commits.
+//! A partition is one replica of a stream: its messages, and a key-value *table*. It is either
+//! *volatile*, in memory only, or *durable*, on disk. An *effect* is one change, such as an append
+//! or a removal. The leader *performs* an effect on its state, and *records* it for the next log
+//! entry. A follower only performs it. Each of the leader's mutations takes the next *change id*,
+//! which labels its undo record until the entry commits.
 
 use super::direct::Expanded;
 use super::effect::{Changes, Effect};
@@ -21,14 +22,16 @@ pub(super) struct PartitionData {
     pub(super) messages: Messages,
     pub(super) table: Table,
     pub(super) settings: Settings,
-    /// The cumulative erasure count. The sender of a snapshot compares it with the receiver's to
-    /// detect missed erasures.
+    /// How many messages have been erased, which is a removal that also destroys the bytes on disk.
+    /// The sender of a snapshot compares it with the receiver's to detect missed erasures.
     pub(super) erasures: u64,
     pub(super) history: History,
+    /// The effects that the leader has recorded for its next log entry.
     pub(super) changes: Changes,
     /// The progress of an entry that is partly applied.
     pub(super) cursor: Option<Cursor>,
-    /// The partly applied entry with its messages, if it refers to segments.
+    /// If the partly applied entry only says where its messages are on disk: the same entry, with
+    /// the messages read in.
     pub(super) expanded: Option<Expanded>,
     pub(super) is_replicated: bool,
     /// The change id of the last mutation.
@@ -45,7 +48,8 @@ pub(super) struct PartitionData {
     /// The state is consistent only once this index is applied. A snapshot or a repair has brought
     /// in removals from the entries up to it, or a rollback has gone back to an earlier checkpoint.
     pub(super) consistent_from: u64,
-    /// The number of [`Pin`](super::Pin)s.
+    /// The number of [`Pin`](super::Pin)s, which are held by reads that span several turns. No
+    /// entry is applied while there is a pin.
     pub(super) pins: u32,
     pub(super) signals: Signals,
 }
@@ -164,7 +168,8 @@ impl PartitionData {
         self.changes.push(effect);
     }
 
-    /// Performs a valid effect that needs no read.
+    /// Performs a valid effect that needs no read. With an `undo` change id, the effect can be
+    /// rolled back until that change commits.
     #[inline]
     pub(super) fn perform(&mut self, effect: Effect<'_>, undo: Option<ChangeId>) {
         match effect {

@@ -1,4 +1,5 @@
-//! A partition's key-value table, which is kept in memory.
+//! A partition's key-value table, which is kept in memory. It holds what a stream replicates
+//! besides its messages, such as the state of its consumers.
 //!
 //! Besides the current values, the table can reproduce two kinds of earlier state:
 //!
@@ -28,7 +29,9 @@ pub(super) struct Table {
     values: Values,
     undo: VecDeque<(ChangeId, Key, Before)>,
     views: Vec<Weak<RefCell<Differences>>>,
+    /// The key prefixes for which the partition's owner wants to learn of changes.
     watched: Vec<Box<[u8]>>,
+    /// The watched keys that have changed since the last `take_changed_keys`.
     changed: BTreeSet<Box<[u8]>>,
     /// The keys that the next checkpoint must write. `None` in a volatile partition.
     pub(super) delta: Option<Delta>,

@@ -1,8 +1,8 @@
 //! The messages and the subject index of a volatile partition, which exists only in memory.
 //!
 //! A leader changes them before the change has committed, and may have to roll back. So an
-//! uncommitted removal moves the message to an undo log, where it stays until its change id
-//! commits.
+//! uncommitted removal moves the message to an undo log, where it stays until the removal commits.
+//! A *change id* is the serial number of such a change.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -31,6 +31,7 @@ pub(super) struct Contents {
     pub(super) chunks: Chunks,
     pub(super) subjects: VolatileIndex,
     pub(super) totals: Totals,
+    /// The `expires` value of each message that has one, by sequence.
     expiries: BTreeMap<u64, u64>,
 }
 
@@ -153,6 +154,7 @@ impl Contents {
         }
     }
 
+    /// The sequence of the first message at or after `time`, or `last_seq + 1` if there is none.
     pub(super) fn first_at(&self, time: u64) -> u64 {
         let end = self.totals.last_seq + 1;
         let mut low = self.totals.first_seq;

@@ -1,4 +1,8 @@
-//! The leader's mutations. They take effect at once, and become part of the next entry.
+//! How the leader changes a partition, which is one replica of a stream: its messages and its
+//! key-value *table*. A change takes effect at once, and becomes part of the next Raft log entry.
+//!
+//! An *erasure* is a removal that also destroys the message's bytes on disk. That finishes in the
+//! background, so the caller takes an `erasure_mark` and waits until `is_erased` confirms it.
 
 use super::effect::{BODY_BYTES_MAX, Effect, KEY_BYTES_MAX, SUBJECT_BYTES_MAX, VALUE_BYTES_MAX};
 use super::{Partition, Settings};
@@ -21,9 +25,10 @@ impl Partition {
         self.state_mut().remove(seq, false)
     }
 
-    /// Removes a subject's oldest message, and returns its sequence and footprint. The call blocks
-    /// on the disk unless [`oldest_of`](Self::oldest_of) has just succeeded. Followers can apply
-    /// this removal without reading the message.
+    /// Removes a subject's oldest message, and returns its sequence and its footprint: the body's
+    /// length and whether it has headers. The call blocks on the disk unless
+    /// [`oldest_of`](Self::oldest_of) has just succeeded. Followers can apply this removal without
+    /// reading the message.
     pub fn remove_oldest_of(&self, subject: &[u8]) -> Option<(u64, Footprint)> {
         let (seq, footprint) = blocking(|| self.oldest_of(subject))?;
         self.state_mut().remove_known(seq, subject, footprint).then_some((seq, footprint))

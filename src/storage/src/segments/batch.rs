@@ -1,8 +1,8 @@
 //! Batches: the runs of consecutive messages in which a segment file is written and read.
 //!
-//! A batch is stored as two frames. The first has the *records*, which are the messages' metadata
-//! and subjects. The second has the bodies. A removal or a search by subject needs only the
-//! records, and so does not have to read large bodies.
+//! A batch is stored as two *frames*, each with its own checksum. The first has the *records*,
+//! which are the messages' metadata and subjects. The second has the bodies. A removal or a search
+//! by subject needs only the records, and so does not have to read large bodies.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -50,7 +50,8 @@ struct Stored {
     flags: u8,
 }
 
-/// What a set of messages contributes to the totals.
+/// What a set of messages contributes to the partition's totals. `bytes` counts subjects and
+/// bodies, and `with_headers` the messages that have headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Usage {
     pub(super) messages: u64,
@@ -257,8 +258,8 @@ impl std::ops::AddAssign for Usage {
 impl std::ops::SubAssign for Usage {
     fn sub_assign(&mut self, other: Self) {
         self.messages -= other.messages;
-        // These two counters come from the manifest, and cannot be checked without reading all
-        // records, so they saturate.
+        // After a restart these two counters come from the checkpoint, and cannot be checked
+        // without reading all records, so they saturate.
         self.bytes = self.bytes.saturating_sub(other.bytes);
         self.with_headers = self.with_headers.saturating_sub(other.with_headers);
     }
@@ -275,5 +276,6 @@ pub(super) fn to_u32(len: usize) -> u32 {
 
 /// The typical size of a stored record.
 const RECORD_BYTES: usize = 8;
-/// With the limit on a segment's batches, this bounds the size of its bitmap.
+/// With the limit on a segment's batches, this bounds the size of the segment's bitmap of live
+/// sequences.
 const MESSAGES_MAX: usize = 512;

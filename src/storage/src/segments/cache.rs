@@ -1,9 +1,11 @@
-//! A shard's caches for the contents of segment files: directories, bitmaps, records and bodies.
+//! A shard's caches for the contents of segment files, which store messages in *batches*. There is
+//! one cache each for the *directories* that list a file's batches, the *bitmaps* of its sequences
+//! that have not been removed, the *records* (metadata) of batches, and their bodies.
 //!
 //! Each cache evicts its least recently used entries, but that alone could starve a reader. One
 //! read may need a segment's bitmap, its directory and a batch, which are loaded one after the
-//! other, in different turns. If the bitmap were evicted while the batch is loading, the retry
-//! would start over, possibly for ever.
+//! other, in different turns of the event loop. If the bitmap were evicted while the batch is
+//! loading, the retry would start over, possibly for ever.
 //!
 //! So an entry that was used since the oldest load in flight began is protected, even if the cache
 //! exceeds its budget. The protection lasts three turns longer than the load, to give the reader
@@ -29,8 +31,8 @@ use crate::PartitionId;
 pub(super) type Key = (u64, u64);
 
 /// The records of a batch, and its bodies. The bodies may be missing if the reader did not ask for
-/// them. They are always missing for the open batch, where the reader finds them in
-/// `SegmentList::open`.
+/// them. They are always missing for the batch that is still being filled, whose bodies the reader
+/// finds in `SegmentList::open`.
 pub(super) type CachedBatch = (Arc<Records>, Option<Arc<Vec<u8>>>);
 
 pub(super) struct Caches {

@@ -1,5 +1,6 @@
-//! Saves a partition's segment list in a checkpoint, restores it from there, and deletes the files
-//! that are no longer needed.
+//! Saves a partition's list of *segments*, the files that hold its messages, in a checkpoint. It
+//! also restores the list from there, and deletes the files that are no longer needed. Checkpoints
+//! are stored in the shard's *manifest* file, from which recovery starts.
 //!
 //! A segment that leaves the list, for example after a compaction, cannot be deleted at once: a
 //! crash would return to the last checkpoint, which still names its file. The file becomes
@@ -59,6 +60,7 @@ struct Header {
     flags: u8,
     retained_bytes_hint: Option<u64>,
     lost: Vec<Lost>,
+    /// A file may still hold a message that was securely erased.
     is_erasing: bool,
     /// Obsolete files that must be overwritten.
     wipes: Vec<u64>,
@@ -68,7 +70,8 @@ struct Header {
 struct StoredImage {
     header: Header,
     segments: Vec<StoredSegment>,
-    /// The records and bodies of the live messages of a small open batch.
+    /// The metadata and bodies of the newest messages, if they are too few to be worth a write to
+    /// the segment file; see `take_tail`.
     tail: (Vec<u8>, Vec<u8>),
 }
 
@@ -98,6 +101,8 @@ impl Checkpoint {
 }
 
 impl SegmentList {
+    /// Begins a checkpoint, and starts to sync the files that it names. With `keep_references`, it
+    /// releases no files, because unapplied log entries may point to messages in them.
     pub(super) fn checkpoint(&mut self, keep_references: bool) -> Checkpoint {
         let tail = self.take_tail();
         (0..self.segments.len()).for_each(|index| self.write_bitmap(index));
@@ -185,6 +190,8 @@ impl SegmentList {
         self.shared.schedule(self.id);
     }
 
+    /// Adds a segment from a checkpoint to the list. `known_len` is the length that its file had
+    /// before a rollback, or 0 at startup.
     fn adopt(&mut self, mut segment: Segment, known_len: u64) {
         self.shared.reserve_number(segment.summary.file);
         segment.key = self.shared.next_number();
@@ -216,9 +223,10 @@ impl SegmentList {
         }
     }
 
-    /// Decides what a checkpoint does with the open batch. If its live messages are few, they are
-    /// returned, to be stored in the manifest, so that a quiet partition costs no fsync of its own.
-    /// Otherwise the batch is written to the segment, and the result is empty.
+    /// Decides what a checkpoint does with the open batch, the newest messages that are in no file
+    /// yet. If its live messages are few, they are returned, to be stored in the manifest, so that
+    /// a quiet partition costs no fsync of its own. Otherwise the batch is written to the segment,
+    /// and the result is empty.
     fn take_tail(&mut self) -> Batch {
         let mut tail = Batch::default();
         if !self.has_active() {

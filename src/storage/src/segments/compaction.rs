@@ -1,13 +1,15 @@
 //! Compaction: a worker thread copies the live messages of adjacent segments to one new file.
 //!
-//! A removal only marks a message as dead, so this is how its space is reclaimed. A segment is
-//! compacted if less than half of it is live, if it and its successor are both small, or if its
-//! file must be replaced: because it has an old key, corrupt bytes or an erased message.
+//! A *segment* is a file with the messages of one range of sequences. A removal only marks a
+//! message as dead, so compaction is how its space is reclaimed. A segment is compacted if less
+//! than half of it is live, if it and its successor are both small, or if its file must be
+//! replaced: because it has an old encryption key, corrupt bytes, or a message whose secure erasure
+//! was requested.
 //!
 //! The partition keeps changing while the job runs. If the job copies messages 1 to 100 and message
 //! 7 is removed meanwhile, the new file has a dead message. That needs no special care, because the
 //! new segment takes its set of live sequences from the inputs when the job has ended. Only a
-//! repair, which inserts messages, makes the result useless.
+//! repair, which inserts messages that were lost to corruption, makes the result useless.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -43,6 +45,7 @@ struct Running {
     is_written: bool,
     /// A repair has inserted messages since the job began, so the output may lack them.
     is_stale: bool,
+    /// While this clone exists, no other partition of the shard starts a compaction.
     _permit: Rc<()>,
 }
 
@@ -62,6 +65,8 @@ impl Compaction {
         self.running.is_some()
     }
 
+    /// Notes an erasure in the segment `key`. If that segment is an input, the job may already have
+    /// copied the message, so the output must be wiped too.
     pub(super) fn on_erase(&mut self, key: u64, erasure: Erasure) {
         if let Some(running) = self.running.as_mut().filter(|running| running.inputs.contains(&key))
         {
@@ -74,6 +79,7 @@ impl Compaction {
         self.running.iter_mut().for_each(|running| running.is_stale = true);
     }
 
+    /// The number of the first erasure whose message the output may hold.
     pub(super) fn blocked_erasure(&self) -> Option<u64> {
         self.running.as_ref()?.output.blocked_erasure()
     }

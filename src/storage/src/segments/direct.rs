@@ -1,9 +1,11 @@
 //! Direct writes: a log entry refers to batches in segment files, instead of holding their
 //! messages. Large amounts of data are then written to disk once, and not also to the WAL.
 //!
-//! A `Reference` is a list of byte ranges in segment files. The batches there are synced before the
-//! entry is logged, so a crash never leaves a reference to a torn write. If recovery cannot read a
-//! referenced batch, durable data has been corrupted, and the messages are reported as lost.
+//! Segment files are where a partition keeps its messages for good, in checksummed runs called
+//! *batches*. A `Reference` is a list of byte ranges in those files. The batches there are synced
+//! before the entry is logged, so a crash never leaves a reference to a torn write. If recovery
+//! cannot read a referenced batch, durable data has been corrupted, and the messages are reported
+//! as lost.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,8 +18,8 @@ use super::state::SegmentList;
 use super::writer::SyncMark;
 use crate::error::{Error, Result};
 
-/// The location of consecutive batches. A reference needs no checksum of the data: each frame's
-/// checksum covers its file and offset, and no offset is written twice.
+/// The location of consecutive batches. A reference needs no checksum of the data: the checksums of
+/// a batch cover its file and offset, and no offset is written twice.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reference(Vec<Span>);
 
@@ -37,6 +39,9 @@ pub(crate) struct Referenced {
 }
 
 impl SegmentList {
+    /// Starts to sync the messages from sequence `first` on. Returns their location, and a mark
+    /// that tells when they are durable. Returns `None` if the log entry must hold the messages
+    /// itself, for example because a segment with some of them has been dropped or rewritten.
     pub(super) fn reference(&mut self, first: u64) -> Option<(Reference, SyncMark)> {
         if first <= self.retired_seq {
             return None;
@@ -74,6 +79,8 @@ impl Reference {
         postcard::from_bytes(bytes).ok().filter(Self::is_bounded)
     }
 
+    /// Reads the referenced batches. After a corrupt batch, it searches byte by byte for the next
+    /// intact batch. `reader_of` gives the reader for a file number.
     pub(super) fn read(&self, mut reader_of: impl FnMut(u64) -> Reader) -> Result<Referenced> {
         let mut referenced = Referenced::default();
         for span in &self.0 {

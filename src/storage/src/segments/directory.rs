@@ -1,5 +1,7 @@
-//! The directory of a segment, which says where in the file each batch of messages is, and which
-//! sequences it has. A sealed segment stores its directory in its footer.
+//! The directory of a segment file, which says where in the file each batch of messages is, and
+//! which sequences it has. A batch is stored as two checksummed *frames*: the messages' metadata,
+//! and then their bodies. When a segment takes no more appends, its directory is written to the end
+//! of the file.
 
 use super::batch::encode;
 
@@ -91,6 +93,8 @@ pub(super) fn parse_directory(mut bytes: &[u8]) -> Option<Directory> {
     Some(directory)
 }
 
+/// An `Entry` on disk: the distance from the previous batch's last sequence, `last - first`, the
+/// differences in time and offset, and the lengths of the two frames.
 type Stored = (u64, u64, u64, u64, u32, u32);
 
 const ORIGIN: Entry =

@@ -1,8 +1,10 @@
 //! Excision: secure erasure in place, for a segment that is too large to copy on a nearly full
 //! disk.
 //!
-//! Normally an erasure copies the segment's other messages to a new file. An excision needs space
-//! for only one batch. To erase message 50:
+//! A *segment* is a file of messages, which are written in *batches* and listed by a *footer*. A
+//! secure erasure must destroy a message's bytes. Normally a compaction does that, by copying the
+//! segment's other messages to a new file. An excision needs space for only one batch. To erase
+//! message 50:
 //!
 //! 1. Its batch is appended to the same file again, without message 50, followed by a new footer
 //!    that lists the new batch instead of the old batch.
@@ -43,7 +45,8 @@ struct Running {
     count: usize,
     /// The ranges of the file to overwrite.
     gaps: Vec<Range<u64>>,
-    /// A checkpoint that begins after this epoch names the footer.
+    /// The number of checkpoints that had begun when the footer was written. Any later checkpoint
+    /// names the footer.
     epoch: u64,
     task: Option<Task<()>>,
 }

@@ -1,4 +1,5 @@
-//! The names of segment files, and a cache of their open descriptors. Most methods block.
+//! The names of segment files, which hold the messages of streams, and a cache of their open
+//! descriptors. Most methods block.
 //!
 //! A store can have far more segments than the process may have descriptors, so the least recently
 //! used files are closed. The shard and its worker threads share the cache.
@@ -22,7 +23,9 @@ use crate::{Options, PartitionId};
 #[derive(Debug)]
 pub(super) struct Files {
     pub(super) fs: Fs,
+    /// Verifies and decrypts what is read from the files.
     pub(super) codec: Codec,
+    /// Encrypts what is written to the files, if there is a key, and adds its checksum.
     pub(super) sealer: Sealer,
     directory: PathBuf,
     open: Mutex<LruCache<Key, File>>,

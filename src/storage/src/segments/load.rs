@@ -1,4 +1,5 @@
-//! Gets the parts of a segment from the shard's caches, and loads the parts that are missing.
+//! Gets the parts of a segment, which is one file of a partition's messages, from the shard's
+//! caches, and loads the parts that are missing.
 //!
 //! A lookup needs up to three parts: the *bitmap* of live sequences, the *directory* of batches,
 //! and the *batch* with the message. The accessors here never wait. If a part is not cached, they
@@ -33,7 +34,8 @@ use crate::types::Pending;
 pub(super) struct Miss {
     /// The index of the segment.
     index: usize,
-    /// `None` if the segment must be salvaged.
+    /// `None` if the segment is damaged. The lookup must then wait for a *salvage*, which checks
+    /// the whole file and keeps what is intact.
     request: Option<Request>,
 }
 

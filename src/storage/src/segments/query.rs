@@ -1,9 +1,9 @@
 //! Lookups of a partition's messages by sequence and by time.
 //!
-//! A lookup finds the segment in the list, checks in the segment's *live set* that the message has
-//! not been removed, and then gets the *batch* that holds it. It never waits for the disk. If it
-//! needs something that is not cached, it returns a [`Miss`], and the caller loads that part and
-//! repeats the lookup.
+//! The messages are in *segments*, files that each cover a range of sequences. A lookup finds the
+//! right segment, checks in the segment's *live set* that the message has not been removed, and
+//! then gets the *batch* that holds it. It never waits for the disk. If it needs something that is
+//! not cached, it returns a [`Miss`], and the caller loads that part and repeats the lookup.
 
 use super::live::LiveSet;
 use super::load::Miss;
@@ -58,6 +58,7 @@ impl SegmentList {
         Ok(Some(records.meta(records.find(seq).ok_or_else(|| Miss::damaged(index))?)))
     }
 
+    /// Replaces `out` with the body of a message. Returns false if there is no such message.
     pub(super) fn read_body(&mut self, seq: u64, out: &mut Vec<u8>) -> Result<bool, Miss> {
         self.cache_credit = self.shared.options.cache_bytes;
         let Some((index, _)) = self.locate(seq)? else { return Ok(false) };
@@ -68,6 +69,7 @@ impl SegmentList {
         Ok(true)
     }
 
+    /// The number of messages at or after `seq`. It sums the segments from the nearer end.
     pub(super) fn count_from(&self, seq: u64) -> Result<u64, Miss> {
         let index = self.position(seq);
         let Some(segment) = self.segments.get(index) else { return Ok(0) };
@@ -83,6 +85,7 @@ impl SegmentList {
         Ok(later + self.live_set(index)?.count_from(seq))
     }
 
+    /// The sequence of the `n`-th newest message, counting from 0.
     pub(super) fn nth_newest(&self, mut n: u64) -> Result<Option<u64>, Miss> {
         for (index, segment) in self.segments.iter().enumerate().rev() {
             if n < segment.summary.usage.messages {
@@ -93,6 +96,7 @@ impl SegmentList {
         Ok(None)
     }
 
+    /// The sequence of the first message at or after `time`, or `last_seq + 1` if there is none.
     pub(super) fn first_at(&mut self, time: u64) -> Result<u64, Miss> {
         let index = self.segments.partition_point(|segment| segment.summary.last_time < time);
         let Some(segment) = self.segments.get(index) else { return Ok(self.last_seq + 1) };

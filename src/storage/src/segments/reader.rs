@@ -1,5 +1,10 @@
 //! Blocking reads of a segment file, which verify every checksum.
 //!
+//! The file is a series of *frames*, each checksummed and possibly compressed and encrypted. A
+//! *batch* of messages takes two frames: its *records* (the metadata) and its bodies. The *footer*
+//! has the *directory*, which lists the batches. The *bitmap* says which messages have not been
+//! removed, and is stored twice in a row.
+//!
 //! A `Reader` can be sent to a worker thread. Recent writes to the file may still be in the
 //! partition's queue, so the reader takes a copy of them along, and lays them over what it reads.
 
@@ -25,7 +30,7 @@ pub(super) struct Reader {
     pub(super) files: Arc<Files>,
     pub(super) partition: PartitionId,
     pub(super) file: u64,
-    /// The fingerprint of the file's encryption key, as the manifest has it.
+    /// The fingerprint of the file's encryption key, or 0 if the file is unencrypted.
     pub(super) fingerprint: u64,
     /// The queued writes, oldest first, with their offsets.
     pub(super) queued: Vec<(u64, Bytes)>,
@@ -38,6 +43,7 @@ pub(super) struct Reader {
 pub(super) struct Loaded {
     pub(super) offset: u64,
     pub(super) records: Records,
+    /// `None` if only the records were read.
     pub(super) bodies: Option<Vec<u8>>,
 }
 

@@ -1,6 +1,9 @@
 //! Salvage: after a read of a segment has failed, a worker thread checks the whole file and keeps
 //! what is intact.
 //!
+//! A segment is a file with *batches* of messages, a *footer* that lists the batches, and a
+//! *bitmap* of the *live* sequences, which have not been removed.
+//!
 //! The segment is first marked as *damaged*, which makes its reads and removals wait. Its messages
 //! therefore cannot change, and the job can recount them exactly. The job verifies each part:
 //!
@@ -49,6 +52,7 @@ pub(super) struct Salvaged {
     directory: Directory,
     live: RoaringTreemap,
     usage: Usage,
+    /// The approximate uncompressed size of the batches in `directory`, removed messages included.
     stored_weight: u64,
     pub(super) lost: Vec<Lost>,
     /// The first corruption found, if any.
@@ -70,6 +74,7 @@ impl SegmentList {
         self.shared.schedule(self.id);
     }
 
+    /// Salvages a segment with blocking reads, for a caller that cannot wait for the job.
     pub(super) fn salvage_now(&mut self, index: usize) -> Result<()> {
         self.mark_damaged(index);
         let segment = &self.segments[index];

@@ -27,18 +27,23 @@ pub(super) struct Segment {
     pub(super) bitmap: Option<Part<RoaringTreemap>>,
     /// A checkpoint or a log entry may name the file.
     pub(super) is_referenced: bool,
-    /// A read failed. Reads and removals wait until the segment has been salvaged.
+    /// A read failed. Reads and removals wait until a job has checked the whole file, and dropped
+    /// what is corrupt.
     pub(super) is_damaged: bool,
     /// The erased messages that the file may still hold, oldest first. If there are any, the file
     /// must be overwritten before it is deleted.
     pub(super) erasures: Vec<Erasure>,
 }
 
-/// An erased message. A checkpoint does not store these, so after a restart one default value
-/// stands for all earlier erasures.
+/// A message that was removed, and whose bytes must also be destroyed.
+///
+/// A checkpoint does not store these, so after a restart one default value stands for all earlier
+/// erasures.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Erasure {
+    /// The erasure's serial number in its partition.
     pub(super) number: u64,
+    /// The message's sequence. `None` after a restart, or if the message was lost to corruption.
     pub(super) seq: Option<u64>,
 }
 
@@ -69,7 +74,8 @@ pub(super) struct Summary {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The last segment, which takes appends. Its range includes the open batch.
+    /// The last segment, which takes appends. Its range includes the newest messages, which are
+    /// still collecting in memory.
     Active,
     /// The segment was active in the checkpoint that the partition was opened from. Log entries
     /// that are yet to be applied may refer to bytes beyond its valid length. Nothing is therefore
@@ -130,7 +136,7 @@ impl Segment {
         self.bitmap = (!self.summary.is_dense()).then(|| Part::Resident(Arc::new(bitmap)));
     }
 
-    /// The directory of a segment that has no footer.
+    /// The directory, which must be in memory.
     pub(super) fn directory_mut(&mut self) -> &mut Directory {
         let Part::Resident(directory) = &mut self.directory else {
             unreachable!("the directory is resident")

@@ -1,4 +1,5 @@
-//! A partition's list of segments, and how appends and removals change it.
+//! A partition's list of *segments*, the files that each hold one range of its messages, and how
+//! appends and removals change it.
 //!
 //! An append goes to the *open batch* in memory. When that batch is full, by default at 16 KiB, it
 //! is *closed*: queued for writing to the last segment, which is the *active* segment. When the
@@ -11,7 +12,8 @@
 //! deleted as soon as no checkpoint refers to it.
 //!
 //! A secure *erasure* is a removal that also destroys the message's bytes, which takes a rewrite
-//! and a checkpoint. Erasures are numbered, and each file knows the first erasure that it holds up.
+//! and a checkpoint. Erasures are numbered, and each file knows the first erasure whose message it
+//! may still hold. If the lowest such number is 5, erasures 1 to 4 are complete.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -48,7 +50,7 @@ pub(super) struct SegmentList {
     pub(super) usage: Usage,
     pub(super) last_seq: u64,
     pub(super) last_time: u64,
-    /// Disjoint and ascending.
+    /// The ranges of messages that were dropped as corrupt. They are disjoint and ascending.
     pub(super) lost: Vec<Lost>,
     /// Losses that the owner has not taken yet.
     pub(super) new_losses: Vec<Lost>,
@@ -65,7 +67,8 @@ pub(super) struct SegmentList {
     pub(super) obsolete: Vec<Obsolete>,
     /// Something changed since the last checkpoint that no log entry accounts for.
     pub(super) needs_checkpoint: bool,
-    /// This partition's share of [`Shared::checkpoint_debt`].
+    /// This partition's share of [`Shared::checkpoint_debt`]: bytes that bring the next checkpoint
+    /// forward as if the WAL had grown by them.
     pub(super) debt: u64,
     pub(super) is_destroyed: bool,
     pub(super) writer: Writer,

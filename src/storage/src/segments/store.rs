@@ -1,10 +1,11 @@
 //! What the segments of all partitions of a shard share: caches, memory budgets, and the scheduling
-//! of background work.
+//! of background work. A *partition* is one replica of a stream, and its *segments* are the files
+//! that hold its messages.
 //!
 //! A partition that has something to do, such as a write to start or a load to complete,
 //! *schedules* itself. The store polls only the scheduled partitions, so idle partitions cost
-//! nothing per turn. Only one compaction runs at a time, and the partitions that have asked for it
-//! take turns.
+//! nothing per turn of the event loop. Only one *compaction*, which rewrites segments without their
+//! removed messages, runs at a time, and the partitions that have asked for it take turns.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +37,7 @@ pub(crate) struct SegmentStore {
     compaction_permit: Rc<()>,
     /// Partitions take turns at compaction.
     last_compacted: PartitionId,
+    /// Reads all segments at a slow pace, to find corruption.
     scrubber: Scrubber,
 }
 
@@ -43,6 +45,7 @@ pub(super) struct Shared {
     pub(super) io: Io,
     pub(super) options: Options,
     pub(super) files: Arc<Files>,
+    /// A descriptor that a blocking read can use when the process has no other.
     pub(super) spare: Spare,
     pub(super) caches: RefCell<Caches>,
     pub(super) small_reads: Rc<SmallReads>,
@@ -54,6 +57,8 @@ pub(super) struct Shared {
     pub(super) loading_bytes: Cell<u64>,
     /// See [`SegmentStore::checkpoint_debt`].
     pub(super) checkpoint_debt: Cell<u64>,
+    /// Whether a large log entry may point to its messages in a segment, instead of copying them
+    /// into the WAL. That is called a *direct write*.
     pub(super) allows_direct_writes: Cell<bool>,
     /// The free space of the disk, as last measured.
     pub(super) free_bytes: Cell<u64>,
@@ -228,6 +233,7 @@ impl Shared {
         self.last_number.get()
     }
 
+    /// Keeps `next_number` from returning `number`, which an existing file has.
     pub(super) fn reserve_number(&self, number: u64) {
         self.last_number.update(|last| last.max(number));
     }

@@ -1,8 +1,8 @@
 //! Runs the shard's checkpoints, one at a time, by the protocol in [`crate::checkpoint`].
 //!
-//! A checkpoint saves the state of all changed partitions in the manifest, so that the WAL before
-//! it can be released. A shard can have thousands of partitions, so the work is split into phases,
-//! and each turn handles at most 128 partitions:
+//! A checkpoint saves the state of all changed partitions in the *manifest*, the file from which
+//! recovery starts, so that the WAL before it can be released. A shard can have thousands of
+//! partitions, so the work is split into phases, and each turn handles at most 128 partitions:
 //!
 //! 1. *Collecting*: each changed partition takes a *capture* of its state. A capture is ready when
 //!    its index has committed and is durable in the WAL, and the partition's segments are synced.
@@ -55,8 +55,10 @@ pub(super) struct Checkpointer {
 /// The state of the store, as far as it affects a checkpoint.
 #[derive(Clone, Copy)]
 pub(super) struct Conditions {
+    /// The disk is full.
     pub(super) is_full: bool,
-    /// The WAL may still hold a message whose erasure an earlier checkpoint has published.
+    /// The WAL may still hold a message whose secure erasure an earlier checkpoint has published. A
+    /// *scrub* must then replace the WAL's files and rewrite the manifest.
     pub(super) needs_scrub: bool,
     /// The store is shutting down, so no more entries will commit.
     pub(super) is_closing: bool,
@@ -64,6 +66,7 @@ pub(super) struct Conditions {
 
 /// The result of a checkpoint.
 pub(super) struct Report {
+    /// The transaction has reached the manifest, or there was nothing to write.
     pub(super) is_published: bool,
     /// The logs whose erasures the checkpoint has published, each with the number of its last
     /// erasure.
@@ -102,6 +105,7 @@ struct Assembly {
     first_needed: u64,
     updates: Vec<Update>,
     images: BTreeMap<PartitionId, SharedImage>,
+    /// The captured changes to the partitions' subject indexes.
     frozen: Vec<Frozen>,
     publication: Publication,
 }

@@ -1,9 +1,12 @@
-//! The part of a `Store` that needs a disk. A store with only volatile partitions does not have it.
+//! The part of a `Store` that needs a disk. A store whose partitions are all in memory does not
+//! have it.
 //!
-//! `Durable` owns what the shard's durable partitions share: the WAL, the segment caches, the
-//! subject database and the checkpointer. This file opens them, drives them once per turn, and sums
-//! up their state as the store's `Health`. The modules `schedule`, `erasure` and `rotation` add the
-//! methods for checkpoints, secure erasure and key rotation.
+//! `Durable` owns what the shard's durable partitions share: the WAL, the caches of their message
+//! files (*segments*), the database of their subject indexes, and the checkpointer, which saves
+//! their state in the *manifest* so that the WAL can be released. This file opens them, drives them
+//! once per turn of the event loop, and sums up their state as the store's `Health`. The modules
+//! `schedule`, `erasure` and `rotation` add the methods for checkpoints, secure erasure and key
+//! rotation.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -42,10 +45,13 @@ pub(super) struct Durable {
     pub(super) rotation: Rotation,
     pub(super) space: Space,
     pub(super) watchdog: Watchdog,
+    /// The durable partitions, each with its Raft log.
     pub(super) members: Members,
     /// Partitions that `take_ready` must report, but that have no background work to poll.
     pub(super) ready: BTreeSet<PartitionId>,
+    /// The corruption that recovery has found and survived.
     pub(super) damage: Vec<Error>,
+    /// The error after which nothing becomes durable any more, until a restart.
     pub(super) failure: Option<Error>,
 }
 

@@ -1,9 +1,10 @@
 //! Destroys erased messages and removed partitions in the files that a shard's partitions share.
 //!
-//! A secure erasure must leave no copy of the message on disk. Besides its segment, the message may
-//! be in the WAL and in an old transaction of the manifest. Once a checkpoint has published the
-//! erasure, a *scrub* rewrites the manifest, moves the WAL to new files and deletes the old files.
-//! The erasure is then complete.
+//! A secure erasure must leave no copy of the message on disk. Besides the partition's own files,
+//! the message may be in the WAL and in an old transaction of the *manifest*, the file to which
+//! checkpoints are appended. Once a checkpoint has *published* the erasure by writing the state
+//! without the message to the manifest, a *scrub* rewrites the manifest, moves the WAL to new files
+//! and deletes the old files. The erasure is then complete.
 //!
 //! A scrub costs all partitions their large, recycled WAL files, so scrubs are rate-limited, and
 //! erasures share them. For example, erasure 1 starts a scrub, and erasures 2 to 50 are published
@@ -40,10 +41,11 @@ pub(super) struct Erasures {
     waiting: Published,
     /// The removal of a partition was published after the last scrub began.
     has_removals: bool,
-    /// The next scrub waits until this WAL record is durable. Records up to it may be relocated
-    /// copies of an erased entry, and must not end up in the new files.
+    /// The next scrub waits until this WAL record is durable. Records up to it may be copies of an
+    /// erased entry, which were appended again to free an old WAL file. They must not end up in the
+    /// new files.
     last_record: u64,
-    /// The WAL's sealed bytes when the last scrub began.
+    /// The total size of the WAL's blocks when the last scrub began.
     sealed_bytes: u64,
     /// When the last scrub ended.
     ended_at: Option<Time>,

@@ -1,4 +1,6 @@
-//! A shard's store: its durable partitions, and the WAL and checkpoints that they share.
+//! A shard's store: its durable partitions, and the WAL and checkpoints that they share. A
+//! *partition* is one replica of a stream, and is either *durable*, on disk, or *volatile*, in
+//! memory only.
 //!
 //! This file is the interface for the *host*, the shard that owns the store. The store does no I/O
 //! while it runs. It queues file operations, which the host submits to the ring, and the host hands
@@ -80,10 +82,11 @@ pub struct Stats {
     pub free_bytes: u64,
     /// The memory of the caches of segment data.
     pub segment_cache_bytes: u64,
-    /// The bytes that the scrubber has verified.
+    /// The bytes that the background check for corruption has verified.
     pub scrubbed_bytes: u64,
 }
 
+/// A durable partition and its Raft log.
 #[derive(Clone)]
 struct Member {
     partition: Partition,

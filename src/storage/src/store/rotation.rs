@@ -1,7 +1,8 @@
 //! Detects when a previous encryption key is no longer needed.
 //!
-//! After a change of key, other modules rewrite the WAL, the subject index and the segments in the
-//! background. This module only watches them. When no file in use has the old key, the manifest may
+//! After a change of key, other modules rewrite the WAL, the subject index and the *segments*,
+//! which are the files of messages, in the background. This module only watches them. When no file
+//! in use has the old key, the last checkpoint in the *manifest*, from which recovery starts, may
 //! still name the files that were replaced, and a crash would bring those back. So the rotation is
 //! done only after one more complete checkpoint.
 
@@ -44,6 +45,9 @@ impl Durable {
         }
     }
 
+    /// Whether a file in use may lack the current key. The WAL counts as long as a *scrub* is
+    /// replacing its files. Only a checkpoint rewrites the subject index, so this also requests a
+    /// checkpoint if the index needs one.
     pub(super) fn has_outdated_files(&self) -> bool {
         if self.subjects.is_outdated() && !self.checkpointer.is_running() {
             self.wal.set_checkpoint_requested(true);

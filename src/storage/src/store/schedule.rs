@@ -1,6 +1,7 @@
 //! Decides when to start a checkpoint, and tidies up the WAL afterwards.
 //!
-//! Checkpoints bound the size of the WAL, and with it the time that recovery takes. With the
+//! A checkpoint saves the state of the shard's partitions, so that recovery no longer needs their
+//! earlier WAL entries. That bounds the size of the WAL, and the time that recovery takes. With the
 //! default options, a checkpoint starts:
 //!
 //! - under load, after 64 MiB of WAL growth, or earlier if the WAL's blocks are small;
@@ -12,6 +13,9 @@
 //! released. A partition without a quorum has entries that no checkpoint can cover, and 1 KiB of
 //! those could keep gigabytes of later files alive. *Relocation* then appends those entries to the
 //! WAL again, and the next checkpoint releases the old files.
+//!
+//! A secure *erasure* must destroy a message's copies in the WAL too. It needs a checkpoint, and
+//! then a *scrub*, which moves the WAL to new files and deletes the old files.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -43,6 +47,7 @@ pub(super) struct Schedule {
     began: Counters,
     /// When we first saw a change that no checkpoint covers.
     changed_at: Option<Time>,
+    /// No checkpoint starts before this time, because the last checkpoint left work undone.
     not_before: Option<Time>,
     /// When the last checkpoint ended.
     ended_at: Option<Time>,
@@ -71,6 +76,8 @@ struct Counters {
     partitions: u64,
 }
 
+/// How long ago a partition last wrote to the WAL: less than the idle timeout, less than
+/// `LONG_IDLE` timeouts, or longer.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Idleness {
     #[default]
@@ -82,9 +89,11 @@ enum Idleness {
 struct Relocation {
     /// Logs, and the index at which each continues.
     logs: VecDeque<(Log, u64)>,
+    /// Entries whose WAL records have a lower number are appended again.
     before: u64,
     /// The first log waits for a read.
     is_blocked: bool,
+    /// The relocation is complete when this WAL record is durable.
     last_record: u64,
     /// A checkpoint must follow as soon as the relocation is durable.
     is_urgent: bool,

@@ -33,7 +33,9 @@ pub(super) struct Space {
     pub(super) free: u64,
     appended: u64,
     probed_at: Time,
+    /// The running probe, which yields the new `free` and `has_reserve`.
     probe: Option<Task<(u64, bool)>>,
+    /// The reserve file exists.
     has_reserve: bool,
     /// A write failed for lack of space since the last probe began.
     is_exhausted: bool,

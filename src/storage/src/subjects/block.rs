@@ -23,8 +23,10 @@ use super::postings::{parse_len, partition_point};
 
 #[derive(Debug)]
 pub(super) struct Block {
+    /// The inclusive lower bound of the block's subjects.
     pub(super) low: Key,
     bytes: Box<[u8]>,
+    /// Where the upper bound is in `bytes`.
     high: Range<usize>,
     /// The offset of the restart points.
     restarts: usize,
@@ -81,6 +83,7 @@ impl Block {
         &self.bytes
     }
 
+    /// The exclusive upper bound; `None` in the last block.
     pub(super) fn high(&self) -> Option<&[u8]> {
         (!self.high.is_empty()).then(|| &self.bytes[self.high.clone()])
     }

@@ -1,6 +1,10 @@
 //! The shard's redb database of subjects, as a series of immutable snapshots. Everything here
 //! blocks.
 //!
+//! The database maps each subject of each partition to the sequences of its messages. It changes
+//! only in checkpoints, and each checkpoint stores its `Root` in the *manifest*, the file from
+//! which recovery starts.
+//!
 //! The shard must be able to read the last checkpoint while a worker writes the next one, and that
 //! write can fail, for example on a full disk. A redb instance is unusable after a failed commit.
 //! So each `Transaction` opens a new redb instance at its parent's root. If the commit succeeds,
@@ -50,8 +54,9 @@ pub(super) struct Root {
     pub(super) generation: u64,
     /// The size of the rows that no record refers to.
     pub(super) garbage_bytes: u64,
-    /// The number of commits since an erased subject was removed, including the commit that removed
-    /// it. The file may still hold that subject in a free page. 0 if there is no such subject.
+    /// The number of commits since a secure erasure took a subject out of the index, including that
+    /// commit. The file may still hold the subject's name in a free page. 0 if there is no such
+    /// subject.
     pub(super) erasure_age: u64,
     len: u64,
     header: Vec<u8>,

@@ -1,5 +1,8 @@
 //! The changes that one layer of a subject index holds in memory: for each subject, a `Delta` with
 //! the sequences that were added and removed.
+//!
+//! A subject index maps each subject to the sequences of its messages. It is on disk as of the last
+//! checkpoint, and later changes collect in *layers* on top of that.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map;
@@ -25,6 +28,7 @@ pub(super) struct Deltas {
     by_hash: HashTable<(u32, u32)>,
     in_order: BTreeMap<Key, u32>,
     hasher: FixedState,
+    /// The sizes of the added messages, with which they can later be removed without being read.
     pub(super) footprints: Footprints,
 }
 

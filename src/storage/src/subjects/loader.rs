@@ -1,5 +1,8 @@
 //! Reads rows of the subject database without blocking the shard.
 //!
+//! The database maps subjects to the sequences of their messages. A row is either a *block* of
+//! subjects, or a *page* with sequences of one large subject.
+//!
 //! A row that is cached is returned at once. Otherwise the loader queues a request and returns
 //! `Pending`. A job on a worker thread reads the requested rows, and its completion puts them into
 //! the cache and wakes the partitions, which repeat their reads. Inside `blocking`, the shard reads
@@ -52,8 +55,8 @@ pub(super) struct Loader {
     last_version: Cell<Version>,
 }
 
-/// Identifies the rows of one partition as of its last checkpoint: `generation` in the database,
-/// and `version` in the cache.
+/// Identifies the rows of one partition as of its last checkpoint: `generation` is their key prefix
+/// in the database, and `version` their key prefix in the cache.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Source {
     pub(super) partition: PartitionId,
@@ -105,6 +108,7 @@ impl Loader {
         })
     }
 
+    /// Gives a partition's rows a new version in the cache, so that no row from before matches.
     pub(super) fn register(&self, partition: PartitionId, generation: u64) -> Source {
         self.last_version.update(|version| version + 1);
         self.cache.borrow_mut().register(self.last_version.get());

@@ -19,7 +19,8 @@ use super::footprints::Footprints;
 use super::overlay::Delta;
 use super::postings::{Packed, Postings};
 
-/// The rows of one partition in a transaction. It keeps the record's counters up to date.
+/// The rows of one partition in a transaction. It keeps the partition's counts of subjects and
+/// bytes in `record` up to date.
 pub(super) struct Rows<'a, 't> {
     pub(super) table: &'a mut Table<'t, Bytes, Bytes>,
     pub(super) record: &'a mut Record,
@@ -37,7 +38,8 @@ struct List {
 
 /// The most sequences in a tail. A subject with few new messages therefore rewrites a page only now
 /// and then. 64 is also the longest history of a key-value bucket, so a key never has pages. That
-/// matters because only a list without pages stores footprints.
+/// matters because only a list without pages stores *footprints*: the sizes of its messages, with
+/// which they can be removed without being read.
 const TAIL_MAX: usize = 64;
 /// A page with fewer sequences is merged with a changed neighbour.
 const PAGE_LEN_MIN: usize = 256;
@@ -45,6 +47,7 @@ const PAGE_LEN_MIN: usize = 256;
 const PAGE_LEN_OPEN: u64 = 1024;
 
 impl Rows<'_, '_> {
+    /// Applies `deltas`, which has the sequences that were added to and removed from each subject.
     pub(super) fn merge(&mut self, deltas: &Deltas) -> RedbResult<()> {
         let mut changes = deltas.iter_from(&[]).filter(|(_, delta)| !delta.is_empty()).peekable();
         let Some((first, _)) = changes.peek() else { return Ok(()) };

@@ -1,9 +1,10 @@
 //! The overlay: the changes to a durable subject index since its last checkpoint, kept in memory.
 //!
-//! The overlay is a stack of *layers* on top of the database. A layer has a `Delta` for each
-//! subject that it changes, and only the top layer is ever written to. A checkpoint freezes the top
-//! layer and shares it with a worker thread, which merges it into the database. If the checkpoint
-//! is abandoned, the frozen layer stays in the stack, and the next checkpoint writes it.
+//! The index maps each subject to the sequences of its messages. The overlay is a stack of *layers*
+//! on top of the database. A layer has a `Delta` for each subject that it changes, and only the top
+//! layer is ever written to. A checkpoint freezes the top layer and shares it with a worker thread,
+//! which merges it into the database. If the checkpoint is abandoned, the frozen layer stays in the
+//! stack, and the next checkpoint writes it.
 //!
 //! A layer also tracks how it changes the number of subjects. Adding sequence 12 to `foo` creates a
 //! subject only if the lower layers and the database have no sequence for `foo`. A write never
@@ -55,7 +56,8 @@ pub(super) struct Layer<D> {
     /// them but `Delta::below` could not be set. Changing the layer again would make the count
     /// wrong.
     pub(super) is_counted_apart: bool,
-    /// The subjects from which a message was erased.
+    /// The subjects from which a message was securely erased. If such a subject has no other
+    /// message, its name must be destroyed in the database's file too.
     pub(super) erased: Vec<Key>,
     pub(super) charge: Charge,
 }
@@ -175,6 +177,7 @@ impl Layer<Deltas> {
         Some(slot)
     }
 
+    /// Keeps the size of a new message, so that it can later be removed without being read.
     pub(super) fn note_footprint(&mut self, seq: u64, footprint: Footprint) {
         let footprints = &mut self.deltas.footprints;
         let bytes_before = footprints.heap_bytes();

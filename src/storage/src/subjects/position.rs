@@ -1,4 +1,8 @@
-//! Remembers where the most recently used subject is in each layer of an index.
+//! Remembers where the most recently used subject is in each layer of a subject index.
+//!
+//! The index has *layers* of recent changes in memory, in which a subject has a *slot*. Below them
+//! is a database, whose rows are *blocks* of subjects, each subject with the *posting list* of its
+//! sequences.
 //!
 //! A key-value put checks its subject, adds a sequence, checks the limit and removes a sequence.
 //! Only the first of these steps searches. The others go straight to the entries that it found.
@@ -21,7 +25,8 @@ use crate::types::Pending;
 #[derive(Default)]
 pub(super) struct Position {
     subject: Vec<u8>,
-    /// The subject's slot in the layers that have been searched so far, newest first.
+    /// The subject's slot in the layers that have been searched so far, newest first. `None` for a
+    /// layer that has no change to the subject.
     slots: Vec<Option<usize>>,
     /// The block that covers the subject, and the place of its posting list. The reference is weak,
     /// or every partition would keep one block in memory beyond the cache's budget.

@@ -13,8 +13,9 @@
 //! starts at 1, and a page of 800 that starts at 5000.
 //!
 //! A list without pages may instead have a varint for each sequence: the message's packed
-//! footprint, or 0 if that is unknown. The 0 before the footprints distinguishes them from
-//! `firsts`, which begins with a length of at least 1.
+//! *footprint*, or 0 if that is unknown. A footprint is the body's length and whether it has
+//! headers, which is enough to remove the message without reading it. The 0 before the footprints
+//! distinguishes them from `firsts`, which begins with a length of at least 1.
 
 use ringmesh_base::varint;
 

@@ -1,8 +1,8 @@
 //! Reads of a durable subject index: lookups, ordered scans and the number of subjects.
 //!
-//! The index is a stack. At the bottom are the database's rows as of the last checkpoint, called
-//! the *base*. Above them are *layers* of changes in memory. A read returns `Pending` if it needs a
-//! row that is not cached.
+//! The index maps each subject to the sequences of its messages, and is a stack. At the bottom are
+//! the database's rows as of the last checkpoint, called the *base*. Above them are *layers* of
+//! changes in memory. A read returns `Pending` if it needs a row that is not cached.
 //!
 //! - A lookup collects the subject's changes from the newest layer down, and applies them to the
 //!   subject's sequences in the base.
@@ -36,8 +36,9 @@ pub(super) struct Stack<'a> {
     pub(super) loader: &'a Rc<Loader>,
     /// `None` if no rows on disk are visible.
     pub(super) source: Option<Source>,
-    /// Oldest first.
+    /// The layers that a checkpoint has taken and that no longer change, oldest first.
     pub(super) frozen: &'a [FrozenLayer],
+    /// The layer that takes new changes. `None` if the read is to see only the layers below it.
     pub(super) top: Option<&'a Deltas>,
 }
 
@@ -54,8 +55,11 @@ struct Scan<'a> {
 
 /// Why a scan leaves a block.
 enum Exit {
+    /// The block has no more subjects, and the scan continues with the next block.
     End,
+    /// The scan jumps ahead to its `position`.
     Seek,
+    /// The visitor has ended the scan, or this was the last block.
     Stop,
 }
 
@@ -75,6 +79,7 @@ const COUNT_ATTEMPTS_MAX: u32 = 4;
 const COUNTED_BLOCKING_MAX: usize = 32;
 
 impl<'a> Stack<'a> {
+    /// The stack of the base and `frozen`. A layer that clears the index hides everything below it.
     pub(super) fn below(
         loader: &'a Rc<Loader>,
         source: Option<Source>,
@@ -256,6 +261,8 @@ impl Layers {
         self.frozen.get_mut(layer).map_or(&mut self.top.uncounted, |frozen| &mut frozen.uncounted)
     }
 
+    /// Adds a blindly changed subject to the count of `layer`, now that we know that it has `below`
+    /// sequences in the lower layers and the base.
     fn resolve(&mut self, layer: usize, subject: &[u8], below: u64) {
         let (deltas, net_subjects) = match self.frozen.get_mut(layer) {
             None => (&mut self.top.deltas, &mut self.top.net_subjects),

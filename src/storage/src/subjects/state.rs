@@ -1,5 +1,5 @@
 //! The layers of one partition's durable subject index, and how checkpoints and rollbacks move
-//! them.
+//! them. The index maps each subject to the sequences of its messages.
 //!
 //! ```text
 //! top       changes since the last freeze; the only layer that is written to
@@ -37,7 +37,7 @@ use crate::types::{Footprint, PartitionId};
 /// A partition's index: the last checkpoint, and the layers of changes on top of it.
 pub(super) struct Layers {
     pub(super) loader: Rc<Loader>,
-    /// The size of all overlays of the shard.
+    /// The memory of the top and frozen layers of all indexes of the shard.
     pub(super) overlay_bytes: Rc<Cell<usize>>,
     /// The seed of the hash tables. It is random because tenants choose the subjects, and could
     /// otherwise cause collisions.
@@ -47,6 +47,7 @@ pub(super) struct Layers {
     epoch: u64,
     /// The last checkpoint.
     pub(super) base: Record,
+    /// Identifies the base's rows in the database and in its cache.
     pub(super) source: Source,
     /// Oldest first.
     pub(super) frozen: Vec<FrozenLayer>,
@@ -56,6 +57,8 @@ pub(super) struct Layers {
     pub(super) position: RefCell<Position>,
     /// Which messages the index has. Never `Unknown`.
     pub(super) coverage: Coverage,
+    /// A search of all subjects for the sequences of messages that were lost to corruption. While
+    /// it runs, changes queue up behind it.
     pub(super) sweep: Option<Sweep>,
     /// Ranges of subjects in which a scan found that all messages have been removed. The retry of a
     /// pending scan skips them, so that it makes progress.
@@ -112,6 +115,7 @@ impl Layers {
         state
     }
 
+    /// False if the shard has discarded the database as unreadable since the last `refresh`.
     pub(super) fn is_current(&self) -> bool {
         self.epoch == self.loader.epoch.get()
     }
@@ -142,6 +146,7 @@ impl Layers {
         Stack::below(&self.loader, source, &self.frozen[..layer])
     }
 
+    /// Adds or removes a sequence, unless a rebuild has yet to reach it or a sweep defers it.
     pub(super) fn change(&mut self, change: Change, subject: &[u8], seq: u64) {
         if matches!(self.coverage, Coverage::Below(end) if seq >= end) {
             return;

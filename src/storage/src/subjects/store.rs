@@ -1,5 +1,6 @@
 //! What the subject indexes of a shard share: one database, one cache, and one memory budget for
-//! their *overlays*, which hold the changes since the last checkpoint.
+//! their *overlays*, which hold the changes since the last checkpoint. Each partition has an index,
+//! which maps its subjects to the sequences of their messages.
 //!
 //! All indexes take part in the shard's checkpoint together:
 //!
@@ -52,11 +53,13 @@ struct Shared {
     in_flight: RefCell<Option<InFlight>>,
     /// See [`SubjectStore::request_copy`].
     is_copy_requested: Cell<bool>,
+    /// The database could not be opened at startup.
     was_unreadable: bool,
 }
 
 /// The checkpoint that was begun last.
 struct InFlight {
+    /// How often the database had been discarded as unreadable when the checkpoint began.
     epoch: u64,
     frozen: Vec<Frozen>,
     unclaimed: BTreeSet<u64>,
@@ -145,8 +148,8 @@ impl SubjectStore {
     }
 
     /// Asks for the live rows to be copied to a new file. After a partition is removed, its
-    /// subjects are still readable in dead rows and free pages. The copy is scheduled as it is for
-    /// an erased subject.
+    /// subjects are still readable in dead rows and free pages. The larger the database, the more
+    /// checkpoints may pass before the copy.
     pub(crate) fn request_copy(&self) {
         self.0.is_copy_requested.set(true);
     }
@@ -248,6 +251,8 @@ impl SubjectStore {
         self.0.random.borrow_mut().u64(..)
     }
 
+    /// Called when a partition's index is no longer used, so that the next checkpoint drops its
+    /// rows.
     pub(super) fn release(&self, partition: PartitionId) {
         self.0.unclaimed.borrow_mut().insert(partition.0);
     }

@@ -1,7 +1,8 @@
 //! Writes a checkpoint's changes to the subject database. This runs on a worker thread.
 //!
-//! Normally the changes are merged into the existing file. Everything else is done by one other
-//! mechanism, which copies the live rows to a new file and abandons the old file. A copy:
+//! The database maps the subjects of each partition to the sequences of their messages. Normally
+//! the changes are merged into its existing file. From time to time, the writer also copies the
+//! live rows to a new file, and abandons the old file. A copy:
 //!
 //! - drops the rows of partitions that were cleared or removed, and so returns their space;
 //! - encrypts the rows with the current key, after a key rotation;
@@ -44,16 +45,21 @@ pub(crate) struct Writer {
 /// The changes to one partition.
 pub(super) struct Update {
     pub(super) partition: u64,
+    /// A random number that the partition's own checkpoint stores too. After a restart, equal
+    /// stamps show that the two belong together.
     pub(super) stamp: u64,
+    /// Whether the index has all messages, or how far its rebuild has come.
     pub(super) coverage: Coverage,
+    /// The partition's existing rows are dropped before the layers are applied.
     pub(super) clears: bool,
-    /// Oldest first.
+    /// The added and removed sequences of each subject, in layers with the oldest first.
     pub(super) layers: Vec<Arc<Deltas>>,
+    /// The subjects from which a message was securely erased.
     pub(super) erased: Vec<Key>,
 }
 
-/// The output of a checkpoint's job. It is durable, but has no effect until the manifest has its
-/// root.
+/// The output of a checkpoint's job. It is durable, but has no effect until its root is in the
+/// *manifest*, the file from which recovery starts.
 pub(crate) struct Written {
     root: Vec<u8>,
     pub(super) snapshot: Option<Arc<Snapshot>>,

@@ -1,10 +1,11 @@
 //! The format of WAL blocks.
 //!
-//! A block is one frame, padded with zeros to whole pages of [`sectors`]. Its payload is a
-//! [`BlockHeader`] and a series of *parts*, each a [`PartHeader`] and data. A part carries a
-//! *record*, which is one write of one partition, such as a log entry. A record that does not fit
-//! is split into several parts, and continues in the next block. Headers are encoded with
-//! `postcard`.
+//! A *block* is one write to the WAL, which all partitions of a shard share. It consists of one
+//! *frame*, the checksummed and optionally encrypted unit of all storage files, padded with zeros
+//! to whole pages of [`sectors`]. Its payload is a [`BlockHeader`] and a series of *parts*, each a
+//! [`PartHeader`] and data. A part carries a *record*, which is one write of one partition, such as
+//! a log entry. A record that does not fit is split into several parts, and continues in the next
+//! block. Headers are encoded with `postcard`.
 
 use bytes::Bytes;
 use ringmesh_ring::file::PAGE;
@@ -107,6 +108,7 @@ pub(super) fn claimed_len(bytes: &[u8]) -> Option<usize> {
 /// Joins the parts of consecutive blocks into records.
 #[derive(Default)]
 pub(super) struct Assembler {
+    /// The number and the data so far of a record that continues in the next block.
     partial: Option<(u64, Vec<u8>)>,
 }
 

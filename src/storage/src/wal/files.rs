@@ -1,5 +1,12 @@
 //! The files of a WAL: their preparation, rotation and recycling.
 //!
+//! The WAL writes *blocks* into preallocated files. Worker threads prepare the next files ahead of
+//! time, so that an append does not wait for an allocation. Files grow during a burst of writes,
+//! and once a checkpoint has made a file obsolete, it is recycled under a new number.
+//!
+//! A recycled file still holds old messages. A *renewal*, which a secure erasure needs, therefore
+//! moves on to fresh files, and lets all earlier files be deleted.
+//!
 //! A file gets its numbered name only once it is allocated and has a durable header, so a missing
 //! or short file is always damage. The checksums of its blocks cover its number, which invalidates
 //! the old blocks of a recycled file.
@@ -60,6 +67,7 @@ pub(super) struct Files {
     access: Access,
     /// Files that may be read. The last is being written.
     used: VecDeque<WalFile>,
+    /// Files that are prepared, and that the writer has not reached yet.
     ready: VecDeque<WalFile>,
     /// Obsolete files to recycle.
     pool: Vec<WalFile>,
@@ -67,7 +75,8 @@ pub(super) struct Files {
     removing: VecDeque<Task<()>>,
     /// The last number that is durably in use.
     pub(super) last_number: u64,
-    /// Files below this number take no more blocks and are not recycled.
+    /// The first file of the last renewal. Files below this number take no more blocks and are not
+    /// recycled.
     pub(super) boundary: u64,
     size: u64,
     size_min: u64,
@@ -82,7 +91,7 @@ pub(super) struct Files {
     rotated_at: Time,
     /// The bytes of the files that were filled since the last renewal.
     filled_bytes: u64,
-    /// Set while the disk is full.
+    /// When to try again to prepare a file, after the last attempt failed, usually on a full disk.
     pub(super) retry_at: Option<Time>,
 }
 

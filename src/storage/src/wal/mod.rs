@@ -55,10 +55,12 @@ struct Shared {
     /// The partitions that the next checkpoint must look at.
     active: RefCell<BTreeSet<PartitionId>>,
     is_checkpoint_requested: Cell<bool>,
+    /// A secure erasure needs a checkpoint. Unlike a requested checkpoint, this is rate-limited.
     is_erasure_waiting: Cell<bool>,
     /// Counts changes to partitions and their logs.
     changes: Cell<u64>,
-    /// The bytes that partitions have appended, without relocation.
+    /// The bytes that partitions have appended. Old entries that were appended again, to free their
+    /// files, do not count.
     appended_bytes: Cell<u64>,
 }
 
@@ -154,6 +156,8 @@ impl Wal {
         self.0.writer.borrow().progress
     }
 
+    /// Syncs the last records, and then writes an empty block that says that they are durable.
+    /// Recovery can then tell their corruption from a torn write.
     pub(crate) fn confirm(&self) {
         self.0.writer.borrow_mut().confirm();
     }
@@ -171,6 +175,7 @@ impl Wal {
         self.0.writer.borrow().is_flushed()
     }
 
+    /// Stops writing until a restart.
     pub(crate) fn fail(&self) {
         self.0.writer.borrow_mut().fail();
     }

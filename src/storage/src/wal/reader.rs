@@ -1,7 +1,9 @@
 //! Reads records back from the WAL, for log entries that are no longer cached.
 //!
-//! The shard builds a `ReadPlan`, which lists the blocks that hold the records. The plan does not
-//! refer to the WAL's state, so a worker thread can run it.
+//! A *record* is one numbered write of a partition, such as a log entry. The WAL packs records into
+//! checksummed *blocks*, and a large record spans several. The shard builds a `ReadPlan`, which
+//! lists the blocks that hold the records. The plan does not refer to the WAL's state, so a worker
+//! thread can run it.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +23,7 @@ const READ_BYTES_MAX: usize = 4 << 20;
 #[derive(Default)]
 pub(super) struct ReadPlan {
     records: Vec<u64>,
-    /// By block number.
+    /// The file, position and length of each block, by block number.
     blocks: BTreeMap<u64, (File, Place, usize)>,
     bytes: usize,
 }

@@ -58,7 +58,9 @@ pub(super) struct Scanner<'a> {
     pub(super) blocks: VecDeque<BlockLocation>,
     /// The last block that a later one confirms as durable.
     pub(super) confirmed: u64,
+    /// The highest file number that a block's header says existed.
     pub(super) last_file: u64,
+    /// Some block does not have the current encryption key.
     pub(super) is_outdated: bool,
     /// Valid blocks that do not continue the chain.
     orphans: Vec<(Block, Vec<u8>)>,

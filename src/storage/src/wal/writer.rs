@@ -1,4 +1,5 @@
-//! Group commit: the WAL's records are queued during a turn, and written as blocks at its end.
+//! Group commit: the WAL's *records*, such as the log entries of partitions, are queued during a
+//! turn of the event loop. At its end they are packed into checksummed *blocks*, one per write.
 //!
 //! At most two blocks are in flight. With a lone publisher there is always room, so its record is
 //! written at once. Under load, both writes are still in flight when a turn ends, and the records
@@ -93,7 +94,9 @@ pub struct WriteStats {
 pub(super) struct Writer {
     io: Io,
     pub(super) files: Files,
+    /// Adds the checksum to each block, and encrypts it if there is a key.
     sealer: Sealer,
+    /// Random for each start, so that no block has the checksum of a torn block that it replaces.
     session: u32,
     block_bytes: usize,
     queue: VecDeque<Record>,
@@ -116,8 +119,11 @@ pub(super) struct Writer {
     durable_block: u64,
     pub(super) cursor: Cursor,
     pub(super) blocks: VecDeque<BlockLocation>,
+    /// The total size of all blocks that were replayed or written since the WAL was opened.
     pub(super) sealed_bytes: u64,
     blocks_in_file: u64,
+    /// The partitions with records in the last block, for the next block's header. `None` if they
+    /// are unknown or too many to list.
     previous_partitions: Option<Vec<PartitionId>>,
     in_flight: VecDeque<Write>,
     /// The last block has records, and no later block says yet that it is durable.

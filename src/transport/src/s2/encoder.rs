@@ -1,5 +1,8 @@
-//! S2 stream encoding. Each flush is a stream identifier followed by chunks.
+//! Compresses the output of a connection in S2, the extension of Snappy that NATS servers use
+//! between each other.
 //!
+//! Each *flush*, the bytes that a connection sends at one time, becomes a complete S2 stream: a
+//! stream identifier, and then a checksummed *chunk* for each *block* of up to 1 MiB of input.
 //! Tables and buffers are reused but carry no stream state between flushes, so one encoder serves
 //! any number of connections.
 

@@ -38,9 +38,10 @@ impl Chain {
 
     /// Checks the chain at `now`, in Unix seconds.
     ///
-    /// # Errors If a certificate is malformed, or the leaf or its issuer is outside its validity
-    /// period. The dates of certificates further up are not checked, because peers can find another
-    /// path to a root.
+    /// # Errors
+    /// If a certificate is malformed, or the leaf or its issuer is outside its validity period. The
+    /// dates of certificates further up are not checked, because peers can find another path to a
+    /// root.
     pub fn check(&self, now: i64) -> Result<(), ChainError> {
         let mut chain = Vec::new();
         for (number, der) in (1..).zip(&self.0) {

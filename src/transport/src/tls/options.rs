@@ -169,6 +169,8 @@ impl TlsOptions {
         Ok(CertifiedKey::new(chain, checked.map_err(|error| self.bad_pair(&error))?.key))
     }
 
+    /// Loads the trusted CAs in two forms: as roots at which a certification path may end, and as
+    /// *anchors*, which a peer may present as its own certificate.
     fn roots(&self) -> Result<(Roots, Anchors), TlsFileError> {
         let mut roots = Roots::empty();
         let mut anchors = Anchors::default();

@@ -1,8 +1,9 @@
 //! A partition's log during checkpoints, and the operations that complete only with a checkpoint.
 //!
 //! A checkpoint first *captures* the partition's state at some index. Once that index has committed
-//! and is durable in the log, the store *publishes* the capture by writing it to the manifest.
-//! Recovery then no longer needs the WAL records of the entries up to that index.
+//! and is durable in the log, the store *publishes* the capture by writing it to the *manifest*,
+//! the file from which recovery starts. Recovery then no longer needs the WAL records of the
+//! entries up to that index.
 //!
 //! Three operations wait for a publication:
 //!
@@ -35,7 +36,9 @@ pub(crate) struct LogState {
     pub(crate) since: u64,
     /// The last record that `hard_state` reflects.
     pub(crate) last_record: u64,
+    /// Corruption of the WAL may have taken records of this log that were durable.
     pub(crate) is_damaged: bool,
+    /// An upper bound on the messages in those records. Their sequences must not be used again.
     pub(crate) sequences_at_risk: u64,
     /// While the log is damaged: the highest term and index in the WAL, including those after a
     /// gap.
@@ -64,6 +67,7 @@ pub(super) struct Reset {
 pub(super) enum CaptureState {
     #[default]
     None,
+    /// The store has the capture, and waits until it may publish it.
     Held,
     Writing {
         /// The mark of the reset that the capture publishes, if any.

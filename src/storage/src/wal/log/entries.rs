@@ -36,6 +36,7 @@ pub(in crate::wal) struct Slot {
     pub(super) term: u64,
     pub(super) hash: u64,
     pub(super) record: u64,
+    /// `None` if the data was evicted, and must be read back from the WAL.
     data: Option<Bytes>,
     len: u32,
     kind: u8,
@@ -112,6 +113,7 @@ impl Log {
         Ok(entries.last().map(|last| last.index + 1))
     }
 
+    /// Adds an entry to the shard's eviction queue, and counts it against the cache's budget.
     pub(super) fn enroll(&self, index: u64, slot: &mut Slot) {
         let wal = &self.0.wal.0;
         let bytes = slot.len() + OVERHEAD_BYTES;
@@ -168,6 +170,8 @@ impl Log {
         }
     }
 
+    /// Puts the data that was read back into its slots. If an entry is unreadable and no checkpoint
+    /// covers it, the WAL fails.
     fn install(
         &self,
         state: &mut LogTail,
@@ -243,6 +247,7 @@ impl Slot {
         self.len as u64
     }
 
+    /// The WAL record that would append this entry again. `None` if its data is not in memory.
     pub(in crate::wal) fn relocated(&self, index: u64) -> Option<(Kind, Bytes)> {
         Some((
             Kind::Relocated { index, term: self.term, kind: self.kind, hash: self.hash },

@@ -153,6 +153,7 @@ pub(super) struct Checker {
     /// The role of the peers.
     pub(super) role: Role,
     pub(super) roots: Roots,
+    /// The certificates in `ca_file`, which a peer may present as its own certificate.
     pub(super) anchors: Anchors,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
