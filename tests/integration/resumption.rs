@@ -204,7 +204,7 @@ fn a_link_that_is_away_refuses_requests_and_keeps_messages() {
 fn a_killed_leaf_node_disconnects_and_holds_up_no_import_or_consumer() {
     let hub = Broker::sharded(&format!(
         r#"{WINDOW}leafnodes {{ listen: {{leaf}} }}
-           jetstream {{ store_dir: {{dir}} }}
+           jetstream {{ store_dir: {{dir}}, domain: hub }}
            system_account: SYS
            accounts {{
              SYS {{ users: [{{ user: sys, password: pw }}] }}
@@ -227,7 +227,7 @@ fn a_killed_leaf_node_disconnects_and_holds_up_no_import_or_consumer() {
     worker.subscribe("pulled");
     await_interest(&mut owner, &mut worker);
     await_interest(&mut worker, &mut owner);
-    worker.publish_with_reply("$JS.API.CONSUMER.MSG.NEXT.S.C", "pulled", "10");
+    worker.publish_with_reply("$JS.hub.API.CONSUMER.MSG.NEXT.S.C", "pulled", "10");
     eventually("the pull", || {
         owner.request("$JS.API.CONSUMER.INFO.S.C", "").json()["num_waiting"] == 1
     });
