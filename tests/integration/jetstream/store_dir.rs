@@ -48,3 +48,17 @@ fn a_store_of_nats_server_is_found_before_and_after_its_import() {
         assert_eq!(append(Kind::DEFAULT, &dir.path().join("jetstream")), 3);
     }
 }
+
+#[cfg(feature = "migrate")]
+#[test]
+fn files_that_contain_their_imported_store_are_not_imported_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let inner = dir.path().join("jetstream");
+    assert_eq!(append(Kind::NatsServer, dir.path()), 1);
+    assert_eq!(append(Kind::DEFAULT, &inner), 2);
+    start(Kind::DEFAULT, &inner).await_log("its accounts, but not jetstream-ringmesh,");
+    let args = ["-js", "-sd", dir.path().to_str().unwrap()];
+    let log = Broker::try_with_args(Kind::DEFAULT, "", &args).err().unwrap();
+    assert!(log.contains("have been imported before"), "{log}");
+    assert_eq!(append(Kind::DEFAULT, &inner), 3);
+}

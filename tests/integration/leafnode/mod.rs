@@ -582,6 +582,18 @@ fn reconnecting_server_replaces_its_old_connection(kind: Kind) {
     second.drain();
 }
 
+/// After a NAT has dropped the old connection, only the leaf node knows that it is gone.
+#[test]
+fn an_unnamed_leaf_node_that_reconnects_is_not_sent_its_own_interest() {
+    let hub = Hub::start(Kind::SHARDED, "", "");
+    let connect = |account| hub.raw(&format!(r#","name":"NX","remote_account":"{account}""#));
+    let mut old = connect("L");
+    old.send("LS+ $LDS.own\r\n");
+    connect("OTHER").await_text("LS+ $LDS.own\r\n");
+    let received = connect("L").drain();
+    assert!(!received.contains("$LDS.own"), "{received}");
+}
+
 fn loops_are_noticed(kind: Kind) {
     let hub = Hub::start(kind, "", "");
     let mut raw = hub.raw(r#","name":"N","cluster":"N""#);

@@ -171,7 +171,7 @@ impl Inbound {
         admit(&leaf.connect, view, out)?;
         self.phase = Phase::Joined;
         set_jetstream_scope(leaf, view);
-        let origin = view.origin(&leaf.connect.cluster, cid);
+        let origin = view.origin(&origin_name(&leaf.connect), cid);
         let supports_trace_only = leaf.connect.protocol >= MESSAGE_TRACES;
         out.push(Action::Join {
             origin: (!leaf.connect.is_hub).then_some(origin),
@@ -187,6 +187,20 @@ impl Inbound {
         }
         out.push(Action::Advertise);
         Ok(())
+    }
+}
+
+/// The name under which a leaf node's interest is kept apart; empty if CONNECT gives none.
+///
+/// A nats-server without a `server_name` names no cluster, so its id and its account stand in. They
+/// stay the same when it reconnects while the hub still has its old connection. Under a new name it
+/// would be sent its own interest, and take that for a loop.
+fn origin_name(connect: &LeafConnect) -> String {
+    let LeafConnect { cluster, name, remote_account, .. } = connect;
+    if cluster.is_empty() && !name.is_empty() && !remote_account.is_empty() {
+        format!("{name}:{remote_account}")
+    } else {
+        cluster.clone()
     }
 }
 

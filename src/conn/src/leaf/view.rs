@@ -112,13 +112,11 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The origin cluster of the leaf node on the connection `cid`, which has named `cluster`.
-    ///
-    /// A nats-server with neither a cluster nor a `server_name` names none. Each such connection is
-    /// an origin of its own. If they shared an origin, they would count as members of one cluster,
-    /// between which a hub forwards nothing.
-    pub(super) fn origin(&self, cluster: &str, cid: u64) -> SharedName {
-        if let Ok(name) = Name::parse(cluster.as_bytes()) {
+    /// The origin cluster of the leaf node on the connection `cid`, which goes by `name`. A leaf node
+    /// without a valid name is an origin of its own. If all such leaf nodes shared an origin, they
+    /// would count as members of one cluster, between which a hub forwards nothing.
+    pub(super) fn origin(&self, name: &str, cid: u64) -> SharedName {
+        if let Ok(name) = Name::parse(name.as_bytes()) {
             return name.into();
         }
         let unique = format!("{}:{cid}", self.server_id);

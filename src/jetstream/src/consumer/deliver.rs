@@ -322,13 +322,15 @@ impl Consumer {
         }
         // Sending normally reveals that a pull request's client has gone. Check beforehand where
         // that is too late or does not work: for a held delivery (once per turn), before pinning a
-        // group to the client, and for a reply subject that is routed through a gateway.
+        // group to the client, and for a reply subject that is routed through a gateway or a link
+        // that is away.
         let is_held = needs != Needs::Order || !self.window.is_empty();
         if let Some(pull_index) = pull_index
             && let pull = &self.pulls.waiting[pull_index]
             && ((is_held && (pull.sent == 0 || pull.last_sent != core.now))
                 || self.pulls.is_pinned_next(self.config.priority_policy, pull_index)
-                || pull.has_gateway_prefix())
+                || pull.has_gateway_prefix()
+                || bus.is_only_away(account, &pull.reply))
             && !pull.has_interest(bus, account, core.now)
         {
             return self.on_no_interest(core, account, log.slot, Some(pull_index));

@@ -25,7 +25,7 @@ use std::cell::Cell;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use ringmesh_base::store_dir::{SOURCES, home, is_unused};
+use ringmesh_base::store_dir::{CONVERTED, SOURCES, has_store, home, is_unused};
 use ringmesh_storage::Encryption;
 
 use self::blocks::Event;
@@ -111,6 +111,9 @@ const CLUSTERED: &str = "this is the store of a nats-server cluster, or this ser
     The two do not replicate to each other, so servers cannot be replaced one by one. Start \
     nats-server here again, stop the whole cluster, and run `ringmesh store import --into NEW_DIR` \
     with the store_dir of every server";
+const IMPORTED_BEFORE: &str = "these files have been imported before, into jetstream-ringmesh among \
+    them, which may have newer messages. To use that store, set store_dir to this directory. To \
+    import the files again, move jetstream-ringmesh away";
 const CHANGED: &str = "the files have changed during the import. Stop nats-server first";
 const EMPTY: &str = "no nats-server streams are stored here. Name the server's store_dir";
 
@@ -227,6 +230,11 @@ pub fn at_startup(
     encryption: Option<&Encryption>,
     find_server: FindServer,
 ) -> Result<()> {
+    // nats-server also finds its accounts directly in `store_dir`, as after a restart with
+    // `-sd /data/jetstream` instead of `-sd /data`, or with the volume mounted one level higher.
+    let store_dir = target::parent_of(directory);
+    let is_above = is_unused(directory) && layout::has_accounts(store_dir);
+    let source = if is_above { store_dir } else { directory };
     if home(directory) != directory {
         match target::find_changed_source(directory) {
             Ok(None) => {}
@@ -234,17 +242,15 @@ pub fn at_startup(
             // The operator may have taken the originals away from this user on purpose.
             Err(error) => tracing::warn!("Cannot check the imported files for changes: {error}"),
         }
-        warn_of_originals(directory, encryption);
+        warn_of_originals(source, encryption);
         return Ok(());
     }
-    // nats-server also finds its accounts directly in `store_dir`, as after a restart with
-    // `-sd /data/jetstream` instead of `-sd /data`, or with the volume mounted one level higher.
-    let store_dir = target::parent_of(directory);
-    let is_above = is_unused(directory) && layout::has_accounts(store_dir);
-    let source = if is_above { store_dir } else { directory };
     let layout = Layout::read(source)?;
     if layout.is_empty() {
         return Ok(());
+    }
+    if has_store(&source.join(CONVERTED)) {
+        return Err(Error::Refused(source.into(), IMPORTED_BEFORE));
     }
     if is_clustered || !layout.groups.is_empty() {
         return Err(Error::Refused(source.into(), CLUSTERED));
@@ -264,7 +270,7 @@ pub fn at_startup(
         Progress::Loss(text) => tracing::error!("  Not carried over: {text}"),
     })?;
     tracing::info!("  Imported {count} streams. The files of nats-server are no longer used");
-    warn_of_originals(directory, encryption);
+    warn_of_originals(source, encryption);
     Ok(())
 }
 
@@ -277,9 +283,14 @@ fn warn_of_originals(directory: &Path, encryption: Option<&Encryption>) {
     let has_plaintext = layout.streams.iter().any(|(_, _, path)| !path.join(META_KEY).exists());
     tracing::warn!(
         "The files of nats-server in \"{}\" still hold the imported messages{}, even those that are \
-         deleted later. Remove that directory when you no longer need to roll back",
+         deleted later. Remove {} when you no longer need to roll back",
         directory.display(),
         if encryption.is_some() && has_plaintext { " unencrypted, in plaintext" } else { "" },
+        if directory.join(CONVERTED).exists() {
+            "the directories of its accounts, but not jetstream-ringmesh,"
+        } else {
+            "that directory"
+        },
     );
 }
 
