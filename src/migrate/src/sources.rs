@@ -1,5 +1,9 @@
 //! The positions of a stream's sources: how far the stream has copied each of its upstreams.
 //!
+//! The migration tool copies each stream from one NATS system, the *origin*, to another. A stream's
+//! *upstreams* are the streams that it sources. A *link* is the entry for one source in the
+//! stream's info, with its lag and its last activity.
+//!
 //! A server reads a source's position from the `Nats-Stream-Source` header of the last message that
 //! it has stored from that source. If that message is gone, as a finished job is, the copy would
 //! take old messages from the upstream again. The tool then restores a *bookmark*, an empty message
@@ -30,6 +34,8 @@ pub(crate) fn hash(text: &str) -> String {
 /// How `Nats-Stream-Source` identifies a source: its name, and its filters and destinations.
 pub(crate) type Key = (String, String);
 
+/// The key of a source. As in the header, `>` stands for a missing filter or destination, and a
+/// form feed separates the rules of several transforms.
 fn key(source: &Config) -> Key {
     let name = match source.get("external")["api"].as_str() {
         Some(api) => format!("{}:{}", source.name(), hash(api)),
@@ -172,6 +178,7 @@ pub(crate) fn read(message: &Message) -> Option<(Key, u64)> {
 #[derive(Default)]
 pub(crate) struct Trail {
     last: BTreeMap<Key, LastMessage>,
+    /// The sequences that have a message, and that a bookmark therefore cannot take.
     used: RoaringTreemap,
 }
 

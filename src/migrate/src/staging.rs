@@ -1,5 +1,9 @@
 //! The configuration and the mark of an unfinished copy.
 //!
+//! The migration tool copies each stream from one NATS system, the *origin*, to another, the
+//! *destination*. A *live copy* is made while applications still write to the origin. It receives
+//! later messages through its *feed*, a temporary stream at the destination.
+//!
 //! The tool keeps no files, so it must recognize its own work at the destination. An unfinished
 //! copy has a *mark* in its metadata, and normally none of its origin's subjects, so no application
 //! can publish to it. Only a marked stream is ever deleted or replaced.
@@ -93,7 +97,7 @@ pub(crate) async fn await_replicas(destination: &System, name: &str) -> Result<S
         if stream.is_replicated() {
             return Ok(stream);
         }
-        // One more second for each MiB.
+        // A large stream takes longer to replicate, so allow one more second for each MiB.
         if start.elapsed().as_secs() > PATIENCE.as_secs() + (stream.state.bytes >> 20) {
             return Err(Error::failed("the replicas at the destination do not catch up"));
         }

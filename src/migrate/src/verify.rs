@@ -1,5 +1,10 @@
 //! Compares a copy with its origin.
 //!
+//! The migration tool copies a stream from the *origin* system to the *destination*. A `Move`, here
+//! called `step`, is the plan for one stream, and its `target` is the configuration that the copy
+//! gets in the end. At the *cutover*, the tool *opens* the finished copy for applications. A
+//! *transient* consumer, such as an ordered consumer, ends with its client, and is not compared.
+//!
 //! There are three comparisons. `Manifest` records a digest of each message as it is read from the
 //! origin, and checks the copy against those digests. `compare_sequences` checks that both sides
 //! have the same set of sequences. `compare_consumers` checks each consumer's position and pending

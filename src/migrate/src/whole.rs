@@ -6,6 +6,10 @@
 //!
 //! If the stream has sources, the restore may include *bookmarks*: placeholder messages that tell
 //! the server how far each source has been copied, and that are deleted afterwards.
+//!
+//! `step` is the plan for the stream, and `step.target` is the configuration that the copy gets in
+//! the end. A *scale-up* restores the copy with one replica and adds the others afterwards, which
+//! works around a flaw in the restores of nats-server.
 
 use serde_json::{Value, json};
 

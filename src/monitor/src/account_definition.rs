@@ -147,6 +147,9 @@ struct Import {
 
 /// The account's imports: first the imports that are in force, and then the imports that have
 /// failed.
+///
+/// Resolving an import moves it to `account.streams` or `account.services`, so those that remain in
+/// `account.imports` are reported as invalid.
 fn imports(account: &AccountOptions) -> Vec<Import> {
     let import = |kind: ShareKind, exporter: &str, subject: &str, local: &str| Import {
         subject: subject.into(),
@@ -185,6 +188,7 @@ impl Latency {
     }
 }
 
+/// Each revoked key, with the time up to which its JWTs are revoked.
 fn times(revocations: &Revocations) -> BTreeMap<String, String> {
     revocations.iter().map(|(key, until)| (key.to_owned(), time_of_seconds(until))).collect()
 }

@@ -4,6 +4,9 @@
 //! as in `/connz?subs=1`, or through the system account with JSON options, as in
 //! `$SYS.REQ.SERVER.PING.CONNZ`. Both forms are parsed into the same `Params`, and the same code
 //! collects the response. A `Renderer` then turns the response into an HTTP reply or a JSON value.
+//!
+//! A request that scans connections or subscriptions first takes a permit from the semaphore
+//! `scans`, which limits how many such requests load the shards at once.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,4 +1,8 @@
 //! `/gatewayz`, the gateways to other clusters.
+//!
+//! Ringmesh adds two states to nats-server's report. A gateway is *suspected* if its connection has
+//! failed or is silent. It is *away* once nats-server would have closed it, while this server still
+//! keeps its messages in case the peer returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,6 +59,7 @@ impl Params {
         self.subscriptions || self.subscriptions_detail
     }
 
+    /// Whether the response lists this account's interest. Naming an account overrides `accounts`.
     fn selects(&self, account: &str) -> bool {
         if self.account_name.is_empty() { self.accounts } else { self.account_name == account }
     }

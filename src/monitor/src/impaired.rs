@@ -1,5 +1,10 @@
 //! The links that are suspected or away, for `/routez`, `/gatewayz` and `/leafz`.
 //!
+//! A *link* is a route, gateway or leaf node connection. It is *suspected* if its connection has
+//! failed or is silent. It is *away* once nats-server would have closed it. This server then acts
+//! as if the link were closed, but keeps its messages in case the peer returns. Both states count
+//! as *impaired*.
+//!
 //! Tools that were written for nats-server take every entry of an endpoint's usual list for a
 //! working connection. A link that is away is therefore only in a list of its own, `away`. The other
 //! links have a `state` in the usual list.
@@ -15,6 +20,7 @@ use super::format::time;
 
 /// The impaired links of one protocol.
 pub(super) struct Impaired {
+    /// The connection ids of the suspected links.
     suspected: BTreeSet<u64>,
     pub(super) away: Vec<AwayLink>,
 }
@@ -31,6 +37,7 @@ pub(super) struct AwayLink {
     state: &'static str,
     /// When the fault began.
     since: String,
+    /// The bytes that are queued for the peer, or that it has not acknowledged.
     backlog_bytes: u64,
 }
 

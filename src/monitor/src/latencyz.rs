@@ -1,4 +1,8 @@
 //! `/latencyz`: internal latency by shard and stage. nats-server has no such endpoint.
+//!
+//! A *stage* is one measured part of the server's work, such as a turn of the event loop, a wait in
+//! the mailbox between two shards, or an fsync. Each shard keeps a histogram per stage. The
+//! response has each shard's percentiles, and the percentiles of all shards together.
 
 use std::collections::BTreeMap;
 

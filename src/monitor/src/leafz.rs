@@ -1,4 +1,9 @@
 //! `/leafz`, the leaf nodes.
+//!
+//! The list has both inbound and outbound leaf node connections. Ringmesh adds two states to
+//! nats-server's report. A connection is *suspected* if it has failed or is silent. It is *away*
+//! once nats-server would have closed it, while this server still keeps its messages in case the
+//! peer returns.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,9 @@
 //! Cluster topology for `/routez`, `/metrics` and `/healthz`.
+//!
+//! This server keeps several routes to each *member*, that is, to each other server of its cluster.
+//! This module sums up their health in one state per member. A route between Ringmesh servers can
+//! outlive its TCP connection, so a failed route is first *suspected*, and then *away*: it counts
+//! as closed, but its messages are kept in case the member returns.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +59,7 @@ pub enum MemberState {
     Partial,
     /// The connection of a route has failed, or the member has stopped responding on it.
     Suspected,
-    /// All routes are away. Their sessions still wait for the member.
+    /// All routes are away. They can still be resumed if the member returns.
     Away,
     /// The last route has closed.
     Disconnected,

@@ -1,4 +1,9 @@
 //! `/routez`: connected and missing routes.
+//!
+//! Ringmesh adds two states to nats-server's report. A route is *suspected* if its connection has
+//! failed or is silent. It is *away* once nats-server would have closed it, while this server still
+//! keeps its messages in case the peer returns. The list `mesh` has one entry for each other
+//! server, with the routes that are expected and the routes that are missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,6 +30,7 @@ const SILENCE_MIN: Duration = Duration::from_millis(1500);
 pub(super) struct Params {
     subscriptions: bool,
     subscriptions_detail: bool,
+    /// Whether to send a PING on each route, so that the next request shows a fresh RTT.
     ping: bool,
 }
 
@@ -87,7 +93,7 @@ pub(super) async fn routez(source: &dyn Source, params: &Params) -> Routez {
     }
 }
 
-/// All routes of all shards.
+/// All routes of all shards. `probe_routes` also sends a PING on each, to refresh its RTT.
 pub(super) async fn routes(source: &dyn Source, probe_routes: bool) -> Vec<RouteReport> {
     let request = ReportRequest { routes: true, probe_routes, ..ReportRequest::default() };
     let reports = source.reports(request).await;
@@ -241,6 +247,7 @@ impl Route {
 impl RouteExtensions {
     fn new(report: &RouteReport) -> Self {
         let wire = &report.wire;
+        // *Sealing* is the compression and encryption of the route's output.
         let sealing = &report.sealing;
         let none = wire.wire_out == 0;
         Self {

@@ -1,4 +1,9 @@
 //! `/slowz`: the latest stalls and slow consumers. nats-server has no such endpoint.
+//!
+//! Each shard keeps its latest *incidents*, in which a recipient did not keep up with its messages.
+//! An incident is a *stall* if the recipient has fallen behind, and a *slow consumer* if it was
+//! closed for that. A link to another server may instead *shed* messages, that is, drop them at the
+//! memory limit. This module merges the shards' lists.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -56,7 +61,9 @@ struct Entry {
     #[serde(skip_serializing_if = "String::is_empty")]
     account: String,
     pending_bytes: usize,
+    /// The subjects of the messages that were waiting for the recipient.
     subjects: Vec<Subject>,
+    /// What the kernel's TCP statistics blame: `receiver`, `network` or `unknown`.
     cause: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     tcp: Option<Tcp>,

@@ -8,6 +8,10 @@
 //! The router calls this code while it routes a message, when nothing else may be published.
 //! Whatever a delivery needs to publish, such as an acknowledgement, is queued as a `FollowUp` for
 //! the shard.
+//!
+//! A connection's *link* (`MqttLink`) assigns the packet ids, and maps each id to the JetStream ack
+//! subject of its delivery. The `Outlet` is the router's handle for one delivery: it has the
+//! message, the client's permissions and its output queue.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -223,7 +227,8 @@ impl MqttAdapter {
         true
     }
 
-    /// Handles the delivery of a stored PUBREL.
+    /// Handles the delivery of a stored PUBREL. Returns false if it lacks a packet id or an ack
+    /// subject.
     fn release(&mut self, outlet: &mut Outlet<'_>) -> bool {
         let account = outlet.message.account;
         let block = outlet.message.headers();

@@ -1,4 +1,9 @@
 //! Disconnects: wills, redelivery of unacknowledged messages, and removal of clean sessions.
+//!
+//! A session's *record* is its stored form in `$MQTT_sess`, and names its JetStream consumers. The
+//! *registry* says which connection of this server holds the session of each client id. A *job* is
+//! a JetStream request that the shard repeats until it is answered, because no client is left to
+//! repeat it.
 
 use ringmesh_base::ids::{AccountId, ConnId};
 use ringmesh_proto::mqtt::{Publish, Qos, topic};
@@ -12,7 +17,8 @@ use crate::{Job, Registry, Request, Session};
 /// A will message.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Will {
-    /// The configured user whose permission the will depends on; set when it is authorized.
+    /// The configured user, if any, on whose permission the will depends once it is retained. The
+    /// shard sets it when it authorizes the will.
     pub user: Option<Box<str>>,
     /// The translated topic.
     pub subject: Box<str>,

@@ -1,4 +1,9 @@
 //! The state that the sessions of one shard share.
+//!
+//! MQTT sessions keep their data in JetStream, and reach it by request and reply. The responses of
+//! all sessions of a shard arrive through one subscription per account, which the `Node` sets up.
+//! The node also holds the shard's *jobs*: requests that no connection waits for, such as a will,
+//! and that are repeated until JetStream responds.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -27,6 +32,7 @@ pub struct Node {
     /// The default replica count of new streams.
     pub(crate) replicas: u8,
     pub(crate) jobs: Jobs,
+    /// The QoS 2 messages that were still being stored when their publishers' connections closed.
     pub(crate) releases: Releases,
 }
 
@@ -93,6 +99,9 @@ impl Node {
     }
 
     /// Subscribes to responses, once per account.
+    ///
+    /// One subscription gets the responses to this shard's requests. The other gets the PubAck of
+    /// every session that any shard or server saves, which shows that a client has connected there.
     pub fn listen(&mut self, shard: ShardId, account: AccountId, actions: &mut Vec<Action>) {
         if self.is_listening(account) {
             return;

@@ -8,6 +8,9 @@
 //!
 //! The stored PUBREL names the message's ack subject, so that a later connection can repeat the
 //! second step. [`MqttLink`](crate::MqttLink) tracks the step of each packet id.
+//!
+//! That `MqttLink` is the connection's *link*, and the *record* is the stored form of the session.
+//! `repeats` counts the earlier attempts of a request that got no response.
 
 use ringmesh_proto::mqtt::{AckKind, acknowledge};
 use serde_json::json;

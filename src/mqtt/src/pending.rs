@@ -4,6 +4,11 @@
 //! deadline. When the deadline passes, most requests close the connection. The client has had no
 //! acknowledgement, so it reconnects and repeats its packet. The session itself repeats only the
 //! requests that no packet of the client would cause again; see [`Purpose::is_repeated`].
+//!
+//! A *session* is the state machine of one MQTT connection. Its *phase*, such as the handshake or a
+//! SUBSCRIBE, may wait for some requests, called *steps*. Its *record* is its stored form. A QoS 2
+//! message from the client is *staged* in a stream until its PUBREL, and is then *released* to its
+//! subscribers and *unstaged*.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -184,6 +189,7 @@ impl Requests {
         expired
     }
 
+    /// Starts the timer for the oldest request, unless the timer is running.
     fn arm(&mut self, env: &mut Env<'_>) {
         if !self.has_timer
             && let Some((_, oldest)) = self.pending.first_key_value()

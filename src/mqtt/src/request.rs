@@ -1,4 +1,8 @@
 //! Requests to the streams that back MQTT.
+//!
+//! MQTT keeps its state in JetStream streams of the client's account: sessions, retained messages,
+//! QoS 1 and 2 messages, and the PUBREL packets that subscribers have yet to get. This module only
+//! builds the requests. The shard publishes them, as a client of JetStream would.
 
 use std::borrow::Cow;
 

@@ -2,6 +2,12 @@
 //!
 //! Reply subjects start with `$MQTT.JSA.<node>` and name the connection and its request, or the
 //! job, in their last token.
+//!
+//! MQTT keeps its state in JetStream, and this module finds the requester of each response and
+//! parses its JSON. `<node>` is a hash that identifies the server and the shard. A *job* is a
+//! request that no connection waits for, such as storing a will. A session's *record* is its stored
+//! form. Every shard sees the PubAck of a saved record, and so learns that the client has connected
+//! elsewhere.
 
 use data_encoding::BASE64;
 use ringmesh_proto::headers;

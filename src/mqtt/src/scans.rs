@@ -1,4 +1,9 @@
 //! A session's unfinished scans for retained messages.
+//!
+//! A new MQTT subscription must get the retained message of every topic that matches. The session
+//! finds them with a *scan*, which reads the stream of retained messages one matching message at a
+//! time. Scans run one after another, and this module is their queue. The filter `a/#` needs two
+//! scans, for the subjects `a.>` and `a`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +28,7 @@ pub(crate) struct RetainedScan {
 
 impl RetainedScan {
     /// Whether the scan must deliver a message, because it was stored before the subscription.
-    /// Later messages reach the client through the subscription itself.
+    /// Later messages reach the client through the subscription itself. `wall` is the current date.
     pub(crate) fn covers(&self, stored_at: WallTime, wall: WallTime) -> bool {
         /// How far the clock of the stream's leader is assumed to be ahead, at most.
         const SKEW_MAX: Duration = Duration::from_secs(1);

@@ -24,8 +24,8 @@ pub enum JetStreamRole {
         /// The JetStream domain; empty if there is none.
         domain: String,
     },
-    /// The server has no `cluster` block, and keeps its streams to itself. So does any unknown
-    /// role.
+    /// The server has no `cluster` block, and keeps its streams to itself. A role that this version
+    /// does not know is read as this role.
     #[serde(other)]
     Standalone,
 }

@@ -60,16 +60,19 @@ pub struct HubConnect {
     pub remote_account: String,
     /// The server protocol version.
     pub protocol: i64,
-    /// The request to extend the hub's JetStream.
+    /// The request to *extend* the hub's JetStream, that is, to join it instead of running a
+    /// separate JetStream. `None` if the leaf node does not ask for that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ringmesh_extension: Option<ExtensionRequest>,
-    /// This server wants to exchange the fence groups of streams.
+    /// This server wants to exchange *fence groups*: the queue groups in which stream leaders
+    /// subscribe, so that a delayed publish for an earlier leader does not reach a later leader.
     #[serde(skip_serializing_if = "is_default")]
     pub ringmesh_fences: bool,
     /// This server understands messages that are marked as being for queue groups only.
     #[serde(skip_serializing_if = "is_default")]
     pub ringmesh_queues_only: bool,
-    /// The [request](crate::resume::Request) for a resumable session; empty for none.
+    /// The [request](crate::resume::Request) for a resumable session, which survives the failure of
+    /// its TCP connection; empty for none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub ringmesh_session: String,
 }

@@ -83,7 +83,8 @@ pub struct LeafConnect {
     pub domain: String,
     /// Set by a Ringmesh server that is configured to extend this server's JetStream.
     pub ringmesh_extension: Option<ExtensionRequest>,
-    /// The server wants to exchange the fence groups of streams.
+    /// The server wants to exchange *fence groups*: the queue groups in which stream leaders
+    /// subscribe, so that a delayed publish for an earlier leader does not reach a later leader.
     #[serde(deserialize_with = "lenient")]
     pub ringmesh_fences: bool,
     /// The server understands messages that are marked as being for queue groups only.

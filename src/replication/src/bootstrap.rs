@@ -1,5 +1,9 @@
 //! Decides which cluster a server belongs to, from the heartbeats of its peers.
 //!
+//! The *catalog* is the cluster's metadata, which the metadata Raft group replicates. It has an
+//! *assignment* for each stream, which says where the replicas are. If that group loses its quorum
+//! for good, a *rescue* continues the catalog from one replica, in a new *epoch*.
+//!
 //! A server with an empty store cannot tell whether its cluster is new, or whether its own disk was
 //! wiped while the servers with the data are out of reach. Clusters with data never merge, so a
 //! wrong guess must not lead to a second cluster with streams. A cluster therefore goes through

@@ -1,5 +1,10 @@
 //! The JetStream metrics. Those that start with `jetstream_` have the names, types and labels of
 //! prometheus-nats-exporter with `-jsz=all`.
+//!
+//! The input is an `Inventory`: the totals of this server, and a limited selection of its streams
+//! and consumers, so that tenants cannot create any number of series. A stream is *led* if this
+//! server is its leader. Only then are its consumers, sources and followers known here. A *dead
+//! letter* is a message that a consumer has given up on, and stores for later inspection.
 
 use ringmesh_base::report::{
     ConsumerMetrics, JetStreamReport, LeaderMetrics, ReplicaHealth, SourceMetrics, StoreMetrics,
@@ -193,6 +198,7 @@ impl Inventory {
         }
     }
 
+    /// Writes how many accounts, streams, consumers and sources are missing from the selection.
     fn write_omitted(&self, text: &mut Text, server_name: &str, totals: &JetStreamReport) {
         let led = || self.streams.iter().filter_map(|stream| Some(&stream.led.as_ref()?.children));
         let name = MetricName::new("ringmesh_jetstream_metrics_omitted");
@@ -298,6 +304,7 @@ const SERVER_ROWS: [Row<JetStreamReport>; 6] = [
     ("max_storage", |totals| Some(float(totals.max_storage))),
 ];
 
+/// The gauges of an account, whose values `write_accounts` lists in this order.
 const ACCOUNT_ROWS: [Row<[u64; 4]>; 4] = [
     ("max_memory", |values| Some(float(values[0]))),
     ("max_storage", |values| Some(float(values[1]))),

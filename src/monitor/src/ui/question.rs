@@ -1,5 +1,9 @@
 //! The questions that the dashboard can ask a server.
 //!
+//! The dashboard's page polls one server, which puts the same *question* to every server of the
+//! cluster. A question is a topic with filters, such as "the streams whose names contain `orders`".
+//! Most topics are named after the monitoring endpoint whose data they return.
+//!
 //! No question changes anything, and none returns the payload of a message.
 
 use serde::de::IntoDeserializer as _;
@@ -109,7 +113,8 @@ impl Question {
         })
     }
 
-    /// The system request that comes closest on nats-server, and its options.
+    /// The system request that comes closest on nats-server, and its options. `None` for a topic
+    /// that nats-server does not report.
     pub(super) fn for_nats_server(&self) -> Option<(&'static str, Value)> {
         let jsz = |consumers: bool, config: bool| {
             let options = json!({

@@ -4,6 +4,10 @@
 //! can redeliver the message under the same id. Only QoS 2 packets wait for a save. QoS 1 packets
 //! wait behind them, because both come from the same stream and must stay in order. A QoS 0 packet
 //! waits only behind a retained message, because the older value must not arrive last.
+//!
+//! For example, a QoS 2 message gets id 5, which makes version 3 of the set of ids in use. Its
+//! packet waits here, and a QoS 1 packet queues behind it. When JetStream confirms that version 3
+//! is stored, both packets are sent.
 
 use std::collections::VecDeque;
 
@@ -17,6 +21,7 @@ pub(super) struct Held {
     saved: u64,
     packets: VecDeque<Packet>,
     bytes: usize,
+    /// Whether any waiting packet is a retained message.
     has_retained: bool,
 }
 
@@ -32,6 +37,7 @@ pub(super) struct Packet {
 }
 
 impl Held {
+    /// Notes that the set of ids in use has changed, and must be saved again.
     pub(super) const fn on_change(&mut self) {
         self.version += 1;
     }

@@ -1,4 +1,8 @@
 //! The parser for the leaf node protocol: the route protocol with other verbs and no accounts.
+//!
+//! A leaf node connection is bound to one account, so its lines name none. In the table of verbs,
+//! `leaf` says whether a line begins with an origin cluster. That is true of `LMSG` and `LS+` on a
+//! route, but never here. The last column says whether whitespace must follow the verb.
 
 use super::{Step, Verb, VerbName, line_with};
 

@@ -53,7 +53,8 @@ pub enum RouteOp<'a> {
     Pong,
     /// `+OK`, ignored.
     Ok,
-    /// `+OK` with a report, a Ringmesh extension.
+    /// `+OK` with a report on slow recipients, by which the peer asks us to pause or resume our
+    /// publishers. A Ringmesh extension.
     Backlog(Backlog<'a>),
     /// `+OK SESSION` or `+OK RESUMED`, a Ringmesh extension: see [`resume`](crate::resume).
     Session(SessionLine),
@@ -354,6 +355,8 @@ impl<'a> Target<'a> {
     }
 }
 
+/// What a verb says about its line. `headers` means that the line has a header length, and `leaf`
+/// that it begins with the origin cluster of a leaf node.
 #[derive(Clone, Copy)]
 enum Verb {
     Interest { add: bool, leaf: bool },

@@ -1,5 +1,10 @@
 //! Allocates the ids of groups, replicas and partitions, and remembers which it has allocated.
 //!
+//! A *partition* is the storage of one replica. The *catalog* is the cluster's replicated metadata,
+//! and has an *assignment* for each stream, which names the stream's partitions. A *rescue*
+//! continues the catalog from one replica after its quorum is lost, and may forget the latest
+//! changes.
+//!
 //! A server that comes back may have a partition that no assignment mentions. If the catalog has
 //! allocated that id, the stream was deleted or moved, and the partition can go. If it has not, the
 //! catalog has lost entries, and the partition may be the only copy of a stream. Remembering the
@@ -32,6 +37,7 @@ struct Series {
     tag: u32,
     /// The counter of the last id.
     last: u16,
+    /// Whether the catalog has been rescued since the series began.
     predates_rescue: bool,
 }
 

@@ -1,6 +1,10 @@
 //! The records of the catalog: a `Server` for each member of the cluster, and an `Assignment` for
 //! each Raft group.
 //!
+//! The *catalog* is the cluster's replicated metadata. Each stream has one Raft group, which is
+//! *durable* for a file stream and *volatile* for a memory stream. A *partition* is the storage of
+//! one replica.
+//!
 //! An assignment lists the group's replicas. The replicas that are not leaving are its *target*,
 //! and the group's leader changes the Raft membership to match. For example, moving a replica from
 //! C to D turns "A, B, C" into "A, B, C leaving, D joining". When the leader reports that this is

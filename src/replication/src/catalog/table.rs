@@ -1,6 +1,9 @@
 //! Keeps the in-memory catalog in step with the key-value table of the metadata partition, where it
 //! is stored and replicated.
 //!
+//! The *catalog* is the cluster's metadata: a record for each server, an *assignment* of replicas
+//! for each stream, and a header. A *partition* is the storage of one Raft replica.
+//!
 //! The leader writes each change to both at once, so that its next decision sees the change. It
 //! also remembers the old record until the change commits. If it is deposed first, it puts the old
 //! records back.
@@ -28,9 +31,13 @@ pub(crate) struct Table {
     unread: BTreeSet<Box<[u8]>>,
     /// The commit index that the catalog has reached.
     index: u64,
+    /// The leader's changes that have not committed, oldest first. A `ChangeId` is a position in
+    /// the partition's sequence of mutations.
     uncommitted: VecDeque<(ChangeId, Change)>,
     committed: Vec<Change>,
     changed: Vec<GroupId>,
+    /// Whether a record could not be parsed, as when a later version wrote it. The catalog is then
+    /// incomplete, and never counts as loaded.
     has_unknown_records: bool,
 }
 

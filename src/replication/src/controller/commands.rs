@@ -1,6 +1,10 @@
 //! The changes to the catalog that users ask for: creating, updating, moving and deleting groups,
 //! and removing peers and servers.
 //!
+//! The *catalog* is the cluster's replicated metadata, and these commands run on its leader. Each
+//! stream has a Raft group, and an *assignment* in the catalog that lists the group's replicas. To
+//! *force* a group is to continue it from one replica after it has lost its quorum.
+//!
 //! A command only edits an assignment or a server's record. For example, scaling a stream from 1 to
 //! 3 replicas picks two more servers, and adds them to the assignment's *target*, the set of
 //! replicas that the group should end up with. The servers and the group's leader do the rest once
@@ -42,6 +46,8 @@ impl Controller<'_> {
         Ok(group)
     }
 
+    /// Changes a group's definition and specification, and moves or scales the group if necessary.
+    /// When it scales down, the replica on `leader` is preferred among equally healthy replicas.
     pub(crate) fn update(
         &mut self,
         group: GroupId,
@@ -88,6 +94,8 @@ impl Controller<'_> {
         groups.into_iter().try_for_each(|group| self.delete(group))
     }
 
+    /// Moves the replica on `from` to a server that also has `tags`. If the group's cluster has no
+    /// such server, the whole group moves to another cluster.
     pub(crate) fn move_replica(
         &mut self,
         group: GroupId,
@@ -132,6 +140,7 @@ impl Controller<'_> {
         Ok(())
     }
 
+    /// Replaces the replica on `node`, which stays until its successor has caught up.
     pub(crate) fn evacuate_peer(&mut self, group: GroupId, node: NodeId) -> Result<(), Error> {
         let mut assignment = self.assignment(group)?;
         let nodes = self.replace(&assignment, &assignment.spec, node)?;
@@ -141,6 +150,8 @@ impl Controller<'_> {
         Ok(())
     }
 
+    /// Evacuates the replica on `node` if that server is online and has lost no replica. Otherwise
+    /// gives the replica up, and records the operator's consent to force the group.
     pub(crate) fn remove_peer(&mut self, group: GroupId, node: NodeId) -> Result<(), Error> {
         let mut assignment = self.assignment(group)?;
         let name = |node| self.catalog().server(node).map(|server| &server.profile.name);
@@ -170,6 +181,8 @@ impl Controller<'_> {
         Ok(())
     }
 
+    /// Gives up the replicas on offline servers, and records the operator's consent to force the
+    /// group, which may lose acknowledged writes.
     pub(crate) fn force(&mut self, group: GroupId) -> Result<(), Error> {
         let mut assignment = self.assignment(group)?;
         give_up(&mut assignment, |node| !self.peers.is_online(node));
@@ -315,6 +328,8 @@ impl Controller<'_> {
     }
 }
 
+/// Marks the replicas on the servers that `is_gone` selects as lost, so that the group no longer
+/// waits for them.
 fn give_up(assignment: &mut Assignment, is_gone: impl Fn(NodeId) -> bool) {
     for replica in assignment.replicas.iter_mut().filter(|replica| is_gone(replica.member.node)) {
         replica.loss = Some(Loss::Removed);

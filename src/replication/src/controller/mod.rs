@@ -1,5 +1,9 @@
 //! The controller, which runs on the metadata leader and makes all changes to the catalog.
 //!
+//! The *catalog* is the cluster's replicated metadata. It has an *assignment* for each stream, with
+//! the stream's *specification*, such as its replica count, and the replicas of its Raft group. The
+//! replicas that are not leaving are the assignment's *target*.
+//!
 //! It keeps the *registry* of servers up to date from their heartbeats, and moves every assignment
 //! toward its specification. It works on three kinds of input:
 //!
@@ -40,10 +44,12 @@ pub(crate) use registry::VOTERS_MAX;
 #[derive(Debug)]
 pub(crate) struct LeaderTerm {
     is_clustered: bool,
-    /// See [`Node::defer_volatile_groups`](crate::Node::defer_volatile_groups).
+    /// Whether new memory streams start only at the server's next boot, for a tool that prepares a
+    /// store. See [`Node::defer_volatile_groups`](crate::Node::defer_volatile_groups).
     pub(crate) defers_volatile: bool,
     rng: fastrand::Rng,
-    /// Whether this leader has started a series of ids.
+    /// Whether this leader has started its own series of ids. Each leader does, so that a catalog
+    /// that was rolled back never issues an id twice.
     has_series: bool,
     /// The last group that the running scan of all assignments has reviewed.
     scan: Option<GroupId>,
@@ -59,6 +65,8 @@ pub(crate) struct LeaderTerm {
     /// counting up spreads the server's replicas over its shards.
     slots: BTreeMap<NodeId, u16>,
     recoveries: Recoveries,
+    /// By shard, the replicas that have yet to be asked how much of their log they have, because
+    /// their groups have lost other replicas.
     probes: BTreeMap<Address, Vec<(GroupId, ReplicaId)>>,
 }
 

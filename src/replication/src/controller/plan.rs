@@ -1,5 +1,9 @@
 //! The basic edits of an assignment, which the rest of the controller uses.
 //!
+//! An *assignment* is a stream's entry in the *catalog*, the cluster's replicated metadata, and
+//! lists the replicas of the stream's Raft group. The *controller* edits the catalog on the
+//! metadata leader. A *rescue* continues the catalog from one replica after its quorum is lost.
+//!
 //! An assignment's *target* is the set of replicas that are not leaving. `retarget` changes it
 //! without dropping any replica: with replicas on A, B and C, the target A, B, D marks C as
 //! leaving, and adds a joining replica on D. `save` gives each new target a higher *revision*, so
@@ -56,7 +60,11 @@ impl Controller<'_> {
         version.max(self.catalog().header().epoch << VERSION_BITS).saturating_add(1)
     }
 
-    /// A new id, from a series that this leader has started.
+    /// A new id for a group, replica or partition. `slot` becomes its low 16 bits, which select a
+    /// partition's shard.
+    ///
+    /// Each metadata leader counts in its own *series*, which has a random prefix. A catalog that
+    /// was rolled back therefore does not issue an id twice.
     pub(super) fn allocate(&mut self, slot: u16) -> u64 {
         let mut header = self.catalog().header().clone();
         let has_series = std::mem::replace(&mut self.state.has_series, true);
@@ -73,6 +81,9 @@ impl Controller<'_> {
 
     /// The start permit for a new replica on `node`: it may start empty during the server's current
     /// boot, or must wait for a permit if the server is offline.
+    ///
+    /// Without a permit, a server does not create a missing replica, because that replica may have
+    /// run before and forgotten its votes.
     pub(super) fn permit_on(&self, node: NodeId) -> StartPermit {
         match self.catalog().server(node) {
             Some(server) if self.peers.is_online(node) => StartPermit::Boot(server.boot),

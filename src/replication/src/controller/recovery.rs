@@ -1,5 +1,10 @@
 //! Recovers groups that have lost so many replicas that Raft cannot replace them.
 //!
+//! This runs on the metadata leader. A stream's *assignment* lists the replicas of its Raft group.
+//! A replica is *lost* if it will never run again, as after its disk was wiped, and *intact*
+//! otherwise. A group is *volatile* if it belongs to a memory stream. Replicas of different
+//! *epochs* of a group ignore each other.
+//!
 //! While an assignment has lost replicas, the controller *probes* the others: it asks each how much
 //! of the log it has. When all have responded, `judge` decides:
 //!
@@ -43,6 +48,8 @@ struct Round {
     positions: Positions,
 }
 
+/// How much of the log each replica has reported; `None` if it has no usable state. A replica that
+/// has not responded has no entry.
 type Positions = BTreeMap<ReplicaId, Option<Position>>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,6 +88,7 @@ impl Recoveries {
 }
 
 impl Controller<'_> {
+    /// Schedules probes if the assignment has lost replicas, and cancels them if it has not.
     pub(super) fn track_recovery(&mut self, assignment: &Assignment) {
         let lost = assignment.replicas.iter().filter(|replica| replica.loss.is_some()).count();
         let former =
@@ -116,6 +124,8 @@ impl Controller<'_> {
         }
     }
 
+    /// Records the response of replica `id` to a probe, and carries out the verdict if there is
+    /// one.
     pub(super) fn on_position(
         &mut self,
         current: &Assignment,

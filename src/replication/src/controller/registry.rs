@@ -1,6 +1,11 @@
 //! The registry: which servers are members of the cluster, and which of them vote in the metadata
 //! group. This module also advances the cluster's phase.
 //!
+//! The registry is part of the *catalog*, the metadata that this group replicates, which also has
+//! an *assignment* of replicas for each stream. The *controller* edits the catalog on the group's
+//! leader. The *phase* says whether the cluster is still forming, accepts streams, or has dissolved
+//! in favour of another cluster. An *observer* is a member that never votes.
+//!
 //! A server needs no request to join. The controller compares every heartbeat with the catalog, and
 //! *registers* a server that is new or has changed.
 //!
@@ -83,6 +88,8 @@ impl Controller<'_> {
         }
     }
 
+    /// Creates or updates the record of a heartbeat's sender. It ignores a sender of another
+    /// cluster or epoch, and a sender whose version does not support the formats in use.
     fn register(&mut self, heartbeat: &Heartbeat) {
         let (Some(theirs), Some(own)) = (heartbeat.membership, self.peers.own().membership) else {
             return;
@@ -224,6 +231,8 @@ impl Controller<'_> {
         self.table.put_header(header);
     }
 
+    /// Whether a new cluster may accept streams: it has as many voters as its online servers allow,
+    /// and no known server is missing.
     fn has_formed(&self) -> bool {
         let voters = self.catalog().servers().filter(|server| self.votes(server)).count();
         let online =

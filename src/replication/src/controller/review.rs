@@ -1,6 +1,11 @@
 //! The review of one assignment: compares it with the registry of servers, and replaces the
 //! replicas that cannot stay.
 //!
+//! An *assignment* is a stream's entry in the cluster's metadata, and lists the replicas of its
+//! Raft group. The *registry* is the list of servers in that metadata. A replica's *permit* lets
+//! its server create it empty, and is deferred while the server is offline. `may_force` is an
+//! operator's consent to continue the group without a quorum.
+//!
 //! A review first marks replicas as *lost*: their server was wiped or removed, or they were in
 //! memory and their server has restarted. It then chooses the *target*, the servers that the group
 //! should end up on. It keeps the servers that may stay, and adds others until the group has its
@@ -80,6 +85,8 @@ impl Controller<'_> {
         self.save(assignment);
     }
 
+    /// Why a replica will never run again, given the current record of its server. `None` if it is
+    /// intact, which includes a lost replica whose data has come back.
     fn loss_of(&self, assignment: &Assignment, replica: &Replica) -> Option<Loss> {
         let node = replica.member.node;
         let Some(server) = self.catalog().server(node) else {
@@ -147,6 +154,7 @@ impl Controller<'_> {
         nodes
     }
 
+    /// Adds online servers to `nodes` until the group has its specified size, or no server fits.
     fn fill(&self, assignment: &Assignment, nodes: &mut Vec<NodeId>) {
         let is_leaving =
             |replica: &&Replica| replica.loss.is_none() && replica.stage == Stage::Leaving;

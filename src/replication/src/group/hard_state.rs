@@ -1,5 +1,9 @@
 //! What a durable replica persists besides its log: Raft's term and vote, and the facts that it
 //! must not forget in a restart, such as who it is and whether it has fully joined its group.
+//!
+//! A replica is *durable* if its stream is on disk, and its *partition* holds the stream's data. A
+//! snapshot is installed into the partition piece by piece, so a restart can find it half done. A
+//! group is *forced* when it continues from one replica after losing its quorum.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -28,8 +32,8 @@ pub(super) struct HardState {
     /// The membership with which the group was founded or forced. It is in force until the
     /// partition has applied a later membership.
     pub(super) membership: Membership,
-    /// Ranges of messages that this replica has lost, and that no other replica has either. No
-    /// further repair is tried for them.
+    /// The first and last stream sequence of each range of messages that this replica has lost to
+    /// corruption, and that no other replica has either. No further repair is tried for them.
     pub(super) accepted_losses: Vec<(u64, u64)>,
 }
 

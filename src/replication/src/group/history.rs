@@ -12,6 +12,9 @@
 //!   leaderships differ even if they share their term.
 //!
 //! The log keeps the hash with each entry. Of compacted entries, a [`Lineage`] keeps the high half.
+//!
+//! The lineage is stored in the *annotation*: the few bytes that replication keeps with the applied
+//! state of a *partition*, which is a replica's stored stream.
 
 use bytes::Bytes;
 use ringmesh_storage::Entry;

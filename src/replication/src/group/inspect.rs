@@ -1,4 +1,8 @@
 //! Brings a partition up to date without starting a replica, so that an offline tool can read it.
+//!
+//! A *partition* is the stored state of one Raft replica, with its log. After a restart, that state
+//! is as old as its last checkpoint, and later changes are only in the log. A running server
+//! applies them through Raft. A tool that examines a stopped server's store applies them here.
 
 use bytes::Bytes;
 use ringmesh_storage::{Applied, Partition, blocking};
@@ -13,6 +17,7 @@ pub(crate) fn apply_log(partition: &Partition) {
         let is_applied = blocking(|| {
             let entries = partition.entries(index..index + 1, u64::MAX).unwrap_or_default();
             let Some(entry) = entries.into_iter().next() else { return Ok(false) };
+            // A membership entry changes no data, so it is applied as an empty entry.
             let data = if entry.kind == KIND_CHANGES { entry.data } else { Bytes::new() };
             let mut budget = u64::MAX;
             Ok(matches!(partition.apply(index, &data, &mut budget), Ok(Applied::Done)))

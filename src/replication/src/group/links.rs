@@ -9,6 +9,9 @@
 //! is counted in *ticks* of 50 ms, and not read from the clock. If this shard is descheduled for 2
 //! s, that makes only one tick, so it does not blame its peers for its own pause. Its own
 //! heartbeats do go by the clock, so a shard that rarely runs sends a heartbeat whenever it does.
+//!
+//! A *frame* is one batch of Raft messages on a link. A server's *credit* is the number of bytes
+//! per turn that the transport takes for it, and is 0 while the transport is backlogged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;

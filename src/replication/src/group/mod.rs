@@ -1,5 +1,9 @@
 //! The Raft groups of one shard.
 //!
+//! A *shard* is one thread of the server, and a *turn* is one iteration of its event loop. Each
+//! stream has a group, whose state machine is a *partition* of the shard's store. A *frame* is a
+//! batch of messages from one shard to another.
+//!
 //! Consensus comes from the `raft` library, which only the module `consensus` uses. This module
 //! connects the library to partitions, the WAL, time and the transport. Its caller is the *host*.
 //!

@@ -1,4 +1,9 @@
 //! What the replicas of a shard share.
+//!
+//! A *shard* is one thread of the server, and runs replicas of many Raft groups. They share its
+//! limits on memory and transfers, and a `Meter` sums what they all use of one limit. A *snapshot*
+//! catches up a replica that is behind, and a *repair* sends a peer the messages that it has lost
+//! to corruption. Both are sent in *chunks*.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -12,11 +17,13 @@ use super::{Config, DiskHealth, Event, GroupId, Limits, NodeId};
 /// What the Raft groups of one shard share: the time, the limits and the links to other shards.
 pub(super) struct Shard {
     pub(super) node: NodeId,
+    /// Differs for every start of the process, so that peers notice a restart.
     pub(super) boot_id: u64,
     pub(super) now: Time,
     pub(super) limits: Limits,
     pub(super) timeouts: Timeouts,
     pub(super) links: Links,
+    /// The events that the caller has yet to poll.
     pub(super) events: VecDeque<Event>,
     pub(super) rng: fastrand::Rng,
     pub(super) logger: slog::Logger,

@@ -2,6 +2,9 @@
 //!
 //! The *host* is the caller that drives the groups, and that changes a partition while its replica
 //! leads.
+//!
+//! A *partition* is a replica's state machine: one stream in the store of a *shard*, which is one
+//! thread of a server. A *frame* is a batch of messages from one shard to another.
 
 use std::time::Duration;
 

@@ -10,6 +10,8 @@ use raft::eraftpb::{
 
 use crate::group::membership::Membership;
 
+/// The library's form of a membership. An outgoing voter that will stay as a learner is listed in
+/// `learners_next`, because the library allows no replica to be both voter and learner.
 pub(super) fn state(membership: &Membership) -> ConfState {
     let [voters, voters_outgoing] =
         membership.halves().map(|half| half.into_iter().map(|id| id.0).collect::<Vec<_>>());

@@ -1,5 +1,9 @@
 //! The Raft log of one replica, as the `raft` library's `Storage`.
 //!
+//! A *partition* is the replica's state machine: the stored stream. It is *durable* if it is on
+//! disk, and *volatile* if it is in memory. Each entry carries a *hash* of the whole log up to it,
+//! by which replicas notice that their histories differ.
+//!
 //! The newest entries are in memory, in the *tail*. A durable partition also writes every entry to
 //! the shard's WAL, from which older entries are read back for a follower that lags. A volatile
 //! partition has only the tail, and a follower that needs older entries gets a snapshot.
@@ -33,7 +37,8 @@ pub(in crate::group) struct Log {
     /// Entries up to this index count as `cache` and may be evicted. Later entries count as
     /// `backlog`.
     applied: u64,
-    /// Followers get entries after this index only; see `Membership::shared_after`.
+    /// Followers get entries after this index only, and a snapshot for the rest. Earlier entries
+    /// date from when the group had one member, and may refer to that member's own files.
     pub(super) shared_after: u64,
     cache: Charge,
     backlog: Charge,
@@ -131,8 +136,10 @@ impl Log {
         }
     }
 
-    /// Appends consecutive entries, replacing those from the first one's index on. See
-    /// [`Partition::append_unreplicated`] for `is_unreplicated`.
+    /// Appends consecutive entries, replacing those from the first one's index on.
+    ///
+    /// `is_unreplicated` lets the entries of a group with one member commit before their fsync; see
+    /// [`Partition::append_unreplicated`].
     pub(super) fn append(&mut self, entries: &[Entry], is_unreplicated: bool) {
         let Some(first) = entries.first() else { return };
         assert!(first.index > self.applied, "applied entries are never replaced");

@@ -8,6 +8,9 @@
 //! example, a follower that has committed index 500 asks for a snapshot, and the leader's log
 //! starts at 900. The leader no longer has the hash of entry 500. It does still know which leader
 //! appended that entry, from the `Lineage` in its partition, and compares that.
+//!
+//! The *partition* is the replica's stored stream. Its `Lineage` lists the latest leaders whose
+//! entries it has applied, each with a random id that is also part of the hashes.
 
 use super::Replica;
 use crate::group::Member;

@@ -22,7 +22,9 @@ use crate::group::{DiskHealth, Event, Member};
 /// The reads of a follower, numbered from 1. One number stands for all reads of a turn.
 #[derive(Default)]
 pub(super) struct FollowerReads {
+    /// The highest number that has been given to a read.
     requested: u64,
+    /// The highest number for which a request has been sent to the leader.
     issued: u64,
     /// The token and the read number of each unanswered request. Tokens are random, so that a
     /// response to a request from before a restart cannot match a new request.

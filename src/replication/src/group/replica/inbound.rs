@@ -7,6 +7,10 @@
 //! A sender need not be in the membership that this replica knows. A new replica, for example,
 //! knows no members at all until it has a snapshot. Such a sender is remembered as a *guest*, so
 //! that responses can reach it.
+//!
+//! A group starts a new *epoch* when it continues without its lost quorum, and the replicas that it
+//! has left behind must not disturb it. An idle group *hibernates*: it stops its timers until a
+//! message wakes it. A sender is *foreign* if the hash of its log shows a different history.
 
 use bytes::Bytes;
 
@@ -86,6 +90,8 @@ impl Replica {
         guest
     }
 
+    /// Answers a replica that is looking for its leader: with a heartbeat if this replica leads,
+    /// and otherwise with `NotLeader`.
     fn handle_wake(&mut self, from: &Member, shard: &mut Shard) {
         if !self.is_leader() {
             self.send(from, Body::NotLeader, shard);

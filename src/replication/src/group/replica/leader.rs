@@ -12,6 +12,9 @@
 //!   pending writes commit, stops serving, and asks the successor to campaign.
 //!
 //! Timers count *ticks* of 50 ms.
+//!
+//! The *partition* is the replica's stored stream. While the leader *serves*, JetStream changes the
+//! partition directly, ahead of the commit. `is_watched` is set for the metadata group.
 
 use std::collections::BTreeMap;
 
@@ -282,6 +285,8 @@ impl Replica {
         }
     }
 
+    /// Whether the group may hibernate: nothing is in progress, and every follower that is not
+    /// absent has the whole log and knows that it has committed.
     fn is_quiescent(&self, shard: &Shard) -> bool {
         let last = self.last_index();
         let needs_nothing = |member: &Member| {

@@ -1,5 +1,9 @@
 //! One replica of a Raft group: its [`Consensus`], its partition, and the state around them.
 //!
+//! The *partition* is the replica's state machine: the stream in the shard's store. It is *durable*
+//! if it is on disk, and *volatile* if it is in memory. A *log mark* is a position in the sequence
+//! of its WAL writes, which become durable in order.
+//!
 //! Input, such as a message or a tick, only changes the replica's state. [`Replica::advance`] then
 //! does everything that has become possible, in a fixed order: it writes and sends entries, applies
 //! committed entries, and then runs the other parts. Each part is a submodule:
@@ -87,7 +91,10 @@ pub(super) struct Replica {
     repair: Option<Box<Repair>>,
     /// Senders that are not in our membership. We remember where they are, so that we can respond.
     guests: Vec<Member>,
+    /// Whether the group is idle, and the replica has stopped its timers.
     is_hibernating: bool,
+    /// Whether the host reads this group's followers too, as for the metadata group. Commits are
+    /// then announced and persisted at once.
     is_watched: bool,
     /// Whether the replica is in the shard's queue of replicas to advance.
     pub(super) is_active: bool,
@@ -375,6 +382,7 @@ impl Replica {
         self.consensus.is_leader()
     }
 
+    /// Whether the group has no other member, not even a learner.
     fn is_alone(&self) -> bool {
         self.membership.is_only_member(self.hard.identity.replica)
     }
@@ -413,6 +421,8 @@ fn recover(config: &ReplicaConfig, partition: &Partition) -> Result<(HardState, 
     }
 }
 
+/// The membership to start with: the last that the partition has applied, unless the group was
+/// founded or forced after that. It is empty for a replica that has yet to join.
 fn current_membership(hard: &HardState, partition: &Partition) -> Result<Membership, Failure> {
     let annotation = partition.annotation();
     if !hard.has_joined {

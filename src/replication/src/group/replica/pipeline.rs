@@ -13,6 +13,10 @@
 //! For example, a follower receives entry 12 and writes it, which takes the log's *mark* to 30. Its
 //! acknowledgement waits in `writes` until the WAL reports mark 30 as durable. The leader's next
 //! message says that 12 has committed, and the follower applies it.
+//!
+//! The *partition* is the replica's stored stream, and its *annotation* holds the membership as of
+//! its applied state. A group is *watched* if its followers are read, like the metadata group,
+//! which replicates the *catalog* of streams and servers.
 
 use std::mem;
 

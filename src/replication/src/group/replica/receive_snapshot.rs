@@ -15,6 +15,9 @@
 //!
 //! The replica keeps its log and its vote until a snapshot is complete, so it can still help to
 //! elect a leader. It acknowledges the snapshot only once a checkpoint has made it durable.
+//!
+//! Chunks go straight into the *partition*, the replica's stored stream, and a *checkpoint* writes
+//! the partition's state to disk. Timers count *ticks* of 50 ms.
 
 use std::collections::VecDeque;
 

@@ -8,6 +8,9 @@
 //!
 //! The next step follows from the committed membership and the target alone. If the leader fails
 //! halfway, its successor therefore continues without knowing what happened before.
+//!
+//! The *target* comes from the *host*, our caller, which takes it from the cluster's metadata. The
+//! *partition* is the replica's stored stream.
 
 use super::Replica;
 use crate::group::consensus::KIND_MEMBERSHIP;
@@ -35,6 +38,8 @@ impl Replica {
             return;
         }
         let target = self.current_target();
+        // `next` returns `None` if the target is reached. The outer `None` means that there is no
+        // target.
         match target.map(|target| self.membership.next(target)) {
             Some(Some(next)) if self.is_ready_for(&next, shard) => {
                 self.propose_membership(&next, shard);

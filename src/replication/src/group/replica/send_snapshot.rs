@@ -11,6 +11,10 @@
 //!
 //! The sender never repeats a chunk. After any problem the transfer is dropped, and the receiver
 //! sends a new request for what it still lacks.
+//!
+//! The *partition* is the replica's stored stream. A *position* is a log index with a hash of the
+//! log up to it, by which two replicas compare their histories. A `Charge` is a share of one of the
+//! shard's limits, and dropping it gives the share back.
 
 use std::collections::VecDeque;
 

@@ -1,5 +1,7 @@
 //! When the host may change the partition, and what happens to its uncommitted changes afterwards.
 //!
+//! The *partition* is a Raft replica's state machine: the stream in the shard's store.
+//!
 //! The *host* is our caller, which runs the stream. It changes the leader's partition directly,
 //! ahead of the commit. So the host and Raft must never both be in charge of the partition, and
 //! they pass it back and forth:
@@ -21,6 +23,7 @@ use crate::group::{DiskHealth, Event};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Service {
+    /// Raft is in charge of the partition, and may apply entries to it.
     Idle,
     Serving,
     /// The leadership is about to be transferred. [`Event::Draining`] has been emitted, and the
@@ -34,12 +37,17 @@ pub(super) enum Service {
 }
 
 impl Service {
+    /// Whether the host has let go of the partition, and Raft has taken it back. This is not yet
+    /// true in the state `Stopped`, in which the host's changes may still need a rollback.
     pub(super) fn is_stopped(self) -> bool {
         self == Self::Idle
     }
 }
 
 /// ReadIndex requests, numbered from 1. One number stands for all reads of a turn.
+///
+/// Each field is the highest number that has reached a stage: requested by the host, issued to
+/// Raft, confirmed by a quorum, and reported to the host.
 #[derive(Default)]
 pub(super) struct Reads {
     requested: u64,
