@@ -1,4 +1,10 @@
 //! I/O buffers: segments and batches for sending, and buffers of received data.
+//!
+//! A send takes a `Batch`, which is a list of `Segment`s. A payload that goes to many connections
+//! is stored once, in a `Block`, and each connection's segment refers to a range of that block.
+//!
+//! A block may be an `Extent`: a piece of the *registered pool*, which is memory that io_uring has
+//! pinned in advance, so that a zero-copy send need not pin its pages again.
 
 use std::fmt;
 use std::ops::Deref;
@@ -78,7 +84,7 @@ impl Block {
         }
     }
 
-    /// Whether this value holds memory of a pool.
+    /// Whether the block is a piece of a registered pool.
     #[must_use]
     pub const fn is_registered(&self) -> bool {
         matches!(self, Self::Registered(_))
@@ -182,7 +188,7 @@ pub struct RecvBuffer {
 enum RecvBytes {
     /// A buffer from a kernel ring's pool: its id and filled length.
     Pooled { pool: Rc<dyn RecvPool>, id: u16, len: u32 },
-    /// An owned buffer, used by the simulated ring.
+    /// An owned buffer, used by the simulated ring, and the pool to notify when it is dropped.
     Own(Vec<u8>, Option<Rc<dyn RecvPool>>),
 }
 

@@ -1,4 +1,9 @@
-//! Pools of fixed-size receive buffers.
+//! Pools of fixed-size receive buffers, for both the io_uring and the epoll backend.
+//!
+//! A backend takes a free buffer, has the kernel receive into it, and passes the data to its caller
+//! as a `RecvBuffer`. Dropping the `RecvBuffer` frees the buffer again. The buffer that was freed
+//! last is taken first, so a light load keeps reusing a few *hot* buffers, which stay in the CPU
+//! cache.
 //!
 //! Invariant: a buffer is free, with the kernel, or in a `RecvBuffer`; never two of these.
 

@@ -1,4 +1,4 @@
-//! Busy polling: how long a ring spins before it sleeps.
+//! Busy polling: how long a ring (the I/O backend of one thread) spins before it sleeps.
 //!
 //! Sleeping and waking cost more than processing a small message, so polling lowers latency. It
 //! also takes CPU time from whatever shares the core or the CPU quota, and only the operator knows
@@ -16,7 +16,7 @@ pub enum BusyPoll {
     Off,
     /// Never sleeps. For a dedicated core.
     Always,
-    /// Polls this long after the last arrival: received data, or the doorbell.
+    /// Polls this long after the last arrival: received data, or a wakeup from another thread.
     For(Duration),
 }
 
@@ -32,7 +32,8 @@ impl PollPolicy {
         Self { mode, last_arrival: Time::ZERO }
     }
 
-    /// Records a turn's completions, and whether the doorbell rang.
+    /// Records the completions of one iteration of the event loop. `rung` is whether another thread
+    /// has woken the ring through its doorbell.
     pub(crate) fn end_turn(&mut self, now: Time, rung: bool, done: &[Completion]) {
         let is_data =
             |completion: &Completion| matches!(completion.outcome, Outcome::Received { .. });

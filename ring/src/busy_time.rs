@@ -1,8 +1,10 @@
-//! How much a ring's thread has worked.
+//! Measures how much the thread of an event loop has worked, for monitoring.
 //!
-//! Most of the time of a message passes in the kernel, and partly in the same system call that then
-//! sleeps, so a clock around the thread's own code would miss it. The thread's CPU time has it all.
-//! That also includes polling, which is waiting and not work.
+//! Most of the work for a message is done in the kernel, partly in the same system call that then
+//! sleeps. A clock around the thread's own code would miss that work, so this module reads the
+//! thread's CPU time instead. The CPU time also includes busy polling, which is only waiting, and
+//! is subtracted. A thread that has used 10 ms of CPU time, and has polled in vain for 7 ms of
+//! them, has worked for 3 ms.
 
 use std::time::Duration;
 

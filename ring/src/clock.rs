@@ -10,7 +10,8 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use crate::{Clocks, Time, WallTime};
 
-/// The smallest step of the wall clock that is followed, in nanoseconds. Smaller ones add up.
+/// The smallest step of the wall clock that is followed, in nanoseconds. Smaller steps are followed
+/// once their sum exceeds it.
 const STEP_MIN: u64 = 1_000_000;
 
 /// Monotonic time, which is comparable across all threads of a process.

@@ -1,4 +1,5 @@
-//! CPU affinity: gives a ring's thread a CPU of its own, and keeps other threads off it.
+//! CPU affinity: gives the thread of a ring (one event loop's I/O backend) a CPU of its own, and
+//! keeps other threads off that CPU.
 //!
 //! A thread inherits the affinity of the one that starts it. A program therefore first [`avoid`]s
 //! the dedicated CPUs, and each ring's thread then [dedicates](dedicate) one to itself. The
@@ -41,7 +42,8 @@ pub fn dedicate(cpu: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// The CPUs for the helpers of the calling thread, if it has a dedicated one.
+/// The CPUs on which the calling thread could run before it dedicated one to itself. io_uring's
+/// kernel workers run there. `None` if the thread has no dedicated CPU.
 pub(crate) fn shared() -> Option<libc::cpu_set_t> {
     let shared = SHARED.get()?;
     // SAFETY: all zeros is the empty set.

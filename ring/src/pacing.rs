@@ -1,4 +1,5 @@
-//! Keeps a background thread from holding a CPU that a ring's thread is waiting for.
+//! Keeps a background thread from holding a CPU that the thread of a ring, which runs an event loop
+//! and serves clients, is waiting for.
 //!
 //! The kernel lets a running thread finish its time slice, which lasts milliseconds. A ring that
 //! shares its CPU with a thread that copies a large file would stall that long. Such a thread

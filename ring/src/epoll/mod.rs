@@ -1,5 +1,11 @@
 //! The epoll backend, for hosts where io_uring is unavailable.
 //!
+//! The `Ring` trait is modelled on io_uring: the caller *pushes* operations, and each *turn* (one
+//! iteration of its event loop) waits and returns their completions. This backend emulates that. It
+//! stores a pushed operation with its socket, and makes the system call once epoll reports the
+//! socket as ready. Another thread ends a wait by ringing the *doorbell*, which writes to an
+//! eventfd.
+//!
 //! Non-blocking sends execute as soon as they are pushed. Sockets are registered edge-triggered
 //! from first use until they are closed or detached, so a message costs three system calls: wait,
 //! receive and send.
@@ -111,6 +117,7 @@ impl Epoll {
         self.files.set_pool(pool);
     }
 
+    /// Registers the socket with epoll, unless it is registered already.
     fn watch(&mut self, socket: Socket) -> Result<(), Errno> {
         let state = self.sockets.at(socket);
         if !state.is_watched {
@@ -137,6 +144,8 @@ impl Epoll {
         }
     }
 
+    /// Tries the send at once. A `Try` send completes with whatever the socket has taken. The other
+    /// modes wait for writability if the socket has taken nothing.
     fn push_send(&mut self, token: Token, socket: Socket, batch: Batch, mode: SendMode) {
         let (bytes, error) = self.send(socket, &batch);
         let is_complete = bytes == batch.remaining();
@@ -362,7 +371,7 @@ impl Epoll {
         received.map(|_| bytes).map_err(EndReason::Error)
     }
 
-    /// Accepts a batch of pending connections.
+    /// Accepts a batch of pending connections. Returns 0, the bytes to count towards `TURN_BYTES`.
     fn accept(
         &mut self,
         listener: Socket,
@@ -379,8 +388,8 @@ impl Epoll {
         0
     }
 
-    /// Polls until something completes, the bell rings, or the window ends.
-    /// Returns whether the wait is over.
+    /// Busy polls until something completes, the doorbell rings, or the time for polling is up.
+    /// Returns `false` if the caller should still sleep until `deadline`.
     fn poll(&mut self, deadline: Time, done: &mut Vec<Completion>) -> io::Result<bool> {
         let Some(until) = self.policy.poll_until(self.now) else { return Ok(false) };
         let until = until.min(deadline);
@@ -492,6 +501,8 @@ impl Ring for Epoll {
         let may_wait = !wait.is_zero() && !has_event && self.sockets.queued() == 0;
         done.append(&mut self.early);
         if may_wait && self.policy.poll_until(self.now).is_none() {
+            // The caller sees these sends only after the sleep, so their times say nothing about
+            // how long the sends took.
             for completion in &mut done[before..] {
                 if let Outcome::Sent { timely, .. } = &mut completion.outcome {
                     *timely = false;

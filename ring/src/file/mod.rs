@@ -217,7 +217,7 @@ pub enum Queue {
     Long,
     /// Writes and syncs that a client waits for. They must not delay reads.
     Write(Lane),
-    /// The preparation of log files, which must wait for neither.
+    /// The preparation of log files, which must not wait behind writes or bulk work.
     Allocation,
 }
 

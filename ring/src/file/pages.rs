@@ -11,8 +11,9 @@ pub const PAGE: usize = 4096;
 
 /// A growable, page-aligned byte buffer.
 ///
-/// A buffer made from an [`Extent`] is written from the fixed buffer of its ring, until it
-/// outgrows the extent.
+/// A buffer can be made from an `Extent`, which is a piece of the memory pool that a ring has
+/// registered with io_uring. A write from that memory need not pin its pages. If the buffer
+/// outgrows the extent, its bytes move to the heap.
 ///
 /// Invariant: `len` does not exceed the size of the memory. Shrinking keeps the memory, so a reused
 /// buffer needs no zeroing.
@@ -78,7 +79,8 @@ impl Pages {
         }
     }
 
-    /// Whether the buffer holds memory of a pool, and so should be dropped rather than reused.
+    /// Whether the buffer is an extent. The pool is small, so such a buffer should be dropped after
+    /// use, and not kept for reuse.
     #[must_use]
     pub const fn is_registered(&self) -> bool {
         matches!(self.memory, Memory::Registered(_))

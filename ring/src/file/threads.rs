@@ -1,5 +1,9 @@
 //! The threads that run blocking file operations for all rings of a server.
 //!
+//! A *ring* is the I/O backend of one event loop, which must never wait for the disk. It passes two
+//! kinds of operation to these threads: single calls, such as a write to the write-ahead log, and
+//! *jobs*, which are closures that may make many calls, such as a checkpoint.
+//!
 //! Their number is fixed, and they start together, so a later shortage of threads cannot fail an
 //! operation. They do nothing but disk work: a hung disk may occupy them all.
 //!
@@ -78,7 +82,8 @@ pub(super) type Task = Box<dyn FnOnce() + Send>;
 
 #[derive(Default)]
 struct State {
-    /// The waiting tasks of each strand that is ready or running.
+    /// The waiting tasks of each strand that is ready or running. A strand that is neither has no
+    /// entry.
     strands: BTreeMap<Strand, VecDeque<Task>>,
     /// By class, the strands that wait for a thread.
     ready: [VecDeque<Strand>; Class::ALL.len()],

@@ -1,8 +1,9 @@
 //! Connects one ring to the [`ThreadPool`], which runs blocking file operations.
 //!
-//! The ring submits an operation here and goes on with its turn. A thread of the pool runs the
-//! operation, stores the outcome, and rings the ring's doorbell. The ring then takes the outcome as
-//! an ordinary completion.
+//! A ring is the I/O backend of one event loop, and must not block. It submits an operation here
+//! and goes on with its *turn*, the current iteration of that loop. A thread of the pool runs the
+//! operation, stores the outcome, and wakes the ring through its *doorbell*. The ring then takes
+//! the outcome as an ordinary completion.
 
 use std::sync::{Arc, Mutex};
 
@@ -13,7 +14,7 @@ use crate::{Completion, Doorbell, Outcome, Token};
 /// Passes a ring's file operations to a pool, and wakes the ring after each. It has no thread of
 /// its own. Operations that have not started when it is dropped never do.
 pub(crate) struct Worker {
-    /// The pool, and this ring's number in it.
+    /// The pool, and this ring's number in it; `None` until `set_pool` is called.
     pool: Option<(ThreadPool, u64)>,
     results: Arc<Results>,
     /// Operations that the next turn starts.

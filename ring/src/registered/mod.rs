@@ -1,8 +1,13 @@
 //! The registered buffer pool: memory that a ring pins once, instead of for every operation.
 //!
+//! A zero-copy send or a direct write normally makes the kernel pin the pages of its buffer. Memory
+//! that is registered with io_uring as a *fixed buffer* is pinned already. Each ring therefore has
+//! a pool of such memory, from which callers allocate page-aligned buffers, called [`Extent`]s, for
+//! large payloads and log writes.
+//!
 //! A pool is one mapping, registered as one fixed buffer, because all slices of a vectored send
-//! must lie in the same one. It hands out [`Extent`]s. Pages are faulted in on use; the ring
-//! registers the pool on first use and releases it when idle (see [`registration`]).
+//! must lie in the same fixed buffer. Pages are faulted in on use. The ring registers the pool on
+//! first use, and releases it when idle (see [`registration`]).
 //!
 //! Invariant: a byte of the mapping is either in the free list or in exactly one extent.
 
@@ -21,7 +26,8 @@ const POOL_BYTES_MAX: u64 = 8 << 20;
 const RING_LOCKED_BYTES: u64 = 128 << 10;
 /// Locked memory that a registration leaves free, so that other processes can still create rings.
 pub(crate) const HEADROOM_BYTES: usize = 1 << 20;
-/// [`RegisteredPool::allocate`] leaves this fraction free, for the control lines of sends.
+/// [`RegisteredPool::allocate`] leaves one 16th of the pool free. A send uses that part for copies
+/// of the control lines between its payloads, which must be in the fixed buffer too.
 const STAGING_DIVISOR: usize = 16;
 
 /// A handle to a ring's pool. The default is an [unsupported](PoolState::Unsupported) one.

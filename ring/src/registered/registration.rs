@@ -1,4 +1,11 @@
-//! A ring's side of its pool: when to register it, and which operations use it.
+//! Decides when a ring registers its buffer pool with the kernel, and which operations use the
+//! pool.
+//!
+//! The pool is one mapping, which io_uring knows as a *fixed buffer* while it is registered.
+//! Callers keep large payloads in pieces of the pool, called *extents*. A send can use the fixed
+//! buffer only if all its slices lie in the pool, so the other slices are first copied there, or
+//! *staged*. For example, a send of a 40-byte `MSG` line and a 64 KiB payload in an extent stages
+//! the 40 bytes.
 //!
 //! Registration faults in and pins the whole pool, so it happens when an operation first needs it
 //! and is undone when the pool is idle. io_uring and the simulator share this logic.
@@ -16,7 +23,7 @@ use crate::Time;
 /// A pool is released after one to two such intervals without use. A refused registration is
 /// retried after at most one.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// A fixed-buffer send may copy this fraction of its bytes into the pool.
+/// A send uses the fixed buffer only if at most a quarter of its bytes must be staged.
 const STAGED_DIVISOR: usize = 4;
 
 /// A ring's table of fixed buffers, which holds at most the pool, at index 0.

@@ -1,5 +1,12 @@
-//! File operations in flight. Reads, writes and flushes use io_uring; the rest go to the worker,
-//! and so do small writes to the page cache, which most file systems would pass to a kernel thread.
+//! The file operations that the io_uring backend has in flight.
+//!
+//! Reads, writes and flushes are submitted to the kernel. A *slot* owns the buffer of each until
+//! its completion. All other operations go to the `Worker`, which runs them with blocking calls on
+//! a thread pool. So do small writes to the page cache, which most file systems would pass to a
+//! kernel thread anyway.
+//!
+//! A write that must be flushed takes two linked submission entries. The *stage* of an entry,
+//! `PRIMARY` or `FLUSH`, tells which of the two a completion belongs to.
 
 use io_uring::{opcode, squeue, types};
 use slab::Slab;
@@ -77,8 +84,9 @@ impl Files {
         self.worker.take(done);
     }
 
-    /// Stores an operation's buffer and builds its entries, or passes it to the worker.
-    /// `is_fixed` means that it is a write from the registered pool.
+    /// Stores an operation's buffer, and returns the entries to submit. There are none if the
+    /// operation goes to the worker, or has failed at once. `is_fixed` means that it is a write
+    /// from memory that is registered with io_uring as a fixed buffer.
     pub(super) fn prepare(
         &mut self,
         token: Token,

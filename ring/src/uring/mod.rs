@@ -1,5 +1,9 @@
 //! The io_uring backend, in single-issuer mode with deferred task running.
 //!
+//! The caller *pushes* operations, which become submission entries. Each *turn*, one iteration of
+//! the caller's event loop, submits the entries, may wait, and returns the completions. Another
+//! thread ends a wait by ringing the *doorbell*, which writes to an eventfd that the ring reads.
+//!
 //! Non-blocking sends use `IOSQE_CQE_SKIP_SUCCESS`: the kernel executes them inline and posts a
 //! completion only on a short write or an error. One `io_uring_enter` per turn therefore submits
 //! all sends and collects all completions, and also sleeps unless the ring is busy polling. Other
@@ -76,13 +80,16 @@ pub struct Uring {
     counters: Counters,
     doorbell: Doorbell,
     wake: File,
+    /// Whether a read of the doorbell's eventfd, `wake`, is queued or in flight.
     wake_armed: bool,
     /// Whether the doorbell ended this turn's wait.
     rung: bool,
+    /// The buffer of that read. Its value is never used.
     wake_count: Box<u64>,
     now: Time,
 }
 
+/// A connect in flight, which owns the address that the kernel reads.
 struct Dial {
     token: Token,
     socket: OwnedSocket,
@@ -380,8 +387,8 @@ impl Uring {
             && self.policy.poll_until(self.now).is_none()
     }
 
-    /// Polls until something completes, the doorbell rings, or the window ends.
-    /// Returns whether the wait is over.
+    /// Busy polls until something completes, the doorbell rings, or the time for polling is up.
+    /// Returns `false` if the caller should still sleep until `deadline`.
     fn poll(&mut self, deadline: Time, done: &mut Vec<Completion>) -> io::Result<bool> {
         let Some(until) = self.policy.poll_until(self.now) else { return Ok(false) };
         let until = until.min(deadline);
@@ -626,6 +633,8 @@ fn build(cq_entries: u32) -> io::Result<IoUring> {
     }
 }
 
+/// Turns a completion entry of a receive into its data, if it has any, and into the end of the
+/// receive, if no further entry follows.
 fn take_received(
     buffers: &mut Buffers,
     token: Token,

@@ -1,4 +1,8 @@
 //! A startup self-test of io_uring.
+//!
+//! A kernel, a sysctl or a seccomp profile may forbid io_uring, or lack a behaviour that the
+//! backend relies on. The test finds that out before any client connects, so that the server can
+//! fall back to epoll or tell the operator what to change.
 
 use std::fmt;
 use std::fs;
@@ -43,7 +47,8 @@ pub fn probe() -> Result<(), StartError> {
         .map_err(|error| explain(&error))
 }
 
-/// Creates a ring with a pool of `pool_bytes`, registers the pool, and returns its state.
+/// Tests whether the kernel lets a ring register a buffer pool of `pool_bytes` as a fixed buffer.
+/// Returns the state of the pool after the attempt.
 ///
 /// # Errors
 /// If io_uring is unavailable. The error suggests a remedy.
@@ -59,8 +64,9 @@ pub fn probe_pool(pool_bytes: usize) -> Result<PoolState, StartError> {
 
 /// Checks that the kernel reports a short send and a send to a full socket during submission.
 ///
-/// A silent send releases its buffers without a completion. A kernel that retried it later would
-/// read freed memory, and the ring would have reported bytes that were not sent.
+/// A `Try` send is *silent*: it posts no completion on success, so the ring releases its buffers
+/// right after the submission. A kernel that retried such a send later would read freed memory, and
+/// the ring would have reported bytes that were not sent.
 fn overfill(ring: &mut Uring, mode: SendMode) -> io::Result<()> {
     // One slice uses `send`, and two use `sendmsg`.
     for slices in [1, 2] {

@@ -1,4 +1,9 @@
-//! Sends in flight: their buffers and results.
+//! The sends that the io_uring backend has in flight. Each has a *slot*, which keeps the memory of
+//! its batch alive while the kernel may read it.
+//!
+//! A send with `SendMode::Try` is *silent*: the kernel runs it during the submission, and posts a
+//! completion entry only if it fails or is short. After the submission, `conclude` therefore
+//! reports every silent send without such an entry as fully sent.
 //!
 //! A zero-copy send has two completion entries. The first says how much the socket has taken. The
 //! second, the *notification*, comes when the kernel no longer refers to the memory: usually when
@@ -46,7 +51,8 @@ struct Slot {
     batch: Option<Batch>,
     /// The clone from which a zero-copy send reads, until the notification.
     clone: Option<Batch>,
-    /// Held as long as the clone.
+    /// Set if the send reads from io_uring's fixed buffer. It holds the copies of those slices that
+    /// were not in that buffer, for as long as the clone is held.
     fixed: Option<FixedSend>,
     /// Bytes of the batch that this send carries.
     offered: usize,
@@ -88,8 +94,8 @@ impl Sends {
         self.unacknowledged.contains_key(&socket)
     }
 
-    /// Stores the batch and builds its submission entry. `fixed` was prepared from the batch's
-    /// first [`SLICES_PER_SEND`] slices.
+    /// Stores the batch, and returns its slot and its submission entry. `fixed` is set if the send
+    /// uses the fixed buffer, and was prepared from the batch's first [`SLICES_PER_SEND`] slices.
     pub(super) fn prepare(
         &mut self,
         token: Token,

@@ -81,7 +81,8 @@ pub struct Callout {
     pub account: String,
     /// The service's public signing keys. The first is the subject of requests.
     pub signers: Vec<String>,
-    /// In operator mode, the accounts that the service may assign.
+    /// In operator mode, the accounts that the service may assign, where `*` stands for all. `None`
+    /// outside operator mode.
     pub target_accounts: Option<Vec<Box<str>>>,
     /// The service's public xkey; `None` disables encryption.
     pub xkey: Option<String>,

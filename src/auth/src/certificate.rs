@@ -4,6 +4,9 @@
 //! condition, and the client still logs in with its other credentials. With `verify_and_map`, a
 //! name in the certificate selects the user. TLS has already verified the certificate by the time
 //! it gets here.
+//!
+//! This module extends the `Authenticator`, which checks the logins of one listener. Its `Rule` is
+//! the configured kind of credentials, and only a list of users has names to map a certificate to.
 
 use std::fmt;
 

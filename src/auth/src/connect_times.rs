@@ -6,8 +6,9 @@ use jiff::{Timestamp, Zoned};
 
 use super::jwt::{Rights, Window};
 
-/// When a session that starts at `now` ends: at `expires_at`, or earlier with its time window. If
-/// several windows are open, the window that ends last counts. All times are Unix seconds.
+/// When a connection that logs in at `now` must end: at `expires_at`, or earlier with its time
+/// window. `None` is never. If several windows are open, the window that ends last counts. All
+/// times are Unix seconds.
 ///
 /// It may read the time zone database, so call it only for a token from a trusted issuer.
 ///
@@ -42,6 +43,8 @@ fn end_of(window: &Window, now: &Zoned) -> Result<Option<i64>, jiff::Error> {
     let parse = |text: &str| Time::strptime("%H:%M:%S", text);
     let start = parse(&window.start)?;
     let end = parse(&window.end)?;
+    // The day on which the window ends. The cases are: whether today's start has passed, whether
+    // today's end is still ahead, and whether the window spans midnight.
     let day = match (start <= now.time(), now.time() < end, start > end) {
         (true, true, _) | (_, true, true) => now.date(),
         (true, false, true) => now.date().tomorrow()?,

@@ -382,6 +382,7 @@ impl Authenticator {
         }
     }
 
+    /// Whether the callout service decides on this client, in place of our own `verdict`.
     fn is_delegated(
         &self,
         delegation: &Delegation,
@@ -445,9 +446,10 @@ impl Authenticator {
         matches!(self.rule, Rule::Jwts(_))
     }
 
-    /// The JWT that a client logs in with: its own, or else `default_sentinel`. `None` outside
-    /// operator mode. A client that has a JWT sends it to every server, so there it is simply
-    /// ignored.
+    /// The JWT that a client logs in with: its own, or else `default_sentinel`.
+    ///
+    /// `None` outside operator mode. A client that has a JWT sends it to every server, so a server
+    /// that does not use JWTs must ignore it.
     #[must_use]
     pub fn login_jwt(&self, presented: Option<Box<str>>) -> Option<Box<str>> {
         let Rule::Jwts(trust) = &self.rule else { return None };
@@ -689,6 +691,7 @@ impl Login {
 }
 
 impl Credentials<'_> {
+    /// Whether there is no user, password or token. An nkey or a JWT does not count.
     fn is_empty(&self) -> bool {
         [self.user, self.pass, self.token].iter().flatten().all(|text| text.is_empty())
     }

@@ -1,4 +1,7 @@
 //! The publish rate that a user or an account grants to each of its connections.
+//!
+//! nats-server has no such limit, so JWTs have no claim for it. In operator mode it is set with
+//! tags instead, such as `ringmesh.rate_msgs:100`.
 
 use std::num::NonZeroU64;
 
@@ -30,8 +33,9 @@ impl RateLimit {
 
     /// The lowest limits among the tags of a JWT. Like all tags, they are case-insensitive.
     ///
-    /// # Errors A tag has the prefix but sets no valid limit. If we ignored it, a typo would leave
-    /// the user unlimited.
+    /// # Errors
+    /// A tag has the prefix but sets no valid limit. If we ignored it, a typo would leave the user
+    /// unlimited.
     pub(crate) fn from_tags(tags: &[Box<str>]) -> Result<Self, Invalid> {
         let mut lowest = Self::default();
         for tag in tags {

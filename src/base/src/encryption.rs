@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-/// The AEAD algorithm. The discriminant is stored on disk, in the header of each frame.
+/// The AEAD algorithm. Its discriminant is stored on disk with each encrypted piece of a file, so
+/// it must never change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Algorithm {

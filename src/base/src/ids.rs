@@ -1,4 +1,9 @@
 //! Typed identifiers for shards, connections, accounts and table slots.
+//!
+//! A *shard* is a thread with its own event loop, connections and subscriptions. It keeps them in
+//! tables, and a *slot* is a position in such a table, which is reused once its entry is gone. A
+//! `Token` is a slot together with a *generation*, which differs between successive entries of that
+//! slot.
 
 use std::fmt;
 use std::num::NonZeroU64;
@@ -120,7 +125,8 @@ slot! {
 }
 
 slot! {
-    /// An index into the router's `LocalInterest`.
+    /// An index into the router's `LocalInterest`, the table of the subjects and queue groups for
+    /// which a shard has subscribers.
     InterestSlot
 }
 

@@ -2,6 +2,10 @@
 //!
 //! These types are here so that connections, the mesh and the configuration do not depend on the
 //! JetStream crate.
+//!
+//! A leaf node *extends* its hub's JetStream if it joins that JetStream instead of having its own.
+//! It then holds streams of the hub's cluster, but never votes in the *metadata group*, the Raft
+//! group that decides which streams exist and where their replicas are.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -25,9 +29,11 @@ pub struct StreamLimits {
     pub default_max_consumers: usize,
     /// Messages per atomic batch.
     pub batch_messages: u64,
-    /// Open batches of each kind per stream; `None` for the default of that kind.
+    /// Open atomic batches per stream, and likewise open fast batches. `None` allows 50 atomic and
+    /// 1,000 fast batches.
     pub batches_per_stream: Option<usize>,
-    /// Open batches of each kind per account and shard, within the fixed quota.
+    /// Open batches of each kind per account and shard. This can only lower the built-in quota of
+    /// an account, so the default is `usize::MAX`.
     pub batches_per_account: usize,
     /// How long a batch waits for its next message.
     pub batch_timeout: Duration,
@@ -100,7 +106,8 @@ impl AckFormat {
 pub struct JetStreamOptions {
     /// Total bytes of memory streams.
     pub max_memory: u64,
-    /// The memory that the messages of memory streams may take together with their indexes.
+    /// The memory that the messages of memory streams may take together with their indexes; `None`
+    /// is unlimited.
     pub max_footprint: Option<u64>,
     /// The bytes for the caches and buffers of all shards; `None` is unlimited. The value at
     /// startup applies. See [`MemoryShare`](crate::memory::MemoryShare).
@@ -158,7 +165,7 @@ pub struct JetStreamOptions {
     pub is_single_tenant: bool,
 }
 
-/// The other servers of the cluster, as the mesh sees them, and the remote clusters.
+/// The other servers of the cluster and the remote clusters, as the routes and gateways show them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peers {
     /// The names of the connected Ringmesh servers that have JetStream in this domain.

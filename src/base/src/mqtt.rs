@@ -34,11 +34,13 @@ pub enum Timer {
     /// Closes the connection as a duplicate. Its client id is *flapping*: two clients keep taking
     /// the session from each other.
     Flapping,
-    /// Checks whether the earlier connections with the same client id have finished.
+    /// Checks whether CONNECT may go on. It waits while earlier connections with the same client id
+    /// have input that is yet to be read.
     Queued,
     /// Times out the session's JetStream requests.
     Request,
-    /// Tries again to save the session's packet ids in JetStream.
+    /// Tries again to save the packet ids of the session's QoS 2 deliveries in JetStream, so that a
+    /// later connection can redeliver each message under the same id.
     Ids,
     /// Resumes the delivery of retained messages to a slow client.
     Retained,

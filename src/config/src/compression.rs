@@ -1,4 +1,8 @@
 //! `compression` of connections between servers.
+//!
+//! The value is a mode such as `s2_fast`, a boolean, or a block with `mode` and `rtt_thresholds`.
+//! The mode `s2_auto` compresses harder as a connection's round-trip time grows, and the thresholds
+//! are the times at which it moves to the next level.
 
 use std::time::Duration;
 
@@ -33,6 +37,7 @@ impl CompressionSettings {
                         "rtt_thresholds" | "thresholds" | "rtts" | "rtt" => {
                             self.rtt_thresholds = thresholds(value)?;
                         }
+                        // The file refers to this key as a variable.
                         _ if value.used => {}
                         _ => return Err(value.error(format!("unknown field {}", quote(key)))),
                     }

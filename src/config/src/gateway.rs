@@ -1,4 +1,8 @@
-//! The `gateway {}` block.
+//! The `gateway {}` block, which connects this cluster to other clusters.
+//!
+//! The block is first read into `GatewaySettings`, the values as the user wrote them. An invalid
+//! value does not stop the reading: `take` records the error and returns `None`. Once the top-level
+//! options are known, the settings are validated into `GatewayOptions`.
 
 use std::fmt;
 use std::time::Duration;
@@ -30,7 +34,7 @@ pub struct GatewayOptions {
     pub advertise: Option<Advertise>,
     /// `authorization`: credentials for inbound and outbound connections.
     pub login: Option<GatewayLogin>,
-    /// `authorization.timeout`: the authentication timeout.
+    /// `authorization.timeout`; `None` selects the default of `effective_auth_timeout`.
     pub auth_timeout: Option<Duration>,
     /// `tls`: mutual TLS.
     pub tls: Option<TlsOptions>,
@@ -238,7 +242,8 @@ impl GatewaySettings {
         Some(&self.name).filter(|name| !name.is_empty())
     }
 
-    /// Validates and applies defaults. Errors start with the block's position.
+    /// Validates and applies defaults; `None` if the block has neither a name nor a port. Errors
+    /// start with the block's position.
     pub(super) fn into_options(self, options: &Options) -> Result<Option<GatewayOptions>, String> {
         let at = self.position.clone();
         self.validate(options).map_err(|error| match at {

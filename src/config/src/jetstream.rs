@@ -1,4 +1,11 @@
 //! The `jetstream {}` block.
+//!
+//! The block is first read into `JetStreamSettings`, the values as the user wrote them. These
+//! become a `JetStreamConfig` once the machine's memory is known, on which several defaults depend.
+//!
+//! This module also decides whether a leaf node *extends* its hub's JetStream, which means that it
+//! joins the hub's JetStream cluster instead of having its own. Replication then runs over the leaf
+//! node remote of the system account.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -48,7 +55,7 @@ pub(super) struct JetStreamSettings {
 /// Server-level JetStream options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JetStreamConfig {
-    /// `store_dir`, as a rule with `/jetstream` appended; see [`locate`].
+    /// `store_dir`, usually with `/jetstream` appended; see [`locate`].
     pub store_dir: String,
     /// `max_memory_store`: bytes of messages in memory.
     pub max_memory: u64,
@@ -64,7 +71,8 @@ pub struct JetStreamConfig {
     pub inbox_limits: InboxLimits,
     /// `domain`; empty for none.
     pub domain: String,
-    /// `extension_hint`: true for `will_extend`, false for `no_extend`.
+    /// `extension_hint`: true for `will_extend`, false for `no_extend`, and `None` if it is unset,
+    /// in which case the server does not extend either.
     pub will_extend: Option<bool>,
     /// `strict: false`: requests may have unknown fields.
     pub ignores_unknown_fields: bool,

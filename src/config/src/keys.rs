@@ -237,6 +237,7 @@ impl ConfigReader {
         }
     }
 
+    /// Returns the value, or records the error and returns `None`.
     pub(super) fn take<T>(&mut self, result: Result<T, ConfigError>) -> Option<T> {
         result.map_err(|error| self.errors.push(error)).ok()
     }
@@ -259,7 +260,10 @@ impl ConfigReader {
         Some(seconds.saturating_mul(1_000_000_000))
     }
 
-    /// Reports a key as unsupported if it is in `list`, otherwise as unknown.
+    /// Handles a key that no reader has matched. `name` is `key` in lowercase.
+    ///
+    /// `list` has the keys of nats-server that Ringmesh does not support in this block. Any other
+    /// key is an error, unless the file refers to it as a variable (`used`).
     pub(super) fn unknown(&mut self, key: &str, name: &str, node: &Node, list: &[Unsupported]) {
         match unsupported::classify(list, key, name, node) {
             KeyStatus::Disabled => {}

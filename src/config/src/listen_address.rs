@@ -1,4 +1,7 @@
 //! The listen address of the WebSocket, MQTT, leaf node and gateway blocks.
+//!
+//! As in nats-server, a port that is unset or 0 disables the listener, and -1 selects any free
+//! port. The validated address has port 0 for the latter.
 
 use super::keys::{ConfigReader, Listen, decode, listen};
 use super::options::Options;
@@ -13,7 +16,7 @@ pub(super) struct ListenAddress {
 }
 
 impl ConfigReader {
-    /// Reads one of these keys.
+    /// Reads the key `name`: `port`, `listen` (a port or `host:port`), or else `host` or its alias.
     pub(super) fn listen_address(&mut self, address: &mut ListenAddress, name: &str, node: &Node) {
         match name {
             "port" => address.port = self.take(decode(node)),

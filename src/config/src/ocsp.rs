@@ -1,4 +1,8 @@
 //! `ocsp_peer` in a `tls` block, and the top-level `ocsp_cache`.
+//!
+//! With `ocsp_peer`, the server asks an OCSP responder whether a peer's certificate is revoked.
+//! `ocsp_cache` keeps the responses, so that not every handshake has to ask. Each option is either
+//! a boolean or a block.
 
 use std::path::PathBuf;
 use std::time::Duration;

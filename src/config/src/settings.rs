@@ -36,7 +36,8 @@ use super::syntax::parser::clean;
 use super::tls::TlsOptions;
 use super::websocket::WebSocketSettings;
 
-/// Unvalidated settings. As in nats-server, 0 usually selects the default.
+/// Unvalidated settings. Durations of type `i64` are in nanoseconds. As in nats-server, 0 usually
+/// selects the default.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Settings {
     pub(super) server_name: Option<String>,
@@ -300,6 +301,8 @@ impl Settings {
         Ok(options)
     }
 
+    /// Applies the server's name, its accounts, authentication and TLS, and all other options that
+    /// need no validation of their own.
     fn identity(self, mut options: Options) -> Options {
         options.server_name = non_empty(self.server_name.as_ref());
         options.server_tags = self.server_tags;

@@ -86,9 +86,11 @@ pub struct Account {
     /// The limits of each connection. The limits in an account JWT are not here, but in each user's
     /// identity.
     pub session_limits: SessionLimits,
-    /// This server is a leaf node that extends its hub's JetStream, and the hub has not confirmed
-    /// that it uses this name for the same account. Streams under the name may belong to another
-    /// tenant.
+    /// Whether the account must not use the hub's streams yet.
+    ///
+    /// A leaf node that *extends* its hub's JetStream shares the hub's streams, which belong to
+    /// accounts by name. This is set while the hub has not confirmed that it uses this name for the
+    /// same account. Until then, streams under the name may belong to another tenant.
     pub is_unconfirmed: bool,
 }
 
@@ -98,14 +100,18 @@ impl Account {
         self.jwt.as_ref().map(|signed| &*signed.jwt.name).filter(|name| !name.is_empty())
     }
 
-    /// Whether the JetStream API without a domain prefix crosses its leaf node connections.
+    /// Whether the JetStream API without a domain prefix crosses the account's leaf node
+    /// connections. An empty `default_js_domain` asks for that.
     #[must_use]
     pub fn shares_jetstream_api(&self) -> bool {
         self.default_js_domain.as_deref() == Some("")
     }
 
-    /// Whether the account leaves the JetStream API of the server's own domain to leaf nodes in
-    /// that domain. The global account and accounts with a JWT never do. They can gain JetStream
+    /// Whether this server leaves the account's JetStream requests for its `own` domain to leaf
+    /// nodes in the same domain.
+    ///
+    /// That is so if the account has no JetStream here, and has `own` as its `default_js_domain`.
+    /// It is never so for the global account and for accounts with a JWT. They can gain JetStream
     /// while a leaf node is connected, and both sides would then respond.
     #[must_use]
     pub fn delegates_domain(&self, own: &str) -> bool {

@@ -7,6 +7,9 @@
 //!
 //! Searching and dropping the trie are recursive. That is safe because a [`Subject`] has a bounded
 //! number of tokens.
+//!
+//! Tenants choose the entries and the subjects, so a search reports its cost with `work::incur`.
+//! The shard charges that cost to the connection that it is serving.
 
 use memchr::memchr;
 use ringmesh_base::subject::Subject;
@@ -37,11 +40,13 @@ struct Literal {
     child: Node,
 }
 
-/// The entries that have the same subject: whether one has no queue group, and the queue groups of
-/// the others.
+/// The entries that have the same subject. An entry is *plain* if it names no queue group: `jobs.*`
+/// is plain, and `jobs.* workers` is not.
 #[derive(Clone, Debug, Default)]
 struct Ends {
+    /// Whether one of the entries is plain.
     plain: bool,
+    /// The queue groups of the other entries, which may have wildcards.
     queues: Vec<Box<[u8]>>,
 }
 
@@ -160,6 +165,8 @@ impl Node {
         node.ends.add(queue);
     }
 
+    /// Adds the entries at and below this node that match to `found`. `subject` has the tokens that
+    /// are left, and is `None` after the last token.
     fn find(&self, subject: Option<&[u8]>, search: Search<'_>, found: &mut Found) {
         let Some(subject) = subject else { return self.ends.note(search.queue, found) };
         work::incur(work::NODE);

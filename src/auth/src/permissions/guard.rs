@@ -9,6 +9,10 @@
 //!   that work.
 //! - Which reply subjects it may publish to. With `allow_responses`, each request that it receives
 //!   permits a response, even if the publish rules do not.
+//!
+//! The `Enforcement` is `Compatible` by default, which accepts what nats-server accepts. With
+//! `strict_permissions` it is `Strict`, which also closes indirect ways to a subject. For example,
+//! the allow entry `a.*` then no longer permits a subscription to `a.>`.
 
 use std::sync::Arc;
 
@@ -22,8 +26,10 @@ use super::{Enforcement, Permissions, namespace};
 pub struct Guard {
     permissions: Arc<Permissions>,
     enforcement: Enforcement,
-    /// An accepted subscription overlaps the deny list.
+    /// Whether deliveries must be checked, because an accepted subscription may match a denied
+    /// subject.
     is_filtered: bool,
+    /// The reply subjects that the connection may publish to; `None` without `allow_responses`.
     replies: Option<Replies>,
 }
 
@@ -63,7 +69,8 @@ impl Guard {
         if is_response { Publishing::Response } else { Publishing::Denied }
     }
 
-    /// Checks a subscription, and enables delivery filtering if part of it is denied.
+    /// Returns whether a subscription is allowed. If part of an allowed subscription is denied,
+    /// deliveries are checked from now on.
     pub fn subscribe(&mut self, filter: &[u8], queue: Option<&[u8]>) -> bool {
         let may = match self.enforcement {
             Enforcement::Compatible => self.permissions.may_subscribe(filter, queue),

@@ -179,8 +179,11 @@ impl Permissions {
         found.plain || found.names_queue
     }
 
-    /// Whether strict enforcement withholds an internal MQTT message from a leaf node. Session
-    /// state embeds messages of any topic, so a leaf node with a deny list needs an explicit grant.
+    /// Whether strict enforcement withholds an internal MQTT message from a leaf node.
+    ///
+    /// A message that carries a topic is withheld unless the leaf node may subscribe to that topic.
+    /// The state of MQTT sessions embeds messages of any topic, so a leaf node with a deny list
+    /// gets it only if an entry of its allow list starts with `$MQTT.`.
     fn withholds_mqtt_state(&self, subject: &[u8], reply: Option<&[u8]>) -> bool {
         if !namespace::has_mqtt_prefix(subject) {
             return false;

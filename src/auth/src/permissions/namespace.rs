@@ -26,7 +26,8 @@ pub enum Namespace<'a> {
     FlowControl,
     /// Backup acknowledgements and restore chunks.
     Snapshot,
-    /// The PubAcks of dead letters. Each acknowledges the original message to its consumer.
+    /// The PubAcks of dead letters, which are copies of the messages that a consumer has given up
+    /// on. Such a PubAck also acknowledges the original message to that consumer.
     DeadLetterAck,
     /// System requests and server events.
     System,

@@ -7,6 +7,10 @@
 //! user. The response therefore has the principal `Response`, which may not address the JetStream
 //! API.
 //!
+//! A subject's `Namespace` is the part of the server that acts on it, such as the JetStream API.
+//! Every principal may address the subjects of applications. `may_enter` lists the other namespaces
+//! that each principal may address.
+//!
 //! The wire protocols cannot carry a principal. So the server where a message originates enforces
 //! it, before it matches the message against subscriptions.
 
@@ -41,8 +45,9 @@ pub enum Privilege {
     /// write its session's state before it can acknowledge anything, so a backlog that fills the
     /// store could otherwise never drain.
     StorageReserve,
-    /// If the message has the id of a staged QoS 2 message, the stream remembers that id beyond its
-    /// duplicate window. An MQTT publisher can repeat its message days later.
+    /// If the message has the id of a QoS 2 message that was stored to await its PUBREL, the stream
+    /// remembers that id beyond its duplicate window. An MQTT publisher can repeat its message days
+    /// later.
     LastingMessageId,
 }
 

@@ -26,7 +26,7 @@ pub enum StreamAccess<'a> {
 
 impl<'a> StreamAccess<'a> {
     /// Whether `is_allowed` accepts every access that a header block requests. `subject` must be
-    /// normalized.
+    /// normalized, that is, without a gateway or JetStream domain prefix.
     pub fn authorize(
         subject: &'a [u8],
         block: &'a [u8],

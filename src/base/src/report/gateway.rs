@@ -1,4 +1,4 @@
-//! Reports about gateways to other clusters.
+//! The data behind `/gatewayz`: one report for each gateway connection.
 
 use super::ConnectionReport;
 
@@ -11,13 +11,14 @@ pub struct GatewayReport {
     pub is_outbound: bool,
     /// Whether the gateway is configured rather than discovered.
     pub is_configured: bool,
-    /// Interest by account.
+    /// The subscriptions that the other cluster has announced, by account. They arrive only on
+    /// outbound connections.
     pub accounts: Vec<AccountInterest>,
     /// The connection itself. Its `name` is the remote server's id.
     pub connection: ConnectionReport,
 }
 
-/// The interest in one account.
+/// How many subscriptions another cluster has announced in one account.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccountInterest {
     /// The account.

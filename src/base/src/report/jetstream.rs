@@ -32,9 +32,12 @@ pub struct JetStreamRequest {
     /// A consumer of that stream. The shard checks that it exists, and describes no other consumer.
     /// If empty, the shard describes all consumers.
     pub consumer: String,
-    /// Asks for one page of stream descriptions and nothing else. A page has as many streams as a
-    /// shard can describe in one turn. The list has each shard's last
-    /// [`next_page`](JetStreamReport::next_page), and is empty for the first page.
+    /// If set, asks for one page of stream descriptions and nothing else.
+    ///
+    /// A page has as many streams as a shard can describe in one turn of its event loop. The list
+    /// is empty for the first page. After that it has one entry per shard: the
+    /// [`next_page`](JetStreamReport::next_page) of that shard's last report, which is `None` once
+    /// the shard is done.
     pub page: Option<Vec<Option<u64>>>,
 }
 
@@ -109,7 +112,8 @@ pub struct JetStreamReport {
     pub bytes: u64,
     /// The API level.
     pub level: u64,
-    /// The level of the disk and wire formats in use; 0 until the cluster has formed.
+    /// The *format level* in use, which is the version of the formats on disk and between servers.
+    /// It is 0 until the cluster has formed.
     pub format_level: u32,
     /// The highest format level that this version supports.
     pub supported_format_level: u32,
@@ -145,7 +149,8 @@ pub struct JetStreamReport {
     pub problems: Vec<JetStreamProblem>,
     /// What the request names, but does not exist.
     pub missing: Option<MissingAsset>,
-    /// The group at which the shard's next [page](JetStreamRequest::page) begins, if it has one.
+    /// The id of the Raft group at which the shard's next [page](JetStreamRequest::page) begins;
+    /// `None` on its last page.
     pub next_page: Option<u64>,
 }
 

@@ -1,4 +1,9 @@
 //! Links to other servers that do not work at the moment.
+//!
+//! A *link* is a route, gateway or leaf node connection. Between Ringmesh servers, a link outlasts
+//! a network fault: it keeps its output, and continues on a new TCP connection. Meanwhile it is
+//! first *suspected*, and then *away*. Monitoring lists such links, so that an operator can see who
+//! is unreachable and how much is waiting for them.
 
 use std::net::SocketAddr;
 

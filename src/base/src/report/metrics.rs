@@ -4,6 +4,11 @@
 //! event loop would delay its clients, so the monitor asks for one page at a time. It first lists
 //! the streams, and then asks for the *children* (consumers and sources) of the streams that it
 //! wants to show. A stream is identified by the id of its Raft *group*.
+//!
+//! The *catalog* is the cluster's list of streams and of the servers that have their replicas. The
+//! metadata group replicates it, and each server keeps it on its first shard. A *dead letter* is a
+//! copy of a message that a consumer has given up on, which the consumer publishes for another
+//! stream to store.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -78,18 +83,18 @@ pub struct Placement {
 pub struct ReplicaHealth {
     /// Replicas that know no leader, or whose stream has failed to start.
     pub leaderless: u64,
-    /// Led streams with a replica that is offline or missing.
+    /// Streams that this server leads, and that have a replica that is offline or missing.
     pub under_replicated: u64,
     /// Streams that were recovered without a quorum.
     pub forced: u64,
-    /// Replicas that wait for an operator: their stream has lost its majority, has two histories,
-    /// or is unknown to the catalog.
+    /// Replicas that wait for an operator's decision: their stream has lost its majority, has
+    /// replicas with conflicting messages, or is unknown to the catalog.
     pub undecided: u64,
     /// Replicas that have been found to differ from their leader since the server started.
     pub diverged: u64,
     /// Messages that are lost to corruption.
     pub lost_messages: u64,
-    /// The highest lag of a follower of a led stream, in log entries.
+    /// The highest lag of any follower of the streams that this server leads, in log entries.
     pub lag_max: u64,
 }
 
@@ -127,11 +132,12 @@ impl StoreMetrics {
 /// What only the first shard knows.
 #[derive(Clone, Debug, Default)]
 pub struct ServerMetrics {
-    /// Whether the server is a current member of a metadata group that has a leader.
+    /// Whether the server follows a metadata leader, and has caught up with it.
     pub is_metadata_current: bool,
     /// Members of the cluster that send no heartbeats.
     pub offline_servers: u64,
-    /// The name, memory limit and storage limit of the first accounts; -1 for no limit.
+    /// The name, memory limit and storage limit of up to `METRICS_ACCOUNTS_MAX` accounts; -1 for no
+    /// limit.
     pub accounts: Vec<(String, i64, i64)>,
 }
 
@@ -227,7 +233,7 @@ pub struct BrokenSources {
     pub error: String,
 }
 
-/// The blocked dead letters of a stream's consumers.
+/// The dead letters that a stream's consumers have tried to store, and so far could not.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct BlockedLetters {
     /// How many all consumers have.

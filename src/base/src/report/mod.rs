@@ -1,5 +1,9 @@
 //! Monitoring data: the requests that the monitor sends to shards, and their reports.
 //!
+//! A *shard* is a thread with its own event loop, connections and subscriptions. The *monitor*,
+//! which serves `/connz` and the other endpoints on another thread, cannot read that state. It
+//! sends each shard a `ReportRequest`, and merges the `ShardReport`s that come back.
+//!
 //! A shard that listed 100,000 connections in one turn would delay all its clients, so large tables
 //! are read in pages. The monitor asks for one range of [`Slots`] after another, until it reaches
 //! the end that the shard reports, such as [`ShardReport::connection_slots`]. An entry never moves
@@ -61,7 +65,7 @@ pub struct ReportRequest {
     pub route_subscriptions: Option<Slots>,
     /// The latency histograms (4 KiB each).
     pub latency: bool,
-    /// Statistics of the services in these slots (4 KiB each).
+    /// Statistics of the services (queue groups that answer requests) in these slots, 4 KiB each.
     pub services: Option<Slots>,
     /// The latest stalls and slow consumers.
     pub incidents: bool,
@@ -109,8 +113,9 @@ pub struct ShardReport {
     pub gateways_open: u64,
     /// Open leaf node connections.
     pub leafs_open: u64,
-    /// The links that are suspected or away. A link that is away counts as closed in the rest of
-    /// the report.
+    /// The connections to other servers that do not work: those that have just failed or fallen
+    /// silent (*suspected*), and those that nats-server would have closed by now (*away*). A link
+    /// that is away counts as closed in the rest of the report.
     pub impaired: Vec<ImpairedLink>,
     /// Subscriptions of the shard's own connections.
     pub subscriptions_open: u64,
@@ -118,7 +123,7 @@ pub struct ShardReport {
     pub subscriptions_routed: u64,
     /// Bytes queued for all of the shard's connections.
     pub pending_bytes: u64,
-    /// The registered buffer pool of the shard's ring.
+    /// The use of the memory that the shard has registered with io_uring as a fixed buffer.
     pub registered_pool: PoolUsage,
     /// Publishers currently paused by backpressure.
     pub paused_publishers: u64,

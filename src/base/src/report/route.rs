@@ -1,11 +1,12 @@
-//! Route monitoring data.
+//! The data behind `/routez`: one report for each route, with the cost of its compression and
+//! encryption.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use ringmesh_ring::Time;
 
-/// One registered connection to another server.
+/// One route that has completed its handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteReport {
     /// The route id, unique among all connections of the server.
@@ -30,7 +31,8 @@ pub struct RouteReport {
     pub rtt: Duration,
     /// How long a PING has been outstanding without any input from the peer.
     pub silence: Duration,
-    /// Since when the route has been suspected; `None` if it is connected.
+    /// Since when the route has been *suspected*, which means that its connection has failed or its
+    /// peer is silent. `None` while the route works.
     pub suspected_since: Option<Time>,
     /// Bytes queued for the route.
     pub pending_bytes: u64,
@@ -76,7 +78,7 @@ pub struct TransportCost {
     pub nanos: u64,
     /// Protocol bytes processed.
     pub bytes: u64,
-    /// Batches processed.
+    /// Batches processed. A batch is the data that is compressed and encrypted in one step.
     pub batches: u64,
 }
 

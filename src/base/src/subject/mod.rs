@@ -123,7 +123,8 @@ pub fn covers(outer: &[u8], inner: &[u8]) -> bool {
     }
 }
 
-/// Charges for a token-wise comparison, which takes about a nanosecond per byte.
+/// Charges the connection that is being served for a token-wise comparison, which takes about a
+/// nanosecond per byte. A connection that has used up its share of time must let others run.
 fn incur_comparison(one: &[u8], other: &[u8]) {
     super::work::incur(one.len().min(other.len()) as u64);
 }

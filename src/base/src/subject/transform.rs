@@ -4,6 +4,9 @@
 //! destination template. With the source `orders.*.*` and the destination `{{wildcard(2)}}.new`,
 //! the subject `orders.42.eu` becomes `eu.new`. The destination is parsed once into `Segment`s, one
 //! per token. Error messages match nats-server's.
+//!
+//! Tenants choose the templates, so applying one reports its cost with `work::incur`. The event
+//! loop charges that cost to the connection that it is serving.
 
 use super::{Bounds, SubjectBuf, SubjectError, is_valid_filter, matches};
 use crate::work;

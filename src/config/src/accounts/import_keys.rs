@@ -3,6 +3,9 @@
 //! This module checks only the form of each entry, because the account that an import names may
 //! come later in the file. `imports` matches the imports with the exports once all accounts have
 //! been read.
+//!
+//! As in nats-server, an unknown key is accepted if the file refers to it as a variable (`used`).
+//! `ConfigReader::take` records an error and returns `None`, so that reading can go on.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +43,8 @@ impl ConfigReader {
         imports
     }
 
-    /// Parses a list of exports or imports, skipping items without a subject.
+    /// Parses a list of exports or imports with `read`, which returns `None` for an item that has
+    /// neither `stream` nor `service`. Such items are skipped.
     fn shared_items<'a, T>(
         &mut self,
         node: &'a Node,

@@ -83,6 +83,7 @@ pub struct Import {
     pub subject: String,
     /// The subject in the importing account.
     pub local: String,
+    /// Whether the `prefix` of a stream import has a wildcard, which fails the resolution.
     pub(crate) has_wildcard_prefix: bool,
     /// `share`: requests carry detailed client information.
     pub(crate) shares_client_info: bool,

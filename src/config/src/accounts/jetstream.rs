@@ -1,4 +1,5 @@
-//! Per-account JetStream enablement and limits.
+//! Reads `jetstream` in an account's block: a boolean, `enabled` or `disabled`, or a block of
+//! limits, which also enables JetStream.
 
 use ringmesh_auth::account::StorageLimits;
 use ringmesh_base::duration::quote;
@@ -39,7 +40,8 @@ impl ConfigReader {
     }
 }
 
-/// Parses one limit. Unset limits default to the server's.
+/// Parses one key into `limits`, and returns the error, if any. An unknown key is no error if the
+/// file refers to it as a variable (`used`).
 fn limit(limits: &mut StorageLimits, key: &str, node: &Node) -> Option<ConfigError> {
     let value = &node.value;
     let field = match key.to_lowercase().as_str() {

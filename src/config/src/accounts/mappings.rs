@@ -19,6 +19,7 @@ impl ConfigReader {
             return Vec::new();
         }
         let mut mappings = Vec::new();
+        // An entry that the file refers to as a variable (`used`) is not a mapping.
         for (source, entry) in node.entries().into_iter().filter(|(_, entry)| !entry.used) {
             if !subject::is_valid_filter(source.as_bytes()) {
                 let text = format!("Subject {} is not a valid subject", quote(source));

@@ -1,4 +1,7 @@
 //! An account's `msg_trace`: the destination for distributed tracing events.
+//!
+//! The value is a subject, or a block such as `{ dest: "trace.out", sampling: "10%" }`. An unknown
+//! key in the block is an error, unless the file refers to it as a variable (`used`).
 
 use ringmesh_auth::account::MsgTrace;
 use ringmesh_base::duration::quote;

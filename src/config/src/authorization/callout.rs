@@ -25,6 +25,8 @@ pub struct CalloutOptions {
 }
 
 impl ConfigReader {
+    /// Reads the block, and records its errors. `None` if it is not a block, or lacks a valid
+    /// `issuer` or `auth_users`.
     pub(crate) fn callout(&mut self, node: &Node) -> Option<CalloutOptions> {
         if !matches!(node.value, Value::Map(_)) {
             let text =
@@ -53,6 +55,7 @@ impl ConfigReader {
                     callout.accounts =
                         self.take(names(value, "allowed accounts")).unwrap_or_default();
                 }
+                // The file refers to this key as a variable.
                 _ if value.used => {}
                 _ => {
                     let text =

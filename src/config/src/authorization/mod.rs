@@ -1,4 +1,9 @@
 //! The `authorization` block for clients, routes and gateways.
+//!
+//! The block has the same keys at the top level, in `cluster` and in `gateway`, so one function
+//! parses it into a `Block`. Each caller then rejects what its kind of connection does not support,
+//! such as a list of users for routes. An invalid value does not stop the reading: `take` records
+//! the error and returns `None`.
 
 pub(super) mod callout;
 pub(super) mod listener;

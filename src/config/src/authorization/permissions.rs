@@ -1,4 +1,8 @@
 //! Permissions of users: `permissions { publish, subscribe, allow_responses }`.
+//!
+//! `publish` and `subscribe` have the syntax of a cluster's `import` and `export`, so they share
+//! its parser, `rules`. An unknown key is an error, unless the file refers to it as a variable
+//! (`used`).
 
 use std::sync::Arc;
 
@@ -53,7 +57,7 @@ fn lists(rules: Option<SubjectRules>) -> Lists {
     Lists { allow, deny }
 }
 
-/// Parses `allow_responses`.
+/// Parses `allow_responses`; `None` for `false`. A limit of 0 selects the default.
 fn responses(node: &Node) -> Result<Option<Responses>, ConfigError> {
     if let Value::Bool(may) = node.value {
         return Ok(may.then_some(Responses::DEFAULT));

@@ -1,4 +1,8 @@
-//! The keys of the block `cluster {}`.
+//! Reads the keys of the block `cluster {}` into `ClusterSettings`.
+//!
+//! The settings hold the values as the user wrote them. Flags may still override them, so defaults
+//! and the checks between options come later, in `settings`. An invalid value does not stop the
+//! reading: `take` records the error and returns `None`.
 
 use ringmesh_base::duration;
 use serde::Deserialize;
@@ -130,6 +134,7 @@ impl ConfigReader {
         }
     }
 
+    /// Decodes a value into the field that `slot` selects. On an error, the field is unchanged.
     fn set_in_cluster<'de, T: Deserialize<'de>>(
         &mut self,
         node: &'de Node,

@@ -1,4 +1,8 @@
 //! Route permissions, and the allow/deny syntax that they share with user permissions.
+//!
+//! A rule is a subject, a list of subjects, or a block with `allow` and `deny`. Errors are
+//! collected in the `ConfigReader`. An unknown key is no error if the file refers to it as a
+//! variable (`used`).
 
 use ringmesh_base::duration::quote;
 use ringmesh_base::subject::is_valid_filter;
@@ -86,7 +90,8 @@ pub(crate) fn route_permissions(
     Some(permissions)
 }
 
-/// Parses a subject or a list of subjects to allow, or a block with `allow` and `deny`.
+/// Parses a subject or a list of subjects to allow, or a block with `allow` and `deny`. `None` for
+/// an empty block, which restricts nothing, or after an error.
 pub(crate) fn rules(reader: &mut ConfigReader, node: &Node, side: Side) -> Option<SubjectRules> {
     if !matches!(node.value, Value::Map(_)) {
         // nats-server reports a position for array entries here, but not for the value itself.

@@ -1,4 +1,8 @@
 //! Validates cluster settings and applies defaults.
+//!
+//! The *settings* are the values as the user wrote them, in the `cluster` block or in flags.
+//! Durations are in nanoseconds. As in nats-server, 0 selects the default, and port -1 selects any
+//! free port. The result, `ClusterOptions`, writes that port as `Some(0)`.
 
 use std::time::Duration;
 
@@ -148,6 +152,9 @@ impl ClusterSettings {
         Ok(options)
     }
 
+    /// Applies `pool_size` and the pinned `accounts`, each of which gets a route of its own. A
+    /// negative size disables pooling, except that -1 selects the default unless the program runs
+    /// as `nats-server`.
     fn pool(
         &self,
         mut options: ClusterOptions,

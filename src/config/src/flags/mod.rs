@@ -1,4 +1,8 @@
 //! The command line: parsing, generated documentation, and how flags override the file.
+//!
+//! The flags are defined with clap, but parsed in Go's syntax, so that nats-server's command lines
+//! work. The file is read first, into `Settings`: its values before defaults and validation.
+//! `Flags::apply` then overwrites each setting for which a flag was given.
 
 mod definition;
 mod go_syntax;
@@ -123,6 +127,7 @@ impl Flags {
     }
 }
 
+/// Overrides a setting if its flag was given.
 fn over<T: Clone>(slot: &mut Option<T>, value: &Option<T>) {
     if value.is_some() {
         slot.clone_from(value);

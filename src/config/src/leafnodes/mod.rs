@@ -1,4 +1,9 @@
-//! The `leafnodes {}` block.
+//! The `leafnodes {}` block: the listener for leaf nodes, and the `remotes` that this server dials.
+//!
+//! The block is first read into `LeafnodeSettings`, the values as the user wrote them. An invalid
+//! value does not stop the reading: `take` records the error and returns `None`. Once the accounts
+//! are known, the settings are validated into the listener's `LeafnodeOptions` and, separately, the
+//! remotes, because a server may have either without the other.
 
 pub(super) mod proxy;
 pub(super) mod remotes;
@@ -56,7 +61,7 @@ pub struct LeafnodeOptions {
     pub min_version: Option<Version>,
 }
 
-/// Write timeout overrides for leaf node connections.
+/// Write timeout overrides for leaf node connections. `None` is no override.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeafWriteOptions {
     /// `write_deadline`

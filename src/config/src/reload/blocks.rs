@@ -31,6 +31,8 @@ pub(super) fn require_unchanged(old: &Options, new: &Options) -> Result<(), Stri
     block(("Gateway", "gateway"), old.gateway.as_ref(), new.gateway.as_ref(), gateway)
 }
 
+/// Compares one block. `field` is nats-server's name for it in errors, and `name` is its key in the
+/// file. A block that was added or removed counts as a change of its port.
 fn block<T>(
     (field, name): (&str, &str),
     old: Option<&T>,

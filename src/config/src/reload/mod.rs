@@ -198,9 +198,11 @@ pub fn reload(current: &Loaded) -> Result<Reloaded, String> {
     Ok(Reloaded { loaded, changes })
 }
 
-/// Whether the default route port opens depends on the credentials (see `exposure`), and a reload
-/// can change those. But the listener opens and closes only at a restart. So this rejects a reload
-/// that would need an open port to close, and keeps a withheld port closed.
+/// Keeps the route listener open or closed, as it is now, because only a restart can change that.
+///
+/// If a `cluster` block names no port, the server *withholds* the default port when routes would
+/// need no credentials although clients do. A reload can change those credentials. So this rejects
+/// a reload that would need an open port to close, and keeps a withheld port closed.
 fn keep_route_listener(current: &Loaded, new: &mut Loaded) -> Result<(), String> {
     if current.options.has_routes() && new.default_port == Some(DefaultPort::Withheld) {
         return Err(
@@ -540,6 +542,7 @@ impl Changes {
         Ok(())
     }
 
+    /// Adds a change and its log line, if the values differ.
     fn record<T: PartialEq + fmt::Display>(
         &mut self,
         option: ChangedOption,

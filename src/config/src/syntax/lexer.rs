@@ -4,6 +4,11 @@
 //! variables and includes. The lexer reproduces nats-server's quirks (a lone `/` ends a value),
 //! because existing files rely on them, and its error messages, because users search for them.
 //!
+//! The lexer is a state machine with one method per `LexState`. A method consumes some characters,
+//! and then *emits* a token, changes the state, or fails. The *mark* is where the text of the
+//! current token begins. Before a value, the lexer pushes the state that follows the value onto
+//! `outer`, and the end of the value pops that state.
+//!
 //! Invariant: each [`Lexer::next`] consumes input, ends or fails, so the work is bounded by the
 //! length of the text; nesting lives in `outer`, on the heap, never on the call stack.
 
@@ -41,6 +46,7 @@ pub(crate) struct LexError {
     pub(crate) text: String,
 }
 
+/// The result of one step: a token, or `None` if the lexer has only moved on.
 type Step = Result<Option<Spanned>, LexError>;
 
 /// The lexer state between tokens.
@@ -739,6 +745,7 @@ impl<'a> Lexer<'a> {
         Ok(None)
     }
 
+    /// Switches to `state`, from which `leave` later returns to `after`.
     fn enter(&mut self, after: LexState, state: LexState) -> Step {
         self.outer.push(after);
         self.goto(state)
@@ -765,6 +772,7 @@ impl<'a> Lexer<'a> {
         Ok(Some(spanned))
     }
 
+    /// Emits the text from the mark to the cursor as a value, and returns to the outer state.
     fn emit(&mut self, token: impl FnOnce(String) -> Token) -> Step {
         let spanned = self.spanned(token(utf8(self.marked())));
         self.leave()?;
