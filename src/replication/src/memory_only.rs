@@ -1,5 +1,11 @@
 //! Recovers the catalog of a cluster in which no server has file storage.
 //!
+//! The *catalog* lists the cluster's servers and streams. It is the state of a Raft group, the
+//! *metadata group*, of which every server has a replica. In a *takeover*, one server makes itself
+//! the only voter of that group in a higher *epoch*. The other servers see that epoch in its
+//! heartbeats, discard their own catalogs, and join it. *Electable* servers are those that may
+//! vote.
+//!
 //! When most servers come back with empty stores, the catalog normally waits for an operator. Their
 //! volumes may only be unmounted, and hold the latest catalog and the only copies of file streams.
 //!
@@ -41,7 +47,8 @@ pub(crate) fn applies(peers: &Peers, catalog: &Catalog) -> bool {
         && !(catalog.header().has_had_file_storage && has_file_stream())
 }
 
-/// A member that is online neither with its old store nor with an empty one.
+/// A member that is offline, if there is any. A server that has restarted with an empty store has a
+/// new node id, so it is recognized by its name.
 pub(crate) fn absent_member<'a>(peers: &Peers, catalog: &'a Catalog) -> Option<&'a Server> {
     let is_online = |member: &Server| {
         peers.electable().chain([peers.own()]).any(|Heartbeat { node, profile, .. }| {
@@ -53,8 +60,10 @@ pub(crate) fn absent_member<'a>(peers: &Peers, catalog: &'a Catalog) -> Option<&
     catalog.electable().find(|member| !is_online(member))
 }
 
-/// Whether this server, which knows no leader, has to take over. `voters` are both halves of its
-/// replica's configuration.
+/// The takeover that this server, which knows no leader, has to carry out. `None` if none is needed
+/// or safe yet, or if another server ranks higher.
+///
+/// `voters` are both halves of the joint configuration of this server's metadata replica.
 pub(crate) fn takeover(
     peers: &Peers,
     catalog: &Catalog,

@@ -4,9 +4,13 @@
 //! A replica is *abandoned* when its group has continued without it. Its data is kept, because it
 //! may be the only copy of acknowledged writes, and an operator decides what becomes of it.
 //!
-//! Only the metadata leader can change an assignment, and this tool cannot reach the leader. It
-//! therefore stores the operator's *decision* with the server's identity, and the server submits
-//! the decision after its next start.
+//! The *catalog*, the cluster's replicated list of streams, records the abandoned replicas in each
+//! stream's *assignment*. Only the metadata leader can change an assignment, and this tool cannot
+//! reach the leader. It therefore stores the operator's *decision* with the server's identity, and
+//! the server submits the decision after its next start.
+//!
+//! The tool also lists *unknown* replicas: stored partitions that the catalog does not know at all.
+//! Restoring such a replica creates its stream again if necessary.
 
 use ringmesh_ring::Time;
 use ringmesh_storage::{Directory, Partition, PartitionId, Store, Totals};
@@ -63,8 +67,8 @@ pub enum Error {
 /// Derives the definition of a group from one of its partitions.
 pub type Describe = fn(&Partition) -> Option<Create>;
 
-/// The abandoned replicas as of the server's last run. Those of other stores are included if they
-/// may have writes that no other replica has.
+/// The abandoned replicas as of the server's last run. Replicas in other stores are included if
+/// they may have writes that no other replica has.
 ///
 /// # Errors
 /// If the store or its catalog cannot be read.
@@ -198,6 +202,8 @@ impl Contents {
         self.replace_decision(directory, decision.member.partition, Some(decision))
     }
 
+    /// Stores `decision` in place of any earlier decision about the replica `id`. `None` only
+    /// withdraws the earlier decision.
     fn replace_decision(
         self,
         directory: &Directory,

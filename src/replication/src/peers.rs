@@ -2,8 +2,9 @@
 //!
 //! Every server broadcasts a heartbeat twice a second. With the default failure timeout, a peer is
 //! *suspect* after 750 ms of silence, which makes it a poor choice for new replicas. It is
-//! *offline* after 2 s, or at once when its connection closes. This serves the catalog and the
-//! controller. Raft groups have a faster failure detector of their own.
+//! *offline* after 2 s, or at once when its connection closes. The *controller*, which places and
+//! replaces replicas for the whole cluster, acts on these states. Raft groups have a faster failure
+//! detector of their own.
 //!
 //! A heartbeat has the sender's *node id*, which is stored on its disk, and its *boot id*, which is
 //! random for each start. A new boot id means that the peer has restarted. A heartbeat with our own
@@ -41,6 +42,7 @@ pub(crate) struct Peers {
 #[derive(Debug)]
 pub(crate) struct Peer {
     pub(crate) heartbeat: Heartbeat,
+    /// The peer's last usage report, which this crate does not interpret; empty if there was none.
     pub(crate) report: Bytes,
     pub(crate) last_contact: Time,
     pub(crate) is_online: bool,
@@ -80,7 +82,8 @@ impl Peers {
         has_changed
     }
 
-    /// Returns whether the sender has just come online or restarted.
+    /// Records a heartbeat. Returns whether the sender has just come online or restarted. Only some
+    /// heartbeats carry a usage `report`, and `None` keeps the previous one.
     pub(crate) fn on_heartbeat(
         &mut self,
         now: Time,
@@ -195,8 +198,8 @@ impl Peers {
         self.peers.values().filter(|peer| peer.is_online).map(|peer| &peer.heartbeat)
     }
 
-    /// Like [`online`](Self::online), without observers. Only these servers decide which cluster
-    /// exists, and which catalog survives a loss.
+    /// Like [`online`](Self::online), without the observers, which are leaf nodes that never vote.
+    /// Only these servers decide which cluster exists, and which catalog survives a loss.
     pub(crate) fn electable(&self) -> impl Iterator<Item = &Heartbeat> {
         self.online().filter(|peer| !peer.is_observer)
     }

@@ -27,8 +27,9 @@ pub(crate) struct Placement<'a> {
 }
 
 impl Placement<'_> {
-    /// Extends `kept` to `count` servers of `cluster`. As in nats-server, offline servers are
-    /// chosen last, and only if a majority of the result is online or was kept.
+    /// Extends `kept`, the servers on which the group stays, to `count` servers of `cluster`. As in
+    /// nats-server, offline servers are chosen last, and only if a majority of the result is online
+    /// or was kept.
     pub(crate) fn select(
         &self,
         cluster: &str,
@@ -93,6 +94,7 @@ impl Placement<'_> {
         Err(error)
     }
 
+    /// Whether a server's tags allow the group. If not, adds the reason to `error`.
     pub(crate) fn matches_tags(&self, server: &Server, error: &mut PlacementError) -> bool {
         let has = |tag: &str| server.profile.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
         if has(EXCLUDE_TAG) {
@@ -120,6 +122,8 @@ impl Placement<'_> {
         }
     }
 
+    /// Whether a server has the space for a replica, and is below its `max_ha_assets`, where 0
+    /// means no limit. If not, adds the reason to `error`.
     fn has_capacity(&self, server: &Server, error: &mut PlacementError) -> bool {
         let limit = server.profile.ha_assets_max;
         if self.spec.reserved_bytes > self.available_bytes(server) {

@@ -1,5 +1,10 @@
 //! The messages that nodes exchange, apart from the Raft messages of their groups.
 //!
+//! A *node* is one shard's part of replication. The *catalog* is the cluster's list of servers and
+//! streams, replicated by the *metadata group*, and a stream's entry is its *assignment*. A group
+//! begins a new *epoch* when it is forced to continue without a quorum. A replica that is left
+//! behind then is *abandoned*: its data is kept, but not served.
+//!
 //! Every frame starts with an `Envelope`, whose `Kind` says what follows:
 //!
 //! - `Raft`: a frame of the Raft groups, which this module does not look into.
@@ -21,9 +26,10 @@ use crate::node::{Create, FRAME_HEADER_BYTES};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Envelope {
     pub(crate) kind: Kind,
-    /// The sender's cluster id, or 0. Only heartbeats cross between clusters.
+    /// The sender's cluster id, or 0 if it has no cluster. Only heartbeats cross between clusters.
     pub(crate) cluster: u64,
-    /// The sender's boot id. It identifies the frames of this very process.
+    /// The sender's boot id, which is random for each start of the process. A node recognizes the
+    /// frames of its own process by it.
     pub(crate) boot: u64,
 }
 
@@ -68,8 +74,10 @@ pub(crate) struct Heartbeat {
     pub(crate) shards: u32,
     /// The format level that the sender's cluster uses, as far as the sender knows.
     pub(crate) format_level: u32,
+    /// `None` until the sender has founded or joined a cluster.
     pub(crate) membership: Option<ClusterMembership>,
-    /// The phase of the sender's cluster. `None` until its metadata replica has that state.
+    /// Whether the sender's cluster is forming, has had a stream, and so on. `None` until its
+    /// metadata replica has that state.
     pub(crate) phase: Option<Phase>,
     /// The last clusters that the sender knows to have been dissolved.
     pub(crate) dissolved: Vec<u64>,
@@ -81,6 +89,7 @@ pub(crate) struct Heartbeat {
     pub(crate) has_catalog: bool,
     /// The sender knows of a server or a cluster whose heartbeats it does not receive.
     pub(crate) misses_peers: bool,
+    /// The sender's disk is neither full, stalled nor failed.
     pub(crate) is_writable: bool,
     pub(crate) progress: Progress,
     /// The sender never votes in the metadata group.
@@ -115,7 +124,8 @@ pub(crate) struct Progress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterMembership {
     pub(crate) cluster: u64,
-    /// The epoch of the metadata group, which every rescue raises.
+    /// The epoch of the metadata group. It rises with every *rescue*, which continues the group
+    /// from one replica.
     pub(crate) epoch: u64,
     pub(crate) metadata: Member,
 }
@@ -131,8 +141,8 @@ pub(crate) enum Control {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Report {
-    /// The group's membership equals the target of this revision. `has_lost_messages` says that the
-    /// leader has lost messages that no member could repair.
+    /// The group's Raft membership is the one that this revision of its assignment asks for.
+    /// `has_lost_messages` says that the leader has lost messages that no member could repair.
     Reached { epoch: u64, revision: u64, has_lost_messages: bool },
     /// The replica cannot run.
     Lost(ReplicaId, Loss),
@@ -225,10 +235,11 @@ pub(crate) enum Local {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct View {
     pub(crate) node: NodeId,
-    /// The cluster id, or 0.
+    /// The cluster id; 0 while the server has no cluster, or must not take part in it.
     pub(crate) cluster: u64,
-    /// See `Identity::format_level`.
+    /// The highest level of disk and wire formats that the server has seen committed.
     pub(crate) format_level: u32,
+    /// The metadata leader, if one is known.
     pub(crate) leader: Option<NodeId>,
     pub(crate) is_observer: bool,
     /// The id and name of every registered server.
@@ -246,6 +257,7 @@ pub(crate) struct Update {
 /// How far a shard can rely on the assignments that it has received.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FeedState {
+    /// The partition ids that the catalog has issued.
     pub(crate) ids: Ids,
     /// The shard has every assignment that mentions it, as of `ids`.
     pub(crate) is_complete: bool,

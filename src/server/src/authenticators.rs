@@ -129,7 +129,8 @@ fn for_clients(
     auth.delegating(delegation)
 }
 
-/// The auth callout scope, if a callout is configured.
+/// Which logins are delegated to the auth callout service, and to which accounts that service may
+/// assign them. `None` if no callout is configured.
 fn delegation(options: &Options, accounts: &Accounts) -> Option<Delegation> {
     let callout = options.authorization.callout.as_ref()?;
     let find = |name: &str| accounts.find(name.as_bytes());

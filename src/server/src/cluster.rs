@@ -61,11 +61,12 @@ pub(super) struct Cluster {
     /// Results of DNS lookups and password checks.
     results: mpsc::UnboundedSender<Event>,
     info: RefCell<ClusterInfo>,
+    /// `rtt_thresholds`: the round-trip times at which a route changes its level of compression.
     thresholds: RefCell<Vec<Duration>>,
     shards: u16,
     /// The address that the route listener is bound to.
     bound: Option<IpAddr>,
-    /// The last verified password.
+    /// The last route password that bcrypt has accepted.
     verified: Arc<Mutex<Option<HashJob>>>,
 }
 
@@ -308,7 +309,8 @@ fn own_rules(cluster: &ClusterOptions) -> RouteRules {
     }
 }
 
-/// One failure in `every` is logged; an out-of-range value logs all.
+/// Converts `connect_error_reports` or `reconnect_error_reports`: one failed dial in `every` is
+/// logged. With a value that is out of range, all are logged.
 fn reports(every: i64) -> u32 {
     u32::try_from(every).unwrap_or(1)
 }

@@ -66,9 +66,11 @@ pub(super) struct Control {
     identity: Identity,
     derived: RefCell<DerivedOptions>,
     cluster: cluster::Handle,
+    /// The account JWTs; `None` without an operator, and for the memory resolver.
     accounts: RefCell<Option<AccountStore>>,
     /// System events; `None` without a system account.
     pub(super) system: Option<SystemEvents>,
+    /// The tasks that dial the leaf node remotes.
     hubs: LeafRemotes,
     pub(super) gateways: Gateways,
     pub(super) callouts: Callouts,

@@ -271,7 +271,8 @@ pub(super) struct DerivedOptions {
     pub(super) cluster: ClusterInfo,
     /// Certificates, by kind of connection.
     pub(super) tls: Certificates,
-    /// The remotes that the extended hub has confirmed.
+    /// If this leaf node extends its hub's JetStream: the remotes for which the hub has confirmed
+    /// that its account has the same name as ours.
     pub(super) bindings: Bindings,
 }
 

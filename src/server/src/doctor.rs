@@ -1,4 +1,8 @@
 //! `--doctor`: checks the host for restrictions, and reports their cost and remedy.
+//!
+//! For example, a container may forbid io_uring, or limit locked memory. The server still runs
+//! there, but more slowly. Each *finding* is one line of the report, marked `ok` or `cost`. A
+//! *failure* is something that would keep the server from starting, and decides the last line.
 
 mod cores;
 mod store;
@@ -67,7 +71,7 @@ struct Machine {
     cpus: usize,
     /// The cgroup CPU quota, in CPUs.
     quota: Option<f64>,
-    /// The CPU frequency governor.
+    /// The CPU frequency governor; `None` if the host does not expose one.
     governor: Option<String>,
 }
 

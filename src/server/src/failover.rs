@@ -1,9 +1,13 @@
-//! Looks for another server while the link to a hub or a remote cluster is away.
+//! Looks for another server while the connection to a hub or a remote cluster is out of order.
 //!
-//! The link's session dials the address that it had. The task that has dialled the link tries all
-//! its URLs meanwhile, and names that session in each dial. If the session's peer answers, the
-//! session resumes there. If another server answers, the session ends after a short head start, and
-//! the task connects to that server without its usual delay.
+//! A connection between two Ringmesh servers (a *link*) has a *session*, which can continue on a
+//! new socket without losing messages. After a fault, the shard redials the address that the
+//! session had. If that takes too long, the link is *away*, and the peer may be gone for good.
+//!
+//! The control plane's task that dialled the link then tries all its URLs, and names the session in
+//! each dial. If the session's peer answers, the session resumes there. If another server answers,
+//! the peer gets about a second more to return. Then the session ends, and the task connects to the
+//! other server without its usual delay.
 
 use std::time::Duration;
 
@@ -18,7 +22,8 @@ pub(super) enum Failover {
     /// The link works.
     #[default]
     Unneeded,
-    /// The link is away.
+    /// The link is away. `rounds` counts the rounds of dials so far, and the next is due at
+    /// `next_at`.
     Searching { session: Token, rounds: usize, next_at: Instant },
     /// Another server has answered at the URL with this host and port.
     Found(String),
@@ -28,7 +33,7 @@ pub(super) enum Failover {
 pub(super) enum Next<E> {
     /// Handle an event of its shard; `None` if the server is shutting down.
     Event(Option<E>),
-    /// Dial for `session`. `round` counts these turns from 0.
+    /// Dial, and offer to resume `session`. `round` counts the rounds of this search from 0.
     Dial { session: Token, round: usize },
 }
 

@@ -3,6 +3,14 @@
 //! One task per remote cluster resolves an address, has a shard connect to it, and
 //! reconnects when the connection closes. Explicit gateways are configured; implicit ones are
 //! discovered by gossip.
+//!
+//! The task runs on the control thread, and the shard reports to it by `GatewayEvent`s. A
+//! connection to a Ringmesh server does not close at the first fault, because it can resume on a
+//! new socket. If that takes too long, the link is *away*, and the task looks for another server of
+//! the cluster.
+//!
+//! The module also tells JetStream which remote clusters are connected. A server with an empty
+//! store must not found a new JetStream cluster while an absent cluster may have the streams.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -53,6 +61,7 @@ pub(super) struct Gateways {
     known: RefCell<BTreeMap<String, Remote>>,
     /// Inbound connections per cluster.
     inbound: RefCell<BTreeMap<String, usize>>,
+    /// The number of dials so far, which is the id of the latest.
     dials: Cell<u64>,
     /// The mesh's last view of the JetStream servers, to which the remote clusters are added.
     local_peers: RefCell<Option<Peers>>,
@@ -71,7 +80,8 @@ struct Remote {
 #[derive(Clone, Copy)]
 enum Outbound {
     Closed,
-    /// `is_member`: the server at its end has JetStream in this domain.
+    /// The handshake is complete. `is_member` says that the remote server has JetStream in this
+    /// server's domain.
     Registered {
         is_member: bool,
         is_away: bool,
@@ -282,6 +292,7 @@ impl Control {
         drop(options);
         let learn = |known: &mut Remote| known.learn(discovered, is_complete);
         let changed = self.gateways.known.borrow_mut().get_mut(name).map(learn);
+        // `changed` is `None` for a cluster that is not known yet.
         if changed.is_none() && self.gateways.has_capacity() {
             self.add_gateway(name.to_owned(), Vec::new(), discovered);
         }

@@ -1,8 +1,16 @@
 //! Outbound leaf node connections.
 //!
-//! One task per remote resolves an address and has a shard connect to it. After a failure
-//! or a close, it waits and tries the next URL. It connects to a Unix socket or through a proxy
-//! itself, and hands the connection to the shard.
+//! A *remote* is an entry of `leafnodes.remotes`, and a *hub* is the server that it leads to. Each
+//! remote has a task on the control thread, which resolves an address and has a shard connect to
+//! it. After a failure or a close, the task waits and tries the next URL. For a Unix socket or a
+//! proxy, the task connects by itself, and hands the connection to the shard.
+//!
+//! A connection to a Ringmesh hub has a *session*, which can resume on a new socket after a fault.
+//! If that takes too long, the link is *away*, and the task tries the other URLs meanwhile.
+//!
+//! A leaf node *extends* its hub's JetStream if both share the same streams. That is safe for an
+//! account only if the hub *binds* the remote to its account of the same name, so the task records
+//! what the hub says about that.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -141,8 +149,8 @@ impl Dialler {
         let mut attempt = 0;
         let mut is_first = true;
         // After a reload, another shard may still have the old connection to this hub, and our new
-        // connection would become its standby. Shards execute commands in order, so once all have
-        // answered an empty report, they have closed the old connection.
+        // connection would be taken for a duplicate. Shards execute commands in order, so once all
+        // have answered an empty report, they have closed the old connection.
         self.control.reports(ReportRequest::default()).await;
         while !self.control.is_lame_duck() {
             let Some(url) = self.urls.first().cloned() else { return };
@@ -437,7 +445,8 @@ pub(super) async fn resolve(
     random.choice(found).ok_or_else(|| format!("lookup for host {host:?}: no addresses"))
 }
 
-/// Whether to log this attempt above debug level.
+/// Whether to log this attempt above debug level. `is_first` says that the connection has never
+/// been established, which selects `connect_error_reports` over `reconnect_error_reports`.
 pub(super) fn is_reported(options: &Options, attempt: u32, is_first: bool) -> bool {
     let every =
         if is_first { options.connect_error_reports } else { options.reconnect_error_reports };

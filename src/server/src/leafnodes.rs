@@ -1,4 +1,5 @@
-//! Derives leaf node options for shards and monitoring.
+//! Turns the `leafnodes` block of the configuration into the rules by which shards accept leaf
+//! nodes: the credentials, the certificates, and the INFO that a leaf node is greeted with.
 
 use std::sync::Arc;
 
@@ -13,7 +14,8 @@ use super::authenticators::authenticator;
 use super::cluster::client_urls;
 use super::derived::{DerivedOptions, advertised};
 
-/// Derives the listener options of the shard. `info` is the client INFO.
+/// The rules for incoming leaf node connections; `None` if the server accepts none. `info` is the
+/// INFO for clients, from which the server's identity is copied.
 pub(super) fn rules(
     options: &Options,
     info: &ServerInfo,

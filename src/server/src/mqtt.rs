@@ -1,4 +1,4 @@
-//! Derives MQTT options for shards and monitoring.
+//! Turns the `mqtt` block of the configuration into the rules by which shards serve MQTT clients.
 
 use std::sync::Arc;
 
@@ -9,7 +9,8 @@ use ringmesh_conn::MqttRules;
 use super::authenticators::authenticator;
 use super::derived::DerivedOptions;
 
-/// Derives the listener options of the shard.
+/// The credentials, certificates and session settings for MQTT clients; `None` without an `mqtt`
+/// block. `derived` supplies the accounts and the loaded certificates.
 pub(super) fn rules(options: &Options, derived: &DerivedOptions) -> Option<Arc<MqttRules>> {
     let mqtt = options.mqtt.as_ref()?;
     Some(Arc::new(MqttRules {

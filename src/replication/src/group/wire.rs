@@ -1,7 +1,16 @@
 //! Messages between replicas: a postcard [`Envelope`], followed by a payload.
 //!
-//! This replaces the library's protobuf encoding, whose decoder has unbounded recursion
+//! This replaces the Raft library's protobuf encoding, whose decoder has unbounded recursion
 //! (RUSTSEC-2024-0437). No peer input reaches that decoder. Proposals have no encoding.
+//!
+//! Besides Raft's messages, replicas exchange *transfers*: a snapshot for a replica that is too far
+//! behind, or a *repair*, which fetches stored messages that a replica has lost to corruption.
+//!
+//! After a disk is restored from a backup, two logs can have different entries with the same index
+//! and term. To detect that, some messages carry a `Position`: an index, and the *running hash* of
+//! the log up to that index. The hash includes a random id of the *leadership* (one replica's time
+//! as leader) that appended the entry. A position of `None` means that the sender does not know its
+//! hash.
 //!
 //! New variants go at the end of [`Body`]. A receiver ignores messages that it cannot parse.
 
@@ -15,6 +24,8 @@ use super::{GroupId, ReplicaId};
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Envelope {
     pub(super) group: GroupId,
+    /// Increases when the group is forced to continue without a quorum. Replicas of different
+    /// epochs ignore each other.
     pub(super) epoch: u64,
     pub(super) to: ReplicaId,
     pub(super) from: ReplicaId,
@@ -36,7 +47,7 @@ pub(super) enum Body {
     },
     /// Requests a heartbeat from the leader, or `NotLeader`.
     Wake,
-    /// The sender does not lead, or no longer.
+    /// The sender is not the leader.
     NotLeader,
     Transfer(u64, Transfer),
     /// Requests the leader's commit index, for a read on the sender.
@@ -62,7 +73,8 @@ pub(super) enum Transfer {
     Request { index_min: u64, is_repair: bool, position: Option<Position> },
     /// The payload is chunk `number`.
     Chunk { number: u64, source: Source },
-    /// Acknowledges chunks. With `is_probe` it requests `Sent` or `Abort`.
+    /// The receiver has installed this many chunks. With `is_probe`, the sender must respond with
+    /// `Sent`, or with `Abort` if it does not know the transfer.
     Ack { chunks: u64, is_probe: bool },
     /// The sender has sent this many chunks. This message is queued behind them, so the receiver
     /// notices even if the last chunks were lost.
@@ -101,7 +113,7 @@ struct EntryHeader {
 }
 
 impl Envelope {
-    /// Splits the envelope off a message, leaving the payload.
+    /// Splits the envelope off a message, leaving the payload. `None` if the envelope is invalid.
     pub(super) fn parse(message: &mut Bytes) -> Option<Self> {
         let head = &message[..message.len().min(ENVELOPE_BYTES_MAX)];
         let (envelope, rest) = postcard::take_from_bytes::<Self>(head).ok()?;

@@ -5,6 +5,11 @@
 //! acknowledged writes, so its partition is kept. Only its own server can look into that partition.
 //! The metadata leader uses the report to decide whether to forget the replica, restore it, or
 //! leave the choice to an operator.
+//!
+//! The *catalog* is the cluster's replicated list of streams. A stream's entry, its *assignment*,
+//! has a record for each abandoned replica. That record has the last *epoch* in which the replica
+//! took part (forcing a group begins a new epoch), and a `Standing`, which says why the replica is
+//! kept.
 
 use ringmesh_storage::{Partition, PartitionId};
 
@@ -27,6 +32,10 @@ pub(super) fn inspect(
         Some(Some(identity)) if identity.epoch > epoch => Finding::LaterEpoch,
         Some(_) => Finding::Messages,
     };
+    // An empty replica is forgotten. A `Blank` replica was believed to be empty, so any finding
+    // settles whether it is. The group was believed to have all entries of a `Copied` replica: a
+    // later epoch disproves that, and otherwise the copy is dropped once the group is rebuilt. In
+    // the other standings, the catalog already assumes that the replica has messages.
     let has_effect = match (finding, standing) {
         (Finding::Nothing, _) | (_, Standing::Blank) | (Finding::LaterEpoch, Standing::Copied) => {
             true
@@ -42,8 +51,8 @@ pub(super) fn was_written(partition: &Partition) -> bool {
     partition.totals().last_time != 0
 }
 
-/// Like [`was_written`], for a partition without a replica. Nothing applies the log of such a
-/// partition, so its entries count as messages.
+/// Like [`was_written`], for a partition on which no replica runs. Nothing applies the log of such
+/// a partition, so its unapplied entries count as messages, and so does damage.
 pub(super) fn may_have_messages(partition: &Partition) -> bool {
     was_written(partition) || partition.last_index() > partition.applied() || partition.is_damaged()
 }

@@ -1,12 +1,16 @@
 //! Passes committed assignments from shard 0 to the shards that they concern.
 //!
+//! The *catalog* is the cluster's replicated list of servers and streams. A stream's entry is its
+//! *assignment*, whose *members* say on which servers and shards the stream's replicas belong.
+//!
 //! Only shard 0 has a replica of the catalog, but every shard runs replicas of streams. When an
 //! assignment changes, the *feed* queues it for each local shard that has a member in its old or
 //! its new version. A shard thus also learns when its replica has been removed. The queues are sent
 //! in batches of 128 per turn, so that loading 10,000 assignments does not stall shard 0.
 //!
 //! Each batch also says whether the shard now has all its assignments, and whether the catalog is
-//! current. Until then, the shard cannot conclude anything from a missing assignment.
+//! *current*: newer than anything that an earlier run of this server has acted on. Until then, the
+//! shard cannot conclude anything from a missing assignment.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -26,6 +30,7 @@ pub(super) struct Feed {
 
 #[derive(Debug, Default)]
 struct Queue {
+    /// The latest unsent version of each assignment; `None` if it was deleted.
     changes: BTreeMap<GroupId, Option<Rc<Assignment>>>,
     sent: Flags,
 }
@@ -33,14 +38,18 @@ struct Queue {
 /// The flags of the last [`FeedState`] that a shard was sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Flags {
+    /// The shard has been sent every assignment that concerns it.
     is_complete: bool,
     is_current: bool,
+    /// The catalog will not change further unless another server takes part, so a standalone server
+    /// can finish its start.
     is_recovered: bool,
 }
 
 /// What shard 0 knows about the catalog as a whole.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Readiness {
+    /// The stored catalog has been read. No assignment is sent before that.
     pub(super) is_loaded: bool,
     pub(super) is_current: bool,
     pub(super) is_recovered: bool,
@@ -52,6 +61,7 @@ impl Feed {
         Self { header: Rc::default(), servers: BTreeMap::new(), shards }
     }
 
+    /// Takes in a committed change of one catalog record.
     pub(super) fn push(&mut self, shard: &Shard, change: Change) {
         match (change.old, change.new) {
             (_, Record::Header(header)) => self.header = header,

@@ -1,5 +1,9 @@
 //! Decides whether a replica that the catalog assigns to this shard may run, and starts it.
 //!
+//! The *catalog* is the cluster's replicated list of streams, and the *controller* on the metadata
+//! leader maintains it. A stream's entry is its *assignment*. A replica keeps its log and its state
+//! in a *partition* of the shard's store.
+//!
 //! A replica id must never run with less state than it had before, or it could vote twice in a term
 //! and forget entries that it has acknowledged. The hard case is an assigned replica for which the
 //! store has no partition: is it new, or was its disk wiped?
@@ -12,6 +16,9 @@
 //!
 //! The catalog learns of a replica's first acknowledgement only afterwards. If the volume is rolled
 //! back in between, that goes unnoticed here.
+//!
+//! A group that has lost its quorum can be *forced* to continue from one replica, the *survivor*,
+//! which becomes the only voter of a new *epoch*.
 
 use ringmesh_storage::{Partition, PartitionId};
 
@@ -30,7 +37,10 @@ pub(super) enum Run {
     Lost(Loss),
 }
 
-/// Starts a replica that is not running.
+/// Starts a replica that is not running, unless it must wait or is lost.
+///
+/// A catalog that is not yet *current* may be older than what an earlier run of this server has
+/// acted on. A partition that does not match such a catalog proves nothing, so the replica waits.
 pub(super) fn launch(
     shard: &mut Shard,
     feed: &FeedState,
@@ -129,6 +139,8 @@ fn may_start_empty(
     feed.ids.is_current(replica.member.partition) && is_permitted
 }
 
+/// The initial voters of a group that starts empty. The list is empty for a replica that is not
+/// among them, which learns the membership from its leader.
 fn founders(assignment: &Assignment, replica: &Replica) -> Vec<Member> {
     match &assignment.seed {
         Seed::Founders(founders) if founders.contains(&replica.member) => founders.clone(),

@@ -1,5 +1,11 @@
 //! Keeps the replicas of one shard in line with the catalog's committed assignments.
 //!
+//! The *catalog* is the cluster's replicated list of streams. A stream's entry, its *assignment*,
+//! says where the replicas of its Raft group belong, and each replica is stored in a *partition*.
+//! This server's catalog is *current* once it is newer than anything that an earlier run of the
+//! server has acted on. An *abandoned* replica is one whose group has continued without it, and
+//! whose data is kept.
+//!
 //! Information flows both ways. Shard 0 *feeds* this shard the assignments that mention it, and
 //! `reconcile` starts, replaces or stops the local replica to match. In return, the shard *reports*
 //! what only it can know to the controller on the metadata leader: that a replica is lost, or that
@@ -216,6 +222,7 @@ impl Replicas {
         self.has_synced
     }
 
+    /// Whether the shard has started everything that it can start without other servers.
     pub(super) fn is_recovered(&self) -> bool {
         self.feed.is_recovered && self.incoming.is_empty() && self.starting.is_empty()
     }
@@ -251,6 +258,7 @@ impl Replicas {
         }
     }
 
+    /// Applies a new version of a group's assignment, or its deletion if `new` is `None`.
     fn reconcile(&mut self, shard: &mut Shard, group: GroupId, new: Option<Rc<Assignment>>) {
         let old = self.entries.remove(&group);
         let old_claims = old.iter().flat_map(|entry| entry.assignment.members());
@@ -382,6 +390,7 @@ impl Replicas {
         }
     }
 
+    /// Stops a replica that cannot continue, and reports it as lost, so that it is replaced.
     fn on_failure(&mut self, shard: &mut Shard, group: GroupId, failure: group::Failure) {
         let Some(entry) = self.entries.get_mut(&group) else { return };
         let Some((member, run)) = entry.replica.take() else { return };
@@ -417,6 +426,8 @@ impl Replicas {
         }
     }
 
+    /// How much of the log the replica `id` has. `None` if this shard cannot tell yet, and
+    /// `Some(None)` if the replica has no usable state.
     fn position(&self, shard: &Shard, group: GroupId, id: ReplicaId) -> Option<Option<Position>> {
         let Entry { assignment, replica: local } = self.entries.get(&group)?;
         let replica = assignment.replica(id).filter(|replica| is_local(shard, &replica.member))?;
@@ -471,6 +482,9 @@ impl Entry {
         {
             return Some((Report::Written { epoch: assignment.epoch }, true));
         }
+        // Until the controller hears that a new group has started, replicas without a partition may
+        // start empty. So may a *latecomer*, from which the leader has had no acknowledgement. The
+        // leader reports whom it has heard, so that the controller can withdraw those permits.
         let is_unformed = assignment.spec.durable && !assignment.is_formed;
         let has_latecomers =
             assignment.replicas.iter().any(|replica| replica.permit == StartPermit::AnyBoot);

@@ -1,9 +1,10 @@
 //! Sends a shard's reports to the controller, which runs on the metadata leader.
 //!
-//! A report is a fact that should change the catalog, such as "replica 7 is lost". Reports are not
-//! acknowledged, and may be dropped on the way or by a deposed leader. So each stays pending, and
-//! is sent again every second and after each change of leader. The caller withdraws it when the
-//! catalog shows its effect.
+//! The *controller* maintains the *catalog*, the cluster's replicated list of streams and their
+//! replicas. A *report* is a fact that should change the catalog, such as "replica 7 is lost".
+//! Reports are not acknowledged, and may be dropped on the way or by a deposed leader. So each
+//! stays pending, and is sent again every second and after each change of leader. The caller
+//! withdraws it when the catalog shows its effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::protocol::{BATCH_MAX, Control, Kind, Report};
 pub(super) enum Topic {
     /// The replica that the shard runs for a group.
     Replica(GroupId),
-    /// The contents of an abandoned partition.
+    /// The contents of the partition with this id, whose group has continued without it.
     Abandoned(u64),
     /// An operator's decision about a partition.
     Decision(u64),
@@ -28,7 +29,9 @@ pub(super) enum Topic {
 #[derive(Debug, Default)]
 pub(super) struct Reports {
     pending: BTreeMap<Topic, (GroupId, Report)>,
+    /// The topics that the next `poll` sends.
     unsent: BTreeSet<Topic>,
+    /// When all pending reports are sent again; `None` while there is no report or no leader.
     retry_at: Option<Time>,
 }
 

@@ -1,6 +1,9 @@
 //! A server's *seat* in its cluster: its persistent identity, and its replica of the metadata
 //! group.
 //!
+//! The *metadata group* is the Raft group that replicates the *catalog*, the list of the cluster's
+//! servers and streams. The `Table` is the catalog as read from this server's replica.
+//!
 //! The identity has the server's node id and its *membership*: which cluster it belongs to, in
 //! which epoch of the metadata group, and under which replica id. A new membership is written
 //! before its replica starts.
@@ -110,6 +113,7 @@ impl Seat {
         self.rng.u64(..)
     }
 
+    /// Records that the cluster has had a stream. From then on, the server never leaves it.
     pub(super) fn bind(&mut self) {
         self.identity.is_bound = true;
         // The catalog says the same, so nothing has to wait for this write.
@@ -125,6 +129,7 @@ impl Seat {
         }
     }
 
+    /// Whether this server is a leaf node that has a replica of its hub's catalog, but never votes.
     pub(super) fn is_observer(&self, shard: &Shard) -> bool {
         self.identity.is_observer && shard.options.may_observe
     }
@@ -134,12 +139,14 @@ impl Seat {
         self.persist();
     }
 
-    /// Forgets the decisions for which `keeps` is false.
+    /// Forgets the decisions for which `keeps` is false. A decision is an operator's choice to
+    /// restore or discard a replica, made while the server was stopped.
     pub(super) fn retain_decisions(&mut self, keeps: impl FnMut(&Decision) -> bool) {
         self.identity.decisions.retain(keeps);
         self.persist();
     }
 
+    /// Founds, joins or leaves a cluster. Each of these discards the present metadata replica.
     pub(super) fn take_step(&mut self, shard: &mut Shard, table: &mut Table, step: Step) {
         // A server that was an observer and now runs without its hub stops being an observer only
         // here. Until this step, it can still return to the hub, in case that was a mistake.
@@ -197,6 +204,7 @@ impl Seat {
         }
     }
 
+    /// Starts the stored metadata replica. If that is not possible, starts an empty replica.
     fn resume(&mut self, shard: &mut Shard, table: &mut Table, partition: Option<Partition>) {
         let (Some(membership), Some(partition)) = (self.identity.membership, partition) else {
             return self.rejoin(shard, table);
@@ -244,6 +252,8 @@ impl Seat {
         start(shard, membership, partition)
     }
 
+    /// Replaces the metadata replica with an empty one under a new id. A founder is the group's
+    /// only voter. Any other replica waits for a snapshot from the leader.
     fn start_empty(
         &mut self,
         shard: &mut Shard,
@@ -325,4 +335,6 @@ fn is_alone(partition: &Partition) -> bool {
 
 /// The partition whose hard state is the server's identity.
 pub(crate) const IDENTITY: PartitionId = PartitionId(0);
+/// How many dissolved clusters the identity remembers. A cluster without streams dissolves when it
+/// yields to another, and heartbeats tell the members that have missed that.
 const DISSOLVED_MAX: usize = 8;

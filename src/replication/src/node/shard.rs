@@ -3,6 +3,10 @@
 //!
 //! `send` hides where a message goes. A message to this very shard is put into its inbox. A message
 //! to another shard, of this server or of another, becomes a frame that the host must carry.
+//!
+//! The `View` is what shard 0 tells every shard about the cluster, such as this server's node id
+//! and the metadata leader. A group is *serving* while this shard leads it and the host may write
+//! to its *partition*, which holds the replica's data in the store.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -53,6 +57,7 @@ impl Shard {
         }
     }
 
+    /// This server's node id; `None` until shard 0 has announced it.
     pub(super) fn id(&self) -> Option<NodeId> {
         Some(self.view.node).filter(|node| *node != NodeId::default())
     }
@@ -120,6 +125,7 @@ impl Shard {
         }
     }
 
+    /// Sends a message from shard 0 to all other shards of this server.
     pub(super) fn send_to_other_shards(&mut self, message: &Local) {
         let body = protocol::encode(message);
         for shard in 1..self.options.shards {

@@ -1,8 +1,10 @@
 //! The methods of `Node` that only read: this shard's replicas, the catalog, the cluster's servers,
 //! and the health of each.
 //!
-//! A group is *hosted* if the catalog assigns one of its replicas to this shard. Only shard 0 has
-//! the catalog, so on other shards it looks empty.
+//! The *catalog* is the cluster's replicated list of servers and streams, and a stream's entry is
+//! its *assignment*. The stream's Raft group is *hosted* if the assignment puts one of its replicas
+//! on this shard. Only shard 0 has the catalog, so on other shards it looks empty. The *host* is
+//! this crate's caller.
 
 use std::rc::Rc;
 
@@ -91,8 +93,10 @@ impl Node {
         self.replicas.unknown_partitions()
     }
 
-    /// How many replicas of this shard, including the metadata replica, have been found since the
-    /// start to have another history than their leader.
+    /// How many replicas of this shard have diverged since the process started.
+    ///
+    /// A replica diverges if a log entry differs from its leader's at the same index and term. The
+    /// metadata replica counts too.
     pub fn divergences(&self) -> u64 {
         self.shard.divergences
     }
@@ -163,7 +167,8 @@ impl Node {
         self.shard.groups.status(METADATA)
     }
 
-    /// Covers every catalog mutation so far.
+    /// The id of the latest change to the catalog. Once it has committed, so have all earlier
+    /// changes.
     pub fn catalog_change_id(&self) -> ChangeId {
         self.table().map(Table::change_id).unwrap_or_default()
     }

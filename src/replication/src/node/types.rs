@@ -2,6 +2,11 @@
 //!
 //! A *node* is one shard's part of replication. The *host* is its caller, which carries its frames
 //! and serves its streams. The *catalog* lists the servers, and assigns each group to some of them.
+//!
+//! A *group* is the Raft group of one stream, and its entry in the catalog is its *assignment*.
+//! Each replica is stored in a *partition*. The *metadata group* replicates the catalog itself. A
+//! *change id* numbers the changes to a partition, so that a response can wait until its change has
+//! committed.
 
 use std::time::Duration;
 
@@ -358,7 +363,7 @@ pub struct ServerStatus<'a> {
     pub report: &'a [u8],
 }
 
-/// What a server uses, over all its shards.
+/// The disk space and memory that a server's streams take, summed over its shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Bytes stored on disk. Placement counts the larger of this and the reservations.

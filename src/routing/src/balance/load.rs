@@ -34,6 +34,8 @@ pub(super) struct Load {
     /// The member's lowest latency so far, which stands for its network distance plus the least
     /// work that a request takes.
     fastest: Option<Duration>,
+    /// When the member will have been idle for as long as its last request took. Among equally busy
+    /// members, the policy `least_requests` prefers those that have rested, and so the faster ones.
     rested_at: Time,
     /// How often the member has been skipped since its last request.
     skips: u32,
@@ -92,7 +94,8 @@ impl Load {
         self.outstanding -= 1;
     }
 
-    /// Ends the wait for a request and all earlier ones.
+    /// Ends the wait for request `number`, which was sent at `sent_at`, and for all earlier
+    /// requests.
     #[inline]
     pub(super) fn advance(&mut self, number: u64, sent_at: Time) {
         if number > self.answered {

@@ -47,7 +47,9 @@ pub(super) struct Requests {
     /// The union of the [`shape`]s of the reply subjects since the table was last empty.
     shapes: u64,
     activity: Activity,
-    /// See [`Balancer::is_in_doubt`](super::Balancer::is_in_doubt).
+    /// Until when the router checks for each request that its response will pass through this
+    /// shard, because another shard or server has seemed stuck. See
+    /// [`Balancer::is_in_doubt`](super::Balancer::is_in_doubt).
     pub(super) doubts_until: Time,
 }
 

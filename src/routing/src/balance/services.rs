@@ -1,6 +1,9 @@
 //! The state that the balancer keeps per *service*: a queue group that gets requests, identified by
 //! account, filter and queue name.
 //!
+//! The *balancer* pairs the requests to a queue group with their responses, to steer requests away
+//! from members that are stuck.
+//!
 //! A service has the group's health (its usual latency), and may have statistics for monitoring. It
 //! exists while a tracked member refers to it. Its statistics stay for another minute or two after
 //! the group has become empty, so that they survive a restart of the members and are scraped once
@@ -36,7 +39,8 @@ pub(crate) struct ServiceKey<'a> {
     pub(crate) account: AccountId,
     pub(crate) filter: &'a [u8],
     pub(crate) queue: &'a [u8],
-    /// Whether the member's responses count in the statistics.
+    /// Whether the member's responses count in the statistics. They do for a client of this shard,
+    /// and not for another shard or server, which counts them itself.
     pub(crate) is_measured: bool,
 }
 
@@ -51,6 +55,7 @@ struct Service {
     /// The number of members that refer to the service.
     references: usize,
     health: Health,
+    /// Pauses the tracking of requests while the group responds to none.
     suspension: Suspension,
     statistics: Option<Statistics>,
 }
@@ -70,7 +75,8 @@ struct Statistics {
 pub(super) struct Services {
     services: Slab<Service>,
     index: SlotIndex<usize>,
-    /// The services with statistics. An entry never moves, so reports can be paged.
+    /// The slots of the services with statistics; `None` for a vacant place. An entry never moves,
+    /// so reports can be paged.
     measured: Vec<Option<usize>>,
     /// The entries of `measured` by account.
     counts: BTreeMap<AccountId, usize>,

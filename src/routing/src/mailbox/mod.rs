@@ -60,7 +60,8 @@ pub enum ShardMessage {
         /// The listener that accepted the connection.
         kind: ListenerKind,
     },
-    /// A new connection for a resumable session of the receiver.
+    /// A new connection from a server that has lost its previous one. The receiver has the
+    /// *session* with that server, which continues on this connection.
     Resume(Box<Handover>),
     /// The interest of the sender's clients or routes in a key has a new weight, which for a queue
     /// group is the number of members. A weight of 0 removes the interest.
@@ -74,9 +75,11 @@ pub enum ShardMessage {
         /// The number of subscribers that it gains, or loses if negative.
         change: i32,
     },
-    /// The directory entry of one of the sender's connections; `None` once it closes.
+    /// One of the sender's routes or outbound gateways, for the directory by which every shard
+    /// routes gateway replies; `None` once it closes.
     Peer(ConnSlot, Option<Peer>),
-    /// The interest of one of the sender's links that has gone away; `None` withdraws it.
+    /// The interest of one of the sender's links that is *away*: it counts as closed, but collects
+    /// messages in case its peer returns. `None` withdraws the report.
     Away(ConnSlot, Option<crate::router::AwayKeys>),
     /// Closes a leaf node or MQTT connection that a newer one has replaced.
     Evict(Token),
@@ -107,7 +110,7 @@ pub enum ShardMessage {
     Recipients {
         /// A connection of the receiving shard.
         publisher: Token,
-        /// Whether none of them keeps up.
+        /// True if none of those subscribers keeps up.
         all_lag: bool,
     },
     /// Asks the receiver to pause a publisher that has added too much to a full queue on the
@@ -297,7 +300,8 @@ pub struct MessageSource {
     pub no_echo: bool,
     /// The request id, if a lack of responders must be reported.
     pub request_id: Option<RequestId>,
-    /// The message was redirected, and is only for the named queue groups.
+    /// The message was *redirected*: the member of a queue group for which it was meant had left,
+    /// so it was sent on. It is only for the named queue groups.
     pub is_redirected: bool,
     /// The message was redirected, and no other server had done that before.
     pub is_first_redirect: bool,

@@ -50,7 +50,8 @@ impl AccountQueues {
         &mut self.accounts[at].queue
     }
 
-    /// Moves the queued payloads out of registered memory.
+    /// Copies the queued payloads from the ring's registered buffers to the heap, so that a slow
+    /// route does not keep those scarce buffers.
     pub fn evict(&mut self, pool: &mut Pool, eviction: &mut Eviction) {
         for entry in &mut self.accounts {
             entry.queue.evict(pool, eviction);

@@ -5,9 +5,9 @@
 //! stands for 128 KiB, which are attributed to the first few messages of the segment that the
 //! sample falls into.
 //!
-//! Parsing can start at any segment of the queue, because a segment is one of two things. Either it
-//! starts with a control line, or it is a shared payload whose control line ends the previous
-//! segment.
+//! A queue is a list of byte ranges, its *segments*. Parsing can start at any of them, because a
+//! segment is one of two things. Either it starts with a control line, or it is a payload that
+//! several queues share, whose control line ends the previous segment.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,8 @@ const MESSAGES_BEFORE_PAYLOAD_MAX: usize = 64;
 pub struct Destination<'a> {
     /// The account, on a connection that names it in each message.
     pub account: Option<&'a [u8]>,
-    /// The subject, or what an [`Adapter`] has made of it.
+    /// The subject. For a client of another protocol, it is what the client's [`Adapter`] has
+    /// written instead, such as an MQTT topic.
     pub subject: &'a [u8],
 }
 

@@ -1,9 +1,13 @@
 //! What the router needs to know about the peer of a link to encode messages for it.
 //!
 //! For example, a route usually wants the account's name in each `RMSG`, a leaf node never does,
-//! and only some servers understand Ringmesh's protocol extensions. A *hub* is a server to which
-//! this server connects as a leaf node. A *fence group* is the queue group in which a stream's
-//! leader subscribes (see `router::fence`).
+//! and only some servers understand Ringmesh's protocol extensions. A *link* is one connection's
+//! socket and outbound queue. A *hub* is a server to which this server connects as a leaf node.
+//!
+//! A *fence group* is a queue group with a random name, in which a stream's newly elected leader
+//! subscribes. A message that names the group was routed after the election, so no earlier leader
+//! can have stored it. A peer that does not understand fence groups gets a PING instead, and its
+//! messages are safe from the PONG on (see `router::fence`).
 
 use std::collections::VecDeque;
 
@@ -96,7 +100,7 @@ impl LinkKind {
     }
 
     /// Whether the peer is a server that understands messages that are flagged for queue groups
-    /// only. Any other would deliver them to its plain subscribers too.
+    /// only. Any other server would also deliver them to its subscribers outside those groups.
     #[must_use]
     pub fn supports_queues_only(&self) -> bool {
         match self {

@@ -29,9 +29,11 @@ pub struct Lag {
     behind_since: Option<Time>,
     /// Until when the recipient lags because of earlier backlogs.
     until: Time,
-    /// The latest report of a peer server about the recipients behind it.
+    /// If the recipient is another server: its latest report on whether its own subscribers keep
+    /// up.
     pub reported: Recipients,
-    /// The accounts whose messages the peer server passes on to a link that is at its limit.
+    /// If the recipient is another server: the accounts whose messages it passes on to a connection
+    /// that is at its limit. It has asked that their publishers wait.
     pub held_accounts: Vec<AccountId>,
 }
 

@@ -19,6 +19,10 @@
 //! A route has a queue per account in front of step 2, so that accounts take turns. A connection to
 //! another Ringmesh server may also have a *resumable session*, which keeps sent bytes until the
 //! peer acknowledges them, and sends them again on a new socket after a fault.
+//!
+//! Such a link is *down* while it has no working socket. It is *away* once the fault has lasted so
+//! long that nats-server would have closed it: the server then treats the link as closed, but keeps
+//! its messages in case the peer returns.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -283,8 +287,8 @@ pub struct Link {
     pub guard: Option<Box<Guard>>,
     /// The deliveries to report to their consumers if a client disconnects.
     pub unacked: Option<Box<Unacked>>,
-    /// The fence groups that are newer than the last PING that this peer has answered. See
-    /// `router::fence`.
+    /// The queue groups of stream leaders that were elected since the last PING that this peer has
+    /// answered. An earlier leader may have stored what the peer sends them. See `router::fence`.
     pub unconfirmed_fences: Unconfirmed,
     /// The kind of peer, which decides how messages are encoded for it.
     pub kind: LinkKind,
@@ -339,7 +343,8 @@ impl Link {
         self.has_messages = true;
     }
 
-    /// Creates the link of a new connection.
+    /// Creates the link of a new connection. `is_remote` says that the peer is on another host, so
+    /// that zero-copy sends can pay off.
     #[must_use]
     pub fn new(socket: OwnedSocket, now: Time, is_remote: bool) -> Self {
         Self {

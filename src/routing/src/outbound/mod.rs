@@ -1,4 +1,10 @@
 //! Outbound queues, their buffer pool, and per-socket flow control.
+//!
+//! Each connection has a `Link`: its socket, and a `Queue` of the bytes that wait to be sent. The
+//! router appends messages to the queue, and the shard submits them to the socket at the end of
+//! each turn of its event loop. The queues take their memory from the shard's `Pool`. The other
+//! modules detect recipients that fall behind, share a route fairly among accounts, and avoid
+//! copies of large payloads. Start reading at `link`.
 
 mod account_queues;
 mod backlog;

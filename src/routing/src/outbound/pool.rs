@@ -7,6 +7,10 @@
 //! Blocks return to the pool once they are sent. The block that returned last is reused first,
 //! because it is probably still in the CPU cache. The free lists are bounded, and surplus blocks
 //! are deallocated.
+//!
+//! A large payload may instead get a *registered* block, in memory that is registered with io_uring
+//! for zero-copy sends. An ordinary block can be *frozen*, which makes it shared without a copy,
+//! for as long as a send or a retransmission may need it. It is *thawed* afterwards.
 
 use std::sync::Arc;
 
@@ -98,6 +102,7 @@ impl Pool {
         self.heap_block(len, LARGE_BYTES)
     }
 
+    /// A shared block for `len` bytes. A new block gets a capacity of at least `min`.
     fn heap_block(&mut self, len: usize, min: usize) -> Arc<Block> {
         let fits = |block: &Arc<Block>| {
             // Limit the waste to a factor of two.

@@ -144,7 +144,10 @@ impl Queue {
         self.appended = self.appended.saturating_add(1);
     }
 
-    /// Moves the queued payloads out of registered memory. The current batch stays as it is.
+    /// Copies the queued payloads from the ring's registered buffers to the heap.
+    ///
+    /// This *eviction* keeps slow connections from holding all those buffers. The current batch
+    /// stays as it is.
     pub fn evict(&mut self, pool: &mut Pool, eviction: &mut Eviction) {
         let appended = std::mem::take(&mut self.appended) as usize;
         for segment in self.segments.iter_mut().rev().take(appended) {
@@ -271,7 +274,8 @@ impl Queue {
         self.push(pool, Segment::Own(block));
     }
 
-    /// Prepends `segments` as the next batch, which is sent without further sealing.
+    /// Prepends `segments` as the next batch. They must be ready for the socket: nothing compresses
+    /// or encrypts them any more.
     pub(crate) fn prepend(&mut self, pool: &mut Pool, segments: Vec<Segment>) {
         debug_assert!(self.rest.is_none(), "a batch is under way");
         let shared: usize = segments.iter().map(shared_len).sum();

@@ -1,11 +1,14 @@
-//! Blocks in the ring's registered pool, from which zero-copy sends are cheapest.
+//! Blocks for large payloads in the *registered pool*: a fixed amount of memory that is registered
+//! with the shard's io_uring, and from which zero-copy sends are cheapest.
 //!
 //! A payload's block is chosen before its recipients are known, so the pool is used whenever the
 //! shard has a connection that uses zero-copy sends. Other recipients treat such a block like any
 //! other. Nothing ever waits for the pool: without space, a payload goes to the heap.
 //!
-//! Slow connections would come to hold the whole pool. Exhaustion therefore triggers an
-//! [`Eviction`], after which only the batches in flight and the unreleased sends hold any of it.
+//! The queues of slow connections would come to hold the whole pool. When the pool is exhausted, an
+//! [`Eviction`] therefore copies all queued payloads to the heap. Only two things then still hold
+//! any of the pool: the sends in flight, and finished sends whose memory the kernel has not
+//! released.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -4,9 +4,10 @@
 //! in use until the kernel *releases* it, which takes at least a round trip. Nothing waits for the
 //! release: a batch that may not be sent zero-copy is copied.
 //!
-//! A link begins with one unreleased send at a time, because only then is the kernel's report
-//! reliable. If the device has copied the bytes after all, as a veth pair does, the link gives up
-//! zero-copy sends. If it has not, and the peer is near, the sends may overlap from then on.
+//! With each release, the kernel reports whether it had to copy the bytes after all. A *link* (one
+//! connection) begins with one unreleased send at a time, because only then is that report
+//! reliable. If the kernel has copied, as it does for a veth pair, the link gives up zero-copy
+//! sends. If it has not, and the peer is near, the sends may overlap from then on.
 
 use std::time::Duration;
 
@@ -98,6 +99,7 @@ impl ZeroCopySends {
         }
     }
 
+    /// Turns zero-copy sends off. Returns whether they were on.
     fn disable(&mut self) -> bool {
         std::mem::replace(&mut self.mode, Mode::Off) != Mode::Off
     }

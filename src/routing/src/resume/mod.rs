@@ -12,8 +12,12 @@
 //! the byte that the other has reached, which may be in the middle of a message. The protocol sees
 //! only a pause.
 //!
-//! The handshakes are described in [`ringmesh_proto::resume`]. A shard dials, authenticates and
-//! moves connections; this module does no I/O. [`Recovery`] decides what a fault means for the link.
+//! The accepting side issues a *ticket* for the session. To continue on a new connection, the
+//! dialling side presents a *claim*: that ticket, and the number of its attempt. The handshakes are
+//! described in [`ringmesh_proto::resume`]. A shard dials, authenticates and moves connections;
+//! this module does no I/O. [`Recovery`] decides what a fault means for the link. After a long
+//! fault the link is *away*: the server treats it as closed, but the session still waits for its
+//! peer.
 //!
 //! Acknowledgements never slow a sender. They travel behind the peer's own data, so they are held
 //! up whenever this side stops reading, and waiting for them could stall both directions. At the
@@ -189,8 +193,8 @@ impl Resumable {
 
 /// Input.
 impl Resumable {
-    /// Handles the peer's `+OK SESSION`: the shorter window applies. Returns false if it has sent
-    /// one before.
+    /// Handles the peer's `+OK SESSION`. The shorter of the two sides' windows applies. Returns
+    /// false if the peer has sent that line before.
     pub fn on_start(&mut self, window: Duration) -> bool {
         let is_first = matches!(self.input, Input::Plain);
         if is_first {

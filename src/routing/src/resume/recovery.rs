@@ -1,5 +1,11 @@
 //! Decides whether a session is connected, suspected or away, when it dials, and when it ends.
 //!
+//! A *session* is the byte stream of a route, gateway or leaf node connection (a *link*) between
+//! two Ringmesh servers. It can continue on a new TCP connection without losing a byte. The
+//! *window* is the option `resume_window`: how long the session waits for its peer. A side is
+//! *deaf* if it has waited in vain for a reply, and says so in its frames, in case only one
+//! direction has failed.
+//!
 //! No sign tells a dead peer from a faulty network, because proxies turn resets into orderly closes
 //! and accept connections for servers that are gone. So the session waits for its peer, unless the
 //! peer rejects it or another server answers in the peer's place. When nats-server would have

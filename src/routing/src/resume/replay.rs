@@ -1,5 +1,9 @@
 //! The output of a session that the peer has not acknowledged.
 //!
+//! A *session* is a byte stream between two servers that can continue on a new TCP connection. The
+//! peer then says how many bytes it has received, and this buffer supplies the rest again. The four
+//! offsets below count bytes from the beginning of the session.
+//!
 //! Bulk data is not copied: the buffer shares its blocks with the send. Small segments are copied,
 //! because each would keep a mostly empty block from being reused.
 //!
@@ -9,7 +13,9 @@
 //!       rest of a part    on its way           to be sent again, after a resumption
 //! ```
 //!
-//! `start` may also be beyond `acknowledged`, once the buffer was [trimmed](ReplayBuffer::trim).
+//! The buffer is a list of *parts*, and frees only whole parts, so `start` usually lies a little
+//! before `acknowledged`. It may also be beyond `acknowledged`, once the buffer was
+//! [trimmed](ReplayBuffer::trim).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -178,7 +184,7 @@ impl ReplayBuffer {
         self.parts.shrink_to(2 * self.parts.len());
     }
 
-    /// Moves the payloads out of registered memory.
+    /// Copies the payloads from the ring's scarce registered buffers to the heap.
     pub(super) fn evict(&mut self, pool: &mut Pool, eviction: &mut Eviction) {
         for part in &mut self.parts {
             if let Part::Shared { block, .. } = part {

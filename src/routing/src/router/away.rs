@@ -1,13 +1,16 @@
-//! The interest of links that are away.
+//! Keeps subscribers behind a failed connection from counting as present.
 //!
-//! An away link keeps its subscriptions, so that it collects messages until its peer returns. But
-//! nobody should wait for those subscribers: a request that only they match gets "no responders",
-//! and a consumer stops delivering to them.
+//! A *link* is a route, gateway or leaf node connection. It is *away* if it has failed for so long
+//! that nats-server would have closed it, but may still resume. An away link keeps its
+//! subscriptions, so that it collects messages until its peer returns. But nobody should wait for
+//! those subscribers: a request that only they match gets "no responders", and a consumer stops
+//! delivering to them.
 //!
-//! The publisher may be on another shard, which knows only the total interest of the link's shard.
-//! So every shard gets a copy of the link's interest, and subtracts it. For example, `orders` has a
-//! weight of 3, from a client and two leaf nodes. If both leaf nodes go away, the away weight is 2,
-//! and the subject is still *reachable*. Once the client unsubscribes, it is not.
+//! The publisher may be on another shard, which knows only the total *weight* (the number of
+//! subscribers) on the link's shard. So every shard gets a copy of the link's interest, and
+//! subtracts it. For example, `orders` has a weight of 3, from a client and two leaf nodes. If both
+//! leaf nodes go away, the away weight is 2, and the subject is still *reachable*. Once the client
+//! unsubscribes, it is not.
 //!
 //! Invariant: the away weight never exceeds what the away links really contribute, so that a
 //! subscriber who is present is never overlooked. A copy that is partly added only undercounts,
@@ -39,7 +42,8 @@ pub(super) struct AwayInterest {
     removing: Vec<InterestCopy>,
     /// The links of this shard that have a copy.
     own: BTreeSet<ConnSlot>,
-    /// Links of this shard that have lost interest since, so that their copy must be withdrawn.
+    /// Links of this shard that have lost interest since it was copied, so that their copy must be
+    /// withdrawn.
     outdated: Vec<ConnSlot>,
 }
 

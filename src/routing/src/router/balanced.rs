@@ -57,7 +57,8 @@ impl BalancedRequest {
     }
 }
 
-/// Whether a group is balanced. The groups in which the servers themselves subscribe are not.
+/// Whether a queue group is balanced. The groups in which the servers themselves subscribe, for
+/// streams and for the JetStream API, are not.
 #[inline]
 pub(super) fn is_balanced(group: &Name) -> bool {
     !group.starts_with(b"_")

@@ -24,7 +24,8 @@ pub struct CachedPublish {
     pub size: u32,
     /// The account in which the messages are published.
     pub account: AccountId,
-    /// The sublist generation for which the fields below are valid; `None` until computed.
+    /// The version of the account's subscriptions for which the fields below are valid; `None`
+    /// until they are computed.
     pub generation: Option<u64>,
     /// Whether the fast path can serve this line. It cannot if, for example, a queue group or a
     /// stream matches the subject.
@@ -37,7 +38,8 @@ pub struct CachedPublish {
     pub(crate) groups: Vec<RecipientGroup>,
     /// The recipients on this shard, sorted so that each group is contiguous.
     pub members: Vec<Recipient>,
-    /// The hash of the subject. The messages may be responses, for which the balancer is waiting.
+    /// The hash of the subject. The messages may be responses to requests that a queue group has
+    /// got, and the balancer of queue groups looks those requests up by this hash.
     pub(crate) subject: ReplyKey,
     /// The other shards that have recipients.
     pub shards: ShardSet,

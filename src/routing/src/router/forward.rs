@@ -49,8 +49,9 @@ pub(super) enum Plain {
     Included,
     /// That server has no plain subscribers.
     Absent,
-    /// They have already had a copy, so this copy is marked as being for queue groups only. A
-    /// nats-server does not know the mark, and delivers the message to them again.
+    /// They have already had a copy, because this one was redirected after a member of a queue
+    /// group had left. So it is marked as being for queue groups only. A nats-server does not know
+    /// the mark, and delivers the message to them again.
     Served,
 }
 

@@ -3,6 +3,9 @@
 //! JetStream, MQTT sessions and the control plane subscribe like clients, but have no socket. The
 //! router copies each message for them into a [`Delivered`](super::Delivered), together with the
 //! [`InternalId`] of the subscription, by which the shard finds the handler.
+//!
+//! The ids carry no logic, and the handlers are in other crates. A *slot* is an index into one of
+//! JetStream's tables on this shard, and is reused after its stream or job has ended.
 
 use ringmesh_base::jetstream::AckFormat;
 
@@ -51,9 +54,11 @@ pub enum JetStreamSubscription {
     Discarded,
     /// API requests that another shard or server has forwarded.
     Forwarded,
-    /// The copies of `META.RESCUE` that every server receives.
+    /// The copies that every server receives of `META.RESCUE`, an operator's request to continue
+    /// the cluster's metadata without a quorum.
     Rescue,
-    /// The PubAcks of dead letters.
+    /// The PubAcks for dead letters: messages that a consumer has given up on, and has copied to
+    /// another stream.
     DeadLetterAck,
     /// Messages published to the stream in this slot.
     Stream(u32),
@@ -65,7 +70,9 @@ pub enum JetStreamSubscription {
     MirrorGet(u32),
     /// Deliveries to the mirror or source link with this number.
     Upstream(u32),
-    /// Nothing. It advertises the subjects of a stream that has a [fence](super::fence).
+    /// Nothing. A stream's leader may receive its messages through a [fence](super::fence) group, a
+    /// queue group that not every server is told of. This subscription shows those servers the
+    /// stream's subjects.
     InterestOnly,
 }
 

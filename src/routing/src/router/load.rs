@@ -7,6 +7,10 @@
 //! - which lagging recipient is closest to overflowing, and how much the publisher added to it;
 //! - how much the publisher added to links to other servers that have a backlog. Such a link is
 //!   never closed for being slow, so its publishers wait even if other recipients keep up.
+//!
+//! A recipient is *slow* while it has a backlog that its socket does not take. It goes on *lagging*
+//! for a while after it has caught up, and *keeps up* otherwise. A link to a server *sheds* (drops)
+//! messages only as a last resort.
 
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_proto::route::Recipients;
@@ -66,7 +70,9 @@ pub struct Addition {
 struct Slowest {
     slot: ConnSlot,
     account: AccountId,
+    /// How close the recipient is to overflowing. Only the order of the values matters.
     urgency: usize,
+    /// The link's count of queued messages when it became the slowest.
     out_msgs: u64,
     pending_bytes: usize,
 }

@@ -24,7 +24,8 @@ pub const SESSIONS: [&str; 4] = ["$MQTT.sess.>", "$MQTT.qos2.>", "$MQTT.out.>", 
 /// The prefix of object store chunks, which is the same for all domains.
 pub(super) const OBJECTS: &[u8] = b"$O.";
 
-/// Whether a subject, or any that a filter matches, may cross the gateway in `slot`.
+/// Whether a subject or filter may cross the gateway in `slot`. The subjects of a domain cross only
+/// a gateway whose two clusters share one JetStream.
 #[must_use]
 pub fn crosses_gateway(
     links: &LinkTable,

@@ -426,7 +426,7 @@ pub struct Router {
     hasher: FixedState,
     /// The subscriptions that stand for the interest of other shards.
     proxies: HashMap<(Owner, AccountId), interest::Proxy, FixedState>,
-    /// The part of the interest whose links are away.
+    /// The part of the interest whose links are *away*: they count as closed, but may still resume.
     away: away::AwayInterest,
     /// Shadow subscriptions for stream imports.
     shadows: shadows::Shadows,
@@ -475,6 +475,7 @@ pub struct Router {
     refused: Vec<Chosen>,
     /// A buffer for repeated messages that are copied to several recipients.
     scratch: Vec<u8>,
+    /// Whether the sublists cache their matches.
     is_cached: bool,
 }
 

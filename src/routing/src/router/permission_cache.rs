@@ -1,8 +1,11 @@
 //! Caching of permission checks.
 //!
-//! A check costs about as much as delivering a small message. The sublist's bounded match cache
-//! therefore also records who may publish to a subject and which subscribers may receive it.
-//! Denials are not cached.
+//! A check costs about as much as delivering a small message. Each account's *sublist* (its table
+//! of subscriptions) has a bounded cache of matches by subject, and that cache therefore also
+//! records who may publish to a subject and which subscribers may receive it. Denials are not
+//! cached.
+//!
+//! A link's *guard* enforces its user's permissions. A link without a guard may do anything.
 //!
 //! Invariant: a change of permissions calls [`Router::invalidate`] before the next message.
 
@@ -29,6 +32,7 @@ impl Router {
         if known.as_ref().is_some_and(|known| known.contains(user)) {
             return Publishing::Allowed;
         }
+        // `Publishing::Response` permits only this one response, so only `Allowed` is cached.
         let verdict = guard.publish(subject, self.now);
         if let Some(known) = known
             && verdict == Publishing::Allowed

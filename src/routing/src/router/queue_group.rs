@@ -13,6 +13,11 @@
 //!
 //! For a request, the [balancer](crate::balance) may replace the drawn member with another member
 //! of the same tier.
+//!
+//! The last tiers are the members behind *impaired* links. A link to another server is *suspected*
+//! when it has failed or is silent, and *away* once nats-server would have closed it. A *fence
+//! group* is the queue group in which a stream's leader alone subscribes, under a name that is new
+//! for each election, so that it takes no message that an earlier leader may have stored.
 
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::report::LinkHealth;

@@ -21,7 +21,8 @@ use crate::sublist::{Eligible, Member, Owner};
 /// drawback comes first. The smallest value is preferred.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Drawbacks {
-    /// The message may be late or lost there.
+    /// The state of the link to the target. Behind a link that has failed or is silent, the message
+    /// may be late or lost.
     health: LinkHealth,
     /// The target is a nats-server with subscribers outside the group, which would get the message
     /// a second time.
@@ -31,8 +32,10 @@ struct Drawbacks {
 }
 
 impl Router {
-    /// Picks a new target for a queue group without a local member. A server is written to
-    /// directly; the caller must post to a shard.
+    /// Picks a new target for a queue group without a local member; `None` if there is none.
+    ///
+    /// If the target is a server, this queues the message for it. If it is a shard, the caller must
+    /// post the message.
     pub fn redirect(
         &mut self,
         links: &mut LinkTable,

@@ -133,7 +133,8 @@ impl Router {
         let origin = template.origin;
         let skips_routes = !origin.may_leave() || self.skips_routes(template.subject);
         let crosses = |slot| crosses_gateway(links, slot, template.account, template.subject);
-        // The pipeline decides whether a request for links that are away gets status 503.
+        // All subscribers are behind links that have failed, but may still resume. Only the
+        // ordinary path can answer such a request with "no responders".
         if template.reply.is_some() && self.is_only_away(template.account, template.subject) {
             return false;
         }
@@ -203,7 +204,8 @@ impl Router {
         !last.members.is_empty() || template.reply.is_none() || origin.client().is_none()
     }
 
-    /// Sorts the recipients into groups that get the same head, and encodes the heads.
+    /// Sorts the recipients into groups that get the same head, and encodes the heads. Returns
+    /// false if there are too many groups for the fast path.
     fn group(
         &self,
         links: &LinkTable,
@@ -373,7 +375,7 @@ impl Router {
         repeated.count as u64
     }
 
-    /// Checks a recipient's limits and counts the delivery.
+    /// Checks a recipient's limits. Returns whether it takes the messages, and if so counts them.
     fn admit(
         &mut self,
         links: &mut LinkTable,

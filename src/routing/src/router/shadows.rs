@@ -64,6 +64,7 @@ pub(super) struct ImportingLeaf {
     pub(super) subject: SubjectBuf,
     /// The queue groups that the leaf node must serve.
     pub(super) groups: Vec<NameBuf>,
+    /// Whether the leaf node also has a subscriber outside any queue group.
     pub(super) has_plain: bool,
 }
 
@@ -110,6 +111,8 @@ impl Router {
         let own = self.subscriptions.get(of.index())?;
         let subject = import.wanted_by(&own.subject)?;
         let account = self.accounts.find(import.exporter.as_bytes())?;
+        // A stream subscribes in a *fence group*, a queue group of which its leader is the only
+        // member. A group gets a message only once, so each import needs a group of its own.
         let queue = own.queue.as_deref().map(|name| match importer {
             Importer::Stream(_) => fence::imported_group(name, import),
             Importer::Leaf(..) if fence::is_group(name) => fence::imported_group(name, import),

@@ -5,6 +5,9 @@
 //! sublist. Reading the sublist of any other account gives a shared empty sublist. Mutable access
 //! creates a real sublist, and the next [sweep](Sublists::sweep) frees it again if it is still
 //! empty.
+//!
+//! A sublist's *generation* is a counter that changes with its subscriptions. Whoever caches the
+//! recipients of a subject compares generations to see whether they are still valid.
 
 use std::ops::{Index, IndexMut};
 use std::time::Duration;

@@ -1,5 +1,8 @@
 //! The hash functions of a sublist.
 //!
+//! A *sublist* is one account's table of subscriptions. It hashes subjects, their single tokens,
+//! and the prefixes of filters.
+//!
 //! Clients choose their subjects, and could choose thousands that collide to make every lookup
 //! slow. So each sublist hashes with a seed that clients do not know.
 
@@ -40,7 +43,9 @@ impl Hashing {
         }
     }
 
-    /// The class of a subject, or of all subjects of a filter whose first token is literal.
+    /// The class of a subject, or of all subjects of a filter whose first token is literal. The
+    /// match cache groups subjects into classes by their first token, and a wildcard subscription
+    /// invalidates one class.
     pub(super) fn class(&self, subject: &[u8]) -> Class {
         let first_token = subject.split(|byte| *byte == b'.').next().unwrap_or_default();
         Class::of(self.bytes(first_token))
@@ -77,7 +82,8 @@ impl Prefix {
     }
 }
 
-/// Combines the hash `inner` with the slot of its `owner`.
+/// Combines the hash `inner` with the slot of its `owner`, such as a token's hash with the trie
+/// node that it follows. All owners can then share one hash table.
 pub(super) fn owned(owner: u32, inner: u64) -> u32 {
     let product = (inner ^ u64::from(owner).wrapping_mul(ODD)).wrapping_mul(ODD);
     (product >> 32) as u32

@@ -1,5 +1,9 @@
 //! A compact table of the filters for which other shards have subscribers.
 //!
+//! An entry belongs to an *owner*, such as the clients of shard 2 or the routes of shard 3. It
+//! names that owner by the id of its *proxy*: one subscription that stands for all the owner's
+//! interest in the account.
+//!
 //! Every shard must know the interest of all others, so the size of an entry is multiplied by the
 //! number of shards. An entry here takes about 40 bytes, however long its filter is: the entry
 //! points to a [`SharedKey`] that all shards have in common, and there is no node for each token.

@@ -3,6 +3,9 @@
 //! The file lets a server that restarts admit its peers while their responder is down. It has
 //! nats-server's format, so either server can continue with the other's. Nothing in it is trusted:
 //! a response is verified before its first use.
+//!
+//! A `ChainLink` is a peer's certificate together with its issuer. An `Assertion` is what a
+//! verified response says about that certificate: its status, and for how long that holds.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -36,6 +39,7 @@ pub(crate) struct Cache(RefCell<Option<Open>>);
 /// What the cache knows about a certificate.
 #[derive(Clone, Copy)]
 pub(super) enum Lookup {
+    /// A verified response that has not expired.
     Current(Assertion),
     /// The last response has expired, and said that the certificate is revoked.
     OnceRevoked,

@@ -40,10 +40,14 @@ pub(super) struct Metadata {
     is_dirty: bool,
     /// Whether the metadata replica has applied what it knew to be committed when it started.
     has_replayed: bool,
+    /// Whether a server with the streams of another cluster has been logged.
     has_warned_of_conflict: bool,
+    /// Whether it has been logged that the cluster fails to form.
     has_warned_of_stall: bool,
+    /// The loss of metadata that was last logged, while that loss lasts.
     reported_loss: Option<Unhealthy>,
     next_heartbeat: Time,
+    /// From when a heartbeat also carries the usage report.
     next_report: Time,
 }
 
@@ -56,6 +60,7 @@ struct Leadership {
     target_learners: Vec<Member>,
     /// Whether the host has been told that this server leads, with `Event::MetadataServing`.
     is_announced: bool,
+    /// The leadership is about to end, so no new changes are accepted.
     is_draining: bool,
     committed: ChangeId,
 }
@@ -228,6 +233,7 @@ impl Metadata {
         self.leadership.as_ref().is_some_and(|leadership| leadership.is_announced)
     }
 
+    /// Whether this server's cluster has ever had a stream. The server then never leaves it.
     pub(super) fn has_history(&self) -> bool {
         self.seat.identity().is_bound
     }
@@ -241,6 +247,7 @@ impl Metadata {
         self.announce_changes(shard);
     }
 
+    /// Passes the newly committed changes of the catalog to the feed, the seat and the host.
     fn take_committed(&mut self, shard: &mut Shard) {
         for change in self.table.take_committed() {
             self.feed.push(shard, change);
@@ -268,6 +275,8 @@ impl Metadata {
         }
     }
 
+    /// While this server leads: runs the controller, applies the membership that it wants for the
+    /// metadata group, and sends its probes, which ask replicas how much of the log they have.
     fn lead(&mut self, shard: &mut Shard) {
         let may_write = self.table.is_loaded() && shard.groups.is_serving(METADATA);
         let leadership =
@@ -300,6 +309,7 @@ impl Metadata {
         }
     }
 
+    /// Rebuilds the view, and sends it to the other shards if it has changed.
     fn update_view(&mut self, shard: &mut Shard) {
         let is_open = self.feed.header.phase.is_open(shard.options.clustered);
         let leader = shard.groups.leader(METADATA).map(|member| member.node);
@@ -341,6 +351,7 @@ impl Metadata {
 
     fn readiness(&self, shard: &Shard) -> Readiness {
         let is_current = self.is_registered(shard);
+        // In these cases the catalog cannot advance, so the server's start must not wait for it.
         let is_stuck = !shard.is_writable()
             || self.table.has_unknown_records()
             || (self.has_replayed

@@ -1,6 +1,11 @@
 //! This server among its peers: heartbeats, joining and leaving a cluster, and its health as a
 //! member.
 //!
+//! The *catalog* lists the cluster's servers and streams, and the *metadata group* is the Raft
+//! group that replicates it. The *seat* is this server's persistent identity, and its replica of
+//! that group. An *observer* is a leaf node that has a replica of its hub's catalog, but never
+//! votes.
+//!
 //! Twice a second, every server broadcasts a heartbeat with its identity, its cluster and how much
 //! of the catalog it has. Heartbeats work without a leader, so they are the basis for everything
 //! that must happen before there is one, or after it is gone for good.
@@ -62,6 +67,7 @@ impl Metadata {
         self.usage = usage;
     }
 
+    /// Rescues the catalog at an operator's request, unless another server has a later catalog.
     pub(in crate::node) fn rescue(&mut self, shard: &mut Shard) -> Result<(), Error> {
         if shard.groups.leader(METADATA).is_some() {
             return Err(Error::HasLeader);
@@ -198,6 +204,8 @@ impl Metadata {
         shard.push_frame(Destination::Broadcast, Kind::Heartbeat, body);
     }
 
+    /// Takes at most one step: founds, joins or leaves a cluster, becomes an observer, or rescues
+    /// the catalog. If no step is due, logs what the server is waiting for.
     pub(super) fn update_membership(&mut self, shard: &mut Shard) {
         let identity = self.seat.identity();
         let step = match (shard.options.clustered, identity.membership, self.peers.own().phase) {
@@ -234,6 +242,8 @@ impl Metadata {
         self.update_heartbeat(shard);
     }
 
+    /// Whether the only other voter has lost its metadata replica, so that this server may safely
+    /// continue alone.
     fn has_lost_partner(&self, shard: &Shard) -> bool {
         let catalog = self.table.catalog();
         // In a group of two voters, every quorum includes this server, so it has every committed
@@ -251,6 +261,8 @@ impl Metadata {
             && shard.groups.status(METADATA).is_some_and(is_in_every_quorum)
     }
 
+    /// In a cluster without file storage, the automatic rescue that this server must carry out, if
+    /// any.
     fn takeover(&self, shard: &Shard) -> Option<Takeover> {
         let status = shard.groups.status(METADATA).filter(|status| status.leader.is_none())?;
         // A catalog that is still being read may not list every member and file stream yet.
@@ -284,6 +296,7 @@ impl Metadata {
         })
     }
 
+    /// Logs once why no cluster has formed, after the connections have been stable for 5 s.
     fn warn_if_unformed(&mut self, shard: &Shard) {
         let topology = self.peers.topology();
         let is_stalled = !topology.inhibited
@@ -343,7 +356,9 @@ fn is_full_member(shard: &Shard, status: &Status) -> bool {
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
+/// How soon a heartbeat is tried again if the identity that it announces is not yet on disk.
 const DURABILITY_INTERVAL: Duration = Duration::from_millis(5);
 const FAST_HEARTBEAT_PERIOD: Duration = Duration::from_secs(1);
 const UNFORMED_WARNING_AFTER: Duration = Duration::from_secs(5);
+/// How often a heartbeat carries the host's usage report, if that has not changed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
