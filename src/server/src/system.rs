@@ -41,7 +41,7 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for flushing the shutdown event.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A message from a task to the control loop.
+/// A message from a task to the control loop. The number is the id of the query.
 pub(super) enum QueryMessage {
     /// A query's result.
     QueryResult(u64, QueryResult),
@@ -82,7 +82,7 @@ impl SystemEvents {
         (system, receiver)
     }
 
-    /// Sleeps until the next timer deadline.
+    /// Sleeps until the next timer deadline, or for ever if there is no system account.
     pub(super) async fn due(this: Option<&Self>) {
         match this {
             Some(system) => {

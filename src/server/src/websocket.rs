@@ -1,4 +1,8 @@
 //! Derives WebSocket options for shards and monitoring.
+//!
+//! A *shard* is a thread that serves connections. It gets one `WebSocketRules`, with the checks for
+//! the HTTP upgrade, the INFO to send, and an authenticator for each protocol that can run over
+//! WebSocket: NATS, MQTT and leaf nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +20,8 @@ use super::derived::{DerivedOptions, advertised, without};
 /// The default upgrade timeout, which keeps idle clients from holding a connection.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Derives the listener options of the shards. `info` is the INFO for TCP clients.
+/// Derives the listener options of the shards. `info` is the INFO for TCP clients. Returns `None`
+/// if there is no `websocket` block.
 pub(super) fn rules(
     options: &Options,
     info: &ServerInfo,
@@ -27,6 +32,8 @@ pub(super) fn rules(
     let auth_for = |connection| Arc::new(authenticator(options, &derived.accounts, connection));
     let auth = auth_for(ConnectionTypes::WEBSOCKET);
     let (host, port) = advertised(websocket.advertise.as_ref(), &websocket.host, websocket.port);
+    // In lame duck mode, leave this server's own URLs out of INFO, so that clients reconnect
+    // elsewhere.
     let own = if info.lame_duck { client_urls(options).websocket } else { Vec::new() };
     let info = ServerInfo {
         host,

@@ -1,9 +1,10 @@
 //! The state of a shard, divided among eight structs, the *owners*.
 //!
-//! With all state in one struct, every method could change everything. Instead, `Engine` has one
-//! field per owner, and each of the [drivers](crate::drivers) that do the work borrows only the
-//! owners that it needs. For example, the driver that dials other servers borrows `Context` and
-//! `Connections`, and so cannot touch subscriptions.
+//! A *shard* is one thread's event loop and the connections that it serves, and a *turn* is one
+//! iteration of that loop. With all state in one struct, every method could change everything.
+//! Instead, `Engine` has one field per owner, and each of the [drivers](crate::drivers) that do the
+//! work borrows only the owners that it needs. For example, the driver that dials other servers
+//! borrows `Context` and `Connections`, and so cannot touch subscriptions.
 //!
 //! Seven owners are defined here. The eighth is [`Telemetry`](crate::telemetry::Telemetry).
 
@@ -104,12 +105,16 @@ pub(crate) struct Connections {
     pub(crate) timers: Timers,
     /// Connections whose pause has ended, in the order in which they continue.
     pub(crate) woken: VecDeque<Token>,
+    /// Connections whose receive found no free buffer, and must be submitted again.
     pub(crate) starved: Starved,
+    /// Spare input buffers.
     pub(crate) memory: ReadMemory,
     pub(crate) sends: Sends,
     pub(crate) accepting: Accepting,
+    /// Keeps clients from using up the file descriptors.
     pub(crate) descriptors: DescriptorGuard,
     pub(crate) dials: Dials,
+    /// The connections that are to continue an interrupted link to another Ringmesh server.
     pub(crate) resumptions: Resumptions,
 }
 
@@ -163,12 +168,19 @@ pub(crate) struct Routing {
     pub(crate) internal_subscriptions: usize,
     /// The internal client's subscriptions that serve only this shard's connections.
     pub(crate) shard_scoped: BTreeMap<AccountId, Vec<SubscriptionId>>,
+    /// The queue groups in which this server's stream leaders subscribe, so that they do not get
+    /// messages that were routed before their election.
     pub(crate) own_fences: OwnFences,
+    /// Closed connections whose subscriptions are still being removed.
     pub(crate) teardowns: Teardowns,
+    /// The progress of reading the messages from other shards.
     pub(crate) incoming: Incoming,
+    /// Requests for which other shards may yet report that they have no responder.
     pub(crate) requests: Requests,
     pub(crate) imports: Imports,
+    /// Clients whose PONG waits until all routes have answered a PING.
     pub(crate) barriers: Barriers,
+    /// Barriers of other shards that wait for messages which this shard has passed on.
     pub(crate) relays: Relays,
 }
 
@@ -216,6 +228,7 @@ impl Peers {
 /// Flow control: how much work a turn does, and which connections wait.
 pub(crate) struct Flow {
     pub(crate) budget: Budget,
+    /// Spreads the opening and closing of many connections over several turns.
     pub(crate) churn: Churn,
     pub(crate) backpressure: Backpressure,
     pub(crate) memory_limit: MemoryLimit,

@@ -6,6 +6,9 @@
 //! segments/                         the segments of all shards
 //! ```
 //!
+//! A *partition* holds one stream. Its messages are in *segment* files, its last checkpoint is in a
+//! shard's *manifest*, and its later log entries are in that shard's WAL.
+//!
 //! Each partition belongs to one shard, chosen by its id and the number of shards. If a server
 //! restarts with another number, the partitions' logs are redistributed to a new *generation* of
 //! shard directories. Segments are shared, and stay where they are. For example, going from 2

@@ -1,9 +1,9 @@
 //! The manifest: the last checkpoint of each partition of a shard, and the place in the WAL where
 //! recovery starts.
 //!
-//! The file is a series of transactions, one frame each. The first holds the whole state, and each
-//! checkpoint appends a transaction with its changes. When the file has doubled, it is rewritten as
-//! one transaction.
+//! A *partition* holds one stream. The file is a series of transactions, each in one *frame*, the
+//! unit of checksums and encryption. The first holds the whole state, and each checkpoint appends a
+//! transaction with its changes. When the file has doubled, it is rewritten as one transaction.
 //!
 //! Without the manifest the shard's data cannot be found, so there are two copies. They are written
 //! and synced one after the other, so a crash tears at most one copy. For example, after a crash
@@ -38,19 +38,24 @@ pub(crate) struct Manifest {
     contents: Contents,
     /// `None` for a copy that is out of date.
     copies: [Option<Copy>; 2],
+    /// A copy is not rewritten for its growth until it is longer than this.
     bytes_min: u64,
     was_outdated: bool,
     predates_key: bool,
 }
 
+/// The part of a transaction that belongs to the whole shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ShardState {
     pub(crate) wal_id: u64,
+    /// Where recovery starts to replay the WAL.
     pub(crate) start: Cursor,
     /// The last WAL file that existed.
     pub(crate) last_file: u64,
+    /// Identifies the checkpointed state of the subject index's database.
     pub(crate) subjects_root: Vec<u8>,
-    /// The WAL or the manifest may hold an erased body.
+    /// The WAL or the manifest may still hold a copy of a securely erased message, so their files
+    /// must be replaced.
     pub(crate) needs_scrub: bool,
 }
 

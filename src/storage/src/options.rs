@@ -1,4 +1,10 @@
 //! The configuration of a storage directory.
+//!
+//! A change is first written to the shard's write-ahead log (WAL). A *checkpoint* later records it
+//! in the *manifest*, the file from which recovery starts, and so frees the WAL's files. Messages
+//! are kept in *segment* files, in *batches* that are read as a unit. A full segment is *sealed*
+//! with a *footer*, which lists its batches. The *scrubber* reads the segments in the background,
+//! to find corruption.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -35,15 +41,15 @@ pub struct Options {
     pub entry_cache_bytes: u64,
     /// The WAL growth that starts a checkpoint. At three times as much, writers must pause.
     pub checkpoint_bytes: u64,
-    /// The WAL growth that starts a checkpoint while the WAL's blocks are small, for each partition
-    /// that has changed.
+    /// While the WAL's blocks are small, a checkpoint starts once the WAL has grown by this much
+    /// per changed stream, if that is less than `checkpoint_bytes`.
     pub early_checkpoint_bytes: u64,
     /// The longest time that a change waits for a checkpoint.
     pub checkpoint_interval: Duration,
     /// The time without writes after which the store is idle.
     pub idle_timeout: Duration,
-    /// The pause between two replacements of the WAL's files for secure erasures, while the WAL is
-    /// busy.
+    /// Securely erasing a message replaces the WAL's files, which may hold a copy of it. While the
+    /// WAL is busy, this is the pause between two such replacements.
     pub erasure_pause: Duration,
     /// The size below which the manifest is not rewritten.
     pub manifest_bytes_min: u64,

@@ -146,6 +146,8 @@ fn quarantine_if_lost(path: &Path, settings: &ringmesh_storage::Options) -> Resu
     Ok(())
 }
 
+/// Whether `quarantine_if_lost` has set a store aside, at this start or an earlier start. The
+/// server has then had data, so it must wait for its cluster instead of founding a new cluster.
 fn has_quarantined_store(path: &Path) -> bool {
     let mut entries = std::fs::read_dir(path).into_iter().flatten().flatten();
     entries.any(|entry| entry.file_name().to_string_lossy().starts_with(DAMAGED))

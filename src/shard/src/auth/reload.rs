@@ -27,11 +27,11 @@ use crate::{HashRequest, HashWaiter};
 
 /// Pending bcrypt checks.
 pub(crate) struct Rechecks {
-    /// Checks caused by a reload.
+    /// Checks caused by a reload, which are submitted one at a time.
     waiting: HashMap<ConnSlot, HashJob, FixedState>,
     /// Checks for logins.
     logins: HashMap<ConnSlot, Arc<HashWaiter>, FixedState>,
-    /// A check is in flight.
+    /// One of the checks in `waiting` is in flight.
     is_busy: bool,
     /// The queue of the hashing threads.
     hashing: Sender<HashRequest>,
@@ -63,7 +63,7 @@ impl Rechecks {
         }
     }
 
-    /// Records that the client has sent EOF.
+    /// Tells the hashing threads that a client has sent EOF while its login check is pending.
     pub(crate) fn note_end(&self, slot: ConnSlot) {
         if let Some(waiter) = self.logins.get(&slot) {
             waiter.note_end();

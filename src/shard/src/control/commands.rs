@@ -1,4 +1,8 @@
 //! Executes control plane commands, including reloads.
+//!
+//! The *control plane* is the thread for configuration, monitoring and cluster membership. It owns
+//! no connections, so it sends a `ShardCommand` to a *shard*, a thread that does. `on_command`
+//! passes each command to the part of the shard that handles it.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -105,6 +109,9 @@ impl Engine {
 }
 
 impl Reloader<'_> {
+    /// Replaces the shard's options, and updates everything that was derived from the old options.
+    /// With `recheck`, open connections must pass the certificate and credential checks again. With
+    /// `announce`, they are sent the new INFO.
     fn set_options(&mut self, options: Arc<EngineOptions>, recheck: bool, announce: bool) {
         self.post_options_barrier();
         self.routing.router.set_accounts(Arc::clone(&options.accounts));

@@ -1,9 +1,9 @@
 //! Events for the control plane, batched per turn: messages for internal subscriptions, changed
 //! connection counts, and client connects and disconnects.
 //!
-//! The control plane is the thread that serves `$SYS`. The shard collects the events during a turn,
-//! and `emit_events` sends them at its end. An account whose connection count changed 100 times in
-//! the turn is reported once.
+//! The control plane is the thread that serves `$SYS`. The shard collects the events during a
+//! *turn*, one iteration of its event loop, and `emit_events` sends them at its end. An account
+//! whose connection count changed 100 times in the turn is reported once.
 //!
 //! Describing a client is costly, so a connect or disconnect event is generated only if somebody
 //! subscribes to its `$SYS` subject. That answer is cached until the system account's subscriptions
@@ -242,7 +242,8 @@ impl Notifier<'_> {
         });
     }
 
-    /// Sends a list to the control plane, unless the account's backlog is full.
+    /// Sends a list to the control plane by calling `notify`. If too many bytes of this account
+    /// already wait for the control plane, the list is dropped and counted as `unheard`.
     pub(crate) fn emit_inbound<T>(
         &mut self,
         account: AccountId,

@@ -1,4 +1,11 @@
 //! Commands from the control plane, and work that a shard offloads.
+//!
+//! A *shard* is a thread that serves connections, and the *control plane* is the thread for
+//! configuration, monitoring and cluster membership.
+//!
+//! Several commands concern a *resumable session*: a link to another Ringmesh server that survives
+//! the failure of its TCP connection. Such a link is *away* if the failure has lasted so long that
+//! the rest of the server treats the link as closed.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -120,7 +127,8 @@ pub enum ShardCommand {
         address: SocketAddr,
         /// The remote's options.
         hub: Arc<Hub>,
-        /// The link that is away, if the dial is to look for its peer or for a replacement.
+        /// The link that is away, if this dial looks for that link's peer at another URL, or for a
+        /// server to replace the peer. `None` for an ordinary dial.
         resumes: Option<Token>,
     },
     /// Starts a leaf node connection that the control plane has made.
@@ -147,7 +155,8 @@ pub enum ShardCommand {
         address: SocketAddr,
         /// The remote gateway's options.
         cluster: Arc<RemoteCluster>,
-        /// The link that is away, if the dial is to look for its peer or for a replacement.
+        /// The link that is away, if this dial looks for that link's peer at another URL, or for a
+        /// server to replace the peer. `None` for an ordinary dial.
         resumes: Option<Token>,
     },
     /// An operation of the internal client.
@@ -173,7 +182,7 @@ pub enum ShardCommand {
     },
     /// Closes a number of clients.
     CloseSome {
-        /// The remaining count, shared by all shards.
+        /// How many clients remain to be closed. All shards count down this one counter.
         left: Arc<AtomicUsize>,
         /// The close reason, which determines the `-ERR`.
         reason: CloseReason,

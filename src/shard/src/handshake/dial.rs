@@ -2,8 +2,11 @@
 //!
 //! Usually the control plane decides whom to dial and when to retry. The shard submits the connect
 //! operation with a timeout, and either starts the protocol on the new socket or reports the
-//! failure. A resumable session that has lost its connection dials by itself, and gets the failure
-//! directly.
+//! failure.
+//!
+//! A *resumable session* is a link to another Ringmesh server that survives the failure of its TCP
+//! connection. Such a session dials by itself, and gets the failure of a dial directly. If it
+//! cannot reconnect soon, its link is *away*: the rest of the server treats it as closed.
 //!
 //! A dial has no connection slot yet, so its token has an index from `DIALS` upwards.
 

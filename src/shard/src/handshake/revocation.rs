@@ -51,6 +51,7 @@ impl Reader<'_> {
             let progress = self.handshaker().on_client_checked(token, is_cleared);
             return self.continue_after_tls(token, progress);
         }
+        // The connection is not in the table of accepted handshakes, so this server has dialled it.
         let transport = self.conns.links.at_mut(slot).and_then(|link| link.wire.transport_mut());
         let tls = transport.and_then(|transport| transport.tls_layer_mut()).filter(|_| is_cleared);
         match tls.map_or(Err(TlsError::NotCleared(Role::Server)), Tls::clear_peer) {

@@ -34,6 +34,7 @@ pub(super) struct Key {
     pub(super) account: AccountId,
     /// The requester's reply subject.
     pub(super) reply: Box<[u8]>,
+    /// The random token that identifies the request in its generated reply subject.
     pub(super) name: Name,
 }
 

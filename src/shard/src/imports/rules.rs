@@ -1,4 +1,8 @@
 //! Which subjects the configuration sends to another account.
+//!
+//! A request leaves its account in two cases. It may match one of the account's service imports. Or
+//! it is a JetStream API request that this server does not serve itself, and that is forwarded in
+//! the system account to a server that does.
 
 use std::borrow::Cow;
 
@@ -76,6 +80,9 @@ impl<'a> ImportRules<'a> {
 
     /// Whether the import that is being applied at `hop` is the only way for a request to reach a
     /// service.
+    ///
+    /// `request` is the message as the client published it, `hop` is the account that it has
+    /// reached through earlier imports, and `next` is its copy in the exporting account.
     pub(super) fn is_only_service(
         self,
         request: &Message<'_>,

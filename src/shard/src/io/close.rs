@@ -5,10 +5,11 @@
 //!   └── socket error or slow consumer ───────────────────────────────────────▲
 //! ```
 //!
-//! The diagram shows the link's `Closing` state. Closing a socket with unread input makes the
-//! kernel send a reset, and the peer may then never see our final `-ERR`. So we first flush the
-//! output (`Draining`). Then we shut down only the write side, and discard input until EOF or the
-//! linger timeout (`Lingering`).
+//! A connection has a *session*, its protocol state, and a *link*, its socket and outbound queue.
+//! `close` removes the session at once, and the diagram shows the link's `Closing` state from then
+//! on. Closing a socket with unread input makes the kernel send a reset, and the peer may then
+//! never see our final `-ERR`. So we first flush the output (`Draining`). Then we shut down only
+//! the write side, and discard input until EOF or the linger timeout (`Lingering`).
 //!
 //! `Ending` waits for the operations that are still in flight on the socket. After that the socket
 //! is closed, and the slot is freed once the connection's subscriptions have been removed.
@@ -71,6 +72,8 @@ impl Closer<'_> {
         let leaving = self.conns.leaving(slot, end.reason);
         self.on_closing(slot, end);
         self.remove_session(slot);
+        // This connection was made to resume an interrupted link to another server. Its socket
+        // stays open, and moves to that link.
         if let Some(leaving) = leaving {
             return self.conns.leave(self.cx, leaving);
         }

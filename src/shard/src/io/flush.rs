@@ -1,12 +1,17 @@
 //! Flushing: at the end of a turn, each connection with new output gets one send.
 //!
-//! Delivering a message only appends to the recipient's queue, and marks its link *dirty*. `flush`
-//! then starts one send per dirty link, so 100 messages for a subscriber in one turn cost one send.
-//! A link has at most one send in flight. When that send completes, `sent` marks the link dirty
-//! again if output remains.
+//! A *turn* is one iteration of the event loop, and a *link* is a connection's socket and outbound
+//! queue. Delivering a message only appends to the recipient's queue, and marks its link *dirty*.
+//! `flush` then starts one send per dirty link, so 100 messages for a subscriber in one turn cost
+//! one send. A link has at most one send in flight. When that send completes, `sent` marks the link
+//! dirty again if output remains.
 //!
 //! The flush is also where a link's backlog is examined: whether the recipient has fallen behind or
 //! overflowed, and how much it adds to the server's total of pending bytes.
+//!
+//! A link is `refused` while its socket is the bottleneck, usually because the socket did not take
+//! all of the last send. The kernel reads the memory of a zero-copy send after that send has
+//! completed, so the memory stays in use until a second completion *releases* it.
 
 use std::sync::atomic::Ordering;
 
@@ -45,7 +50,7 @@ pub(crate) struct Sends {
     shared_bytes_in_use: usize,
     /// This shard's part of the server's total.
     held_bytes: usize,
-    /// The links of which this turn has seen a zero-copy send released.
+    /// The links for which the kernel has released a zero-copy send in this turn.
     released: Vec<Token>,
 }
 
@@ -342,8 +347,9 @@ fn update_lag(link: &mut Link, options: &EngineOptions, now: Time) {
 
 /// Whether a batch is worth a zero-copy send, and its link can afford one.
 ///
-/// A copied batch is the kernel's burden, whereas an unreleased one stays in the server's memory.
-/// Near a limit the link therefore copies, so that zero-copy sends make no client a slow consumer.
+/// An ordinary send frees its batch as soon as the kernel has copied it, whereas a zero-copy batch
+/// stays in the server's memory until it is released. Near a limit the link therefore copies, so
+/// that zero-copy sends make no client a slow consumer.
 fn suits_zero_copy(link: &Link, batch: &Batch, options: &EngineOptions) -> bool {
     batch.remaining() >= ZERO_COPY_BYTES_MIN
         && link.zero_copy.is_allowed()

@@ -47,6 +47,7 @@ impl Reader<'_> {
         }
     }
 
+    /// Handles the end of a receive operation: arms another receive, or closes the connection.
     pub(crate) fn receive_ended(&mut self, token: Token, reason: EndReason) {
         let slot = ConnSlot::of(token);
         let Some(link) = self.conns.links.get_mut(token) else { return };
@@ -90,6 +91,8 @@ impl Reader<'_> {
         self.close_ended(slot);
     }
 
+    /// Closes a connection whose input has ended, unless it is a link to another Ringmesh server
+    /// that can be resumed on a new connection.
     fn close_ended(&mut self, slot: ConnSlot) {
         self.closer().log_failed_dial(slot, "closed by the remote side");
         let failure = self.conns.sessions.publisher(slot).and_then(|publisher| publisher.failure);

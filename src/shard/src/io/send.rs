@@ -1,4 +1,9 @@
 //! Protocol responses: PONG, `+OK`, `-ERR` and status 503.
+//!
+//! A PONG promises that the client's earlier operations have taken effect. If they have affected
+//! other *shards*, the server's other event loop threads, then a *barrier* is posted to those
+//! shards behind the operations. The client is paused, and gets its PONG once all of those shards
+//! have acknowledged the barrier.
 
 use ringmesh_base::close::ErrorText;
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet};
@@ -21,6 +26,7 @@ impl Responder<'_> {
         self.conns.tracer(self.cx).control(slot, "PONG");
         self.conns.send_static(slot, encode::PONG);
         let Some(client) = self.conns.sessions.known_mut(slot) else { return };
+        // The first PONG after CONNECT completes the client's handshake.
         if client.handshake == HandshakeProgress::Connected {
             client.handshake = HandshakeProgress::Complete;
             if client.options.async_info {

@@ -16,6 +16,10 @@
 //! A subject's `Namespace` says whether it is an ordinary application subject or belongs to one of
 //! the server's APIs. A sender's `Trust` says whether it is a client, a leaf node, a hub, or a peer
 //! (a route or gateway).
+//!
+//! A *dead letter* is a message that a consumer has given up on and passes to another stream. The
+//! consumer removes the original once that stream confirms the copy, so the subjects of those
+//! confirmations are protected too.
 
 use ringmesh_auth::permissions::namespace::{self, Namespace};
 use ringmesh_auth::permissions::stream_access::StreamAccess;

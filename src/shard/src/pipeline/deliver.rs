@@ -357,7 +357,10 @@ impl Pipeline<'_> {
     }
 
     /// Whether a client's `request` must not be published as `message`, because only links that are
-    /// away would take it. It could run long after the client has given up and tried again.
+    /// *away* would take it.
+    ///
+    /// Such a link has lost its connection to another server, and keeps messages until that server
+    /// returns. The request could then run long after the client has given up and tried again.
     ///
     /// The client must have asked for status 503. A request is refused only if that status will
     /// reach the client, so it is kept if the client does not subscribe to the reply subject.

@@ -1,4 +1,13 @@
-//! The connections that a session dials: to continue on them, or to probe its peer.
+//! The connections that a resumable session dials: to continue on them, or to probe its peer.
+//!
+//! A *resumable session* is a route, leaf node or gateway link between Ringmesh servers that
+//! outlives its TCP connection. After a fault it dials again, and each such connection is an
+//! *attempt*, with a slot of its own.
+//!
+//! An attempt reads the INFO, and checks that the same server has answered. It then sends CONNECT
+//! with the *claim*, which names the session and has its secret. If the peer answers `+OK RESUMED`,
+//! the attempt's socket is handed to the session. The side that accepted a route only *probes*: it
+//! dials to learn whether its peer is gone, and sends no claim.
 
 use std::time::Duration;
 
@@ -110,7 +119,8 @@ impl Resumer<'_> {
         let url = match &self.conns.resumptions.destinations[&attempt].target {
             Target::Hub(hub) => hub.url.clone(),
             Target::Cluster(cluster) => cluster.url.clone(),
-            // A route has one address only, so its peer needs no head start.
+            // A hub or gateway has several URLs, so its peer gets a last chance to answer at
+            // another URL. A route has only one address, so its peer is gone.
             Target::Route => {
                 let why = "another server has taken the peer's place";
                 return self.closer().give_up(slot, CloseReason::ClientClosed, why);

@@ -1,7 +1,12 @@
 //! What the rest of the server does when a link goes away, and when it is back.
 //!
-//! Everything that would react to the close of the link reacts now, so that nobody waits for a peer
-//! that may never return. The link keeps only its subscriptions and its backlog.
+//! A route, leaf node or gateway *link* between Ringmesh servers outlives its TCP connection. If
+//! the fault lasts until nats-server would have closed the link, the link goes *away*. Everything
+//! that would react to a close reacts now, so that nobody waits for a peer that may never return.
+//! The link keeps only its subscriptions and its backlog.
+//!
+//! Every shard gets a copy of the link's interest. A request that only this interest matches then
+//! gets "no responders", whichever shard its client is on.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
@@ -66,7 +71,8 @@ impl Subscriptions<'_> {
         self.routing.router.set_away(here, (here, slot), keys);
     }
 
-    /// Does one turn's work on the interest of links that are away.
+    /// Withdraws the copies of interest that have become outdated. Then lets the router continue to
+    /// add and remove copies, which it does in parts, one part per turn of the event loop.
     pub(crate) fn update_away(&mut self) {
         while let Some(slot) = self.routing.router.pop_outdated_away() {
             self.set_away(slot, None);

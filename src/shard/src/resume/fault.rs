@@ -1,4 +1,13 @@
-//! The failure of a session's connection, its timer, and its end.
+//! The failure of a resumable session's connection, the session's timer, and its end.
+//!
+//! A *resumable session* lets a route, leaf node or gateway link between Ringmesh servers outlive
+//! its TCP connection. When the socket fails, the link stays, and new connections (*attempts*) are
+//! dialled to continue it. If that takes too long, the link goes *away*: the rest of the server
+//! treats it as closed, but it keeps its messages for a time, the *window*. If the peer is not back
+//! by then, the session is given up, and the link closes.
+//!
+//! The session's `recovery` state machine decides when each of these steps is due. This file
+//! reports failures and timeouts to it, and carries out its decisions.
 
 use std::time::Duration;
 
@@ -16,7 +25,7 @@ use crate::owners::Connections;
 /// What a missed write deadline or PING limit means for a link.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Timeout {
-    /// The link has no session, so the caller must close it.
+    /// The link has no session that can be resumed, so the caller must close it.
     Closes,
     /// The link goes away instead.
     GoesAway,

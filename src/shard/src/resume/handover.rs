@@ -1,4 +1,9 @@
-//! Moves an authenticated connection under the link of its session.
+//! Gives the socket of a new connection to the interrupted session that it resumes.
+//!
+//! A *resumable session* lets a link to another Ringmesh server, with its queues and interest,
+//! outlive its TCP connection. The replacement begins as an ordinary connection, with a link and a
+//! *protocol session* of its own. Its CONNECT has a *claim*, which names the resumable session and
+//! has its secret. Once the connection is authenticated, only its socket and transport are kept.
 //!
 //! Completions find their link by its token, so nothing may be in flight on a socket when it
 //! changes links. The new connection first *leaves* its own link, which takes until its receive is
@@ -31,7 +36,8 @@ impl Connections {
         }
     }
 
-    /// Where a connection goes if it closes for this `reason`. Its protocol session must still exist.
+    /// The session to which a connection goes if it closes for this `reason`; `None` for an
+    /// ordinary close. Its protocol session must still exist.
     pub(crate) fn leaving(&self, slot: ConnSlot, reason: CloseReason) -> Option<Leaving> {
         if reason != CloseReason::SessionResumed {
             return None;
@@ -52,7 +58,8 @@ impl Connections {
         Some(Leaving { token: self.links.token(slot), peer, purpose })
     }
 
-    /// As whom the peer of an accepted connection has authenticated.
+    /// The identity with which the peer of an accepted connection has logged in. A session may be
+    /// resumed only under the identity that started it.
     fn identity_of(&self, slot: ConnSlot) -> Option<PeerIdentity> {
         let name = self.resumptions.accepted.get(&slot)?.name.clone();
         let Some(session) = self.sessions.get(slot) else {
@@ -89,7 +96,7 @@ impl Connections {
 
 impl Resumer<'_> {
     /// Moves the connections on which nothing is in flight any more. It runs after all input of a
-    /// turn, so that none of an old connection is mistaken for that of its successor.
+    /// turn, so that input from an old connection is not mistaken for input from its successor.
     pub(crate) fn continue_handovers(&mut self) {
         if !self.conns.resumptions.has_handovers() {
             return;
@@ -187,6 +194,8 @@ impl Resumer<'_> {
         }
     }
 
+    /// Replaces the idle old socket of the link in `slot` with the new connection, and continues
+    /// the session on it.
     fn attach(&mut self, slot: ConnSlot, Arriving { connection, offset }: Arriving) {
         let now = self.cx.now;
         let Some((link, pool)) = self.conns.links.writer(slot) else {

@@ -1,5 +1,9 @@
 //! The driver of resumable sessions, for routes, leaf nodes and gateways alike.
 //!
+//! A *resumable session* lets a link between two Ringmesh servers outlive its TCP connection. Each
+//! side keeps its output until the other acknowledges it, and sends the rest again on a new
+//! connection. The *claim* names the session to continue, and has its secret.
+//!
 //! The state machine is [`Resumable`], which belongs to a link. This module feeds it, and finds it
 //! a new connection after a fault:
 //!
@@ -15,7 +19,8 @@
 //!  frames  ◀═════════════════════ `stream` ═══════▶ frames
 //! ```
 //!
-//! If that takes too long, the link goes `away`.
+//! If that takes too long, the link goes `away`: the rest of the server treats it as closed, but it
+//! keeps its messages for a while, in case the peer returns.
 //!
 //! On both sides the new connection begins as an ordinary one, with a slot and a session of its
 //! own, so it passes the same TLS and WebSocket handshakes and the same checks as any other. That

@@ -1,4 +1,9 @@
 //! What a shard knows about resumable sessions, besides the state in their links.
+//!
+//! A *resumable session* lets a link to another Ringmesh server outlive its TCP connection. After a
+//! fault, one side dials a new connection, an *attempt*. The attempt's CONNECT has a *claim*, which
+//! names the session and has its secret. Once the peer has admitted the claim, the new socket moves
+//! to the session's link, and passes through `leaving`, `detaching` and `arriving` on the way.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,7 +29,8 @@ pub(crate) struct Resumptions {
     pub(super) leaving: Vec<Leaving>,
     /// The connections that have left their links, until the ring has detached their sockets.
     pub(super) detaching: BTreeMap<Socket, (Leaving, Wire)>,
-    /// The new connection of a session, until nothing is in flight on its old one.
+    /// The new connection of each session, by the session's slot, until nothing is in flight on the
+    /// old connection.
     pub(super) arriving: BTreeMap<ConnSlot, Arriving>,
 }
 
@@ -55,6 +61,7 @@ pub(crate) struct Destination {
     pub(crate) target: Target,
 }
 
+/// A connection that was dialled to resume `session`.
 #[derive(Clone, Copy)]
 pub(super) struct Attempt {
     pub(super) session: Token,
@@ -72,6 +79,7 @@ pub(super) enum Stage {
     },
 }
 
+/// A connection that has completed its handshake, and whose socket is to move to a session.
 pub(crate) struct Leaving {
     pub(super) token: Token,
     pub(super) peer: SocketAddr,
@@ -88,6 +96,7 @@ pub(super) enum Purpose {
 
 pub(super) struct Arriving {
     pub(super) connection: Connection,
-    /// See [`Purpose::Dialled`].
+    /// How many bytes of the session's output the peer has received, if this server has dialled.
+    /// `None` if the peer has dialled.
     pub(super) offset: Option<u64>,
 }

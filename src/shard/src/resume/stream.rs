@@ -1,4 +1,12 @@
-//! The start of a session, and its input.
+//! The start of a resumable session, and its input.
+//!
+//! A *resumable session* lets a link between two Ringmesh servers outlive its TCP connection. The
+//! dialling side asks for a session in its CONNECT. The accepting side answers `+OK SESSION` with a
+//! *ticket*: the session's shard and slot, and a secret with which the peer can resume it later.
+//! The dialling side then sends its own `+OK SESSION`.
+//!
+//! After that line, each side wraps the route, leaf node or gateway protocol in *frames*, whose
+//! headers acknowledge the bytes received so far. `next_data` removes those headers from the input.
 
 use std::time::Duration;
 
@@ -23,8 +31,9 @@ impl SessionKeeper<'_> {
         }
     }
 
-    /// Starts the session of an accepted connection whose handshake is complete, if its peer has asked
-    /// for one. `listener` is where that peer can be probed.
+    /// Starts the session of an accepted connection whose handshake is complete, if its peer has
+    /// asked for one. `listener` is an address that we can dial after a fault, to learn whether the
+    /// peer is gone. Without it we only wait for the peer.
     pub(crate) fn start(&mut self, slot: ConnSlot, listener: Option<Destination>) {
         let request = self.conns.resumptions.accepted.get(&slot).map(|accepted| accepted.request);
         if request != Some(Request::New) || self.cx.options.routes.resume_window.is_zero() {
@@ -41,6 +50,7 @@ impl SessionKeeper<'_> {
         self.start_output(slot, role, ticket);
     }
 
+    /// Gives a link its session, so that its further output is framed.
     fn start_output(&mut self, slot: ConnSlot, role: Role, ticket: Ticket) {
         let sessions = &self.conns.sessions;
         let start = sessions.route(slot).map(|route| route.start);
@@ -55,8 +65,8 @@ impl SessionKeeper<'_> {
         link.resumable = Some(Box::new(session));
     }
 
-    /// Handles a line of the extension on a link whose handshake is complete. The only valid one is
-    /// the peer's `+OK SESSION`, and only once.
+    /// Handles a control line of the session protocol on a link whose handshake is complete. The
+    /// only valid line is the peer's `+OK SESSION`, and only once.
     pub(crate) fn on_line(&mut self, slot: ConnSlot, line: SessionLine) -> Result<(), Disconnect> {
         let violation = Err(CloseReason::ProtocolViolation.into());
         let SessionLine::Start { window, ticket } = line else { return violation };
@@ -92,8 +102,8 @@ impl SessionKeeper<'_> {
         Ok(())
     }
 
-    /// Takes the next piece of the protocol's stream from a session's input. Returns `None` once all
-    /// of that is consumed, or the link is closing.
+    /// Takes the next piece of the protocol's stream from a session's input. Returns `None` once
+    /// all of `input` is consumed, or the link is closing.
     pub(crate) fn next_data<'a>(
         &mut self,
         slot: ConnSlot,

@@ -1,10 +1,10 @@
 //! Fair scheduling of a turn's work among connections.
 //!
-//! Output is sent only at the end of a turn. If one publisher's megabyte of input were always
-//! executed in full, a small request in the same turn would wait for all of it. So a turn has a
-//! *budget* of [`work`], an estimate of CPU time, and each connection gets a *share* of the budget.
-//! When a connection has used up its share, the rest of its input stays buffered, and the
-//! connection joins the *run queue*.
+//! A *turn* is one iteration of the event loop, and output is sent only at its end. If one
+//! publisher's megabyte of input were always executed in full, a small request in the same turn
+//! would wait for all of it. So a turn has a *budget* of [`work`], an estimate of CPU time, and
+//! each connection gets a *share* of the budget. When a connection has used up its share, the rest
+//! of its input stays buffered, and the connection joins the *run queue*.
 //!
 //! A turn serves input in this order:
 //!

@@ -1,7 +1,10 @@
 //! Enforces `max_pending_total`, the limit on the output that all connections together have queued.
 //!
-//! Publishers already wait from half of the limit on. A peer that reads but does not acknowledge
-//! could keep the server there, and so slow other accounts. Its link forgets from that point on.
+//! Publishers are already slowed when half of the limit is used. A *resumable session*, a link to
+//! another Ringmesh server that outlives its TCP connection, *retains* its sent output until the
+//! peer acknowledges it. A peer that reads but never acknowledges could keep the server above half
+//! of the limit, and so slow other accounts. So above half of the limit, such a link forgets what
+//! it has retained.
 //!
 //! Above the limit, the connections with the largest backlogs *pay*: they give up their memory.
 //! With a limit of 1 GiB and 1.1 GiB in use, clients with backlogs of 60 and 50 MiB are closed, and
@@ -10,7 +13,7 @@
 //! - A client is closed.
 //! - A link to another server *sheds*: it drops new messages while the total is above the limit. It
 //!   is closed only if the total still reaches one and a half times the limit.
-//! - A resumable session that is away, or whose connection is down, is closed.
+//! - A resumable session that is waiting for its peer to return or reconnect is closed.
 //! - A resumable session whose backlog is mostly sent output, kept in case it must be sent again,
 //!   forgets that output.
 //!
@@ -107,14 +110,19 @@ impl MemoryLimit {
     }
 }
 
-/// Whether a link retains more than a peer leaves unacknowledged, although its socket takes all
-/// output. After a network fault the socket fills, and the link may need what it has retained.
+/// Whether a link's peer reads all output but does not acknowledge it, so that the link retains
+/// more than it would for a well-behaved peer.
+///
+/// A link with a full socket does not count. That may be a network fault, after which the link
+/// needs what it has retained.
 fn is_hoarding(link: &Link) -> bool {
     link.retained_bytes() > ACKNOWLEDGE_BYTES.max(link.pending_bytes())
         && !link.refused
         && !link.needs_backlog()
 }
 
+/// The backlog of each link that holds memory, and how that link would pay. Without `may_shed`, a
+/// link to a server is closed instead of shedding.
 fn backlogs(links: &LinkTable, may_shed: bool) -> Vec<Backlog> {
     // A resumable session retains the same blocks that its zero-copy sends refer to.
     let sent_bytes_of = |link: &Link| link.retained_bytes().max(link.zero_copy.unreleased_bytes());

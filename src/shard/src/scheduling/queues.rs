@@ -84,8 +84,9 @@ impl<'a> Queues<'a> {
     ) -> Pressure {
         let Some(link) = self.open_link(token) else { return Pressure::Low };
         match cause {
-            // Nobody waits for a link that is away, because its peer may never return. The session
-            // ends instead if the link reaches its limit.
+            // Nobody waits for a link that is *away*, that is, has lost its peer and keeps messages
+            // in case that peer returns. The peer may never return. The session ends instead if the
+            // link reaches its limit.
             _ if link.is_away() => Pressure::Low,
             _ if self.options.drop_for_slow && source != Source::Internal => Pressure::Low,
             HoldCause::Link(..) => self.of_link(link, account, source),
@@ -127,6 +128,8 @@ impl<'a> Queues<'a> {
         })
     }
 
+    /// Whether a link has reached its own limit, or the server is near its limit on all queued
+    /// output. `discounted` is applied to both byte counts first.
     fn has_no_room(&self, link: &Link, discounted: impl Fn(usize) -> usize) -> bool {
         discounted(link.pending_bytes()) >= self.options.marks_of(link).max
             || is_near(discounted(self.memory_used()), self.options.max_pending_total)
@@ -147,6 +150,8 @@ impl<'a> Queues<'a> {
         let is_shared = source == Source::Server || link.lag.reported == Recipients::Lag;
         let is_full = own >= if is_shared { marks.pause / 2 } else { marks.pause }
             || is_near(self.memory_used(), self.options.max_pending_total);
+        // If the recipient is another server, `reported` is what that server has said about its own
+        // recipients of our messages. `Full` asks us to hold their publishers.
         match link.lag.reported {
             Recipients::Full => Pressure::AtLimit,
             _ if own <= marks.high_water_of(link) => Pressure::Low,

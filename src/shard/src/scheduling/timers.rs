@@ -73,6 +73,7 @@ impl Timers {
     }
 
     /// Handles the write deadline timer of a link, and restarts it unless the link is to be closed.
+    /// Returns `None` if the link has missed no deadline.
     pub(super) fn check_progress(
         &mut self,
         token: Token,

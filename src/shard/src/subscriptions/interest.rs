@@ -18,6 +18,10 @@
 //! Every shard applies every change to its own tables, wherever it originates, and notifies its own
 //! connections. The tables of all shards therefore converge. A change that several tables may store
 //! is first turned into a [`SharedKey`], so that its subject is copied once per server.
+//!
+//! A table entry has two *parts*. In the table `local`, `Own` counts this shard's clients and
+//! `Others` the clients of other shards. In `total` and `leafs`, `Own` counts what is connected to
+//! this server, and `Others` what was learnt from routes or gateways.
 
 use ringmesh_base::ids::{ConnSlot, ShardId, ShardSet};
 use ringmesh_base::subject::Name;

@@ -1,4 +1,12 @@
 //! Writes rate-limited log messages, and gathers a report from all parts of the shard.
+//!
+//! The control plane builds `/varz`, `/connz` and the other monitoring responses from one report
+//! per shard. A request selects the sections that it needs. Long tables are read in pages, each a
+//! range of *slots* (indexes into the table), so that one report does not stall the shard.
+//!
+//! A link to another server is *impaired* if its peer has fallen silent, or if it is *away*: its
+//! connection has failed, and it keeps messages in case the peer returns. A link that is away does
+//! not count as open.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
@@ -25,7 +33,8 @@ impl Recorder<'_> {
         }
     }
 
-    /// Logs why a rule has refused a subject, unless it has been explained recently.
+    /// Logs why a `Rule`, a restriction beyond the configured permissions, has refused a subject.
+    /// Does nothing if the same rule was logged recently.
     #[cold]
     pub(crate) fn log_rule(&mut self, slot: ConnSlot, subject: &[u8], rule: Rule) {
         if self.telemetry.log_throttle.admits_rule(rule, self.cx.now) {

@@ -1,6 +1,9 @@
 //! Connection log messages, in nats-server's wording.
 //!
 //! Each message is one bounded line. Messages that many clients would repeat are rate-limited.
+//!
+//! A `Rule` is a reason for which Ringmesh refuses a subject although the configured permissions
+//! seem to allow it. The client gets an ordinary permissions violation, and the log has the remedy.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,4 +1,9 @@
 //! Describes a shard's connections and subscriptions for monitoring, as in `/connz` and `/subsz`.
+//!
+//! A connection's figures come from its *session*, the protocol state, and from its *link*, the
+//! socket and outbound queue. A link to another server is *suspected* if its peer has fallen
+//! silent. It is *away* if the fault has lasted so long that the server treats the link as closed,
+//! while keeping its messages in case the peer returns. `/connz` omits links that are away.
 
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_base::report::{
@@ -180,6 +185,9 @@ impl<'a> Reporter<'a> {
         })
     }
 
+    /// The report of the router's subscription `id`, if it belongs to a client, a leaf node or a
+    /// stream. A stream has the connection id 0, and its internal queue group (*fence*) is not
+    /// shown.
     pub(super) fn subscription_at(&self, id: usize) -> Option<SubscriptionReport> {
         let subscription = self.router.subscriptions.get(id)?;
         if subscription.key().is_fence() {

@@ -1,9 +1,11 @@
 //! A durable partition's part in checkpoints, and its rollback to the last checkpoint.
 //!
-//! A checkpoint starts with a *capture*: the partition notes its current state, without copying any
-//! messages. On a leader that state includes uncommitted entries, so the store holds the capture
-//! and *publishes* it, by writing it to the manifest, only once its index has committed. What the
-//! manifest then has for the partition is its *image*, a small key-value map.
+//! A *partition* is one replica of a stream: its messages in *segment* files, an index of their
+//! subjects, and a small key-value *table*. A checkpoint starts with a *capture*: the partition
+//! notes its current state, without copying any messages. On a leader that state includes
+//! uncommitted entries, so the store holds the capture and *publishes* it, by writing it to the
+//! manifest, only once its index has committed. What the manifest then has for the partition is its
+//! *image*, a small key-value map.
 //!
 //! Segments and the subject index have no undo log. A deposed leader therefore rolls back by
 //! *reopening* the image, and applies the committed entries again. For example, the checkpoint is
@@ -38,14 +40,21 @@ const SEGMENTS: &[u8] = b"s";
 pub(super) struct Captured {
     index: u64,
     segments: segments::Checkpoint,
+    /// The table's changes since the previous capture.
     delta: Delta,
 }
 
+/// The partition's single values, stored under one key of the image.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Scalars {
+    /// The number of secure erasures so far.
     erasures: u64,
+    /// The index of a snapshot that is only partly installed.
     partial_snapshot: Option<u64>,
+    /// The state is consistent only once this log index has been applied.
     consistent_from: u64,
+    /// Identifies the state of the subject index, which is rebuilt if its database has another
+    /// stamp.
     subjects_stamp: u64,
 }
 
@@ -177,6 +186,8 @@ impl PartitionData {
         if is_undone { self.commit_all(committed.index) } else { self.reopen() }
     }
 
+    /// Ends the capture in progress, if any. If it was not published, its changes to the table are
+    /// kept for the next capture.
     pub(super) fn end_capture(&mut self, is_published: bool) {
         let durable = self.messages.durable_mut();
         let Some(captured) = durable.captured.take() else { return };

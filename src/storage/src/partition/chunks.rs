@@ -1,6 +1,8 @@
 //! The messages of a volatile partition, in chunks of up to 256 consecutive sequences.
 //!
-//! Gaps take no space. Nearly all inserts are appends, so the newest chunk is outside the map.
+//! A *volatile partition* holds a stream that is kept only in memory. The gaps that removed
+//! messages leave take no space. Nearly all inserts are appends, so the newest chunk is outside the
+//! map.
 //!
 //! Invariants: the newest chunk has a higher number than all others, and none of those is empty.
 
@@ -30,6 +32,7 @@ pub(super) struct Slot {
     pub(super) low: u8,
 }
 
+/// A sequence's chunk number, and its low byte.
 pub(super) const fn split(seq: u64) -> (u64, u8) {
     (seq >> 8, seq.to_le_bytes()[0])
 }
@@ -153,6 +156,7 @@ impl Chunks {
         self.range(first >> 8, last >> 8).map(count).sum()
     }
 
+    /// The sequence of the `n`-th newest message, counting from 1.
     pub(super) fn nth_newest(&self, n: u64) -> Option<u64> {
         let mut left = usize::try_from(n).ok().filter(|n| *n > 0)?;
         for (number, chunk) in self.range(0, u64::MAX).rev() {

@@ -18,6 +18,8 @@ use ringmesh_storage::Encryption;
 pub(super) fn at_startup(options: &JetStreamOptions, _: Option<&Encryption>) -> Result<(), String> {
     let directory = &*options.store_dir;
     let home = home(directory);
+    // The two differ if a store was imported: Ringmesh's files are then in a directory beside
+    // nats-server's, and its file `SOURCES` lists the original stores.
     if home != directory {
         // An operator who has removed this file has decided to ignore the originals.
         let sources = home.join(SOURCES);

@@ -1,4 +1,8 @@
 //! Imports the store of a nats-server, at startup or by `ringmesh store import`.
+//!
+//! The conversion itself is in `convert`. This module resolves the command's paths and prints its
+//! progress. If root runs the command, the new files are given to the user who owns the
+//! `store_dir`, so that the server can open them.
 
 mod owner;
 mod store_users;

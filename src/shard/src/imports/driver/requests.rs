@@ -115,7 +115,8 @@ impl Pipeline<'_> {
         delivery
     }
 
-    /// Handles a client's API request that is [`OutOfScope`]. Returns whether the message is one.
+    /// Handles an API request that the client's account may not make, because the operation is only
+    /// for tenants or only for the system account. Returns whether the message is such a request.
     pub(crate) fn reject_out_of_scope(&mut self, message: &Message<'_>) -> bool {
         let Some(request) = OutOfScope::of(message.account, message.subject) else { return false };
         if !self.services.jetstream_host.serves_api() {

@@ -42,6 +42,9 @@ pub(crate) fn send_lame_duck_info(responder: &mut Responder<'_>, slot: ConnSlot)
     }
 }
 
+/// Queues an INFO: the listener's common fields, and the fields that `extra` returns for this
+/// client. `is_proxy` says that a PROXY protocol header may still arrive, so the client's real
+/// address is not known yet.
 fn write_info(
     responder: &mut Responder<'_>,
     slot: ConnSlot,

@@ -9,7 +9,8 @@ use ringmesh_routing::router::{InterestKey, fence};
 
 use crate::drivers::ClientDriver;
 
-/// Whether only servers may join a queue group.
+/// Whether only servers may join a queue group. That includes the *fence groups*, in which the
+/// leaders of streams receive their messages.
 fn is_reserved_group(name: &[u8]) -> bool {
     [subject::RESERVED_QUEUE, subject::API_QUEUE].iter().any(|group| name == group.as_bytes())
         || fence::is_group(name)
@@ -61,6 +62,8 @@ impl ClientDriver<'_> {
         self.responder().acknowledge(slot);
     }
 
+    /// Handles UNSUB. The subscription ends once it has had `max` messages in total, which is at
+    /// once if `max` is 0.
     pub(super) fn on_unsubscribe(&mut self, slot: ConnSlot, sid: &[u8], max: u64) {
         let now = self.cx.now;
         let Some(client) = self.conns.sessions.known_mut(slot) else { return };

@@ -88,6 +88,7 @@ impl GatewayDriver<'_> {
         }
     }
 
+    /// Handles PING. During a sync the PONG is withheld until all interest has been sent.
     pub(super) fn on_ping(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
         let Some(gateway) = gateway_mut(&mut self.conns.sessions, slot) else { return Ok(()) };
         match gateway.interest.on_ping()? {

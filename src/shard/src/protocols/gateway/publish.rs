@@ -1,4 +1,8 @@
 //! Messages from gateways.
+//!
+//! The publisher's server has already authorized the message, and has chosen the queue groups that
+//! this cluster must serve. `on_message` turns the `Frame`, a parsed `RMSG` line with its body,
+//! into a `Message` whose `Origin` names those groups.
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::Policy;

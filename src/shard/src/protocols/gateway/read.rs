@@ -1,4 +1,8 @@
 //! Parsing and dispatch of gateway operations.
+//!
+//! Gateways use the wire format of routes, so their operations are `RouteOp`s. Two are extensions
+//! between Ringmesh servers. `Session` starts a session that survives the failure of its TCP
+//! connection, and `Backlog` tells the sender how well the recipients of its messages keep up.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
@@ -11,7 +15,8 @@ use super::gateway_mut;
 use crate::drivers::GatewayDriver;
 
 impl GatewayDriver<'_> {
-    /// Handles one gateway operation. Returns the bytes consumed, or 0 if it is incomplete.
+    /// Handles one gateway operation. Returns the bytes consumed, or 0 if it is incomplete or waits
+    /// for its account to get an id.
     pub(crate) fn read_operation(
         &mut self,
         slot: ConnSlot,
@@ -82,6 +87,7 @@ impl GatewayDriver<'_> {
         Ok(())
     }
 
+    /// Handles PONG. If it answers one of our PINGs, updates the gateway's round-trip time.
     fn on_pong(&mut self, slot: ConnSlot) {
         let is_solicited =
             self.conns.sessions.get(slot).is_some_and(|session| session.pings.outstanding > 0);

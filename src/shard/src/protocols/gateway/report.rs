@@ -1,4 +1,7 @@
 //! Monitoring reports of gateways.
+//!
+//! A gateway is *registered* once its handshake is complete. It is left out of the reports while it
+//! is *away*: its connection has failed, and its messages are kept in case the peer returns.
 
 use ringmesh_base::report::{AccountInterest, ConnectionReport, GatewayReport};
 use ringmesh_conn::{ConnectionKind, Session};

@@ -1,4 +1,7 @@
 //! Per-shard gateway state.
+//!
+//! Each *shard*, an event loop thread, tells its own inbound gateways which subjects this cluster
+//! has subscribers for. A new gateway first gets a *sync*: all existing interest, in batches.
 
 use std::collections::VecDeque;
 

@@ -112,6 +112,8 @@ impl LeafDriver<'_> {
                 self.keeper().start(slot, None);
                 self.register(slot);
             }
+            // The leaf node has joined its hub's JetStream cluster, so more subjects may cross this
+            // connection. Send the interest again, to include those subjects.
             Action::Extend(extended) => {
                 if let Some(link) =
                     self.conns.links.known_mut(slot).and_then(|link| link.kind.leaf_mut())
@@ -130,6 +132,8 @@ impl LeafDriver<'_> {
         Ok(())
     }
 
+    /// Makes a connection known to the router as a leaf node connection. `origin` names the leaf
+    /// node's cluster, to which its own messages and interest must not be sent back.
     fn join(&mut self, slot: ConnSlot, origin: Option<&Name>, mut rules: Box<LeafLink>) {
         let Some(session) = self.conns.sessions.known_mut(slot) else { return };
         let leaf = session.state.init_leaf();

@@ -3,6 +3,9 @@
 //! An *inbound* connection comes from a leaf node. An *outbound* connection goes to a *hub*, to
 //! which this server is the leaf node. Each function here passes one event, such as a new socket, a
 //! timeout or a finished login, to the connection's state machine.
+//!
+//! Between Ringmesh servers, a session survives the failure of its TCP connection: the leaf node
+//! dials again, and asks in its CONNECT to *resume* the session.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -150,8 +153,11 @@ impl LeafDriver<'_> {
         Ok(())
     }
 
-    /// Applies the current state of this server's JetStream to the connections of this shard. It is
-    /// called every turn, and visits connections only if the state has changed.
+    /// Applies the current state of this server's JetStream to the connections of this shard.
+    ///
+    /// A leaf node can *extend* its hub, that is, join the hub's JetStream cluster, and `status`
+    /// decides when JetStream's subjects may cross. This is called after each run of JetStream, and
+    /// visits connections only if the state has changed.
     pub(crate) fn set_extension_status(&mut self, status: ExtensionStatus) {
         if std::mem::replace(&mut self.peers.leafs.extension_status, status) == status {
             return;

@@ -33,6 +33,9 @@ impl LeafDriver<'_> {
         let tracer = self.conns.tracer(self.cx).link(slot);
         let Some(session) = self.conns.sessions.known_mut(slot) else { return };
         let account = session.account;
+        // Two special subscriptions go first. If the loop subject comes back to us, the leaf node
+        // connections form a loop. The trigger is a wildcard that makes a nats-server leaf node
+        // apply its deny list, as it would with a nats-server hub.
         let subject = leaf::loop_subject(session, &self.cx.shared.leafs, &mut self.cx.secrets);
         let trigger = leaf::deny_list_trigger(session, &self.cx.options);
         for subject in trigger.into_iter().chain([&*subject]) {
@@ -78,8 +81,8 @@ impl LeafDriver<'_> {
         if weight > 0
             && let Some(denied) = denied_imports(&mut self.conns.links, slot)
         {
-            // A stream's fence group does not count as a queue group here: a nats-server would see
-            // a plain subscription in its place.
+            // A fence group, in which only a stream's leader subscribes, does not count as a queue
+            // group here: a nats-server would see a plain subscription in its place.
             denied.on_subscription(key.subject, key.queue.is_some() && !key.is_fence());
         }
         let before = self.subscriptions().set_leaf_interest(slot, key, weight);
@@ -130,7 +133,7 @@ pub(crate) fn unregister(
         // A connection that never registered has no subscriptions to search for.
         return Vec::new();
     }
-    // A link that is away is no longer counted.
+    // A link that is away, waiting for its peer to reconnect, was already subtracted.
     closer.telemetry.accounts.of(account).leafs -= u64::from(!closer.conns.is_away(slot));
     closer.routing.router.detach_interest(|owner| owner == Owner::Leaf(slot))
 }

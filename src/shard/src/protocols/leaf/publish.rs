@@ -3,6 +3,9 @@
 //! A *hub* is a server to which this server connects as a leaf node. Both send `LMSG`, but they are
 //! trusted differently, which the message's `Policy` expresses. A leaf node that violates its
 //! publish permissions is disconnected.
+//!
+//! A leaf node can *extend* its hub's JetStream, that is, join the hub's JetStream cluster. Its
+//! connection then also carries replication traffic, to which `max_payload` does not apply.
 
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::ConnSlot;
@@ -55,8 +58,9 @@ impl LeafDriver<'_> {
             return Ok(());
         };
         let cluster = leaf.cluster_name.clone();
-        // Only a hub names fence groups in its messages. A hub is the peer that has no origin
-        // cluster.
+        // A stream's leader subscribes in a *fence group*, a queue group with a new name for each
+        // election, so that it gets no message that was routed before its election. Only a hub
+        // names fence groups in its messages. A hub is the peer that has no origin cluster.
         let fencing = Fencing::of(slot, leaf.supports_fences && cluster.is_none());
         let groups = Some(routed.queues.raw());
         let is_redirected = routed.queues_only;

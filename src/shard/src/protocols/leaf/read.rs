@@ -1,4 +1,11 @@
 //! Parsing and dispatch of leaf node operations.
+//!
+//! Until the login is complete, every operation goes to the handshake's state machine. After that,
+//! only INFO, CONNECT and `-ERR` do.
+//!
+//! Leaf nodes share their parser with routes, so their operations are `RouteOp`s. Two are
+//! extensions between Ringmesh servers. `Session` starts a session that survives the failure of its
+//! TCP connection, and `Backlog` tells the sender how well the recipients of its messages keep up.
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::work;
@@ -60,6 +67,7 @@ impl LeafDriver<'_> {
         }
     }
 
+    /// Passes an operation to the handshake's state machine. `None` stands for unparsable input.
     fn feed_handshake(
         &mut self,
         slot: ConnSlot,
@@ -77,6 +85,9 @@ impl LeafDriver<'_> {
             }
             RouteOp::Ping => self.barriers().on_ping(slot),
             RouteOp::Pong => {
+                // After a stream's election we may send a hub an extra PING, to learn which of its
+                // messages were routed after the election. That PONG must not count as the answer
+                // to a keepalive.
                 let is_for_fences = self.conns.confirm_hub_fences(self.cx, slot);
                 if !is_for_fences {
                     self.responder().on_pong(slot);

@@ -1,4 +1,11 @@
 //! Shutdown of routes.
+//!
+//! A route to another Ringmesh server need not close when its connection fails. It can go *away*
+//! instead: it keeps its interest and its messages in case the peer returns, but nobody waits for
+//! it. Either event is reported to the *control plane*, the thread that manages cluster membership.
+//!
+//! A *barrier round* is a set of clients whose PONG waits until every route has answered a PING. A
+//! route that closes or goes away will not answer, so it must leave its rounds.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
@@ -29,7 +36,7 @@ pub(crate) fn on_away(closer: &mut Closer<'_>, slot: ConnSlot, is_away: bool) {
 
 /// Removes the session of a closed route and starts tearing down its subscriptions.
 pub(crate) fn unregister(closer: &mut Closer<'_>, slot: ConnSlot) {
-    // A connection whose claim to a resumable session was refused has a link but no session.
+    // A connection that asked to resume an interrupted link, and was refused, has no session.
     let Some(mut route) = closer.conns.sessions.remove_route(slot) else { return };
     closer.conns.drop_input(&mut route.publisher.input);
     closer.peers.routes.registered.retain(|other| *other != slot);

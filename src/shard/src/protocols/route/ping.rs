@@ -1,4 +1,18 @@
 //! PING and PONG on routes: keepalive, heartbeats, RTT measurement and barriers.
+//!
+//! This server sends a PING for these reasons. `route.pings` lists the unanswered PINGs in order,
+//! so that each PONG can be matched with its reason.
+//!
+//! - The *keepalive* closes a route that has left `ping_max` PINGs unanswered.
+//! - The *heartbeat* probes a quiet route each second. A route that stays silent is *suspected*: it
+//!   remains open, but queue groups prefer their other members.
+//! - A *barrier round* is a set of clients that wait until every route has their subscriptions. The
+//!   PING follows that interest, so its PONG proves that the peer has the interest.
+//! - A stream's new leader subscribes in a new queue group, its *fence group*. A PONG *confirms*
+//!   the group: whatever the peer sends after that PONG was routed after the election.
+//!
+//! Only keepalives count towards `ping_max`. A *probe* is a heartbeat, a PING for a fence group, or
+//! a PING with which monitoring refreshes the round-trip time.
 
 use std::time::Duration;
 
@@ -125,7 +139,8 @@ impl RouteDriver<'_> {
         let now = self.cx.now;
         let Some(link) = self.conns.links.get_mut(token) else { return };
         let Some(route) = self.conns.sessions.route_mut(slot) else { return };
-        // A socket with room takes bytes even if the peer is gone. Only a full one shows progress.
+        // A socket with room takes bytes even if the peer is gone. So sending proves that the peer
+        // is alive only if the socket was full (`refused`) and has taken more bytes since.
         let drains = link.refused && link.drains(now, Heartbeat::TICK);
         let signs = Signs {
             last_read_at: route.publisher.last_read_at,
@@ -197,7 +212,8 @@ pub(crate) fn ping_for_barrier(
     }
 }
 
-/// Sends the PING whose PONG confirms the fence groups of this turn, unless the turn has one.
+/// Sends the PING whose PONG confirms the fence groups of this turn, unless this turn of the event
+/// loop has already queued a PING.
 pub(crate) fn ping_for_fences(cx: &Context, conns: &mut Connections, slot: ConnSlot) {
     let Some(Route { pings, .. }) = conns.sessions.route(slot) else { return };
     if pings.len() < PINGS_MAX && pings.back().is_none_or(|last| last.at < cx.now) {

@@ -32,6 +32,8 @@ impl RouteDriver<'_> {
         self.telemetry.accounts.of(account).from_routes.count(1, routed.size.into());
         let groups = routed.queues.raw();
         let leaf_cluster = routed.origin.and_then(|name| Name::new(name).ok());
+        // A stream's leader subscribes in a *fence group*, a queue group with a new name for each
+        // election. A Ringmesh peer names that group in its messages, but a nats-server does not.
         let names_fences =
             self.conns.links.known(slot).is_some_and(|link| link.kind.supports_fences());
         let is_redirected = routed.queues_only;

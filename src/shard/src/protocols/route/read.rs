@@ -1,4 +1,11 @@
 //! Parsing and dispatch of route operations.
+//!
+//! An inbound route is `Greeted` until it has sent CONNECT, and a route is `Registered` once its
+//! handshake is complete.
+//!
+//! Two operations are extensions between Ringmesh servers. `Session` starts a session that survives
+//! the failure of its TCP connection, and `Backlog` tells the sender how well the recipients of its
+//! messages keep up.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
@@ -10,7 +17,8 @@ use super::emit;
 use crate::drivers::RouteDriver;
 
 impl RouteDriver<'_> {
-    /// Handles one route operation. Returns the bytes consumed, or 0 if it is incomplete.
+    /// Handles one route operation. Returns the bytes consumed, or 0 if it is incomplete or has to
+    /// wait for the control plane, the thread that runs the handshake and loads accounts.
     pub(crate) fn read_operation(
         &mut self,
         slot: ConnSlot,
@@ -25,6 +33,8 @@ impl RouteDriver<'_> {
             Step::Incomplete => Ok(0),
             Step::Failed(error) if !awaits_connect => Err(error.into()),
             Step::Op { op: RouteOp::Message(_) | RouteOp::Interest(_), .. } if awaits_info => {
+                // The peer has sent no INFO after its CONNECT. Report that, and parse this
+                // operation again when the control plane has responded.
                 self.on_info(slot, None);
                 Ok(0)
             }

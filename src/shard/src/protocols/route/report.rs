@@ -1,4 +1,8 @@
 //! Route reports for monitoring.
+//!
+//! A route is *registered* once its handshake is complete. It is *suspected* if its peer has fallen
+//! silent, and *away* if the failure has lasted so long that the rest of the server treats the
+//! route as closed, while its messages are kept in case the peer returns.
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::report::{RouteReport, SubscriptionReport, WireCounts};
@@ -32,7 +36,8 @@ pub(crate) fn subscription_count(monitor: &Monitor<'_>) -> u64 {
     routes.map(|route| u64::from(route.subscriptions)).sum()
 }
 
-/// Reports the subscription with this id, if it belongs to a route.
+/// Reports the subscription with this id, if it belongs to a route. The internal queue groups of
+/// stream leaders (*fence groups*) are not reported.
 pub(crate) fn subscription_report(monitor: &Monitor<'_>, id: usize) -> Option<SubscriptionReport> {
     let subscription =
         monitor.routing.router.subscriptions.get(id).filter(|entry| !entry.key().is_fence())?;

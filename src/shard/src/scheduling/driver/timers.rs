@@ -1,8 +1,9 @@
 //! The timers that watch over a connection: keep-alive PINGs, the write deadline for a peer that
 //! does not read, and the linger timeout of a closing connection.
 //!
-//! A resumable session between Ringmesh servers can *excuse* a missed PONG or write deadline, so
-//! that a fault of its connection does not end the session.
+//! A link between Ringmesh servers can have a *resumable session*, which outlives its TCP
+//! connection. A timeout does not close such a link. The link goes *away* instead: the rest of the
+//! server treats it as closed, but it keeps its messages in case the peer returns.
 
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ use crate::scheduling::queues::Queues;
 use crate::scheduling::timers::MissedDeadline;
 
 impl Watchdog<'_> {
+    /// Sends a PING, or ends a connection that has missed too many. `after_connect` is set for the
+    /// timer of the first PING, which CONNECT has scheduled.
     pub(crate) fn on_ping_timer(&mut self, token: Token, after_connect: bool) {
         let slot = ConnSlot::of(token);
         // Closing a connection does not cancel its timers.
@@ -96,8 +99,8 @@ impl Watchdog<'_> {
             link.pending_bytes()
         );
         // nats-server would go on buffering until the last deadline. A link at its limit stops its
-        // publishers instead, and with them their healthy subscribers, so a silent peer gets only
-        // one deadline there.
+        // publishers instead, and with them their healthy subscribers, so a link that is at its
+        // limit, and whose peer is silent, times out at the first deadline.
         let is_in_the_way = link.resumable.as_ref().is_some_and(|session| session.can_resume())
             && link.health() == LinkHealth::Suspected
             && Queues::new(self.cx, self.conns).is_at_limit(token);
