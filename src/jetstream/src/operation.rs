@@ -215,7 +215,8 @@ impl GatedBus<'_> {
         self.bus.has_get_responder(account, subject, except.id())
     }
 
-    /// Whether `subject` has a subscriber whose link is not away. A delivery to any other would wait
+    /// Whether `subject` has a subscriber that is not behind a link that is *away*: a link to
+    /// another server that has failed, and may still resume. A delivery over such a link would wait
     /// for its ack timeout, while other workers are idle.
     pub(crate) fn is_reachable(&mut self, account: AccountId, subject: &[u8]) -> bool {
         self.bus.has_interest(account, subject, None) && !self.bus.is_only_away(account, subject)

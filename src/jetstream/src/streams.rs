@@ -244,7 +244,8 @@ impl Streams {
         Ok(())
     }
 
-    /// Initializes or loads a stream that this shard leads from now on.
+    /// Initializes or loads a stream that this shard leads from now on. `is_new` means that its
+    /// partition has no definition yet.
     fn take_over(
         &mut self,
         slot: u32,
@@ -265,6 +266,8 @@ impl Streams {
         }
         // The former leader may not have saved its last change of the consumers to the catalog.
         stream.request_consumer_backup(&mut self.core);
+        // A restore does not survive its leader. If the upload was complete, report that again.
+        // Otherwise a new stream waits for the upload, and a partly restored stream is given up.
         match (stream.is_complete, is_new) {
             (true, _) if is_restoring => self.core.events.push(Event::Restored(stream.group)),
             (true, _) => {}

@@ -1,8 +1,13 @@
 //! Peers whose routes are all away.
 //!
-//! Such a peer keeps its routes, because their sessions may still resume, and the mesh does not
-//! dial it. To everything else it has left: streams elect a new leader, the system account forgets
-//! the server, and clients no longer learn its URLs.
+//! A route between Ringmesh servers can have a *session*, which outlives its TCP connection: after
+//! a failure, the route's shard reconnects and continues where the bytes broke off. If that does
+//! not succeed within about two seconds, the route is *away* until it resumes or closes.
+//!
+//! A peer whose routes are all away keeps those routes, because they may still resume, and the mesh
+//! (this crate's state machine of cluster membership) does not dial it. To everything else it has
+//! left: streams elect a new leader, the system account forgets the server, and clients no longer
+//! learn its URLs.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnId;
@@ -27,7 +32,7 @@ impl Mesh {
         remote.conns().filter(|id| self.conns.get(id).is_some_and(|conn| !conn.is_away))
     }
 
-    /// Whether a target leads to a peer that is away.
+    /// Whether a target (an address to dial) leads to a peer that is away.
     pub(super) fn leads_away(&self, target: &Target) -> bool {
         self.remote_at(target).is_some_and(|remote| remote.is_away)
     }

@@ -8,6 +8,9 @@
 //! When a peer's last route closes, the peer is removed, but its addresses (*targets*) are kept and
 //! redialled. A route that lasted less than a second counts as a failed dial, so a peer that
 //! accepts routes and closes them at once cannot cause a tight loop.
+//!
+//! Most accounts share a *pool* of routes to each peer, and a *pinned* account has a dedicated
+//! route. *Gossip* is the INFO with which a server tells its peers of another server.
 
 use std::time::Duration;
 
@@ -137,7 +140,7 @@ impl Mesh {
         }
     }
 
-    /// Schedules a replacement for a lost route.
+    /// Schedules a replacement for a lost route, which had been registered for `lifetime`.
     fn redial(&mut self, conn: &Conn, cause: CloseCause, lifetime: Duration, step: &mut Step<'_>) {
         let Some(remote) = self.remotes.get_mut(&conn.remote_id) else { return };
         let has_conns = remote.conns().next().is_some();
@@ -148,6 +151,7 @@ impl Mesh {
                 .map_or(conn.last_seen, |(since, _)| since.min(conn.last_seen));
             remote.unconfirmed_gossip = Some((since, step.now));
         }
+        // `None` if a reload has closed the route, or if the peer is the side that redials.
         let delay = match cause {
             CloseCause::Replaced { .. } => return self.schedule_repair(&conn.remote_id, step.now),
             CloseCause::Reconfigured => None,
@@ -196,7 +200,8 @@ impl Mesh {
         HEAD_START + jitter(&mut self.rng, REDIAL_JITTER)
     }
 
-    /// Removes a peer whose last route has closed, but keeps its addresses for redialling.
+    /// Removes a peer whose last route has closed, but keeps its addresses for redialling. `delay`
+    /// is the time until the first dial, or `None` if the peer should get the chance to dial first.
     fn remote_left(&mut self, id: &str, delay: Option<Duration>, step: &mut Step<'_>) {
         let Some(remote) = self.remotes.remove(id) else { return };
         if !remote.is_away {

@@ -4,6 +4,9 @@
 //! that accounts share, and a dedicated route for each *pinned* account. A route is *registered*
 //! once its handshake is complete, and its `Lane` then says which of these it is. To *solicit* a
 //! route is to dial it.
+//!
+//! A route is *away* when its TCP connection has failed or fallen silent for a few seconds, but its
+//! shard is still trying to resume it on a new connection.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,6 +25,7 @@ use super::urls::ClientUrls;
 /// A route connection, from accept or dial until close.
 #[derive(Debug)]
 pub(super) struct Conn {
+    /// The route id shown in logs.
     pub(super) rid: u64,
     pub(super) peer: SocketAddr,
     pub(super) role: Role,
@@ -133,7 +137,8 @@ impl Conn {
         matches!(self.role, Role::Acceptor)
     }
 
-    /// The gossip mode to send in this connection's INFO.
+    /// The gossip mode to send in this connection's INFO, which tells the peer whether to announce
+    /// this server to its other peers. 0 is the default behaviour.
     pub(super) fn gossip_mode(&self) -> i64 {
         match self.role {
             Role::Acceptor => 0,

@@ -89,6 +89,8 @@ impl Mesh {
     ) {
         let slack = jitter(&mut self.rng, REDIAL_JITTER);
         let has_backoff = self.options.connect_backoff;
+        // A peer whose routes have failed but may still resume (it is *away*) may return at another
+        // address, so keep looking the hostname up meanwhile.
         let is_awaited = (self.targets.iter())
             .any(|(id, target)| id.seed.as_ref() == Some(seed) && self.leads_away(target));
         let Some(name) = self.names.get_mut(seed) else { return };

@@ -176,14 +176,14 @@ pub enum Action {
     },
     /// The JetStream servers of the cluster changed.
     JetStreamPeers(ringmesh_base::jetstream::Peers),
-    /// The first route to a server registered.
+    /// The first route to a server registered, or a server that had left has resumed a route.
     RemoteJoined {
         /// The server's id.
         id: String,
         /// The server's name.
         name: String,
     },
-    /// The last route to a server closed.
+    /// The last route to a server closed, or all its routes have failed and not resumed in time.
     RemoteLeft {
         /// The server's id.
         id: String,
@@ -203,7 +203,8 @@ pub struct Registration {
     pub ringmesh: bool,
     /// Whether the peer supports messages flagged for queue groups only.
     pub supports_queues_only: bool,
-    /// Whether the peer supports the fence groups of streams.
+    /// Whether the peer supports fence groups: the queue groups, new for each leader of a stream,
+    /// that keep the leader from storing a publish that was routed to its predecessor.
     pub supports_fences: bool,
     /// The accounts that the connection carries.
     pub lane: Lane,
@@ -231,7 +232,8 @@ pub struct Registration {
     pub url: String,
     /// The negotiated compression.
     pub compression: Mode,
-    /// What the shard dials if it has to resume the route.
+    /// What the shard dials if the route's connection fails and it tries to resume the route.
+    /// `None` if the peer has dialled, and its listener's IP address is not known.
     pub redial: Option<Redial>,
 }
 

@@ -51,6 +51,9 @@ impl Mesh {
             let via = remote.accounts.get(account).copied().or_else(|| remote.first_pooled());
             let Some(via) = via else { continue };
             let other_is_configured = self.conns.get(&via).is_some_and(|conn| conn.configured);
+            // The recipient dials the new peer, and sends this mode on that route. If the new peer
+            // or the recipient is a configured route of ours, it may know servers that we do not,
+            // so the announcement must spread further. 0 is the default mode.
             let gossip_mode = match (is_acceptor, is_configured, other_is_configured) {
                 (true, _, true) | (false, true, _) => GOSSIP_OVERRIDE,
                 (true, _, false) => GOSSIP_DISABLED,
@@ -122,6 +125,7 @@ impl Mesh {
         }
     }
 
+    /// Dials the server that a peer has announced, unless the route in question exists already.
     fn handle_gossip(&mut self, info: &RouteInfo, step: &mut Step<'_>) {
         if info.server_id == self.options.server_id || !is_token(&info.server_id) {
             return;

@@ -11,7 +11,7 @@ use super::event::Action;
 use super::state::{Mesh, Step};
 
 impl Mesh {
-    /// Notifies the control plane if the view has changed.
+    /// Emits `Action::JetStreamPeers` if the list has changed since it was last emitted.
     pub(super) fn update_jetstream_peers(&mut self, step: &mut Step<'_>) {
         if !self.options.has_jetstream {
             return;
@@ -23,6 +23,8 @@ impl Mesh {
         }
     }
 
+    /// Leaves out a peer that is *away*: all its routes have failed, although they may still
+    /// resume.
     fn jetstream_peers(&self) -> Peers {
         let servers =
             || self.remotes.values().filter(|remote| remote.has_jetstream() && !remote.is_away);

@@ -1,4 +1,9 @@
 //! Cluster topology for monitoring: known servers, their routes, and missing routes.
+//!
+//! A *link* is the set of routes to one server: a *pool* of routes that accounts share, and a
+//! dedicated route for each pinned account. A route is *registered* once its handshake is complete.
+//! It is *away* while its connection has failed and its shard is still trying to resume it. Servers
+//! without routes are found among the *targets*, the configured and gossiped addresses to dial.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -128,6 +133,7 @@ impl Mesh {
         links
     }
 
+    /// Whether a target stands for a server that should be connected and is not.
     fn is_absent(&self, id: &TargetId, target: &Target) -> bool {
         if target.is_self || self.remote_at(target).is_some() {
             return false;

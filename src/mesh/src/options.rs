@@ -42,7 +42,7 @@ pub struct MeshOptions {
     pub connect_backoff: bool,
     /// Pooled routes per peer. `None` disables pooling.
     pub pool_size: Option<u16>,
-    /// The pinned accounts, including the system account.
+    /// The accounts that get a dedicated route to each peer, including the system account.
     pub accounts: BTreeSet<String>,
     /// Log every nth failed initial dial as an error.
     pub connect_error_reports: u32,
@@ -60,7 +60,8 @@ pub struct MeshOptions {
     pub client_urls: ClientUrls,
     /// Whether messages may have headers.
     pub headers: bool,
-    /// Whether dialled routes ask for a resumable session.
+    /// Whether dialled routes ask for a resumable session, which continues on a new TCP connection
+    /// after a failure instead of closing the route.
     pub is_resumable: bool,
     /// The maximum client payload, in bytes.
     pub max_payload: u32,

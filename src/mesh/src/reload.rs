@@ -63,8 +63,8 @@ impl Mesh {
         self.mark_listed(step);
     }
 
-    /// Closes the routes to the servers behind `seed`, unless another URL leads to them too, as at
-    /// the end of a password rotation.
+    /// Closes the routes to the servers behind `seed`, a URL that has been removed from `routes`,
+    /// unless another URL leads to them too, as at the end of a password rotation.
     fn remove_configured_route(&mut self, seed: &Seed, step: &mut Step<'_>) {
         self.names.remove(seed);
         let targets = self.targets.iter().filter(|(id, _)| id.seed.as_ref() == Some(seed));

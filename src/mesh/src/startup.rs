@@ -59,7 +59,8 @@ impl Mesh {
         };
     }
 
-    /// Whether every known server has either sent its interest or refused a route.
+    /// Whether every known server has either sent its interest or refused a route. `names` has the
+    /// configured hostnames, `targets` the addresses to dial, and `remotes` the connected peers.
     fn has_all_interest(&self) -> bool {
         let is_looked_up = |name: &Hostname| name.failures > 0 || !name.addresses.is_empty();
         let has_answered = |target: &Target| {
@@ -70,7 +71,8 @@ impl Mesh {
             && self.remotes.values().all(|remote| self.has_interest_of(remote))
     }
 
-    /// Each route carries the interest of its own accounts, so all of them are needed.
+    /// Each route carries the interest of its own accounts, so all of them are needed. A route has
+    /// an `rtt` once its first PONG has arrived.
     fn has_interest_of(&self, remote: &Remote) -> bool {
         let is_refused =
             |account: &String| remote.pooled.get(account) == Some(&PoolFallback::Refused);

@@ -294,7 +294,9 @@ const CAP_PICK: &str = "pick";
 /// Capability: messages can be flagged for queue groups only.
 pub(super) const CAP_QUEUES_ONLY: &str = "queues-only";
 
-/// Capability: messages name the fence groups of the streams that they are for.
+/// Capability: messages name the fence groups of the streams that they are for. Each new leader of
+/// a stream subscribes in a queue group of its own, so that it gets no publish that was routed to
+/// an earlier leader.
 pub(super) const CAP_FENCES: &str = "fences";
 
 /// The protocol extensions that this server supports.

@@ -136,7 +136,8 @@ pub(super) struct Target {
     pub(super) has_shut_down: bool,
     /// Whether the address belongs to this server.
     pub(super) is_self: bool,
-    /// The gossip mode to send on the first route to this target.
+    /// The gossip mode to send on the first route to this target. It tells the peer whether to
+    /// announce this server to its other peers; 0 is the default behaviour.
     pub(super) gossip_mode: i64,
     /// Whether the gossiped server requires credentials.
     pub(super) requires_auth: bool,
@@ -151,7 +152,7 @@ pub(super) struct Target {
     pub(super) status: LinkStatus,
     /// Whether a handshake has ever completed at this address.
     pub(super) reached: bool,
-    /// When a gossiped address expires.
+    /// When a gossiped address is forgotten, unless its server is connected; `Time::MAX` for never.
     pub(super) expires_at: Time,
     /// The time from which the disconnected server may have missed gossip.
     pub(super) lost_at: Option<Time>,
@@ -167,6 +168,7 @@ pub(super) struct Target {
 pub(super) enum TlsName {
     /// The first hostname among the configured routes.
     Seed,
+    /// The IP address that is dialled.
     Address,
 }
 

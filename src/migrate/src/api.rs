@@ -1,4 +1,8 @@
 //! Requests to the JetStream API of one system.
+//!
+//! A migration copies streams from one NATS system, the *origin*, to another, the *destination*. It
+//! is an ordinary client of both, and a `System` is its connection to either. Most calls are
+//! repeated for up to a minute, so that an election does not fail the migration.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,6 +36,7 @@ pub(crate) const PIPELINE: usize = 32;
 
 /// The origin or the destination.
 pub(crate) struct System {
+    /// "origin" or "destination", for error messages.
     pub(crate) role: &'static str,
     pub(crate) client: Client,
     prefix: String,
@@ -93,7 +98,8 @@ impl System {
         self.client.server_info().go.starts_with("go")
     }
 
-    /// The cluster of the connected server, unless JetStream is reached through a prefix.
+    /// The cluster of the connected server, or `None` if JetStream is reached through a domain or
+    /// prefix, and so may be in another cluster.
     pub(crate) fn topology(&self) -> Option<Topology> {
         (self.prefix == "$JS.API").then(|| match self.client.server_info().cluster {
             Some(name) if !name.is_empty() => Topology::Cluster(name),

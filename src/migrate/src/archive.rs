@@ -1,4 +1,8 @@
 //! The contents of a backup of nats-server 2.15. [`ringmesh_base::backup`] has the framing.
+//!
+//! A backup is a series of records: the stream's state, its consumers, its messages, and an end
+//! marker. A message has its subject as the record's name. The other records have sequence 0, and
+//! their name says what they hold.
 
 use ringmesh_base::backup::{CONSUMERS, MAGIC, Record, RecordHead, STATE};
 use serde::Serialize;

@@ -1,6 +1,10 @@
 //! Reads the state of the origin's consumers, and cleans up after the consumers of mirrors and
 //! sources.
 //!
+//! A migration copies streams from the *origin* system to the *destination*. Its last run, the
+//! *cutover*, takes place after the applications have stopped. A *job* is a message of a work
+//! queue, or a delivery that a worker has yet to acknowledge.
+//!
 //! A consumer's info has its positions, but does not say which messages are pending. Those come
 //! from a snapshot of the stream. Where the snapshot omits them, as in a nats-server cluster, the
 //! cutover *probes* the consumer instead, which needs the operator's consent.
@@ -45,7 +49,8 @@ pub(crate) struct Progress {
     pub(crate) pending: BTreeMap<u64, Pending>,
     /// The number of redeliveries, by stream sequence.
     pub(crate) redelivered: BTreeMap<u64, u64>,
-    /// The keys whose messages a consumer with `ringmesh.order_by` has passed over.
+    /// A consumer with `ringmesh.order_by` delivers the messages of each key one at a time. These
+    /// are the keys whose messages it has passed over, to deliver them later.
     #[serde(rename = "ringmesh_backlogs", skip_serializing_if = "Vec::is_empty")]
     pub(crate) backlogs: Vec<Value>,
     /// The real state of a consumer that has `backlogs`. The other fields then describe it as of

@@ -1,5 +1,8 @@
 //! Finds what the destination would refuse, before the applications have stopped.
 //!
+//! A migration copies streams from the *origin* system to the *destination*, and each `Move` is the
+//! plan for one stream. An *obstacle* is something that would make the real run fail.
+//!
 //! Many limits of a server are not visible to a client, and each version has its own rules for a
 //! configuration. The dry run therefore asks the destination itself: it restores an empty
 //! *stand-in* for each stream, with its settings, its consumers and a reservation of its size. All
@@ -248,7 +251,8 @@ fn check_neighbours(migration: &Migration, step: &Move, moves: &[Move], existing
 
 /// What reading a stream has shown.
 struct Contents {
-    /// The number of [bookmarks](crate::sources) that the copy needs for its sources.
+    /// The number of [bookmarks](crate::sources) that the copy needs: empty messages that only
+    /// record how far a source has been copied.
     bookmarks: usize,
     /// The number of message ids in the duplicate window.
     recent_ids: u64,
@@ -391,8 +395,9 @@ fn stand_in(
     config
 }
 
-/// Creates the stand-in of a stream, and for a live copy the stand-in of its temporary feed stream.
-/// Reports what the destination refuses.
+/// Creates the stand-in of a stream, and reports what the destination refuses. A live copy, which
+/// is made while the applications run, is fed through a temporary stream, so that stream gets a
+/// stand-in too.
 async fn try_stand_in(migration: &Migration, step: &Move, config: Config, has_copy: bool) {
     let (report, name) = (&migration.report, step.name());
     let remedy = "Change that, or the limits of the destination's account or servers";

@@ -5,8 +5,9 @@
 //! on the stream's leader, and the consumers come after all messages, so the whole stream has to be
 //! read.
 //!
-//! Only the cutover may take such a snapshot. While a snapshot is being sent, nats-server 2.10 and
-//! 2.11 refuse to delete messages, and a work queue keeps the jobs that are acknowledged meanwhile.
+//! Only the *cutover*, the last run of a migration, may take such a snapshot, because the
+//! applications have stopped by then. While a snapshot is being sent, nats-server 2.10 and 2.11
+//! refuse to delete messages, and a work queue keeps the jobs that are acknowledged meanwhile.
 
 use std::collections::BTreeMap;
 
@@ -76,6 +77,8 @@ pub(crate) fn is_in_snapshot(stream: &StreamInfo, consumer: &ConsumerInfo) -> bo
     is_on_leader && stream.config.has_file_storage() && !consumer.config.has("mem_storage")
 }
 
+/// Combines a consumer's info with its state file. If the two do not account for the same number of
+/// pending deliveries, the consumer goes back to its ack floor.
 fn progress(info: &ConsumerInfo, file: Option<ConsumerFile>) -> Progress {
     let ack_floor = info.ack_floor.clone();
     let mut state =

@@ -1,5 +1,8 @@
 //! Copies a stream while it changes.
 //!
+//! This is a *live copy*: most messages move from the origin system to the destination while the
+//! applications run. The *cutover*, after they have stopped, then has little left to do.
+//!
 //! Only a mirror can append messages with given sequences and timestamps, and the destination
 //! cannot reach the origin. So the copy is restored as a mirror of a temporary stream at the
 //! destination, its *feed*. For each batch of later messages, the tool restores the feed anew with
@@ -35,7 +38,8 @@ use crate::{Migration, replay, sources, verify, whole};
 /// The bytes of one feed, which are held in memory.
 const FEED_BYTES: usize = 32 << 20;
 
-/// The sequence up to which `copy` has been verified, if it is a live copy of `origin`.
+/// The sequence up to which `copy` has been verified, if it is a live copy of `origin`. An
+/// unfinished copy has its origin's creation time in the metadata key `MARK`.
 pub(crate) fn watermark(copy: &StreamInfo, origin: &StreamInfo) -> Option<u64> {
     if copy.config.metadata(MARK) != Some(&origin.created) {
         return None;
@@ -306,7 +310,8 @@ pub(crate) async fn finish(migration: &Migration, step: &Move) -> Result<verify:
 }
 
 /// Checks that the copy still has the last message from each of its sources. A server reads a
-/// source's position from that message, and a live copy cannot get a bookmark in its place.
+/// source's position from that message, and a live copy cannot be given a substitute for it, as a
+/// newly restored stream can.
 async fn check_positions(destination: &System, step: &Move) -> Result<()> {
     /// How many of the newest messages are searched one by one. For a source that has been idle for
     /// longer, the whole copy is read.

@@ -1,7 +1,9 @@
 //! The two runs: the copy while the applications run, and the cutover.
 //!
-//! The first run creates or updates the live copies, and can be repeated. The cutover runs after
-//! the applications have stopped:
+//! Streams move from the *origin* system to the *destination*. The first run creates or updates the
+//! *live* copies, which follow their streams while those change, and can be repeated. All other
+//! streams are copied *whole* by the cutover. Until a copy is opened, it normally has no subjects.
+//! The cutover runs after the applications have stopped:
 //!
 //! 1. It waits until the origin is quiet.
 //! 2. It completes and verifies every copy, upstreams before the streams that mirror or source
@@ -140,7 +142,8 @@ async fn copy_live(migration: &Migration, step: &Move) -> Result<()> {
     Ok(())
 }
 
-/// Catches up until little is left, as far as the origin's pace allows.
+/// Copies new messages in rounds, until a round finds fewer than 1,000 or `ATTEMPTS` rounds have
+/// run.
 async fn follow(migration: &Migration, step: &Move) -> Result<()> {
     for _ in 0..ATTEMPTS {
         let mut state = migration.origin.stream(step.name()).await?.state;

@@ -1,9 +1,9 @@
 //! Decides which streams move, how and in what order, and reports what would be lost.
 //!
-//! A stream is copied *live* while the applications run, or *whole* at the cutover. Small streams
-//! are left for the cutover, and so are streams whose copy cannot start out as a mirror, such as
-//! work queues. A stream's *upstreams* are the streams that it mirrors or sources. They get a lower
-//! *level* and move first.
+//! A stream is copied *live* while the applications run, or *whole* at the *cutover*, the last run,
+//! for which the applications are stopped. Small streams are left for the cutover, and so are
+//! streams whose copy cannot start out as a mirror, such as work queues. A stream's *upstreams* are
+//! the streams that it mirrors or sources. They get a lower *level* and move first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ pub(crate) struct Stream {
 pub(crate) enum Method {
     Live,
     Whole,
-    /// An earlier cutover has opened the copy.
+    /// An earlier cutover has finished the copy, and given it its final configuration.
     Done,
 }
 
@@ -74,6 +74,7 @@ impl Migration {
         config
     }
 
+    /// The configuration that a stream's copy gets in the end. Reports what it loses on the way.
     fn target(&self, stream: &Stream) -> Config {
         let (name, config) = (stream.info.name(), &stream.info.config);
         let mut target = self.adapt(config);

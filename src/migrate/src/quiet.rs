@@ -1,8 +1,9 @@
 //! Checks that the origin stands still.
 //!
-//! Whatever a client changes during the cutover would be missing at the destination. So the tool
-//! compares two surveys of all streams and consumers, a second apart before the cutover, and again
-//! after copying. Changes that servers make by themselves, such as expiry, do not count.
+//! The *cutover* is the last run of a migration from the origin system to the destination. Whatever
+//! a client changes during it would be missing at the destination. So the tool compares two surveys
+//! of all streams and consumers, a second apart before the cutover, and again after copying.
+//! Changes that servers make by themselves, such as expiry, do not count.
 
 use std::time::Duration;
 
@@ -61,6 +62,8 @@ pub(crate) async fn compare(
     Err(Error::new(Kind::OriginChanged, text))
 }
 
+/// Whether two surveys of a stream agree, apart from new messages and from what servers change by
+/// themselves. `all` has every stream of the later survey.
 fn is_same(old: &Stream, new: &Stream, all: &[Stream]) -> bool {
     let count_differs = old.info.state.messages != new.info.state.messages;
     // Expiry also ends pending deliveries, and moves the floor of acknowledgements.

@@ -1,4 +1,8 @@
 //! The output: lines on standard output, and a progress bar if standard error is a terminal.
+//!
+//! Besides progress, a migration reports three kinds of finding. A *note* needs no decision. A
+//! *loss* is something that is not carried over, and stops the run unless the operator has given
+//! consent with `--accept-loss`. An *obstacle* stops it in any case.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;

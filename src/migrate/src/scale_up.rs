@@ -20,7 +20,8 @@ pub(crate) struct ScaleUp<'a> {
 }
 
 impl<'a> ScaleUp<'a> {
-    /// `None` if the copy can be restored with all its replicas, which is faster.
+    /// `None` if the copy can be restored with all its replicas, which is faster. Only a stream
+    /// that others mirror or source (an *upstream*) needs these steps, and only on nats-server.
     pub(crate) fn new(destination: &System, step: &Move, config: &'a Config) -> Option<Self> {
         let is_replicated = config.number("num_replicas") > 1;
         (step.is_upstream && is_replicated && destination.is_nats_server())

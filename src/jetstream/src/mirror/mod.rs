@@ -167,6 +167,8 @@ impl Sources {
         self.send_request(core, bus, log, number);
     }
 
+    /// Sends the link's consumer request with a new inbox, and starts its timeout. Unlike
+    /// `request_consumer`, it leaves the choice between a start by time and by sequence as it is.
     fn send_request(
         &mut self,
         core: &mut Core,
@@ -297,6 +299,8 @@ impl Sources {
         }
     }
 
+    /// Handles the origin's response to a consumer request. The link becomes active, backs off, or
+    /// asks again with other parameters, such as a lower API level.
     fn on_create_response(
         &mut self,
         core: &mut Core,

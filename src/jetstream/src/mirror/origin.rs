@@ -1,4 +1,9 @@
 //! Where a mirror or source sends its requests: to its own account, or across an import.
+//!
+//! The *origin* is the stream that a mirror or source copies from, through a consumer that it
+//! creates there. If the origin is in another account, the request is published directly in that
+//! account. A `Crossing` is such a request after it has been checked against the service import,
+//! with its subject as the exporter sees it.
 
 use ringmesh_auth::account::Accounts;
 use ringmesh_auth::account::crossing::{self, Crossing, Refusal};
@@ -17,7 +22,8 @@ pub(crate) enum OriginApi {
 }
 
 impl OriginApi {
-    /// Finds the account from which `own` imports both `subject` and the deliver subject.
+    /// Finds the account from which `own` imports both `subject` and the deliver subject. If there
+    /// is no such account, the request stays in `own`.
     ///
     /// # Errors
     /// If the filter in `subject` is wider than the import.

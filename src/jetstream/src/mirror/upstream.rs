@@ -36,7 +36,7 @@ pub(crate) struct Upstream {
     number: u32,
     pub(crate) is_mirror: bool,
     pub(crate) source: Source,
-    /// See [`Source::key`].
+    /// Identifies the source within its stream, by name, filters and destinations.
     pub(crate) key: String,
     pub(crate) rules: Vec<Transform>,
     /// The consumer name to request.
@@ -46,7 +46,8 @@ pub(crate) struct Upstream {
     pub(crate) phase: Phase,
     /// The last origin sequence received.
     pub(crate) seq: u64,
-    /// See [`SourceProgress::latest`](super::config::SourceProgress::latest). A mirror has none.
+    /// The latest timestamp among the messages that a source has copied. `None` if it is not known,
+    /// and always for a mirror.
     pub(crate) latest: Option<WallTime>,
     /// The consumer was requested to start at `latest` instead of after `seq`.
     pub(crate) starts_by_time: bool,
@@ -55,7 +56,8 @@ pub(crate) struct Upstream {
     /// The origin sequence of that delivery, or the consumer's start. It is below `seq` while the
     /// consumer repeats messages that were copied before.
     pub(crate) delivered_seq: u64,
-    /// The origin's identity, which changes when the origin is recreated or restarts empty.
+    /// The origin's identity, which changes when the origin is recreated or restarts empty. Empty
+    /// if it is not known.
     pub(crate) identity: Box<str>,
     /// The mirror's origin has a new identity, so the next consumer reads from the start to find
     /// out whether sequences were reused.
@@ -65,7 +67,8 @@ pub(crate) struct Upstream {
     /// When the origin last sent anything.
     pub(crate) last_seen: Option<Time>,
     pub(crate) error: Option<ApiError>,
-    /// The API level to require. It is lowered when the origin's server rejects it.
+    /// The API level to require. It is lowered when the origin's server rejects it, from 5 to 4 and
+    /// then to 0, which requires none.
     pub(crate) level: u64,
     /// The reply subject of the create request.
     pub(crate) inbox: String,
@@ -287,7 +290,7 @@ impl Upstream {
         std::mem::take(&mut self.early).0.into_iter().skip_while(move |message| !is_first(message))
     }
 
-    /// Records a failure and backs off.
+    /// Records a failure and backs off. `error` is `None` if the origin has not responded.
     pub(crate) fn fail(
         &mut self,
         core: &mut Core,

@@ -9,6 +9,10 @@
 //! Only the caller retries. It does so after a refusal, when nothing has happened. If the outcome
 //! of an attempt is unknown, it retries only a call that is idempotent. Every call ends with
 //! exactly one [`Finished`].
+//!
+//! The *catalog* lists all streams and the servers of their replicas. The *metadata leader* leads
+//! the Raft group that replicates it. Of a server's shards, only the first (shard 0) has the
+//! catalog.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -51,9 +55,11 @@ pub(super) enum Owner {
     Get(usize),
     /// A push consumer that waits until the response to its creation has been published.
     Relay(Waiter),
-    /// One part of an operation of the metadata leader.
+    /// One of the parallel calls with which the metadata leader collects data for a response: the
+    /// id of that gather, and the call's index in it.
     Gather(u64, usize),
-    /// The storage allowance that the survey renews.
+    /// A request for a survey, which adds up what an account stores on all shards. The result
+    /// renews this shard's allowance: the bytes that it may store without asking again.
     Allowance(Pool),
     /// One shard's part of a survey. `is_caller` is set for the shard that asked for the survey.
     Survey {
@@ -166,6 +172,8 @@ impl Calls {
         self.leaders.remove(&group);
     }
 
+    /// Sends the next attempt, or pauses if there is nowhere to send it. `hint` is the leader that
+    /// the last refusal has named.
     fn attempt(
         &mut self,
         id: u64,
@@ -193,6 +201,10 @@ impl Calls {
         self.schedule(id, active, due);
     }
 
+    /// Chooses the shard for the next attempt; `None` if no candidate is online.
+    ///
+    /// For a stream, it prefers `hint`, then the leader that served the last call, and otherwise
+    /// tries the replicas in rotation.
     fn route(
         &self,
         active: &Active,

@@ -1,8 +1,10 @@
 //! Keeps the definitions of a clustered stream's durable consumers in the catalog.
 //!
-//! Consumers live in their stream's partition. That is lost when all replicas of a memory stream
-//! restart, or when all disks of a file stream are replaced. The next leader then recreates the
-//! consumers from the catalog, without their progress, as nats-server does.
+//! The *catalog* is the cluster's replicated list of streams, which the *metadata leader* changes.
+//! Consumers live in their stream's *partition*, the storage that also has its messages. A
+//! partition is lost when all replicas of a memory stream restart, or when all disks of a file
+//! stream are replaced. The next leader then recreates the consumers from the catalog, without
+//! their progress, as nats-server does.
 //!
 //! The stream's leader compares its consumers with the catalog whenever either changes, and repeats
 //! an update until they agree. No response to a client waits for that.
@@ -101,7 +103,8 @@ impl ConsumerBackups {
     }
 }
 
-/// Returns the size of the new catalog record in bytes, or `None` if no update is needed.
+/// Sends a stream's consumers to the metadata leader if they differ from the catalog. Returns the
+/// size of the new catalog record in bytes, or `None` if no update is needed.
 fn send_update(group: GroupId, ctx: &mut Context) -> Option<usize> {
     let consumers = ctx.streams.encode_consumers(group, BYTES_MAX)?;
     let assignment = ctx.node.hosted(group)?;
@@ -117,6 +120,8 @@ fn send_update(group: GroupId, ctx: &mut Context) -> Option<usize> {
 
 /// Applies an update on the metadata leader, unless the definition has changed since `version`. A
 /// delayed update thus cannot undo a later update.
+///
+/// An update that is ignored also returns `Ok`. The only error is a redirection to the leader.
 pub(super) fn save(
     group: GroupId,
     version: u64,

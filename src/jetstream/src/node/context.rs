@@ -1,8 +1,11 @@
 //! The state that all parts of a shard's JetStream node share, and helpers that combine those
 //! parts.
 //!
-//! The *first shard* is shard 0, which alone has the catalog. A *barrier* here is a round trip
-//! through all shards and routes, after which they have applied this shard's changes of interest.
+//! The *first shard* is shard 0, which alone has the *catalog*: the replicated list of all streams,
+//! which the *metadata leader* changes. A *call* is a request to another shard or server. A
+//! client's API request is *forwarded* in a call to the leader that can answer it. A *barrier* here
+//! is a round trip through all shards and routes, after which they have applied this shard's
+//! changes of interest.
 
 use std::time::Duration;
 
@@ -41,14 +44,17 @@ pub(super) struct Context {
     /// The highest format level that this version supports. Data must be written at
     /// [`Node::format_level`], which may be lower.
     pub(super) supported_format_level: u32,
+    /// The replication layer, which runs this shard's Raft groups and owns its store.
     pub(super) node: Node,
     /// The decoded catalog. Empty on all shards but the first.
     pub(super) index: Index,
     pub(super) streams: Streams,
     pub(super) transport: Transport,
     pub(super) calls: Calls,
+    /// The forwarded requests that this shard is serving.
     pub(super) responses: Responses,
     pub(super) alerts: Alerts,
+    /// Direct gets that wait until their replica is known to be up to date.
     pub(super) gets: Gets,
 }
 
@@ -127,7 +133,8 @@ impl Context {
         self.deliver(Delivered { subscription: Subscription::Api.id(), ..message }, bus);
     }
 
-    /// Passes a message to the streams of this shard. A direct get first has to be admitted.
+    /// Passes a message to the streams of this shard. In a cluster, a direct get first waits until
+    /// its replica is known to be up to date.
     pub(super) fn deliver(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
         if self.is_clustered() && is_direct_get(&message) {
             return gets::admit(message, self, bus);

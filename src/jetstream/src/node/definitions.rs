@@ -1,4 +1,9 @@
 //! Creates, updates and restores streams in the catalog, on the metadata leader.
+//!
+//! The *catalog* is the replicated list of all streams, and the *metadata leader* is the one server
+//! that may change it. A stream's entry has its *definition* (chiefly the configuration) and the id
+//! of its Raft group. This module validates a request against the account's limits and other
+//! streams, and proposes the change. The caller holds the response until the change has committed.
 
 use ringmesh_base::ids::AccountId;
 use ringmesh_replication::{Create, Error, GroupId, Spec};
@@ -64,7 +69,8 @@ pub(super) fn create(request: Request<'_>, ctx: &mut Context) -> Result<GroupId,
     insert(request, config, false, ctx)
 }
 
-/// Handles `STREAM.RESTORE`. The stream stays hidden until its leader reports the end.
+/// Handles `STREAM.RESTORE`. The stream stays hidden until its leader reports that the backup has
+/// been uploaded.
 pub(super) fn restore(request: Request<'_>, ctx: &mut Context) -> Result<GroupId, ApiError> {
     if json::is_empty(request.parsed.body) {
         return Err(BAD_REQUEST);
@@ -254,6 +260,8 @@ fn check_resources(
     if ctx.is_clustered() { Ok(()) } else { check_reservation(config, own, ctx) }
 }
 
+/// Checks that a standalone server has room for the growth of a stream's `max_bytes`. If the
+/// server's limit for the storage type is 0, it refuses every stream of that type.
 fn check_reservation(
     config: &StreamConfig,
     own: Option<GroupId>,
@@ -323,7 +331,10 @@ fn check_account_limits(
 }
 
 /// The streams and reserved bytes that count towards the limits of a stream, itself included.
-/// Without tiers every replica counts.
+///
+/// An account with *tiers* has separate limits for each replica count, so only the streams with the
+/// same count are added up. Without tiers, all streams share one limit and every replica counts: a
+/// stream with three replicas and a `max_bytes` of 1 GB reserves 3 GB.
 fn demand(tiers: &[Tier], config: &StreamConfig, is_tiered: bool) -> (usize, u128) {
     let storage = config.storage as usize;
     // An unlimited stream needs at least one unreserved byte.

@@ -4,6 +4,10 @@
 //! from other shards and servers), calls of this shard that have finished, and the requests of
 //! streams to the replication node. Handling one can produce others, so `Handlers::dispatch` runs
 //! until all four queues are empty.
+//!
+//! The *replication node* runs this shard's Raft groups. A *call* is a request to another shard or
+//! server, for example a client's API request that is *forwarded* to the leader of its stream. The
+//! *host* is the shard's event loop, and its *inbox* queues messages for JetStream per account.
 
 use std::time::Duration;
 
@@ -29,8 +33,8 @@ use super::usage::ShardUsage;
 use super::{gets, view};
 use crate::bus::{MessageBus, Subscription};
 
-/// How long a response waits for routes to confirm a consumer's interest. Servers also retry a pull
-/// that is ahead of it.
+/// How long a response waits for routes to confirm a consumer's interest. It can be short, because
+/// servers also retry a pull request that arrives before that interest.
 const CONSUMER_BARRIER_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a push consumer waits to learn that the response to its creation has been published.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -176,6 +180,8 @@ impl Handlers {
         }
     }
 
+    /// Serves a call, and replies now or arranges a later reply. `Err` is a refusal, which
+    /// `on_envelope` sends as the reply.
     fn on_call(
         &mut self,
         caller: Caller,
@@ -238,7 +244,8 @@ impl Handlers {
         Ok(())
     }
 
-    /// Queues a client's request for a stream, or else for the metadata leader.
+    /// Queues a client's request. `stream` has the stream's group and the catalog data that came
+    /// with the request, or is `None` for a request to the metadata leader.
     fn accept(
         &mut self,
         (caller, stream): (Caller, Option<(GroupId, Value)>),
@@ -256,6 +263,8 @@ impl Handlers {
             .into_message(body, &ctx.streams.core.accounts, Subscription::Forwarded)
             .ok_or(Outcome::Retry(None))?;
         let op = Parsed::new(&message).ok_or(Outcome::Unavailable)?.op;
+        // A pull request or direct get keeps its client's reply subject, and the stream responds
+        // there directly. The call has nothing more to return, so end it now.
         if message.reply.is_some() {
             ctx.transport.reply(caller, Outcome::Done(0), Bytes::new());
             ctx.serve(Delivered { subscription: Subscription::Api.id(), ..message }, bus);
@@ -295,6 +304,8 @@ impl Handlers {
         inbound.is_started = true;
         match (inbound.group, inbound.from_catalog.take()) {
             (Some(group), from_catalog) => {
+                // Overwriting a deleted message on disk can take long, so let the forwarding server
+                // send its later requests meanwhile.
                 if Parsed::new(&message).is_some_and(Parsed::is_erasure)
                     && self.replicas.check_leader(group, 0, ctx).is_ok()
                 {

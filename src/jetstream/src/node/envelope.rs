@@ -2,6 +2,10 @@
 //!
 //! An envelope is a JSON head, a newline and an opaque payload. Later versions may add fields. A
 //! head that cannot be parsed is dropped, and its call times out.
+//!
+//! Most envelopes are *calls* and their replies. A call goes to the leader of a stream, to a given
+//! shard, or to the *metadata leader*, which changes the *catalog* of all streams. A stream is
+//! named by the id of its Raft group, and is *hidden* while it is being restored.
 
 use bytes::Bytes;
 use ringmesh_auth::account::Accounts;
@@ -35,8 +39,10 @@ pub(super) enum Head {
     /// The answer to an inquiry about an attempt that is not in progress: the call or its reply was
     /// lost.
     Lost(u64, u32),
-    /// Requests an acknowledgement of this many bytes of Raft frames, calls and replies.
+    /// For flow control: the shard at this address has sent this many bytes of Raft frames, calls
+    /// and replies so far, and asks the receiver to echo the count.
     Probe(Address, u64),
+    /// The echo of a probe's count, from this server.
     ProbeAck(NodeId, u64),
 }
 
@@ -72,9 +78,11 @@ pub(super) enum Method {
     /// Sent behind the response to the creation of a push consumer of this stream. The reply comes
     /// once that response is queued for its client.
     AwaitRelay(GroupId),
-    /// Asks a server's first shard what the cluster stores towards a limit.
+    /// Asks a server's first shard how many bytes the whole cluster stores towards one storage
+    /// limit of an account.
     Survey(PoolName),
-    /// Requests a shard's claim on a limit, and the sizes of its replicas of these streams.
+    /// Requests the sizes of a shard's replicas of these streams, and its *claim*: the bytes that
+    /// it is about to store towards the same storage limit.
     Holdings(PoolName, Vec<GroupId>),
 }
 

@@ -1,10 +1,11 @@
 //! Decides whether a leaf node joins the JetStream of its hub, or has its own.
 //!
 //! A leaf node that *extends* its hub becomes an *observer* in the hub's JetStream cluster, instead
-//! of forming its own. The leaf node handshake, on any shard, records whether the hub accepts that.
-//! The first shard passes the answer to the replication node as part of the topology, and the node
-//! decides when it is safe to become an observer. Only then do the leaf node connections carry
-//! JetStream's subjects.
+//! of forming its own. An observer takes stream replicas, but has no vote in the metadata group.
+//! The leaf node handshake, on any shard, records whether the hub accepts that. The first shard
+//! passes the answer to the replication node as part of the topology, and the node decides when it
+//! is safe to become an observer. Only then do the leaf node connections carry JetStream's
+//! subjects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +25,7 @@ const WARNING_AFTER: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct Access {
     configured: Arc<Accounts>,
+    /// The local accounts that the hub has not confirmed to be its own accounts of the same name.
     unconfirmed: Vec<String>,
     /// Whether the server was an observer at the last call of `accounts`. A server with its own
     /// JetStream withholds nothing.
@@ -55,7 +57,8 @@ impl Access {
     }
 }
 
-/// Combines the mesh's view and the hub's response into the node's topology.
+/// Tells the replication node its topology: the peers that this server has routes to (the *mesh*),
+/// and whether a hub has accepted this server.
 pub(super) struct Extender {
     extends_hub: bool,
     mesh: Topology,
@@ -112,6 +115,8 @@ impl Extender {
         }
     }
 
+    /// A server that is configured to extend its hub is `inhibited`: it may join a JetStream
+    /// cluster, but never founds one.
     fn topology(&self) -> Topology {
         let mesh = self.mesh.clone();
         Topology { inhibited: mesh.inhibited || self.extends_hub, has_hub: self.has_hub, ..mesh }

@@ -1,8 +1,9 @@
 //! Routes the API requests that a server has received, on its first shard.
 //!
-//! A request goes to the stream's leader if the local catalog has the stream, and otherwise to the
-//! metadata leader, whose catalog is authoritative. Creating or updating a stream takes both: the
-//! metadata leader commits the change, and the stream's leader responds once it has applied it.
+//! The *catalog* lists all streams, and the *metadata leader* changes it. A request goes to the
+//! stream's leader if the local catalog has the stream, and otherwise to the metadata leader, whose
+//! catalog is authoritative. Creating or updating a stream takes both: the metadata leader commits
+//! the change, and the stream's leader responds once it has applied it.
 //!
 //! The requests that name one stream form a queue, and keep their order. For example, a client
 //! sends `STREAM.CREATE` and `CONSUMER.CREATE` without waiting. The two take different paths, so
@@ -89,6 +90,8 @@ struct Routed {
     arrived_at: Time,
     /// The expected size of its response.
     response_bytes: usize,
+    /// The next request of its queue must wait for it, because it goes through the metadata leader
+    /// or has to search for its stream's leader.
     is_blocking: bool,
     /// It no longer counts as in flight, and no longer blocks its queue.
     is_released: bool,
@@ -231,6 +234,8 @@ impl Frontend {
         let (account, payload) = (routed.message.account, &finished.payload);
         match finished.outcome {
             Outcome::Proceed(group, version) => {
+                // Version 0 means that the metadata leader has only looked the stream up. Otherwise
+                // the request creates or updates the stream, whose leader may not have started yet.
                 let hold = if version == 0 { HOLD } else { STARTUP_HOLD };
                 let call = routed.to_call(id, Some((group, version)), ctx.now + hold, ctx);
                 let replicas = postcard::from_bytes(payload).unwrap_or_default();
@@ -270,8 +275,9 @@ impl Frontend {
         self.release(&mut routed, finished.outcome == Outcome::Unavailable, ctx);
     }
 
-    /// Lets other requests proceed while this request waits for something slow: an erasure for the
-    /// disk, which may be full, or a deletion for a silent server.
+    /// Lets other requests proceed while this request waits for something slow: the erasure of a
+    /// message waits for the disk, which may be full, and the deletion of a stream may wait for a
+    /// silent server.
     pub(super) fn on_accepted(&mut self, id: u64, ctx: &mut Context) {
         if let Some(mut routed) = self.in_flight.remove(&id) {
             self.release(&mut routed, false, ctx);
@@ -279,7 +285,8 @@ impl Frontend {
         }
     }
 
-    /// Starts the requests that have waited for this one.
+    /// Starts the requests that have waited for this one. `has_failed` means that it found no
+    /// leader, or lost its leader.
     fn release(&mut self, routed: &mut Routed, has_failed: bool, ctx: &mut Context) {
         if std::mem::replace(&mut routed.is_released, true) {
             return;

@@ -119,7 +119,8 @@ impl Gathers {
         }
     }
 
-    /// Records a reply. Returns an update request that may now be decided.
+    /// Records a reply. If it completes the checks for a `STREAM.UPDATE` and they have passed,
+    /// returns that request, which the caller must now apply.
     pub(super) fn on_finished(
         &mut self,
         (id, part): (u64, usize),
@@ -144,6 +145,8 @@ impl Gathers {
         approved
     }
 
+    /// Acts on a gather that has all its replies: responds to the client, or for a deletion asks
+    /// again. A `STREAM.UPDATE` that may go ahead is returned instead.
     fn finish(
         &mut self,
         gather: Gather,
@@ -194,6 +197,8 @@ impl Query {
         }
     }
 
+    /// The calls to make, and the payload that they all carry. For `CheckUpdate`, the first call
+    /// goes to the stream's leader, and any others ask shards how much the account stores.
     fn calls(&self, message: &Delivered, ctx: &Context) -> (Vec<(Target, Method)>, Bytes) {
         let describe = |group| (Target::Leader(group), Method::Describe(group));
         let calls = match self {

@@ -1,5 +1,9 @@
 //! The stream definitions of the catalog, decoded and indexed so that validating one stream does
 //! not visit the others.
+//!
+//! The *catalog* is the replicated list of all streams, and holds each definition as JSON. A new
+//! stream must be checked against its account's limits and against the subjects of the account's
+//! other streams. This index keeps the totals and the sorted subjects for that, per account.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,6 +37,7 @@ pub(super) struct AccountIndex {
     mirrors: BTreeSet<(String, GroupId)>,
     /// Indexed by replica count.
     pub(super) tiers: [Tier; REPLICAS_MAX + 1],
+    /// The estimated memory of their definitions, which the account's quota limits.
     pub(super) metadata_bytes: usize,
     /// The sum of their [`Index::info_bytes`].
     pub(super) info_bytes: usize,

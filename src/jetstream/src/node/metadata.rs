@@ -1,4 +1,4 @@
-//! The API of the metadata leader.
+//! The API of the metadata leader, the one server that may change the *catalog* of all streams.
 //!
 //! A request is decided at once, against a catalog that includes uncommitted changes. The decision
 //! takes effect when those have committed and a quorum has confirmed the leadership, so neither a
@@ -31,7 +31,8 @@ use crate::error::{ApiError, NOT_EMPTY, STREAM_NOT_FOUND};
 use crate::json;
 use crate::stream::table::Definition;
 
-/// JSON that costs as much to parse and validate as one subject visit.
+/// A shard meters its work in *subject visits*, the cost of looking at one subject in an index.
+/// Parsing and validating this many bytes of JSON counts as one visit.
 const JSON_BYTES_PER_VISIT: usize = 2;
 
 /// What becomes of a request.
@@ -40,7 +41,8 @@ pub(super) enum Decision {
     /// Success, after an advisory with these fields.
     ServerRemoved(serde_json::Value),
     /// The caller must pass the request on to the stream's leader, which responds once it has this
-    /// version of the definition.
+    /// version of the definition. Version 0 means any version: the request has changed nothing
+    /// here.
     Proceed(GroupId, u64),
     /// The request's stream does not exist. The ordinary handler runs anyway, because it may report
     /// another error first, such as an invalid body.
@@ -49,6 +51,8 @@ pub(super) enum Decision {
     Gather(Query),
 }
 
+/// A decision that waits for the catalog to commit `change_id`, and for a quorum to confirm this
+/// leader in the read barrier (a round of heartbeats) with the number `barrier`.
 struct Decided {
     change_id: ChangeId,
     barrier: u64,
@@ -71,7 +75,8 @@ pub(super) struct Metadata {
 }
 
 impl Metadata {
-    /// Handles a forwarded request. `is_checked` is set once the stream's leader was queried.
+    /// Handles a forwarded request. Some updates first need an answer from the stream's leader, and
+    /// then come here a second time with `is_checked` set.
     pub(super) fn handle(
         &mut self,
         message: Delivered,

@@ -1,5 +1,11 @@
 //! One shard's part of `/metrics` and the dashboard. A page takes bounded work and reads no
 //! messages.
+//!
+//! A shard can have thousands of streams, so the monitor asks for one page at a time, and each page
+//! says where the next begins. Every replica reports its size. Only the stream's leader reports
+//! followers, consumers and sources; a *reader*, which serves direct gets on a follower, does not.
+//! An `Assignment` is a stream's entry in the catalog of all streams, which only shard 0 has in
+//! full.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -49,6 +55,8 @@ pub(super) fn page(
         }
         MetricsRequest::Members => return (ctx.address().shard == 0).then(|| members_page(ctx)),
     };
+    // `cursors` is empty for the first page. Later it has, for each shard, the group at which the
+    // shard continues, or `None` once the shard is done.
     let (mut page, from) = match cursors.get(ctx.address().shard as usize) {
         Some(cursor) => (MetricsPage::default(), (*cursor)?),
         None if cursors.is_empty() => (first_page(ctx), 0),
@@ -153,7 +161,7 @@ fn server_metrics(ctx: &Context) -> ServerMetrics {
     }
 }
 
-/// Adds a replica to the page. Returns the work.
+/// Adds a replica to the page. Returns its cost, which counts towards `METRICS_PAGE_WORK`.
 fn add_replica(
     page: &mut MetricsPage,
     assignment: &Assignment,
@@ -269,6 +277,8 @@ fn broken_sources(stream: &Stream) -> Option<BrokenSources> {
     })
 }
 
+/// Counts the messages that the stream's consumers have given up on, but could not yet store as
+/// dead letters, and names the first such consumer. `None` if there are no such messages.
 fn blocked_letters(stream: &Stream) -> Option<BlockedLetters> {
     let mut blocked = stream.consumers.with_dead_letters().filter_map(|consumer| {
         let count = consumer.dead_letter_metrics()?.blocked;

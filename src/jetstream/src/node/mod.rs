@@ -120,6 +120,7 @@ pub struct SharedState {
     serves_api: AtomicBool,
     /// How many shards have finished re-encrypting their store with the current key.
     reencrypted: AtomicU16,
+    /// This server may found a new JetStream cluster. If not, it can only join an existing cluster.
     may_found: AtomicBool,
     /// A hub has accepted this server since it started.
     has_hub: AtomicBool,
@@ -166,7 +167,8 @@ impl SharedState {
 
 /// One shard's part of JetStream.
 ///
-/// A turn is [`begin_turn`](Self::begin_turn), the packets, [`poll`](Self::poll), the messages and
+/// The *host*, the shard's event loop, drives it in *turns*. A turn is
+/// [`begin_turn`](Self::begin_turn), the packets, [`poll`](Self::poll), the messages and
 /// [`end_turn`](Self::end_turn). The host then takes the output: file operations, packets for other
 /// shards, forwarded requests and barriers.
 pub struct JetStream {

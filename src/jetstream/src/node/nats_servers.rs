@@ -25,7 +25,8 @@ pub(super) enum NatsServers {
 }
 
 impl NatsServers {
-    /// Applies the mesh's view. `has_formed` says whether Ringmesh's own cluster has formed.
+    /// Applies the current list of connected cluster members. `has_formed` says whether Ringmesh's
+    /// own cluster has formed.
     pub(super) fn update(&mut self, peers: &Peers, has_formed: bool) {
         if let Some(name) = peers.nats_servers.first() {
             let members = &peers.members - &peers.nats_servers;

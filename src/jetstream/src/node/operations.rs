@@ -1,4 +1,8 @@
 //! Who serves each API operation.
+//!
+//! Requests about one stream's messages and consumers go to that stream's leader. Requests that
+//! list, create or move streams go to the *metadata leader*, which keeps the catalog of all
+//! streams.
 
 use ringmesh_base::api::{self, JsOp};
 use ringmesh_routing::router::Delivered;
@@ -95,7 +99,8 @@ impl<'a> Parsed<'a> {
         Some(Self { op: call.jetstream()?, names: call.names.map(Option::unwrap_or_default), body })
     }
 
-    /// Whether its response waits until a message has left the disk.
+    /// Whether it deletes a message and asks for it to be overwritten on disk. The response waits
+    /// for the overwrite.
     pub(super) fn is_erasure(self) -> bool {
         self.op == JsOp::MessageDelete && is_erasure(self.body)
     }

@@ -3,6 +3,10 @@
 //! The replication node reports when a group starts serving here, begins to transfer its
 //! leadership, or stops. This module starts, drains and stops the stream to match. In the other
 //! direction, it passes on what streams ask of the node, such as read barriers.
+//!
+//! A *call* is a request from another shard or server. To *drain* a stream is to withdraw its
+//! subscriptions, so that its last writes can commit before the transfer. A *read barrier* is a
+//! round of heartbeats in which a quorum confirms that this replica still leads.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,6 +38,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// leader meanwhile, that leader repeats the report.
 const END_RESTORE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
+/// A group that this shard leads.
 struct Led {
     since: Time,
     /// The leader is handing over, and takes no new requests.
@@ -49,7 +54,8 @@ pub(super) struct Replicas {
     /// The pending read barriers. Streams and the replication node number them separately, so this
     /// maps a group and the node's number to the stream's number.
     barriers: BTreeMap<(GroupId, u64), u64>,
-    /// Restored streams, which the catalog reveals once these change ids have committed.
+    /// Streams whose restore has finished, each with the id of its last change. Once that change
+    /// has committed, the metadata leader is told to make the stream visible to clients.
     restored: BTreeMap<GroupId, ChangeId>,
     /// Callers that wait for the removal of a stream, and their deadlines.
     removals: Vec<(GroupId, Caller, Time)>,
@@ -174,7 +180,8 @@ impl Replicas {
         self.probe(group, ctx);
     }
 
-    /// Lets a follower start or stop serving direct gets, according to whether it is current.
+    /// Lets a follower start or stop serving direct gets, according to whether it keeps up with its
+    /// leader.
     pub(super) fn probe(&self, group: GroupId, ctx: &mut Context) {
         if !self.is_stopping && !self.led.contains_key(&group) {
             gets::probe(group, ctx);
@@ -229,7 +236,8 @@ impl Replicas {
         gets::on_leader_confirmed(group, index, ctx, bus);
     }
 
-    /// Checks that this shard serves a stream with at least this version of its definition.
+    /// Checks that this shard serves a stream with at least this version of its definition; 0
+    /// accepts any version. The error tells the caller to retry, at the leader if that is known.
     pub(super) fn check_leader(
         &self,
         group: GroupId,
@@ -251,7 +259,8 @@ impl Replicas {
         }
     }
 
-    /// Serves a client's request that has left the inbox.
+    /// Serves a client's request whose turn has come. `from_catalog` is what the forwarding server
+    /// has looked up for it: the alternates for an info, or the candidates for a step-down.
     pub(super) fn handle(
         &self,
         group: GroupId,
@@ -283,6 +292,7 @@ impl Replicas {
         ctx.serve(message, bus);
     }
 
+    /// Updates the `cluster` block that the stream includes in its responses.
     pub(super) fn refresh_view(&self, group: GroupId, ctx: &mut Context) {
         let cluster = view::cluster_info(group, self.leader_since(group), ctx);
         if let Some(view) = ctx.streams.view_mut(group) {
@@ -352,6 +362,7 @@ pub(super) fn stop_reader(group: GroupId, ctx: &mut Context, bus: &mut dyn Messa
     ctx.with_streams(bus, |streams, bus| streams.stop(group, Stop::LeadershipChange, bus));
 }
 
+/// Starts the stream of a local replica: as its leader, or as a reader that serves direct gets.
 pub(super) fn start(
     group: GroupId,
     role: Role,

@@ -1,4 +1,10 @@
 //! One shard's part of `/jsz`, `/raftz`, `/healthz` and `/varz`. It covers followers too.
+//!
+//! Each shard describes the replicas that it hosts, and the monitor merges the reports. For a
+//! replica, the `Assignment` is the stream's entry in the catalog (account, name and placement),
+//! and the `Partition` is its stored messages and consumers. Only a leader runs the stream's code,
+//! so a follower's details are read from its partition. An empty name in a request selects
+//! everything.
 
 use std::rc::Rc;
 
@@ -72,6 +78,9 @@ pub(super) fn report(
 }
 
 /// Describes this shard's streams from its cursor on, until the turn's budget is spent.
+///
+/// `cursors` is empty for the first page. Later it has, for each shard, the group at which the
+/// shard continues, or `None` once the shard is done.
 pub(super) fn page(
     request: &JetStreamRequest,
     cursors: &[Option<u64>],

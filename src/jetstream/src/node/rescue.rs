@@ -1,5 +1,8 @@
 //! `META.RESCUE`: makes the catalog of one server authoritative after the loss of a majority.
 //!
+//! The *catalog* is the list of all streams, replicated by the metadata Raft group. Without a
+//! majority it cannot change, so an operator can make one server continue alone.
+//!
 //! Only one server applies the request. If two did, each would continue with its own catalog. Every
 //! server also receives a copy of the request, and as in nats-server responds to it if the request
 //! is invalid or unnecessary.

@@ -39,13 +39,15 @@ pub(super) struct Inbound {
     pub(super) group: Option<GroupId>,
     /// The cluster of the client's server.
     pub(super) cluster: String,
+    /// What the forwarding server has looked up for the request, such as a stream's alternates.
     pub(super) from_catalog: Value,
-    /// It has left the inbox, and may have had an effect.
+    /// The request is no longer queued, and may have had an effect. Until then it is safe to retry.
     pub(super) is_started: bool,
     /// How long its response may wait for a [barrier](Responses::reply_after_barrier), if it needs
     /// one.
     pub(super) barrier: Option<Duration>,
-    /// The push consumer that the request has created.
+    /// The push consumer that the request has created. It delivers nothing until the response has
+    /// been published, so that no message overtakes the response.
     pub(super) waiter: Option<Waiter>,
 }
 

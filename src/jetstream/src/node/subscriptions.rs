@@ -84,6 +84,8 @@ impl Subscriptions {
     }
 }
 
+/// The subjects of an ordinary account. If the cluster has members of another domain, this server
+/// takes only the requests that name its own domain.
 fn tenant_subjects(ctx: &Context) -> Vec<(String, Subscription)> {
     if ctx.options().requires_domain_prefix {
         return domain_subject(ctx).into_iter().collect();
@@ -95,7 +97,8 @@ fn tenant_subjects(ctx: &Context) -> Vec<(String, Subscription)> {
         .collect()
 }
 
-/// The requests that the global account may send, unlike other tenants.
+/// The administrative requests that the global account may send, unlike other tenants. A server
+/// without configured accounts has no system user who could send them.
 fn owner_subjects(ctx: &Context) -> Vec<(String, Subscription)> {
     if ctx.options().requires_domain_prefix {
         return Vec::new();

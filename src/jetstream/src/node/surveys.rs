@@ -1,9 +1,13 @@
 //! Surveys of what an account stores in a cluster, with which shards renew their
 //! [allowances](crate::allowance).
 //!
-//! A shard asks the first shard of its server, which has the catalog and asks every shard with a
-//! replica of the account's streams. The metadata leader takes no part. Replies are merged by
-//! stream, so that each counts once, also while its leader changes.
+//! An account's storage limit applies to the whole cluster, and a *pool* is the set of streams that
+//! count towards one such limit. A shard's *allowance* is what it may add to a pool without asking.
+//! To renew it, the shard needs a *survey*: the pool's size, summed over all shards.
+//!
+//! The shard asks the first shard of its server, which has the catalog of streams and asks every
+//! shard with a replica of the account's streams. The metadata leader takes no part. Replies are
+//! merged by stream, so that each counts once, also while its leader changes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,6 +38,7 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct PoolName {
     account: String,
+    /// The replica count of the pool's streams, or 0 if the account's limits do not depend on it.
     tier: usize,
     is_durable: bool,
 }
@@ -41,6 +46,8 @@ pub(super) struct PoolName {
 /// What one shard holds of a pool.
 #[derive(Default, Serialize, Deserialize)]
 struct Holdings {
+    /// The bytes that the shard has announced for a large message that it is about to store. The
+    /// surveys of other shards count them as stored.
     claim: u64,
     /// Whether the shard leads each stream, and the bytes of its replica.
     replicas: Vec<(GroupId, bool, u64)>,
@@ -124,6 +131,8 @@ impl Surveys {
     }
 
     /// Records a shard's reply. It is empty if the call has failed, which fails the survey.
+    /// `is_caller` marks the shard that asked for the survey, whose own claim must not count
+    /// against it.
     pub(super) fn on_reply(&mut self, id: u64, is_caller: bool, reply: &[u8], ctx: &mut Context) {
         let Some(active) = self.active.get_mut(&id) else { return };
         if reply.is_empty() {

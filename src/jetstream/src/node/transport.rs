@@ -1,10 +1,11 @@
 //! Carries Raft frames and *envelopes* (API calls and their replies): through mailboxes to other
 //! shards, and over reserved subjects of the system account to other servers.
 //!
-//! Routes buffer without limit and may belong to other shards, so flow control is end to end: a
-//! server acknowledges the frames that it has received. The sender limits the unacknowledged bytes
-//! with a congestion window. Calls and replies share that window with the frames, and are sent
-//! after them in each turn.
+//! Routes buffer without limit and may belong to other shards, so flow control is end to end: the
+//! sender regularly sends a *probe* with the number of bytes that it has sent, and the receiver
+//! acknowledges those bytes by echoing the number. The sender limits the unacknowledged bytes with
+//! a congestion window. Calls and replies share that window with the frames, and are sent after
+//! them in each turn.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -161,6 +162,8 @@ impl Transport {
         }
     }
 
+    /// Handles a caller's question whether its call is still in progress here. Only a call that is
+    /// not gets an answer.
     pub(super) fn on_inquiry(&mut self, caller: Caller, attempt: u32) {
         if !self.unanswered.contains_key(&caller) {
             self.send(caller.address, Head::Lost(caller.id, attempt), Bytes::new());
@@ -269,6 +272,9 @@ impl Transport {
         bus::publish_gathered(bus, destination(&subject), &packet);
     }
 
+    /// Sends the probes that are due, and tells the node how much it may send to each probed
+    /// server. Forgets the flow to a server that does not respond and that the node no longer
+    /// knows.
     fn probe(&mut self, now: Time, node: &mut Node) {
         self.flows.retain(|id, Flow { window, shard, scheduler, .. }| {
             let is_retry = window.retry_at().is_some_and(|at| at <= now);

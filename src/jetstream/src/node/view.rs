@@ -1,4 +1,8 @@
 //! Raft groups in the forms that nats-server's clients and tools expect.
+//!
+//! This module builds the `cluster` block of stream and consumer infos, and the groups in `/jsz`
+//! and `/raftz`. An `Assignment` says which servers should have a stream's replicas, according to
+//! the catalog of streams. A `Status` is what the local Raft replica knows of them at the moment.
 
 use std::time::Duration;
 
@@ -20,6 +24,7 @@ const OFFLINE_AFTER: Duration = Duration::from_secs(3);
 #[derive(Serialize)]
 pub(super) struct PeerInfo<'a> {
     pub(super) name: &'a str,
+    /// The replica keeps up with its leader.
     pub(super) current: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub(super) offline: bool,
@@ -136,6 +141,8 @@ pub(super) fn cluster_info(group: GroupId, since: Option<Time>, ctx: &Context) -
     info
 }
 
+/// The `desired` block of a stream that is being moved or scaled: the replicas that it will have in
+/// the end and, if a user has requested the change, its former replica count.
 fn desired(assignment: &Assignment, ctx: &Context) -> Value {
     let peers = assignment.target().map(|replica| name_of(replica.member.node, ctx));
     let peers: Vec<_> = peers.map(|name| json!({ "name": name, "peer": peer_id(name) })).collect();

@@ -143,6 +143,8 @@ impl Batches {
         core.scratch = text;
     }
 
+    /// Adds a message to its batch, and stores the batch if the message commits it. `Ok(None)`
+    /// means that the batch stays open.
     fn stage_one(
         &mut self,
         core: &mut Core,

@@ -156,8 +156,9 @@ impl<'a> LoadedMessage<'a> {
 /// A parked request is charged at least this many bytes, which also limits the disk reads in
 /// flight.
 const REQUEST_BYTES_MIN: usize = 4096;
-/// Copying this many bytes of a body is charged as one subject visit. The router's own charge is
-/// not enough, since it covers only bytes that reach a subscriber.
+/// Copying this many bytes of a body is charged as one subject visit, the unit in which a shard
+/// meters its work. The router's own charge is not enough, since it covers only bytes that reach a
+/// subscriber.
 pub(super) const COPIED_BYTES_PER_VISIT: usize = 512;
 
 impl MessageLog {
@@ -234,7 +235,7 @@ pub(crate) struct BatchedGet {
     pub(crate) seqs: VecDeque<u64>,
     /// The rest of its response is held until this change id has committed.
     pub(crate) change_id: ChangeId,
-    /// Some of its response may still be in the stream's outbox.
+    /// Some of its response has been held for a commit, and may not have been sent yet.
     pub(crate) has_held: bool,
     pub(crate) no_headers: bool,
     pub(crate) batch: Batch,

@@ -245,8 +245,10 @@ impl MessageLog {
         consumers: &mut Consumers,
         reached: Gate,
     ) {
-        // Do not recheck stale messages during a leadership transfer. The transfer would not wait
-        // for a read barrier that is requested after the last commit.
+        // A delivery that was held for long is stale: another leader may have been elected
+        // meanwhile, so a new read barrier rechecks it. Do not recheck stale messages during a
+        // leadership transfer. The transfer would not wait for a read barrier that is requested
+        // after the last commit.
         let doubts_stale = self.commits.is_replicated && !self.commits.is_draining;
         let has_failed = self.has_failed(core) && !self.commits.is_replicated;
         let deliveries = &mut self.commits.deliveries;

@@ -2,6 +2,10 @@
 //!
 //! A [`Consumer`](crate::consumer::Consumer) only reads the [log](super::log), and returns what the
 //! rest of the stream has to do: release acknowledged messages, or run a scan.
+//!
+//! To *release* a message is to remove it from an interest stream or work queue, unless another
+//! consumer still needs it; the `reaper` does that. The `runner` runs scans that may take several
+//! turns of the event loop. A consumer is named by its *slot*, its index in the stream's table.
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_routing::router::Delivered;
@@ -60,7 +64,8 @@ impl Stream {
         consumer.close(core, bus, self.log.stream_ref());
     }
 
-    /// Gives a stream that has restarted empty the consumers of its [`Definition`].
+    /// Gives a stream that has restarted empty the consumers of its [`Definition`]. `lines` is
+    /// their backup from the cluster's catalog of streams, one consumer per line.
     pub(crate) fn recreate_consumers(&mut self, core: &mut Core, lines: &str) {
         for line in lines.lines() {
             if let Some(slot) = self.consumers.recreate(core, &self.log, line) {
@@ -70,8 +75,11 @@ impl Stream {
     }
 
     /// After an operator has restored an abandoned replica, adds the consumers that were created
-    /// while it was abandoned. This happens once per restore. The catalog may still list a consumer
-    /// that has been deleted since, and doing it at every start would bring that consumer back.
+    /// while it was abandoned.
+    ///
+    /// A replica is *abandoned* when its stream continues without it, and its data stays on disk.
+    /// The consumers are added once per restore. The catalog may still list a consumer that has
+    /// been deleted since, and doing it at every start would bring that consumer back.
     pub(crate) fn add_interim_consumers(&mut self, core: &mut Core, definition: &Definition) {
         let Some(epoch) = definition.restored_epoch.map(u64::to_le_bytes) else { return };
         let key = Key::RestoredEpoch.encode();
@@ -171,7 +179,8 @@ impl Stream {
         }
     }
 
-    /// Handles the reply to a dead letter, whose PubAck acknowledges the original.
+    /// Handles the reply to a dead letter: the copy of a failed message that a consumer has
+    /// published to another stream. The PubAck of the copy acknowledges the original.
     pub(crate) fn on_dead_letter_reply(&mut self, core: &mut Core, message: &Delivered) {
         if let Some(seq) = self.consumers.on_dead_letter_reply(core, &self.log, message) {
             self.reaper().release(core, &[seq]);

@@ -4,6 +4,9 @@
 //! and the storage ledger. `Contents` borrows them all, and updates them with each change. A
 //! removal that bypassed it would, for example, leave the message pending in a consumer and its
 //! bytes charged to the account.
+//!
+//! The messages are stored in a *partition*, which also has a key-value *table* for state such as
+//! TTLs. The *ledger* counts each account's stored bytes against its limits.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -24,7 +27,8 @@ use crate::core::Core;
 use crate::limits::Admission;
 use crate::time::span;
 
-/// The cost of removing a message from the partition, in subject visits.
+/// The cost of removing a message from the partition, in subject visits: the unit in which a shard
+/// meters its work.
 const REMOVAL_VISITS: usize = 12;
 /// Keys that one step of [`Contents::load_step`] visits.
 const KEYS_PER_STEP: usize = 16;
@@ -58,7 +62,8 @@ impl Contents<'_> {
     }
 
     /// Appends a message, notifies the consumers and charges the account. Returns the message's
-    /// sequence. The message has not committed yet.
+    /// sequence. The message has not committed yet. `admission` is the proof that the message fits
+    /// the storage limits.
     pub(crate) fn put(
         &mut self,
         core: &mut Core,

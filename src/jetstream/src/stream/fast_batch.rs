@@ -229,6 +229,8 @@ impl FastBatches {
         let share = self.share();
         let Some(batch) = self.open.get_mut(part.id) else { return false };
         let is_ping = part.operation == Operation::Ping;
+        // A message carries the next batch sequence, but a ping repeats the last sequence that the
+        // publisher has sent. After 5, message 7 and a ping with 6 both reveal that 6 was lost.
         let expected = batch.last + 1;
         let is_missing = if is_ping { part.seq >= expected } else { part.seq != expected };
         if is_missing {

@@ -1,4 +1,7 @@
 //! Validation of the stream features that require a higher API level.
+//!
+//! Each NATS release that adds JetStream features raises the *API level*. A stream records the
+//! level that it needs in its metadata, so that an older server can tell that it cannot serve it.
 
 use super::config::{Discard, PersistMode, Retention, Storage, StreamConfig};
 use crate::error::ApiError;
@@ -36,6 +39,8 @@ impl StreamConfig {
         Err(ApiError::config(text))
     }
 
+    /// Schedules need roll-ups, because a new schedule replaces the old one on its subject.
+    /// Roll-ups are therefore enabled here, or in `pedantic` mode their absence is an error.
     pub(crate) fn check_schedules(&mut self, pedantic: bool) -> Result<(), ApiError> {
         if !self.allow_msg_schedules {
             return Ok(());

@@ -45,7 +45,8 @@ impl Flow {
         Self { capacity_bytes, burst_bytes: 0, slow_bytes: 0, pause: PAUSE_MIN }
     }
 
-    /// Records a sent message. The batch ends unless another message of the same size would fit.
+    /// Records a sent message. `is_slow` says that the recipient is falling behind. The batch ends
+    /// unless another message of the same size would fit.
     pub(crate) fn on_sent(&mut self, bytes: usize, is_slow: bool) -> Next {
         self.capacity_bytes = self.capacity_bytes.saturating_sub(bytes);
         self.burst_bytes += bytes;

@@ -1,5 +1,9 @@
 //! The part of a stream that all its other parts build on: the definition, the messages and their
 //! commits.
+//!
+//! The messages are stored in a *partition*, which Raft replicates, and which has a key-value
+//! *table* for the stream's other state. The *definition* is the configuration with its version and
+//! creation time. The *ledger* counts each account's stored bytes against its limits.
 
 use std::rc::Rc;
 
@@ -44,13 +48,15 @@ pub(crate) struct MessageLog {
     pub(crate) charged_bytes: u64,
     /// What the ledger counts for the index of a memory stream.
     pub(crate) charged_index_bytes: u64,
+    /// The output that is held until the changes that it reveals have committed.
     pub(crate) commits: Commits,
+    /// The consumers and requests that wait for a disk read or a commit.
     pub(crate) readers: Readers,
     pub(crate) rejections: Rejections,
     /// The last sequence stored from each source.
     pub(crate) source_tracker: SourceTracker,
     /// Whether the stream writes its state to the table. A memory stream on a standalone server
-    /// does not, and neither does a reader.
+    /// does not, and neither does a stream with `is_reader`.
     pub(crate) is_persisted: bool,
     /// The stream serves only direct gets, from a replica that is not the leader.
     pub(crate) is_reader: bool,
@@ -112,7 +118,8 @@ impl MessageLog {
         hash(&Stamp(self.created).to_string())
     }
 
-    /// Whether a publish must wait for a checkpoint to catch up.
+    /// Whether a publish must wait, because the storage engine's checkpoints have fallen behind its
+    /// writes.
     pub(crate) fn is_congested(&self, core: &Core) -> bool {
         matches!(core.health, Health::Congested) && self.messages.is_durable()
     }

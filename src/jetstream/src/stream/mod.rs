@@ -377,6 +377,8 @@ impl Stream {
                     fence,
                     Subscription::Stream(self.log.slot),
                 ));
+                // Not every server is told of the fence group. A plain subscription, which delivers
+                // nothing, makes the other servers send their publishes this way too.
                 if fence.is_some() {
                     self.subscriptions.extend(bus.subscribe(
                         account,

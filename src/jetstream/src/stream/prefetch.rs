@@ -5,6 +5,9 @@
 //! cache miss at that point would block the whole shard. The publish therefore waits in the
 //! stream's backlog until the reads that can be predicted are cached. A read that was not predicted
 //! still succeeds, by blocking.
+//!
+//! These functions read only to fill the cache. `Err(Pending)` means that a disk read has started,
+//! and that the caller must try again when it has completed.
 
 use ringmesh_storage::Pending;
 

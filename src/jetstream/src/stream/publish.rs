@@ -41,6 +41,8 @@ pub(crate) struct Arrival<'a> {
     /// Headers, payload and CR LF.
     pub(crate) body: Box<[u8]>,
     pub(crate) origin: Origin,
+    /// An exception that the server's own MQTT publishes get, such as a reserve beyond the storage
+    /// limits. `None` for ordinary clients.
     pub(crate) privilege: Option<Privilege>,
     /// A trace-only message, which is validated but not stored.
     pub(crate) is_trace_only: bool,

@@ -22,7 +22,8 @@ use crate::core::Core;
 use crate::limits::Demand;
 use crate::time::{span, stored_at};
 
-/// The most that expiry may cost per turn, in subject visits.
+/// The most that expiry may cost per turn, in subject visits: the unit in which a shard meters its
+/// work.
 const EXPIRY_VISITS_MAX: u64 = 32_000;
 /// How long expiry waits for a disk read.
 const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_millis(1);
@@ -158,6 +159,8 @@ impl<'a> Reaper<'a> {
     /// Enforces the limits after a message was stored on `subject`.
     pub(crate) fn enforce(&mut self, core: &mut Core, subject: &[u8]) {
         if let Some(max) = self.contents.log.config.subject_limit() {
+            // Evict the subject's oldest messages until it is within the limit. The last condition
+            // saves another lookup once the eviction has been enough.
             while let Some(state) = self.contents.log.messages.of_subject(subject)
                 && state.count > max
                 && self.contents.evict_oldest(core, subject, state.first)

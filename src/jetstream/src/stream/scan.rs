@@ -2,6 +2,9 @@
 //!
 //! A stream can have millions of subjects and messages, so a scan runs in steps of bounded cost. It
 //! keeps its position as a subject or a sequence, so messages may be removed between steps.
+//!
+//! A step returns `Pending` if it needs data that is not cached. The caller repeats the step when
+//! the disk read has completed.
 
 use std::ops::ControlFlow;
 

@@ -1,7 +1,8 @@
 //! The subject scans of get requests with wildcards, in bounded steps.
 //!
 //! To find the last message on `orders.*`, for example, the stream may have to visit every matching
-//! subject. A `Selection` does that as a task, and collects the sequences that the get then sends.
+//! subject. A `Selection` does that over several turns of the event loop, and collects the
+//! sequences that the get then sends. A step returns `Pending` if it has to wait for a disk read.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;

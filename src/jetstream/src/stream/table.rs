@@ -1,8 +1,9 @@
 //! The state of a stream besides its messages, in the key-value table of its partition.
 //!
-//! The leader writes every change through to the table, which is replicated and checkpointed with
-//! the messages. A new leader, or the same server after a restart, loads the stream from it. The
-//! keys are listed in `docs/storage.md`.
+//! A *partition* is the storage of one replica: a log of messages, and this table. The leader
+//! writes every change through to the table, which is replicated and checkpointed with the
+//! messages. A new leader, or the same server after a restart, loads the stream from it. The keys
+//! are listed in `docs/storage.md`.
 
 use ringmesh_base::secrets::Secrets;
 use ringmesh_ring::WallTime;
@@ -14,7 +15,7 @@ use super::messages::Messages;
 use crate::codec::{self, InvalidState};
 use crate::time::unix_nanos;
 
-/// What the catalog knows of a stream.
+/// A stream's entry in the *catalog*, the cluster's replicated list of streams.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Definition {
     /// The name of its account.
@@ -31,8 +32,9 @@ pub(crate) struct Definition {
     /// restarts empty. It is stored only in the catalog, which does not interpret it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) consumers: String,
-    /// If an operator has made the stream continue from an abandoned replica, the epoch of its
-    /// group.
+    /// Set if an operator has made the stream continue from an *abandoned* replica, which its Raft
+    /// group had left behind. The value is the group's *epoch*, which increases with each forced
+    /// recovery, and so tells one such restore from the next.
     #[serde(skip)]
     pub(crate) restored_epoch: Option<u64>,
 }

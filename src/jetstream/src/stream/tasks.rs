@@ -54,7 +54,7 @@ pub(crate) struct Tasks {
     deferred_consumers: Vec<u32>,
     /// The result of the last purge.
     pub(crate) purged: u64,
-    /// The result of the last redrive.
+    /// The result of the last redrive, a request that makes a consumer deliver messages again.
     pub(crate) redriven: Redriven,
     /// The result of the last subject listing.
     pub(crate) listing: Listing,
@@ -233,7 +233,8 @@ impl<'a> Runner<'a> {
         count
     }
 
-    /// Enforces the limits once the removals that are queued so far have finished.
+    /// Enforces the limits once the removals that are queued so far have finished. With
+    /// `per_subject`, it also checks every subject against `max_msgs_per_subject`.
     pub(crate) fn enforce_limits(&mut self, core: &mut Core, per_subject: bool) {
         // Drop a queued pass over the limits, in favour of the new pass at the back. The earlier
         // pass would discard messages to make room that a later roll-up frees anyway.
@@ -364,6 +365,7 @@ impl<'a> Runner<'a> {
         );
     }
 
+    /// Runs a task at once if no other task must go first, and queues it unless it has finished.
     fn start(&mut self, core: &mut Core, mut task: Task) {
         // The order of purges does not matter, so a purge may run ahead of queued purges. That lets
         // each roll-up in a batch take effect at once.

@@ -1,4 +1,4 @@
-//! The JetStream event of a message trace.
+//! The JetStream event of a message trace, which a publisher requests with `Nats-Trace-Dest`.
 //!
 //! A traced message first makes a *dry run* through the publish checks, which stores nothing. The
 //! outcome becomes the trace event. Unless the message is trace-only, it is then published for

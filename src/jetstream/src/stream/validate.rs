@@ -24,8 +24,8 @@ use crate::time::{SECOND, nanos, span};
 pub(crate) struct Validator<'a> {
     pub(super) config: &'a StreamConfig,
     pub(super) messages: &'a Messages,
-    /// The result of a wildcard lookup that was done in advance; see
-    /// [`Tasks::condition`](super::tasks::Tasks::condition).
+    /// If the message expects the last sequence of a wildcard subject: that wildcard, and its last
+    /// sequence. The lookup can take long, so it was done in advance.
     pub(super) condition: Option<&'a (Box<[u8]>, u64)>,
 }
 
@@ -58,8 +58,8 @@ fn is_schedule(headers: &PublishHeaders<'_>) -> bool {
 }
 
 impl Validator<'_> {
-    /// Rewrites counters, schedules and TTLs that are too short. `before` overrides the stored
-    /// counter state within an atomic batch.
+    /// Rewrites counters, schedules and TTLs that are too short. `None` if the message is stored as
+    /// it is. `before` overrides the stored counter state within an atomic batch.
     pub(crate) fn rewrite(
         &self,
         headers: &PublishHeaders<'_>,
@@ -127,6 +127,7 @@ impl Validator<'_> {
         Ok(())
     }
 
+    /// Refuses any message if the stream is sealed, and otherwise a message that is too large.
     pub(crate) fn check_shape(&self, header_len: u32, size: usize) -> Result<(), ApiError> {
         if self.config.sealed {
             return Err(SEALED);
@@ -183,9 +184,11 @@ impl Validator<'_> {
         {
             return wrong(last);
         }
+        // Only the stream itself may set `Nats-Stream-Source`, from which its sources resume.
         if headers.source.is_some() { Err(SOURCE_HEADER) } else { Ok(()) }
     }
 
+    /// The sequence of the last message that matches `filter`, or 0 if there is none.
     pub(super) fn last_of(&self, filter: &[u8]) -> u64 {
         match self.condition {
             Some((known, last)) if **known == *filter => *last,
