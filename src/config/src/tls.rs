@@ -96,7 +96,8 @@ impl TlsOptions {
     }
 }
 
-/// Rejects `verify_and_map` in a block without a user, which no server could match.
+/// Rejects `verify_and_map` in a block that configures no user. A peer's certificate must name that
+/// user, so no server could connect.
 pub(super) fn check_mapped_user(
     block: &str,
     tls: Option<&TlsOptions>,
@@ -249,7 +250,8 @@ struct Algorithms {
     curves: Vec<String>,
     insecure: Vec<String>,
     insecure_allowed: bool,
-    /// The key of a list without any supported algorithm.
+    /// The configuration key, such as `cipher_suites`, of the first list that names no supported
+    /// algorithm. Such a list is an error, because an empty result would offer all algorithms.
     none_left: Option<&'static str>,
 }
 
@@ -328,6 +330,7 @@ fn unsupported_algorithm(node: &Node, name: &str) -> ConfigError {
     node.warning(&format!("{name} is not supported and is ignored"))
 }
 
+/// The entries of the list of algorithms under `key`, which must not be empty.
 fn named<'a>(key: &str, node: &'a Node) -> Result<&'a [Node], ConfigError> {
     match &node.value {
         Value::Array(entries) if entries.is_empty() => {

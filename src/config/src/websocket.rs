@@ -1,4 +1,8 @@
 //! The `websocket {}` block.
+//!
+//! The keys are first collected in `WebSocketSettings`. Some checks depend on the rest of the
+//! configuration: `jwt_cookie`, for example, needs an operator. So the settings become
+//! `WebSocketOptions` only once the whole file has been read.
 
 use std::time::Duration;
 
@@ -23,13 +27,13 @@ pub struct WebSocketOptions {
     pub advertise: Option<Advertise>,
     /// `tls`; `None` with `no_tls`.
     pub tls: Option<TlsOptions>,
-    /// `same_origin`.
+    /// `same_origin`: the `Origin` header of a request must match the requested host.
     pub same_origin: bool,
-    /// `allowed_origins`.
+    /// `allowed_origins`; empty allows any origin.
     pub allowed_origins: Vec<Origin>,
-    /// `handshake_timeout`: the timeout for the upgrade request.
+    /// `handshake_timeout`: the timeout for the upgrade request; `None` for the default.
     pub handshake_timeout: Option<Duration>,
-    /// `compression`.
+    /// `compression`: clients may negotiate `permessage-deflate`.
     pub compression: bool,
     /// `user_cookie`, `pass_cookie`, `token_cookie` and `jwt_cookie`.
     pub cookies: CookieNames,
@@ -37,7 +41,7 @@ pub struct WebSocketOptions {
     pub headers: Vec<(String, String)>,
     /// `authorization` and `no_auth_user` overrides.
     pub auth: ListenerAuth,
-    /// `ping_interval`.
+    /// `ping_interval`; with `None`, the top-level interval applies.
     pub ping_interval: Option<Duration>,
 }
 

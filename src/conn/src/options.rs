@@ -60,7 +60,8 @@ pub struct EngineOptions {
     pub ping_max: u32,
     /// The authenticator of the client listener.
     pub auth: Arc<Authenticator>,
-    /// How far permissions reach.
+    /// Whether permissions also apply to the subjects that wildcards, replies and headers lead to
+    /// (`strict_permissions`).
     pub enforcement: Enforcement,
     /// Whether messages may have headers.
     pub headers: bool,

@@ -1,4 +1,6 @@
-//! Timer kinds. Timers are never cancelled, so a handler checks whether its timer still applies.
+//! The kinds of timer that a shard sets for its connections and its periodic work.
+//!
+//! Timers are never cancelled, so a handler checks whether its timer still applies.
 
 /// The purpose of a timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,7 +13,7 @@ pub enum Timer {
     FirstPing,
     /// Write deadline.
     Write,
-    /// End of a lingering close.
+    /// A closing connection stops waiting for the peer's EOF.
     Linger,
     /// End of the pause after a message that was expensive to match.
     Cooldown,
@@ -21,9 +23,10 @@ pub enum Timer {
     RoutePing,
     /// A tick of a route's [`Heartbeat`](crate::route::Heartbeat).
     RouteHeartbeat,
-    /// Retry of deferred requests.
+    /// Retry of JetStream requests that found no responder, because they may have overtaken the
+    /// responder's interest.
     Deferred,
-    /// Sweep of pull requests to other accounts.
+    /// Check for pull requests to other accounts whose requesters have unsubscribed.
     ImportedPulls,
     /// Sweep of service latency measurements.
     ServiceLatency,
@@ -39,7 +42,8 @@ pub enum Timer {
     Throttled,
     /// Connect timeout.
     Dial,
-    /// A heartbeat, an attempt or the end of the window of a resumable session.
+    /// The next deadline of a resumable session, which is a link to another server that survives
+    /// the loss of its TCP connection: it must send a heartbeat, dial again, or give up.
     Resume,
     /// Timeout of a connection that was dialled for a resumable session.
     ResumeAttempt,

@@ -10,6 +10,10 @@
 //! | `pause` | 48 MiB | the queue is full, and may slow its publishers |
 //! | `drop` | 48 MiB | `no_fast_producer_stall` drops messages |
 //! | `max` | 64 MiB | the client is closed |
+//!
+//! A `Link` is the socket and the outbound queue of any connection. It is *multiplexed* if accounts
+//! share it, as they do a route or an outbound gateway. A link to another server is *away* while it
+//! has lost its peer, and only keeps its messages in case the peer returns.
 
 use std::time::Duration;
 

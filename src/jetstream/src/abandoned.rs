@@ -1,8 +1,11 @@
 //! Lists, restores and discards the abandoned replicas of a stopped server, for `ringmesh store`.
 //!
-//! An *abandoned* replica is a copy of a stream that the server keeps on disk but does not serve.
-//! The `replication` crate does the work. This module tells it how to read a stream's definition
-//! from a partition.
+//! A replica is *abandoned* when its stream has continued without it. The server no longer serves
+//! it, but keeps it on disk, because it may be the only copy of acknowledged messages.
+//!
+//! The `replication` crate does the work, but knows nothing of streams. This module tells it how to
+//! rebuild a stream's entry in the *catalog*, the cluster's list of streams, from the *partition*
+//! in which the replica is stored.
 
 pub use ringmesh_replication::Standing;
 pub use ringmesh_replication::offline::{Error, Item, discard};

@@ -4,6 +4,9 @@
 //! the shard implements. Each message that JetStream receives carries the numeric id of the
 //! subscription that matched, and `Subscription` turns that id into its meaning: an API request, an
 //! acknowledgement, a publish to the stream in slot 3, and so on.
+//!
+//! A link to another server is *away* while a network fault has cut it off, and it keeps its
+//! subscriptions and messages only in case the peer returns.
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, SubscriptionId};

@@ -1,4 +1,6 @@
-//! The encoding of the state that a stream keeps in its [table](crate::stream::table).
+//! The encoding of the state that a stream keeps in its [table](crate::stream::table), the
+//! replicated key-value map beside its messages. The table has the stream's definition and its
+//! consumers, for example.
 //!
 //! Values are encoded with `postcard`, which writes neither names nor types. The order of the
 //! fields and variants of every type that passes through here is therefore part of the store's

@@ -108,18 +108,21 @@ pub(crate) struct Core {
     pub(crate) body: Vec<u8>,
     /// The state of the shard's disk.
     pub(crate) health: Health,
+    /// Limits what is written while that disk is full.
     pub(crate) margin: Margin,
+    /// Logs when messages are refused for lack of room.
     pub(crate) shortages: Shortages,
     /// The largest message that fits on that disk, in bytes.
     pub(crate) message_bytes_max: u64,
     /// Some output waits for changes that are proposed only at the end of a turn, so the event loop
     /// must not sleep yet.
     pub(crate) needs_turn: bool,
-    /// The number of the next read barrier.
+    /// The number of the next read barrier, a request that a quorum confirm a stream's leader.
     pub(crate) read_barrier: u64,
-    /// Parked readers that can resume, and are waiting for their share of a turn.
+    /// Consumers, gets and snapshots whose disk read or commit has completed, and which wait for
+    /// their share of a turn.
     pub(crate) ready_readers: VecDeque<Waiting>,
-    /// Batched gets between two bursts.
+    /// Batched direct gets that have paused between two bursts of responses.
     pub(crate) paused_gets: Slab<Waiting>,
     /// Requests to the replication layer.
     pub(crate) events: Vec<Event>,
@@ -147,7 +150,8 @@ pub(crate) const MESSAGE_VISITS: usize = 4;
 pub(crate) enum Event {
     /// Responses wait for a quorum to confirm the leader (ReadIndex).
     ReadBarrier { group: GroupId, number: u64 },
-    /// The stream's durable consumers may differ from their backup in the catalog.
+    /// The stream's durable consumers may differ from their backup in the catalog, the cluster's
+    /// replicated list of streams.
     ConsumersChanged(GroupId),
     /// The stream was restored from a backup.
     Restored(GroupId),
@@ -270,9 +274,10 @@ impl Core {
         what: &impl serde::Serialize,
     ) {
         let subject = format!("$JS.EVENT.{subject}");
-        // While the account is unconfirmed, requests and streams of a different account with the
-        // same name can reach this server. Their advisories must not go to this account's
-        // subscribers.
+        // On a leaf node that has joined its hub's JetStream, an account is unconfirmed until the
+        // hub has agreed that its name means the same account on both. Until then, requests and
+        // streams of a different account with the same name can reach this server. Their advisories
+        // must not go to this account's subscribers.
         if !bus.has_interest(account, subject.as_bytes(), None)
             || self.accounts.is_unconfirmed(account)
         {

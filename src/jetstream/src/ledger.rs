@@ -6,7 +6,8 @@
 //!
 //! The servers of a cluster report their usage to each other twice a second, and the reports may
 //! leave a stream out for 3 seconds after its leader has changed. That is too coarse to enforce a
-//! limit, so in a cluster a shard also needs an [allowance](super::allowance) for what it adds.
+//! limit, so in a cluster a shard also needs an [allowance](super::allowance) for what it adds: a
+//! number of bytes that it may store before it must ask the other shards again.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,7 +32,8 @@ pub(crate) const REPLICAS_MAX: usize = 5;
 /// the report each happen every 500 ms.
 const INHERITANCE_PERIOD: Duration = Duration::from_millis(1500);
 
-/// The bytes of one replica of each stream, summed by replica count and storage type.
+/// The bytes of one replica of each stream, summed by replica count and storage type. Two file
+/// streams of 10 MB with three replicas each give `table[3][Storage::File as usize]` = 20 MB.
 pub(crate) type Table<T = u64> = [[T; 2]; REPLICAS_MAX + 1];
 
 /// One shard's view of the stored bytes, for the server and for each account.
@@ -49,7 +51,8 @@ pub(crate) struct Ledger {
     accounts: Vec<AccountUsage>,
     /// Accounts with unpublished changes.
     dirty: Vec<AccountId>,
-    /// Oldest first.
+    /// The streams that this shard has just taken over, and that their former leaders may still
+    /// report. Oldest first.
     inheritances: VecDeque<Inheritance>,
     pub(crate) allowances: StorageAllowances,
     /// The server's limits of each consumer.
@@ -113,6 +116,7 @@ pub(crate) fn replicas(stream: &StreamConfig) -> usize {
 }
 
 impl Share {
+    /// The shared `sum`, corrected by this shard's changes that are not published yet.
     fn total(self, sum: &AtomicU64) -> u64 {
         sum.load(Ordering::Relaxed) - self.published + self.bytes
     }

@@ -3,6 +3,10 @@
 //! [`Contents::put`](super::stream::contents::Contents::put) requires an [`Admission`], which only
 //! this module can issue, so every way into a stream is checked. Lowering a limit deletes nothing;
 //! it applies to later allocations.
+//!
+//! A message must fit the server's `max_memory` or `max_storage`, and its account's limit. The
+//! *ledger* counts the bytes in use for both. *Quotas* are fixed per-account bounds on other
+//! memory, such as the message ids that are kept to detect duplicates.
 
 use ringmesh_auth::account::StorageLimits;
 use ringmesh_auth::permissions::{Principal, Privilege};
@@ -32,9 +36,10 @@ const RESERVED_STREAM_BYTES_MAX: u64 = 4 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ceiling {
     Limit,
-    /// Somewhat above the limit, for writes that have [`Privilege::StorageReserve`]. A tenant
-    /// decides which streams capture those writes, so the reserve is bounded in total as well as
-    /// per stream.
+    /// Somewhat above the limit, for writes that have [`Privilege::StorageReserve`]. An MQTT
+    /// session, for example, must store its state before it can acknowledge anything, so a full
+    /// store could otherwise never drain. A tenant decides which streams capture those writes, so
+    /// the reserve is bounded in total as well as per stream.
     Reserve,
 }
 
@@ -123,7 +128,8 @@ impl MessageLog {
             && core.options.max_footprint.is_some_and(|max| core.ledger.footprint() + bytes > max)
     }
 
-    /// What has no room for a demand, apart from the stream's own limits.
+    /// Which resource has no room for a demand: the server's store, the account or a disk. `None`
+    /// if all have room. The stream's own limits are not considered.
     pub(crate) fn shortage(&self, core: &Core, demand: Demand) -> Option<Shortage> {
         if self.exceeds_server_limit(core, Ceiling::Limit, demand.bytes) {
             return Some(match self.config.storage {
@@ -219,8 +225,8 @@ impl Consumers {
                 return Err(CONSUMERS_MAX);
             }
         }
-        // The length of a start list is known only after a scan, so check just that some quota is
-        // left. The last consumer may overshoot.
+        // Such a consumer keeps a list of each subject's last sequence. Its length is known only
+        // after a scan, so check just that some quota is left. The last consumer may overshoot.
         if config.deliver_policy == DeliverPolicy::LastPerSubject
             && !core.quotas.allows(log.account, Resource::StartListBytes, 1)
         {
@@ -261,7 +267,8 @@ impl Consumers {
     }
 }
 
-/// Admits the creation, update or deletion of a consumer on a disk that may be full.
+/// Admits the creation, update or deletion of a consumer on a disk that may be full. `old` is
+/// `None` for a creation, and `new` for a deletion.
 pub(crate) fn resize_consumer(
     core: &Core,
     log: &MessageLog,

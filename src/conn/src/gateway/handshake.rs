@@ -37,7 +37,8 @@ pub struct Handshake {
     phase: Phase,
     cluster: String,
     server_id: String,
-    /// What the CONNECT of an outbound connection asks of resumable sessions.
+    /// The request for a resumable session, to be sent in the CONNECT of an outbound connection;
+    /// `None` for an ordinary connection.
     request: Option<Request>,
 }
 
@@ -137,8 +138,8 @@ impl Handshake {
         }
     }
 
-    /// Asks for a resumable session in the CONNECT that is still to be sent. The shard handles the
-    /// response.
+    /// Asks for a resumable session in the CONNECT that is still to be sent. Such a session
+    /// continues on a new TCP connection after a fault. The shard handles the response.
     pub const fn request_session(&mut self) {
         self.request = Some(Request::New);
     }

@@ -26,7 +26,9 @@ const PONGS_MAX: u32 = 64;
 /// The prefix of gateway replies, which are routed without advertised interest.
 const REPLY_PREFIX: &[u8] = b"_GR_.";
 
-/// Whether interest in a subject can cross any gateway.
+/// Whether interest in a subject can cross any gateway. Gateway replies, the subjects that detect
+/// leaf node loops, and fence groups cannot. A fence group is a queue group through which a
+/// stream's leader ignores publishes that were routed before its election.
 fn is_advertised(key: &InterestKey<'_>) -> bool {
     !key.subject.starts_with(REPLY_PREFIX)
         && !key.subject.starts_with(LOOP_PREFIX)

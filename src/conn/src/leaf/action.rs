@@ -4,6 +4,10 @@
 //! carries them out. A *hub* is a server to which this server connects as a leaf node. A leaf
 //! node's *origin cluster* is the cluster that it belongs to; messages and interest never return
 //! there.
+//!
+//! A leaf node *extends* its hub's JetStream if it joins the hub's JetStream cluster, instead of
+//! running a JetStream of its own. Subjects that normally stay on their side then cross the
+//! connection.
 
 use ringmesh_auth::Identity;
 use ringmesh_base::close::CloseReason;

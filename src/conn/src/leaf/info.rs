@@ -1,4 +1,9 @@
 //! The INFO that is sent to inbound leaf nodes.
+//!
+//! A leaf node gets one INFO before its CONNECT, and a second, the *binding*, once it has
+//! authenticated. The binding tells it the account to which the connection is bound, and its
+//! permissions there. Each function pushes an `Action`, which the shard carries out. Nothing is
+//! sent if the server has no leaf node listener.
 
 use ringmesh_auth::permissions::Lists;
 use ringmesh_proto::leaf_handshake::{ExtensionVerdict, LeafInfo};
@@ -28,6 +33,10 @@ pub fn send_updated_info(session: &Session, view: &View<'_>, out: &mut Vec<Actio
 }
 
 /// Sends the INFO that completes the handshake, with the leaf node's account and permissions.
+///
+/// `verdict` answers the leaf node's request to join this server's JetStream cluster, and is `None`
+/// if it has made no such request. The INFO also confirms the Ringmesh protocol extensions that the
+/// leaf node has offered in its CONNECT.
 pub(super) fn send_binding(
     verdict: Option<ExtensionVerdict>,
     session: &Session,

@@ -86,9 +86,10 @@ impl<'a> Recipient<'a> {
 
     /// Whether the peer may learn of this interest.
     ///
-    /// The fence groups of streams guard against delayed copies of a message, and only a hub needs
-    /// to know them. A hub sends a copy to each member of this cluster, whereas a leaf node sends
-    /// only one copy.
+    /// A *fence group* is a queue group with a random name, in which a stream's leader subscribes
+    /// after its election. A delayed copy of a message does not name that group, so a new leader
+    /// does not store the message a second time. Only a hub needs to know these groups: it sends a
+    /// copy to each member of this cluster, whereas a leaf node sends only one copy.
     fn may_see(&self, key: &InterestKey<'_>) -> bool {
         key.account == self.account
             && (!key.is_fence() || (self.is_hub && self.leaf.connect.ringmesh_fences))

@@ -9,6 +9,11 @@
 //!
 //! The last INFO carries this server's permissions at the hub. We enforce them here too, because
 //! the hub closes the connection on a violation.
+//!
+//! The control plane, a separate thread, decides when to dial which URL, and learns the outcome
+//! from `HubEvent`s. With a Ringmesh hub, the CONNECT may ask for a *resumable session*, which
+//! continues on a new TCP connection after a fault. If the fault lasts, the link is *away*: it
+//! keeps its messages in case the hub returns, but another connection may take its place.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -122,8 +127,9 @@ pub struct Outbound {
     has_tls: bool,
     /// The `Sec-WebSocket-Key` of the upgrade request.
     key: Key,
+    /// Set by errors that a prompt retry would repeat; with `None`, the configured delay applies.
     reconnect_delay: Option<Duration>,
-    /// What CONNECT asks of resumable sessions.
+    /// Whether CONNECT asks for a new resumable session or resumes one; `None` if it does neither.
     request: Option<Request>,
     /// The hub's server id; empty until the handshake is complete.
     hub_id: String,
@@ -483,7 +489,8 @@ impl Outbound {
         if connections.is_dialled_by(&info.cluster, view.cluster_name) {
             return Err(self.on_loop(view, out));
         }
-        // A connection that is away must not make this one stand by.
+        // Close an earlier connection to this hub that is away. It carries no messages, so the
+        // check below must not reject the new connection as its duplicate.
         out.extend(connections.take_away_outbound(&hub_id).map(Action::Evict));
         if !self.hub.connect.is_hub && connections.has_outbound(&hub_id) {
             // A second connection between the same two accounts would duplicate messages.

@@ -4,6 +4,9 @@
 //! reconnected while its old connection still exists, whether an account has reached its limit of
 //! leaf nodes, and which connection survives if two servers dial each other. So the shards share
 //! this table under a lock. It is used when connections open and close, never for a message.
+//!
+//! A connection is *away* if its socket has failed or fallen silent, and it is kept only in case
+//! its peer resumes it. Such a connection stays registered, but never keeps a new connection out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,4 +1,9 @@
-//! Per-shard leaf node state.
+//! The leaf node connections of one shard (one event loop thread).
+//!
+//! Each connection has a handshake state machine, stored under the connection's slot: `Inbound` if
+//! a leaf node has connected to this server, and `Outbound` if this server has dialled a hub.
+//! `Leafs` passes each event to the right machine. The machines do no I/O: they push `Action`s to
+//! `out`, and the shard carries those out.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -29,7 +34,8 @@ pub struct Leafs {
     outbound: BTreeMap<ConnSlot, Outbound>,
     /// Sends interest to the connections that have completed their handshake.
     pub advertiser: Advertiser,
-    /// The state of this server's JetStream, as of the last turn.
+    /// What decides whether a leaf node can join its hub's JetStream cluster: this server's role in
+    /// that cluster, and the cluster's id. It is as of the last turn of the event loop.
     pub extension_status: ExtensionStatus,
 }
 
@@ -118,7 +124,8 @@ impl Leafs {
         connections.find(|(_, outbound)| outbound.index() == index).map(|(slot, _)| *slot)
     }
 
-    /// The subjects that are advertised without subscribers.
+    /// The subjects that are advertised without subscribers, such as imported services and the
+    /// sources of mappings.
     pub fn imports(&self) -> &[(AccountId, FilterBuf)] {
         self.advertiser.implicit().unwrap_or_default()
     }
@@ -138,7 +145,7 @@ impl Leafs {
         self.len() == 0
     }
 
-    /// Whether no interest sync is in progress.
+    /// Whether every connection has been sent the interest that existed when it joined.
     pub fn is_idle(&self) -> bool {
         self.advertiser.next_sync().is_none()
     }

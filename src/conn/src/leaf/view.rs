@@ -29,7 +29,10 @@ pub struct View<'a> {
     pub(super) jetstream: JetStreamMode,
     /// The JetStream domain; empty for none.
     pub(super) domain: &'a str,
+    /// This server's JetStream cluster and its role there, for a leaf node that asks to join its
+    /// hub's JetStream.
     pub(super) extension_status: ExtensionStatus,
+    /// `None` if this server accepts no leaf nodes.
     pub(super) listener: Option<Listener<'a>>,
     /// The account of the session, which is meaningless until an inbound peer has authenticated.
     pub(super) account: LocalAccount<'a>,
@@ -57,7 +60,8 @@ pub(super) struct Listener<'a> {
 pub(super) struct LocalAccount<'a> {
     pub(super) id: AccountId,
     pub(super) name: &'a str,
-    /// How many leaf nodes the account's limit leaves to this server.
+    /// The account's limit of leaf nodes, minus those connected to other servers; `None` if there
+    /// is no limit.
     pub(super) leafs_max: Option<u32>,
     /// JetStream subjects without a domain prefix cross leaf node connections.
     pub(super) shares_jetstream_api: bool,
@@ -112,9 +116,11 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The origin cluster of the leaf node on the connection `cid`, which goes by `name`. A leaf node
-    /// without a valid name is an origin of its own. If all such leaf nodes shared an origin, they
-    /// would count as members of one cluster, between which a hub forwards nothing.
+    /// The origin cluster of the leaf node on the connection `cid`, which goes by `name`. The leaf
+    /// node's messages and interest are never sent back to that cluster.
+    ///
+    /// A leaf node without a valid name is an origin of its own. If all such leaf nodes shared an
+    /// origin, they would count as members of one cluster, between which a hub forwards nothing.
     pub(super) fn origin(&self, name: &str, cid: u64) -> SharedName {
         if let Ok(name) = Name::parse(name.as_bytes()) {
             return name.into();

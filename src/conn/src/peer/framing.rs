@@ -1,4 +1,8 @@
-//! Message framing of the server-to-server protocols.
+//! Parses what other servers send: routes, gateways and leaf nodes.
+//!
+//! The three protocols have nearly the same control lines, and a `Dialect` selects the parser for
+//! one connection. Once the body of a message has arrived too, the line and the body form a
+//! `Frame`, which converts to the `Message` that all kinds of connection publish.
 
 use std::sync::Arc;
 
@@ -16,7 +20,8 @@ pub enum Dialect {
     Route {
         /// Whether control lines include the account.
         names_accounts: bool,
-        /// Whether `LS-` names an origin cluster.
+        /// Whether `LS-` names the cluster of the leaf nodes that have unsubscribed. nats-server up
+        /// to 2.10.22 omits that name.
         keeps_origins: bool,
     },
     /// A leaf node connection, which is bound to one account.

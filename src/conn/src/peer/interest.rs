@@ -30,7 +30,8 @@ pub struct InterestTables {
     /// All local and remote interest. What leaf nodes and gateways are sent is derived from this
     /// table, which is maintained only once either has been configured.
     pub total: LocalInterest,
-    /// A configuration before a reload needed `total`, so the table is still maintained.
+    /// An earlier configuration had leaf nodes or gateways, so `total` is maintained even if a
+    /// reload has removed them.
     pub retains_total: bool,
     /// The ids of internal subscriptions whose interest is not propagated.
     pub unannounced: BTreeSet<InternalId>,
@@ -113,14 +114,15 @@ pub fn accounts_to_reserve(
     names
 }
 
-/// The origin of an interest change.
+/// Whose subscriptions have changed. A number is the id of an *origin cluster*, the cluster that a
+/// leaf node belongs to.
 #[derive(Clone, Copy)]
 pub enum InterestSource {
     /// Local clients and internal subscribers.
     Clients,
     /// Directly connected leaf nodes or hubs of this origin cluster.
     Leafs(u32),
-    /// Route peers, or their leaf nodes of this origin cluster.
+    /// The clients of route peers (`None`), or the peers' leaf nodes of this origin cluster.
     Routes(Option<u32>),
     /// Other clusters.
     Gateways,

@@ -29,6 +29,11 @@ pub fn name_hash(name: &str) -> String {
 }
 
 /// What the control plane must know to find a replacement for a hub or gateway that is away.
+///
+/// A link between Ringmesh servers has a *session* that can resume on a new TCP connection. If a
+/// fault lasts, the link is *away*: the server treats it as closed, but keeps its messages in case
+/// the peer returns. Meanwhile the control plane, the thread that decides what to dial, tries the
+/// other URLs of the hub or cluster.
 #[derive(Debug)]
 pub enum FailoverEvent {
     /// The link has gone away. Dials to the other URLs must name its `session`.

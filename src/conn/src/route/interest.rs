@@ -12,6 +12,12 @@
 //!
 //! Nothing outlives a route: after a reconnect, both servers send all their interest again.
 //!
+//! Two features constrain the order of a sync. A *fence group* is a queue group with a random name,
+//! in which a stream's leader subscribes so that it gets only publishes that were routed after its
+//! election. These groups are sent first. A *barrier round* is a PING on every route, whose PONGs
+//! tell waiting clients that the whole cluster knows their subscriptions (`sub_barrier: cluster`).
+//! That PING is sent last.
+//!
 //! # Peers that merge origins
 //!
 //! Servers normally advertise the interest of their clients (`RS+`) and of each leaf node cluster

@@ -67,8 +67,9 @@ pub struct RouteOptions {
     pub thresholds: Vec<Duration>,
     /// A client's PONG waits until its subscriptions have reached the whole cluster.
     pub barrier: bool,
-    /// The longest fault that a link to another Ringmesh server outlasts; zero for none. It applies
-    /// to gateways and leaf nodes too.
+    /// How long a link to another Ringmesh server waits for its peer after a network fault, so that
+    /// it can resume without losing messages. Zero turns resumption off. It applies to gateways and
+    /// leaf nodes too.
     pub resume_window: Duration,
     /// The TLS configuration, if TLS is enabled.
     pub tls: Option<Arc<RouteTls>>,

@@ -72,7 +72,8 @@ impl SubjectRule {
     }
 }
 
-/// What a resumable route dials after a fault.
+/// What a route dials after its TCP connection has failed. A route between Ringmesh servers can
+/// resume on a new connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Redial {
     /// This server has dialled the route with this CONNECT, and repeats that at the same address.
@@ -104,9 +105,11 @@ pub struct Registration {
     pub headers: bool,
     /// The peer is a Ringmesh server.
     pub is_ringmesh: bool,
-    /// The peer supports messages that are marked for queue groups only.
+    /// The peer understands the mark that keeps a second copy of a message, sent for a queue group,
+    /// from reaching its plain subscribers again.
     pub supports_queues_only: bool,
-    /// The peer supports the fence groups of streams.
+    /// The peer supports fence groups: the queue groups through which a stream's leader ignores
+    /// publishes that were routed before its election.
     pub supports_fences: bool,
     /// The peer keeps the interest of its clients and of each leaf node cluster apart.
     pub keeps_origins: bool,
@@ -153,7 +156,8 @@ impl Registration {
 pub struct PingSent {
     /// When the PING was sent.
     pub at: Time,
-    /// The barrier round that waits for the PONG; `None` for a keepalive.
+    /// With `sub_barrier: cluster`, the group of clients (a *round*) that waits for the PONG as
+    /// proof that the peer knows their subscriptions. `None` for any other PING.
     pub round: Option<Token>,
     /// The PING is a heartbeat, or was sent for monitoring or for a fence group. It does not count
     /// towards `ping_max`.
@@ -187,7 +191,8 @@ pub struct Route {
     /// The PONGs that we owe the peer, oldest first, each with the shards that have yet to process
     /// the peer's earlier operations. All of them also wait for the end of an interest sync.
     pub pongs: VecDeque<ShardSet>,
-    /// PONGs queued since the control queue was last empty.
+    /// PONGs queued since the outbound queue of protocol lines was last empty. A peer that keeps
+    /// sending PINGs without reading the PONGs is closed as a slow consumer.
     pub pongs_unread: u32,
     /// The last round trip measured.
     pub rtt: Duration,

@@ -1,4 +1,11 @@
 //! Requests addressed to one consumer: pull (`MSG.NEXT`) and `RESET`.
+//!
+//! An accepted pull request joins the consumer's queue. A rejected request normally gets a status
+//! message such as `409 Exceeded MaxWaiting`, not a JSON error. A reset moves the consumer to a
+//! given sequence or back to its ack floor, and responds with the consumer's info.
+//!
+//! `core.charge` counts work towards the budget of the current event loop turn, and a pull's
+//! `permit` counts its memory towards the account's quota.
 
 use ringmesh_base::api::JsOp;
 use ringmesh_base::duration::show_signed;
@@ -217,6 +224,8 @@ impl Consumer {
         if self.pulls.waiting.len() >= max { Err(PullError::MaxWaiting) } else { Ok(()) }
     }
 
+    /// Checks the priority group fields of a request against the consumer's policy. A request from
+    /// the client to which its group is pinned also renews the pin.
     fn check_group(&mut self, core: &Core, request: &PullRequest) -> Result<(), PullError> {
         let config = &self.config;
         let bad = |reason: &str| Err(PullError::BadRequest(reason.into()));

@@ -1,4 +1,8 @@
 //! The consumer API: create, update, info, list, pause, unpin and delete.
+//!
+//! These handlers run on the stream's leader. Each gets a *handle*, which gives access only to the
+//! stream or consumer that the request's subject names, and fails on use if that is missing. A
+//! consumer's *slot* is its index in its stream's table of consumers.
 
 use std::borrow::Cow;
 
@@ -233,6 +237,10 @@ impl<'a> ConsumerInfo<'a> {
     }
 }
 
+/// Creates a consumer, or updates the consumer of that name if the request's `action` allows it.
+/// Repeating a request changes nothing.
+///
+/// `is_durable_form` is true for the older subject, `CONSUMER.DURABLE.CREATE`.
 pub(super) fn create(
     mut handle: ConsumerHandle<'_>,
     request: &Request<'_>,
@@ -418,6 +426,11 @@ pub(super) fn redrive(
 
 /// Adapts the configuration that a mirror or source requests to this stream's retention. Other
 /// configurations are left unchanged.
+///
+/// With limits retention, the consumer stays ephemeral. With interest or work queue retention it
+/// becomes durable, so that the stream keeps each message until the mirror or source has stored it.
+/// The request fails if it expects another *identity*, a hash that changes when this stream is
+/// recreated.
 fn prepare_sourcing(
     stream: &Stream,
     core: &mut Core,

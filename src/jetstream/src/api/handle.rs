@@ -7,6 +7,10 @@
 //!
 //! A handler gets its handle even if the stream or consumer is missing, and fails only when it uses
 //! the handle. That is because nats-server reports an invalid request body before a missing stream.
+//!
+//! A handle also lends out `Core`, the clocks, timers and quotas that all streams of the shard
+//! share. Work that may outlast one turn of the event loop, such as a purge, runs as a *task* of
+//! the stream, and the response waits for it.
 
 use std::ops::Range;
 
@@ -80,7 +84,8 @@ impl StreamHandle<'_> {
         Ok((stream.ok_or(STREAM_NOT_FOUND)?, self.core))
     }
 
-    /// The stream, even if it is incomplete because the catalog has created it for a restore.
+    /// The stream, even if it is incomplete because it was created for a restore that has not
+    /// finished.
     pub(crate) fn for_restore(&mut self) -> Result<(&mut Stream, &mut Core, &mut Jobs), ApiError> {
         Ok((self.stream.as_deref_mut().ok_or(UNAVAILABLE)?, self.core, self.jobs))
     }

@@ -1,13 +1,16 @@
 //! The message API: `STREAM.MSG.GET`, `STREAM.MSG.DELETE` and direct get.
 //!
+//! A follower can serve direct gets too. Its `Stream` is then a *reader* (`is_reader`).
+//!
 //! A get has up to three stages. If it has wildcards, `Stream::plan` may start a subject scan that
-//! selects the sequences. Then the bodies are read, which can park the request until the disk has
-//! them. Finally the responses are sent. A batched direct get keeps its place across waits, in a
-//! `BatchedGet`; other gets simply start again.
+//! selects the sequences. Then the bodies are read, which can *park* the request: set it aside
+//! until the disk read completes. Finally the responses are sent. A batched direct get keeps its
+//! place across waits, in a `BatchedGet`; other gets simply start again.
 //!
 //! The response to a direct get leaves at once if it reveals only committed changes, and is
 //! otherwise held until the commit. Removals count too: "not found" for a key that was just deleted
-//! must wait, because a crash could bring the key back.
+//! must wait, because a crash could bring the key back. A `Visible` is the proof that a response
+//! may leave at once, so `None` in its place means that the response must be held.
 
 use std::collections::VecDeque;
 
@@ -90,7 +93,8 @@ pub(super) struct DeleteRequest {
     no_erase: bool,
 }
 
-/// Whether the body of a `STREAM.MSG.DELETE` request calls for an erasure.
+/// Whether the body of a `STREAM.MSG.DELETE` request asks to overwrite the message on disk, as it
+/// does unless it sets `no_erase`.
 pub(crate) fn is_erasure(body: &[u8]) -> bool {
     json::read_lenient::<DeleteRequest>(body).is_ok_and(|params| !params.no_erase)
 }
@@ -201,6 +205,9 @@ impl Stream {
         })
     }
 
+    /// The message that a request for a single message selects. `selected` is the result of the
+    /// subject scan, if the request needed one. The error means that a disk read must complete
+    /// first.
     fn find(
         &self,
         params: &GetRequest,
@@ -539,6 +546,7 @@ fn may_need_scan(body: &[u8]) -> bool {
         || memchr::memmem::find(body, b"batch").is_some()
 }
 
+/// The most messages and the most bytes of a batch.
 fn limits(params: &GetRequest) -> (usize, usize) {
     let positive = |number: i64| usize::try_from(number).ok().filter(|number| *number > 0);
     let max = positive(params.batch).unwrap_or(RESULTS_MAX).min(BATCH_MAX);

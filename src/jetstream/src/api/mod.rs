@@ -5,8 +5,12 @@
 //! names, and returns JSON or an error. This module adds the `type` field, sends the response and
 //! publishes the audit advisory.
 //!
-//! A handler may start a task that outlasts the turn, such as a large purge. The request is then
-//! *suspended*, and a `Completion` says which response to build when the task has finished.
+//! The *node* is the layer above, which routes each request to its stream's leader. It decides some
+//! requests itself, such as the deletion of a stream, and uses this module only to respond.
+//!
+//! A handler may start a task that outlasts one turn of the event loop, such as a large purge. The
+//! request is then *suspended*, and a `Completion` says which response to build when the task has
+//! finished.
 
 pub(super) mod consumer_requests;
 pub(super) mod consumers;
@@ -36,7 +40,8 @@ use super::stream::headers::has_level;
 use super::stream::select::Selected;
 use super::streams::Streams;
 
-/// JSON that costs as much to parse and validate, or to build, as one subject visit.
+/// The bytes of JSON that count as one unit of a turn's work budget when they are parsed or built.
+/// The unit is the *subject visit*, the cost of looking at one subject in an index.
 const JSON_BYTES_PER_VISIT: usize = 2;
 /// The longest `Nats-Request-Info` that advisories repeat. A snapshot or a restore retains it.
 const DISCLOSED_BYTES_MAX: usize = 16 << 10;
@@ -238,7 +243,7 @@ pub(crate) fn identity_block(identity: &str) -> Vec<u8> {
 }
 
 impl Streams {
-    /// Dispatches an API request. Like nats-server, it ignores subjects that are not in the table.
+    /// Dispatches an API request. Like nats-server, it ignores subjects that name no API operation.
     pub(crate) fn on_request(&mut self, message: &Delivered, bus: &mut GatedBus<'_>) {
         let Some((op, mut request)) = Request::parse(message) else { return };
         self.core.charge(request.body.len() / JSON_BYTES_PER_VISIT);

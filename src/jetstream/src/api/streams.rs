@@ -1,5 +1,13 @@
-//! The part of the stream API that a stream's leader serves. The catalog decides on creation,
-//! updates and deletion first; see [`node`](crate::node).
+//! The part of the stream API that a stream's leader serves: info, purge, and the stream's entries
+//! in `STREAM.LIST` and `/jsz`.
+//!
+//! The creation, update or deletion of a stream is decided earlier, in the *catalog*, the cluster's
+//! replicated list of streams; see [`node`](crate::node). The leader only confirms a creation or an
+//! update to the client.
+//!
+//! A purge or a listing of subjects may take several turns of the event loop. So `purge` and `info`
+//! only start the work, and `complete_purge` and `complete_info` build the responses when it is
+//! done.
 
 use ringmesh_base::api::JsOp;
 use ringmesh_base::report::JetStreamRequest;
@@ -229,7 +237,8 @@ fn deleted(messages: &Messages) -> Vec<u64> {
     deleted
 }
 
-/// Loads what the response to a request will read.
+/// Starts loading from disk what the response to a request will read, so that the handler does not
+/// block. Returns `Pending` until that data is cached.
 pub(crate) fn prefetch_request(messages: &Messages, message: &Delivered) -> Result<(), Pending> {
     match Request::parse(message) {
         Some((JsOp::MessageDelete, request)) => {

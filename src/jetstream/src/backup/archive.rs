@@ -22,9 +22,9 @@ pub(crate) enum Entry {
     State(StoredState),
     Consumer(Box<StoredConsumer>),
     Message(StoredMessage),
-    /// A tombstone for this sequence.
+    /// A tombstone for this sequence. Only the format of nats-server up to 2.14 has them.
     Removed(u64),
-    /// The stream's name and creation time.
+    /// The stream's name and its creation time in Unix nanoseconds, also only in the older format.
     Created {
         name: String,
         created: u64,
@@ -95,7 +95,9 @@ pub(crate) struct ConsumerState {
     pub(crate) pending: BTreeMap<u64, PendingState>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) redelivered: BTreeMap<u64, u32>,
-    /// With `ringmesh.order_by`: the sequence from which a key is undelivered, and the key.
+    /// With `ringmesh.order_by`, a consumer delivers one message per key at a time, and passes over
+    /// the key's later messages. Each entry is such a *backlog*: the sequence from which a key is
+    /// undelivered, and the key.
     #[serde(rename = "ringmesh_backlogs", skip_serializing_if = "Vec::is_empty")]
     pub(crate) backlogs: Vec<(u64, Vec<u8>)>,
     /// For a consumer with key backlogs, its real state. nats-server would ignore the backlogs and

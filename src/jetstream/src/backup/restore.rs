@@ -1,11 +1,12 @@
 //! Stream restore from a backup that a client uploads in chunks.
 //!
-//! The stream is hidden until the restore completes. It is deleted if the restore fails or the
+//! The stream is created before the upload begins, in the *catalog*, the cluster's replicated list
+//! of streams. It is hidden until the restore completes. It is deleted if the restore fails or the
 //! server restarts.
 //!
 //! A backup is untrusted input: its messages and consumers pass the same limits as new messages and
-//! consumers. Each turn does a bounded amount of work, and unacknowledged chunks are limited in
-//! number and size.
+//! consumers. The restore runs as a background job that does a bounded amount of work in each turn
+//! of the event loop, and unacknowledged chunks are limited in number and size.
 
 use std::time::Duration;
 
@@ -49,6 +50,7 @@ use crate::time::span;
 
 /// A restore in progress.
 pub(crate) struct Restore {
+    /// Counts towards the account's limit of concurrent restores, until it is dropped.
     _permit: Permit,
     /// Charges the memory of the restored consumers' pending deliveries, until the restore ends.
     memory: Permit,
@@ -58,7 +60,8 @@ pub(crate) struct Restore {
     max_payload: usize,
     /// Bytes of the distinct source names in message headers, which outlive their messages.
     source_bytes: usize,
-    /// How many consumers have been reconciled with the messages, after the end of the archive.
+    /// How many consumers have been *reconciled* since the end of the archive: they drop their
+    /// state for messages that the backup lacks, and count their pending messages.
     reconciled: u32,
     account: AccountId,
     /// The stream's slot.
@@ -128,6 +131,8 @@ fn failed(text: impl std::fmt::Display) -> ApiError {
     ApiError::new(500, 10062, format!("restore failed: {text:.ERROR_MAX$}"))
 }
 
+/// Handles `STREAM.RESTORE` for a stream that was just created for it, and responds with the
+/// subject to which the client must send the chunks.
 pub(crate) fn begin(
     mut handle: StreamHandle<'_>,
     request: &Request<'_>,
@@ -246,6 +251,8 @@ impl Streams {
         }
     }
 
+    /// Applies the next part of the upload. The chunks are acknowledged only once all of them have
+    /// been applied, which keeps the client from sending faster than the disk writes.
     pub(crate) fn step_restore(&mut self, slot: u32, bus: &mut GatedBus<'_>) -> Step {
         let Some(restore) = self.jobs.restores.get_mut(slot as usize) else { return Step::Done };
         let stream = &mut self.streams[restore.stream as usize];

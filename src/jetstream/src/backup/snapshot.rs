@@ -5,6 +5,10 @@
 //! removed before it reaches them.
 //!
 //! The client's window bounds the unacknowledged chunks: by default 8 MiB, or 64 chunks of 128 KiB.
+//!
+//! A leader changes its stream before the change has committed, and its responses wait in the
+//! stream's *outbox* until then. The first chunk waits for the response to the request, and for the
+//! commit of the state that was copied. So a backup never has a change that a crash can undo.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -39,6 +43,7 @@ use crate::streams::Streams;
 
 /// A snapshot in progress.
 pub(crate) struct Snapshot {
+    /// Counts towards the account's limit of concurrent snapshots, until it is dropped.
     _permit: Permit,
     /// Charges the memory of `consumers` to the account.
     memory: Permit,
@@ -59,6 +64,7 @@ pub(crate) struct Snapshot {
     /// The prefix of the chunks' reply subjects.
     ack_prefix: String,
     pub(crate) subscription: Option<SubscriptionId>,
+    /// The size of a chunk, in bytes.
     chunk: usize,
     /// The remaining window, in chunks.
     credits: usize,
@@ -67,6 +73,7 @@ pub(crate) struct Snapshot {
     /// The next sequence to read, and the last sequence to include.
     next: u64,
     last: u64,
+    /// The whole archive has been compressed, so only sending remains.
     is_encoded: bool,
     /// With `jsck`: how many ranges of messages the stream had lost to corruption when the snapshot
     /// began. If the number grows, the snapshot fails.
@@ -284,8 +291,9 @@ impl Snapshot {
             return Ok(Step::Blocked(None));
         };
         // Wait for a subscription to exactly this subject. The client's wildcard inbox would match
-        // earlier, before the client is ready for the chunks. A link that goes away in the middle
-        // keeps the chunks, and flow control bounds them.
+        // earlier, before the client is ready for the chunks. If the link to the client's server is
+        // interrupted (*away*) in the middle, carry on: the link keeps the chunks until it resumes,
+        // and the window bounds them.
         let is_away = self.sent > 0 && bus.is_only_away(self.account, &self.deliver);
         if !is_away && !bus.has_literal_interest(self.account, &self.deliver, None) {
             let is_late = self.sent > 0 || core.now >= self.started + INTEREST_TIMEOUT;

@@ -31,7 +31,8 @@ pub(crate) struct Cursor {
     pub(crate) num_pending: u64,
     /// False until `num_pending` has been computed for the first time.
     pub(super) is_counted: bool,
-    /// The message at `next`, which a limit has evicted before it could be delivered.
+    /// A copy of the message at `next`, if a stream limit has removed that message before it could
+    /// be delivered. The consumer can still deliver the copy.
     pub(crate) evicted: Option<Rc<Evicted>>,
     /// An undelivered message was removed since the last delivery.
     pub(super) has_passed_removal: bool,
@@ -51,7 +52,8 @@ impl Cursor {
         }
     }
 
-    /// A permit of the consumer's account, from which to derive permits for other resources.
+    /// A permit, which counts memory towards a quota of the consumer's account until it is dropped.
+    /// Callers derive permits for the account's other quotas from it.
     pub(super) const fn permit(&self) -> &Permit {
         &self.permit
     }

@@ -6,8 +6,12 @@
 //! spent, or when the subscriber falls behind.
 //!
 //! If the next message is not in the cache or has not committed, the consumer *parks*: it registers
-//! with its stream, which wakes it after the disk read or the commit. A delivery may also be
-//! decided now and sent later. [`held`](super::held) explains when.
+//! with its stream, which wakes it after the disk read or the commit.
+//!
+//! A delivery may also be *held*: decided now, but sent only once its record has committed or a
+//! quorum has confirmed the leader. `Needs` says what a delivery waits for, and `Needs::Order`
+//! means only the consumer's earlier messages. The consumer's `window` counts its held messages.
+//! [`held`](super::held) explains why each wait is needed.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -724,8 +728,9 @@ impl Consumer {
         }
         self.check_binding(core, bus, stream.account, stream_slot);
         self.send_heartbeat(core, bus, stream);
-        // A client behind a link that is away has not been disconnected. It would not notice that
-        // its consumer had been deleted, and would receive nothing once the link is back.
+        // A client behind a link that is away (interrupted, and waiting to resume) has not been
+        // disconnected. It would not notice that its consumer had been deleted, and would receive
+        // nothing once the link is back.
         let subject = self.config.deliver_subject.as_bytes();
         if self.push.is_some() && bus.is_only_away(stream.account, subject) {
             self.active_at = core.now;

@@ -54,7 +54,8 @@ pub(super) struct Inboxes {
     is_inherited: bool,
 }
 
-/// The value of [`Key::LargestPull`].
+/// The largest batch and the largest `max_bytes` that an ordered consumer has been asked for. It is
+/// stored under [`Key::LargestPull`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PullSize {
     messages: u64,
@@ -70,7 +71,8 @@ impl Pull {
 }
 
 impl Consumer {
-    /// Prepares a consumer that was loaded from the table.
+    /// Prepares a consumer that a new leader has loaded from the stream's table, the replicated
+    /// key-value map in which the former leader has recorded the inboxes.
     pub(super) fn take_over(&mut self, core: &Core) {
         let Some(persistence) = &self.persistence else { return };
         let value = persistence.table.value(&Key::Inboxes(&self.name).encode()).unwrap_or_default();
@@ -109,7 +111,8 @@ impl Consumer {
         }
     }
 
-    /// Whether requests that would end with `status` end as expired ones instead.
+    /// Whether this is an ordered consumer that must not show `status` to its client. Its pull
+    /// requests then end with 408, as if they had expired.
     pub(super) fn hides(&self, status: &str) -> bool {
         // Only a replicated stream records the size, and only such a stream outlives a shutdown.
         let is_replicated = self.largest_pull.is_some();
@@ -117,7 +120,8 @@ impl Consumer {
             && (status == LEADERSHIP_CHANGE || (status == SERVER_SHUTDOWN && is_replicated))
     }
 
-    /// The status and headers that end requests of which it is unknown how much is left.
+    /// The status and headers that end a pull request whose remaining message and byte counts are
+    /// unknown, for example because it waited at the former leader.
     pub(super) fn status_of_lost_pulls<'a>(&self, status: &'a str) -> (&'a str, String) {
         match self.largest_pull.filter(|_| self.hides(status)) {
             Some(PullSize { messages, bytes }) => (EXPIRED, pending_headers(messages, bytes)),

@@ -1,4 +1,11 @@
 //! The creation, update and deletion of a stream's consumers.
+//!
+//! `add` checks the limits and puts a consumer into its stream's table, and `open` subscribes it so
+//! that it starts to work. `delete` takes it out of the table, and `close` tells its clients. A
+//! consumer is addressed by its *slot*, its index in that table.
+//!
+//! A mirror or source reads this stream through a consumer that is marked `direct` or `sourcing`.
+//! The rules of work queues do not apply to such a consumer.
 
 use ringmesh_auth::permissions::Principal;
 use serde::Serialize;
@@ -31,13 +38,15 @@ struct ConsumerAdvisory<'a> {
 
 /// What the update of a consumer leaves for its stream to do.
 pub(crate) struct Updated {
+    /// The position or the filters have changed, so `num_pending` must be counted again.
     pub(crate) needs_recount: bool,
     /// The previous filters, if they have changed.
     pub(crate) old_filters: Option<Vec<Box<[u8]>>>,
 }
 
 impl Consumers {
-    /// Enforces the work queue rules: explicit acks, deliver all, and disjoint filters.
+    /// Enforces the work queue rules: explicit acks, deliver all, and disjoint filters. In an
+    /// update, `own` is the slot of the consumer itself, whose old filters do not count.
     fn check_work_queue(
         &self,
         log: &MessageLog,

@@ -3,6 +3,10 @@
 //! Metadata is the one part of a configuration that every client passes through unchanged.
 //! nats-server stores such keys and ignores them, so consumer info confirms the active options
 //! under [`CONFIRMATION`].
+//!
+//! - `dead_letter` copies a message that is terminated or reaches `max_deliver` to another stream.
+//! - `order_by` delivers the messages of one subject, or subject prefix, one at a time.
+//! - `redeliver_on_disconnect` shortens the ack wait of a message whose worker has disconnected.
 
 use std::time::Duration;
 

@@ -8,7 +8,8 @@
 //! the value. With 1,000 pending messages, that is one checkpoint per 1,000 changes.
 //!
 //! A memory stream loses its table with its last replica. The definitions of its durable consumers
-//! are therefore also *backed up* in the catalog; see `Consumers::encode`.
+//! are therefore also *backed up* in the catalog, the cluster's replicated list of streams; see
+//! `Consumers::encode`.
 
 use std::time::Duration;
 
@@ -33,7 +34,7 @@ use crate::time::nanos;
 
 /// The fewest changes between two checkpoints.
 const CHANGES_MIN: usize = 256;
-/// Bytes that cost as much to encode as one subject visit.
+/// The encoded bytes that count as one unit (a *subject visit*) of a turn's work budget.
 const BYTES_PER_VISIT: usize = 32;
 /// The backup in the catalog gives up after this many definitions that do not fit.
 const OMITTED_MAX: usize = 8;

@@ -5,6 +5,10 @@
 //! Waiting requests normally take turns, one message each. A priority policy changes which request
 //! is next. Under `pinned_client`, for example, a group is *pinned* to one client, and only
 //! requests with that client's pin id get messages.
+//!
+//! A delivery may be *held* until its record has committed or a quorum has confirmed the leader.
+//! The status that ends a request must not overtake the request's deliveries, so it goes through
+//! the consumer's `Window`, which keeps them in order.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -341,6 +345,9 @@ impl Pulls {
 
     /// Ends the requests that must not wait for a busy key: `no_wait` requests, and requests that
     /// already have some messages. Returns whether any request ended.
+    ///
+    /// With `ringmesh.order_by`, a key (a subject or its prefix) is *busy* while one of its
+    /// messages is unacknowledged, and its later messages are not delivered.
     ///
     /// A client may collect a whole batch before it acknowledges anything. It would keep the keys
     /// of its messages busy, and so block the rest of its own batch until the request expires.

@@ -7,6 +7,9 @@
 //! at 2 MiB. After 1 MiB the consumer sends a flow control request, which the client answers when
 //! it has read that far. Each answer confirms the bytes before the request and doubles the window,
 //! up to 32 MiB.
+//!
+//! `Consumer::window` is unrelated to that window. It sends the consumer's messages in order, some
+//! of which are *held* until a commit or until a quorum has confirmed the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

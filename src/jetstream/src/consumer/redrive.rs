@@ -2,7 +2,9 @@
 //!
 //! The request names stream sequences, or else takes all messages that have reached `max_deliver`.
 //! A message is taken only if the consumer has finished with it, and only while `max_ack_pending`
-//! has room.
+//! has room. A message must also wait while its *dead letter*, its copy in another stream, is
+//! unconfirmed. With `ringmesh.order_by`, it must wait while its key is *busy*, which means that
+//! another message of the same subject or prefix is unacknowledged.
 //!
 //! Nothing is republished. A republished message would reach every other consumer too, and its
 //! subject would have to come from the headers of a dead letter, which can be forged.
@@ -79,6 +81,8 @@ impl Redrive {
         Ok(ControlFlow::Continue(()))
     }
 
+    /// Queues one message for redelivery, or counts it as `remaining` if it must wait. Ignores a
+    /// message that the consumer has not finished with.
     fn take(&mut self, core: &mut Core, consumer: &mut Consumer, stored: &Meta) {
         let seq = stored.seq;
         if consumer.state.has_failed(seq) {

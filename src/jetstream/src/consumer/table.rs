@@ -1,7 +1,11 @@
 //! The consumers of one stream, indexed by slot, name and subject filter.
 //!
-//! Invariant: a consumer's filters change only through this table, which keeps the indexes
-//! in step.
+//! A consumer's *slot* is its index in this table, and is reused after its deletion. The index of
+//! filters lets the stream notify only the consumers that match a stored or removed message. Those
+//! methods return their cost in *subject visits*, the unit of the work budget of an event loop
+//! turn.
+//!
+//! Invariant: a consumer's filters change only through this table, which keeps the indexes in step.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,7 +50,8 @@ pub(crate) struct Consumers {
     seed: u64,
     /// Subscriptions to acknowledgements and flow control, from the first consumer on.
     ack_subscriptions: Vec<SubscriptionId>,
-    /// The last backup of the definitions was incomplete, and a warning was logged.
+    /// The durable consumers of a memory stream are also defined in the cluster's metadata. Some
+    /// did not fit there the last time, and a warning was logged.
     pub(super) has_omitted: bool,
 }
 
@@ -115,6 +120,7 @@ impl Consumers {
         self.with_dead_letters.iter().map(|slot| &self[*slot])
     }
 
+    /// Enters a consumer in the indexes that depend on its configuration. `unlink` reverses that.
     fn link(&mut self, slot: u32) {
         let consumer = &self.slots[slot as usize];
         self.direct += usize::from(consumer.config.direct);

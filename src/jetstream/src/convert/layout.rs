@@ -1,4 +1,9 @@
 //! The directory tree of nats-server: `jetstream/<account>/streams/<stream>/`.
+//!
+//! The import of a stopped nats-server's store begins here. A `Layout` lists one server's streams
+//! and, if the server was clustered, its Raft groups, which are in `<system account>/_js_/`. The
+//! layout's *fingerprint* reveals whether nats-server has written anything during or after the
+//! import.
 
 use std::fs::File;
 use std::io::{ErrorKind, Seek, SeekFrom};

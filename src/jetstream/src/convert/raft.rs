@@ -1,5 +1,9 @@
 //! The files of a Raft group of nats-server: `<system account>/_js_/<group>/`.
 //!
+//! The import of a stopped nats-server cluster reads these files for two purposes. It replays the
+//! metadata group to learn which streams and consumers exist, and it compares log positions to find
+//! the most up-to-date replica of each.
+//!
 //! The log has the format of a stream, with one message for each index.
 
 use std::path::{Path, PathBuf};
@@ -130,6 +134,7 @@ impl RaftGroup {
     }
 }
 
+/// Splits a log entry into its commands, each beginning with its type. `None` if it is malformed.
 fn commands(entry: &[u8]) -> Option<Vec<&[u8]>> {
     let (header, mut rest) = entry.split_at_checked(ENTRY_HEADER_LEN)?;
     let mut commands = Vec::new();

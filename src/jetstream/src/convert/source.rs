@@ -1,9 +1,14 @@
-//! The streams and consumers to convert, and the choice among their replicas.
+//! The streams and consumers to import from stopped nats-servers, and the choice among their
+//! replicas.
 //!
 //! A replicated stream has files on several servers, and some may be behind. The conversion takes
 //! the stream from the replica that has got furthest, and chooses a replica for each consumer
 //! separately. If the chosen replica may still lack acknowledged messages, for example because only
 //! one of three servers was given, it reports a loss. Every stream is converted with one replica.
+//!
+//! A *loss* is something that nats-server would still serve but the new store will lack, and the
+//! operator must accept it. An *asset* is a stream or a consumer. Its *assignment* is its entry in
+//! the cluster's metadata, and a replica's *standing* says how up to date that replica is.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -61,7 +66,8 @@ pub(super) struct SourceStream {
     configured: u64,
     /// The timestamp of the last message in any replica's Raft log.
     last_logged: u64,
-    /// The keys of the sources whose origins are memory streams, and thus reuse their sequences.
+    /// The keys of the sources that copy from memory streams. Those streams start empty after the
+    /// import and reuse their sequences, so these sources must start over.
     emptied_sources: Vec<String>,
     keyring: Keyring,
     /// The name of each consumer that has files, and the directory of its most advanced replica.
@@ -412,6 +418,8 @@ impl SourceStream {
         self.config.allow_rollup_hdrs && (is_origin || time > self.configured)
     }
 
+    /// Reports what the read of the blocks has found amiss: an unclean stop, a torn record or
+    /// missing messages. Fails if a block is gone that no limit can have removed.
     fn check(&self, summary: &Summary, report: &mut dyn FnMut(Progress)) -> Result<()> {
         let Summary { torn_bytes, missing, lacks_block, indexed, .. } = summary;
         let config = &self.config;

@@ -1,9 +1,14 @@
-//! Where a converted store lives.
+//! Where the Ringmesh store that is converted from a nats-server store is built and kept.
 //!
 //! nats-server takes every entry of `<store_dir>/jetstream` for an account, and reports itself
 //! unhealthy if it does not know such an account. A converted store is therefore a sibling of that
 //! directory. It is built under another name and then renamed, so its existence means that the
 //! conversion is done.
+//!
+//! `target` is always `<store_dir>/jetstream`, and `home(target)` is the converted store if there
+//! is one, and otherwise `target` itself. The marker file `SOURCES` in the converted store has a
+//! *fingerprint*, a digest of the files, for each nats-server directory that was read. It shows
+//! whether an interrupted conversion can continue, and whether nats-server has run since.
 
 use std::fs::{self, File};
 use std::io::Write;

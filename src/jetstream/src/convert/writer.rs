@@ -1,4 +1,9 @@
-//! Writes streams to a store, through a standalone replication node with blocking I/O.
+//! Writes the streams that are imported from nats-server to a new Ringmesh store.
+//!
+//! The writer runs the server's own stream code, so that the result is what a server would have
+//! stored. No event loop exists yet, so it drives a standalone replication `Node` itself, with
+//! blocking I/O. Each stream gets an entry in the node's *catalog*, the list of all streams, and a
+//! *partition*, which holds its messages and a key-value *table* for its other state.
 //!
 //! A stream is complete once the definition in its table says so. A resumed conversion keeps the
 //! complete streams, and writes the interrupted stream again.
@@ -287,7 +292,9 @@ impl Writer {
         }
     }
 
-    /// Returns whether there was any I/O.
+    /// Does what one turn of a shard's event loop would: polls the node, hands it the messages
+    /// (*frames*) that it has addressed to itself, and runs its file operations. Returns whether
+    /// there were any of either.
     fn turn(&mut self) -> bool {
         let now = Clocks::read().now;
         let node = &mut self.node;
@@ -310,7 +317,8 @@ impl Writer {
     }
 }
 
-/// The oldest message, of a subject or of all, unless it is the stream's last.
+/// The next message that a roll-up removes: the oldest on `subject`, or with `None` the oldest of
+/// all. The stream's last message is the roll-up itself, and is never returned.
 fn replaced(messages: &Partition, subject: Option<&[u8]>) -> Option<u64> {
     let first = blocking(|| match subject {
         Some(subject) => messages.subject_next(subject, 0),

@@ -1,4 +1,5 @@
-//! Checkpoints of an [`AckState`], for the stream's table and for backups.
+//! Checkpoints of an [`AckState`], the record of what a consumer has delivered and what is
+//! acknowledged. They are written to the stream's replicated state, and to backups.
 //!
 //! A checkpoint, `Progress`, is a complete copy of the state as plain lists. It has dates instead
 //! of monotonic deadlines, so that another server can restore it.
@@ -19,21 +20,28 @@ const BACKUP_DATE_MAX: WallTime = WallTime::from_unix_nanos(i64::MAX.unsigned_ab
 /// A checkpoint of a consumer's delivery state.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
+    /// The lowest stream sequence that has not been considered for delivery.
     pub(crate) next: u64,
+    /// For `last_per_subject`: the sequences below `next` that are still to be delivered.
     pub(crate) listed: Vec<u64>,
     pub(crate) delivered: SequencePair,
     pub(crate) ack_floor: SequencePair,
     /// Stream sequence, first consumer sequence and the date on which its wait started.
     pub(crate) pending: Vec<(u64, u64, WallTime)>,
+    /// Stream sequence and delivery count. A pending message without an entry was delivered once.
     pub(crate) deliveries: Vec<(u64, u32)>,
+    /// The unacknowledged messages that have reached `max_deliver`.
     pub(crate) exhausted: Vec<u64>,
     /// Stream sequence and delay of the pending messages with a NAK.
     pub(crate) delays: Vec<(u64, Duration)>,
-    /// Stream sequence and ordering key of the pending messages.
+    /// With `ringmesh.order_by`, which allows one pending message per key (a subject or its
+    /// prefix): the stream sequence and key of each pending message.
     pub(crate) held_keys: Vec<KeyAt>,
-    /// The sequence from which a key is undelivered, and the key.
+    /// For each key whose messages the consumer has passed over: the sequence from which the key is
+    /// undelivered, and the key.
     pub(crate) backlogs: Vec<KeyAt>,
-    /// The messages whose dead letters are not stored yet, by stream sequence.
+    /// The messages that the consumer has given up on, and whose copies in another stream (*dead
+    /// letters*) are not stored yet, by stream sequence.
     pub(crate) failures: Vec<(u64, Failure)>,
 }
 
