@@ -199,6 +199,64 @@ fn a_link_that_is_away_refuses_requests_and_keeps_messages() {
     }
 }
 
+/// The requests come over a route, over a gateway, and from a leaf node of another hub.
+#[test]
+fn other_servers_refuse_the_requests_for_a_leaf_node_that_is_away() {
+    let hub = |more: &str| {
+        Broker::sharded(&format!(
+            "{WINDOW}leafnodes {{ listen: {{leaf}}, no_advertise: true }}\n{more}"
+        ))
+    };
+    let cluster = |routes: &str| {
+        format!(
+            "cluster {{ name: C, listen: {{route}}, routes: [{routes}] }}
+             gateway {{ name: C, listen: {{gateway}} }}"
+        )
+    };
+    let leaf = |address: &str| {
+        Broker::sharded(&format!(
+            "{WINDOW}leafnodes {{ remotes: [{{ url: \"nats://{address}\" }}] }}"
+        ))
+    };
+    let first = hub(&cluster(""));
+    let second = hub(&cluster(&format!("\"nats://{}\"", first.address(Listener::Route))));
+    let url = format!("nats://{}", second.address(Listener::Gateway));
+    let far = hub(&format!(
+        "gateway {{ name: F, listen: {{gateway}}, gateways: [{{ name: C, url: {url:?} }}] }}"
+    ));
+    let relay = Relay::new();
+    relay.forward_to(&first.address(Listener::Leaf));
+    let (site, other_site) =
+        (leaf(&relay.address.to_string()), leaf(&second.address(Listener::Leaf)));
+    let mut service = site.client();
+    service.queue_subscribe("probe", "q");
+    let commands = service.subscribe("command.*");
+    let mut clients = [&second, &second, &far, &other_site].map(Broker::client);
+    for _ in 0..2 {
+        clients.iter_mut().for_each(|client| await_interest(client, &mut service));
+    }
+
+    relay.cut();
+    for client in &mut clients {
+        await_away(client);
+        eventually("a refusal", || client.has_no_responders("command.probe"));
+        assert!(client.request("command.refused", "").is_no_responders());
+        client.publish("command.kept", "");
+        client.flush();
+    }
+    // The hub already advertises this filter, so only the end of its notice can announce it.
+    let mut standby = first.client();
+    standby.subscribe("command.*");
+    for client in &mut clients {
+        eventually("a responder", || !client.has_no_responders("command.probe"));
+    }
+
+    relay.forward_to(&first.address(Listener::Leaf));
+    let subjects = std::iter::repeat_with(|| service.message_of(commands).subject);
+    let subjects: Vec<_> = subjects.filter(|subject| subject != "command.probe").take(4).collect();
+    assert_eq!(subjects, ["command.kept"; 4]);
+}
+
 /// The hub has no address at which to look for the leaf node.
 #[test]
 fn a_killed_leaf_node_disconnects_and_holds_up_no_import_or_consumer() {

@@ -80,7 +80,7 @@ pub enum ShardMessage {
     Peer(ConnSlot, Option<Peer>),
     /// The interest of one of the sender's links that is *away*: it counts as closed, but collects
     /// messages in case its peer returns. `None` withdraws the report.
-    Away(ConnSlot, Option<crate::router::AwayKeys>),
+    Away(crate::router::AwaySource, Option<crate::router::AwayKeys>),
     /// Closes a leaf node or MQTT connection that a newer one has replaced.
     Evict(Token),
     /// Messages for the receiver's clients.

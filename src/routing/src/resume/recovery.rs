@@ -112,6 +112,8 @@ struct Fault {
     away_at: Time,
     /// When the session ends; `None` until the link has gone away.
     ends_at: Option<Time>,
+    /// Another server has answered a dial, and is ready to take the peer's place.
+    has_rival: bool,
 }
 
 /// What is wrong with the connection, which determines what ends the fault.
@@ -171,6 +173,12 @@ impl Recovery {
         self.symptom() == Some(Symptom::Failed)
     }
 
+    /// Whether [another server](Self::on_other_server) has answered during the current fault.
+    #[must_use]
+    pub fn has_rival(&self) -> bool {
+        self.fault.as_ref().is_some_and(|fault| fault.has_rival)
+    }
+
     fn symptom(&self) -> Option<Symptom> {
         self.fault.as_ref().map(|fault| fault.symptom)
     }
@@ -178,7 +186,14 @@ impl Recovery {
     /// The current fault, which begins `now` with `symptom` if there is none.
     fn begin_fault(&mut self, now: Time, symptom: Symptom) -> &mut Fault {
         let (reason, away_at) = (CloseReason::StaleConnection, now + self.window);
-        self.fault.get_or_insert(Fault { since: now, symptom, reason, away_at, ends_at: None })
+        self.fault.get_or_insert(Fault {
+            since: now,
+            symptom,
+            reason,
+            away_at,
+            ends_at: None,
+            has_rival: false,
+        })
     }
 
     fn end_fault(&mut self) {
@@ -261,6 +276,7 @@ impl Recovery {
     pub fn on_other_server(&mut self, now: Time) -> bool {
         let is_replaceable = self.is_away || self.is_down();
         let Some(fault) = self.fault.as_mut().filter(|_| is_replaceable) else { return false };
+        fault.has_rival = true;
         let ends_at = now + HEAD_START + self.round_trip;
         if fault.ends_at.is_none_or(|planned| ends_at < planned) {
             fault.ends_at = Some(ends_at);

@@ -12,6 +12,9 @@
 //! leaf nodes go away, the away weight is 2, and the subject is still *reachable*. Once the client
 //! unsubscribes, it is not.
 //!
+//! A link that works can have away interest too, if its peer reports that the subscribers lie behind
+//! an away link of its own. Each such subscription gets a copy by itself.
+//!
 //! Invariant: the away weight never exceeds what the away links really contribute, so that a
 //! subscriber who is present is never overlooked. A copy that is partly added only undercounts,
 //! which is safe. A copy that is partly removed overcounts, so the shard ignores all away weights
@@ -21,12 +24,21 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
+use ringmesh_base::subject::Subject;
 
 use super::{AsKey, Router};
-use crate::sublist::{Owner, SharedKey, Sublist};
+use crate::sublist::{Owner, SharedKey, Sublist, Subscription};
 
 /// The subscriptions of a link at the moment when it went away, with their weights.
 pub type AwayKeys = Arc<[(SharedKey, u32)]>;
+
+/// What a copy was made of, on the shard that has the link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AwaySource {
+    link: ConnSlot,
+    /// `None` stands for all interest of the link.
+    subscription: Option<SubscriptionId>,
+}
 
 /// The keys that one turn adds or removes.
 const KEYS_PER_TURN: usize = 256;
@@ -35,16 +47,15 @@ const KEYS_PER_TURN: usize = 256;
 pub(super) struct AwayInterest {
     /// The away weights of the accounts that have any.
     weights: BTreeMap<AccountId, Sublist>,
-    copies: BTreeMap<(ShardId, ConnSlot), InterestCopy>,
-    /// The links whose copies may have keys left to add.
-    adding: VecDeque<(ShardId, ConnSlot)>,
+    copies: BTreeMap<(ShardId, AwaySource), InterestCopy>,
+    /// The copies that may have keys left to add.
+    adding: VecDeque<(ShardId, AwaySource)>,
     /// The copies that are withdrawn, and not yet removed.
     removing: Vec<InterestCopy>,
-    /// The links of this shard that have a copy.
-    own: BTreeSet<ConnSlot>,
-    /// Links of this shard that have lost interest since it was copied, so that their copy must be
-    /// withdrawn.
-    outdated: Vec<ConnSlot>,
+    /// The sources on this shard that have a copy.
+    own: BTreeSet<AwaySource>,
+    /// The sources on this shard whose copy is no longer true, and must be withdrawn.
+    outdated: Vec<AwaySource>,
 }
 
 struct InterestCopy {
@@ -53,10 +64,22 @@ struct InterestCopy {
     added: usize,
 }
 
+fn copy_of(subscription: &Subscription) -> (SharedKey, u32) {
+    (subscription.key().share(), subscription.weight)
+}
+
 impl AwayInterest {
-    /// Notes that `owner` has lost some interest. That can happen while it is away, in a reload.
-    pub(super) fn on_removal(&mut self, owner: Owner) {
-        self.outdated.extend(owner.link().filter(|slot| self.own.remove(slot)));
+    /// Notes that a subscription has ended or lost weight. Even for a link that is away, a reload
+    /// can cause that.
+    pub(super) fn on_removal(&mut self, owner: Owner, id: SubscriptionId) {
+        if let Some(link) = owner.link() {
+            self.outdate(AwaySource { link, subscription: None });
+            self.outdate(AwaySource { link, subscription: Some(id) });
+        }
+    }
+
+    fn outdate(&mut self, source: AwaySource) {
+        self.outdated.extend(self.own.take(&source));
     }
 
     /// The away weights of an account, unless it has none or they cannot be trusted.
@@ -68,35 +91,71 @@ impl AwayInterest {
 impl Router {
     /// Copies the interest of a link of this shard that has gone away. The caller must
     /// [pass](Self::set_away) the copy to every shard.
-    pub fn copy_interest(&mut self, slot: ConnSlot) -> AwayKeys {
-        self.away.own.insert(slot);
-        let subscriptions = self.interest_of(|owner| owner.link() == Some(slot));
-        subscriptions
-            .map(|subscription| (subscription.key().share(), subscription.weight))
-            .collect()
+    pub fn copy_interest(&mut self, link: ConnSlot) -> (AwaySource, AwayKeys) {
+        let source = AwaySource { link, subscription: None };
+        self.away.own.insert(source);
+        let subscriptions = self.interest_of(|owner| owner.link() == Some(link));
+        (source, subscriptions.map(copy_of).collect())
     }
 
-    /// Stores the copy of the interest of a link of any shard, or withdraws it if `keys` is `None`.
-    /// `here` is this router's shard.
-    pub fn set_away(
+    /// Handles the report of a link's peer that all its subscribers of `subject` are away. That
+    /// covers each of the link's subscriptions which match, including those with wildcards. Returns
+    /// the new copies, which the caller must [pass](Self::set_away) to every shard.
+    pub fn copy_matching(
         &mut self,
-        here: ShardId,
-        (shard, slot): (ShardId, ConnSlot),
-        keys: Option<AwayKeys>,
-    ) {
-        if shard == here && keys.is_none() {
-            self.away.own.remove(&slot);
-            self.away.outdated.retain(|outdated| *outdated != slot);
+        link: ConnSlot,
+        account: AccountId,
+        subject: &Subject,
+    ) -> Vec<(AwaySource, AwayKeys)> {
+        let mut copies = Vec::new();
+        for id in self.matching_of(link, account, subject) {
+            let source = AwaySource { link, subscription: Some(id) };
+            if self.away.own.insert(source) {
+                copies.push((source, [copy_of(&self.subscriptions[id.index()])].into()));
+            }
         }
-        self.away.removing.extend(self.away.copies.remove(&(shard, slot)));
-        if let Some(keys) = keys {
-            self.away.copies.insert((shard, slot), InterestCopy { keys, added: 0 });
-            self.away.adding.push_back((shard, slot));
+        copies
+    }
+
+    /// Undoes [`copy_matching`](Self::copy_matching).
+    pub fn outdate_matching(&mut self, link: ConnSlot, account: AccountId, subject: &Subject) {
+        for id in self.matching_of(link, account, subject) {
+            self.away.outdate(AwaySource { link, subscription: Some(id) });
         }
     }
 
-    /// A link of this shard whose copy the caller must withdraw from every shard.
-    pub fn pop_outdated_away(&mut self) -> Option<ConnSlot> {
+    /// Ends all copies of a link's interest.
+    pub fn outdate_link(&mut self, link: ConnSlot) {
+        let sources = self.away.own.range(AwaySource { link, subscription: None }..);
+        let sources: Vec<_> = sources.copied().take_while(|source| source.link == link).collect();
+        sources.into_iter().for_each(|source| self.away.outdate(source));
+    }
+
+    /// The subscriptions of a link that match `subject`.
+    fn matching_of(
+        &mut self,
+        link: ConnSlot,
+        account: AccountId,
+        subject: &Subject,
+    ) -> Vec<SubscriptionId> {
+        let (matches, groups) = self.sublists[account].search(subject);
+        let members = matches.queues.iter().flat_map(|queue| groups.others(queue));
+        let ids = matches.plain.iter().copied().chain(members).map(|member| member.id);
+        ids.filter(|id| self.subscriptions[id.index()].owner.link() == Some(link)).collect()
+    }
+
+    /// Stores a copy of interest from any shard, or withdraws it if `keys` is `None`.
+    pub fn set_away(&mut self, shard: ShardId, source: AwaySource, keys: Option<AwayKeys>) {
+        self.away.removing.extend(self.away.copies.remove(&(shard, source)));
+        if let Some(keys) = keys {
+            self.away.copies.insert((shard, source), InterestCopy { keys, added: 0 });
+            self.away.adding.push_back((shard, source));
+        }
+    }
+
+    /// A source on this shard whose copy the caller must withdraw from every shard. The caller must
+    /// take all of them before it makes a new copy, which could have the same source.
+    pub fn pop_outdated_away(&mut self) -> Option<AwaySource> {
         self.away.outdated.pop()
     }
 

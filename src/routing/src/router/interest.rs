@@ -211,6 +211,7 @@ impl Router {
         let InterestKey { account, subject, .. } = subscription.key();
         let was_listed = self.sublists[account].remove(subject, subscription.membership(), id);
         debug_assert!(was_listed, "a subscription is in its account's sublist");
+        self.away.on_removal(subscription.owner, id);
         if subscription.queue.is_some() {
             self.balancer.remove(MemberKey::Subscription(id));
         }
@@ -296,9 +297,6 @@ impl Router {
         let found = self.find_hashed(hash, owner, key);
         let before = found.map_or(0, |id| self.subscriptions[id.index()].weight);
         let weight = update(before);
-        if weight < before {
-            self.away.on_removal(owner);
-        }
         match (found, weight) {
             _ if weight == before => {}
             (Some(id), 0) => {
@@ -338,7 +336,9 @@ impl Router {
 
     fn set_weight(&mut self, id: SubscriptionId, weight: u32) {
         let subscription = &mut self.subscriptions[id.index()];
-        subscription.weight = weight;
+        if weight < std::mem::replace(&mut subscription.weight, weight) {
+            self.away.on_removal(subscription.owner, id);
+        }
         if let Some(queue) = &subscription.queue {
             let sublist = &mut self.sublists[subscription.account];
             sublist.set_weight(&subscription.subject, queue, id, weight);

@@ -19,6 +19,7 @@
 
 mod adapter;
 mod away;
+mod away_notices;
 mod balanced;
 mod cached_publish;
 mod directory;
@@ -62,7 +63,8 @@ use crate::outbound::PendingWatermarks;
 use crate::sublist::{Chosen, Owner, Sublist, SublistStats, Subscription};
 
 pub use adapter::{Adapter, Outlet};
-pub use away::AwayKeys;
+pub use away::{AwayKeys, AwaySource};
+pub use away_notices::Notice;
 pub use cached_publish::{CachedPublish, Recipient};
 pub use directory::{Directory, Peer};
 pub use interest::{AsKey, InterestKey, WeightedInterest};
@@ -428,6 +430,8 @@ pub struct Router {
     proxies: HashMap<(Owner, AccountId), interest::Proxy, FixedState>,
     /// The part of the interest whose links are *away*: they count as closed, but may still resume.
     away: away::AwayInterest,
+    /// What this shard has told other servers about that interest.
+    away_notices: Vec<Notice>,
     /// Shadow subscriptions for stream imports.
     shadows: shadows::Shadows,
     /// The queue sizes at which a client counts as slow, or is closed.
@@ -492,6 +496,7 @@ impl Router {
             hasher: FixedState::with_seed(seed),
             proxies: HashMap::with_hasher(FixedState::with_seed(seed)),
             away: away::AwayInterest::default(),
+            away_notices: Vec::new(),
             shadows: shadows::Shadows::new(seed),
             marks,
             route_marks: marks,

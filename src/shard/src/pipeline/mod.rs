@@ -287,6 +287,8 @@ impl Pipeline<'_> {
         };
         if is_client && !is_imported && delivery.has_no_recipient() {
             self.on_no_subscriber(slot, wants_responders, message);
+        } else if !is_client && !is_imported && !stages.maps {
+            self.report_if_away(stages, message);
         }
         self.finish_ingest(sender, shards | delivery.shards);
     }
@@ -300,7 +302,20 @@ impl Pipeline<'_> {
             shards |= self.redirect_routed(stages.token, message, groups, &outcome);
         }
         self.routing.router.recycle(outcome);
+        self.report_if_away(stages, message);
         self.finish_ingest(stages.sender, shards);
+    }
+
+    /// Tells another server if only links that are away have taken its request. A leaf node's
+    /// request must have been neither mapped nor imported, because the leaf node cannot tell the
+    /// interest of a mapping or an import from the interest of a subscriber.
+    #[inline]
+    fn report_if_away(&mut self, stages: &Stages, message: &Message<'_>) {
+        if message.reply.is_some()
+            && self.routing.router.is_only_away(message.account, message.subject)
+        {
+            self.subscriptions().on_away_request(stages.token, message);
+        }
     }
 
     /// Records the `shards` that a message was posted to, and pauses its publisher if a recipient

@@ -14,18 +14,15 @@ use ringmesh_conn::ConnectionKind;
 use ringmesh_conn::gateway::GatewayEvent;
 use ringmesh_conn::leaf::Registry;
 use ringmesh_conn::peer::FailoverEvent;
-use ringmesh_routing::mailbox::ShardMessage;
-use ringmesh_routing::router::AwayKeys;
 
 use crate::ShardEvent;
-use crate::drivers::{Closer, Subscriptions};
+use crate::drivers::Closer;
 
 impl Closer<'_> {
     /// Reports that a link has gone away for a `reason`, or is back if there is none.
     pub(super) fn announce_away(&mut self, slot: ConnSlot, reason: Option<CloseReason>) {
         let is_away = reason.is_some();
-        let keys = is_away.then(|| self.routing.router.copy_interest(slot));
-        self.subscriptions().set_away(slot, keys);
+        self.subscriptions().set_link_away(slot, is_away);
         // A link that is away does not slow publishers, so wake any that it has paused. The flush
         // ends the session if its backlog is at the limit.
         self.flow.backpressure.note_progress();
@@ -60,23 +57,5 @@ impl Closer<'_> {
             let name = gateway.handshake.cluster().to_owned();
             self.cx.emit(ShardEvent::Gateway(GatewayEvent::Failover { name, event }));
         }
-    }
-}
-
-impl Subscriptions<'_> {
-    /// Tells all shards which interest belongs to a link that is away; `None` withdraws that.
-    pub(super) fn set_away(&mut self, slot: ConnSlot, keys: Option<AwayKeys>) {
-        self.cx.mail.post_all(self.cx.mail.others(), || ShardMessage::Away(slot, keys.clone()));
-        let here = self.cx.mail.shard;
-        self.routing.router.set_away(here, (here, slot), keys);
-    }
-
-    /// Withdraws the copies of interest that have become outdated. Then lets the router continue to
-    /// add and remove copies, which it does in parts, one part per turn of the event loop.
-    pub(crate) fn update_away(&mut self) {
-        while let Some(slot) = self.routing.router.pop_outdated_away() {
-            self.set_away(slot, None);
-        }
-        self.routing.router.update_away();
     }
 }

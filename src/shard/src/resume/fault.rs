@@ -55,7 +55,7 @@ impl Resumer<'_> {
         // The link may be closing.
         let Some(session) = session_of(&mut self.conns.links, slot) else { return };
         let due = session.on_timer(self.cx.now, is_reading);
-        let window = session.window();
+        let (window, has_rival) = (session.window(), session.recovery.has_rival());
         if session.has_work() {
             self.conns.links.touch(slot);
         }
@@ -70,6 +70,9 @@ impl Resumer<'_> {
             Some(Due::Back) => {
                 log(self.cx, self.conns, slot, format_args!("Peer is back"));
                 self.closer().announce_away(slot, None);
+            }
+            Some(Due::Expiry(reason)) if has_rival => {
+                self.closer().give_up(slot, reason, "another server has taken the peer's place");
             }
             Some(Due::Expiry(reason)) => {
                 self.closer().give_up(slot, reason, "the peer has not come back")
@@ -98,9 +101,7 @@ impl Closer<'_> {
         {
             self.conns.on_attempt_failed(attempt.session, self.cx.now);
         }
-        if self.conns.is_away(slot) {
-            self.subscriptions().set_away(slot, None);
-        }
+        self.subscriptions().set_link_away(slot, false);
         let token = self.conns.links.token(slot);
         let Some(link) = self.conns.links.at_mut(slot) else { return };
         let pending = link.pending_bytes();

@@ -81,6 +81,7 @@ impl GatewayDriver<'_> {
             RouteOp::Connect(_) | RouteOp::Message(_) => {
                 return Err(CloseReason::ProtocolViolation.into());
             }
+            RouteOp::Away(notice) => self.subscriptions().on_away_notice(slot, notice),
             RouteOp::Backlog(fill) => self.flow_control().on_peer_backlog(slot, fill),
             RouteOp::Ok | RouteOp::Ignored | RouteOp::Session(_) => {}
         }

@@ -97,6 +97,7 @@ impl LeafDriver<'_> {
             RouteOp::Info(_) | RouteOp::Connect(_) | RouteOp::Err(_) => {
                 return self.feed_handshake(slot, Some(op));
             }
+            RouteOp::Away(notice) => self.subscriptions().on_away_notice(slot, *notice),
             RouteOp::Backlog(fill) => self.flow_control().on_peer_backlog(slot, *fill),
             RouteOp::Ok | RouteOp::Ignored | RouteOp::Message(_) | RouteOp::Session(_) => {}
         }

@@ -79,6 +79,7 @@ impl RouteDriver<'_> {
                 self.on_interest(slot, &interest);
                 self.flow.budget.spend_change();
             }
+            RouteOp::Away(notice) => self.subscriptions().on_away_notice(slot, notice),
             RouteOp::Backlog(fill) => self.flow_control().on_peer_backlog(slot, fill),
             RouteOp::Session(line) => return self.keeper().on_line(slot, line),
             RouteOp::Ok | RouteOp::Ignored | RouteOp::Message(_) => {}

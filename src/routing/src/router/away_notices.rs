@@ -1,0 +1,84 @@
+//! Decides when to tell another server that the subscribers of its requests are away.
+//!
+//! A link is *away* if it has failed, but keeps its subscriptions in case it resumes. A request that
+//! only such links would take gets "no responders". Only the requester's own server can refuse it,
+//! because only that server knows whether its client will see the refusal.
+//!
+//! So when such a request comes from another server, this server queues it, and sends that server a
+//! *notice*. The other server then counts its matching interest as away, and refuses the next
+//! requests itself. If those come from a third server, it sends a notice in turn. The notice is
+//! withdrawn once the subject has a reachable subscriber, or none at all.
+
+use std::time::Duration;
+
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::subject::{Subject, SubjectBuf};
+use ringmesh_ring::{Time, Token};
+
+use super::Router;
+
+/// The notices that a shard has in force at once. Each is checked again whenever the subscriptions
+/// of its account change. Requests on further subjects time out.
+const NOTICES_MAX: usize = 256;
+/// How soon a notice is repeated if requests keep coming. The peer forgets a notice when the
+/// matching interest shrinks, and it cannot refuse every request.
+const REPEAT_AFTER: Duration = Duration::from_secs(1);
+
+/// A notice that has been sent, and not yet withdrawn.
+pub struct Notice {
+    /// The link that it was sent on, which may have closed since.
+    pub link: Token,
+    /// The account of the request.
+    pub account: AccountId,
+    /// The subject of the request.
+    pub subject: SubjectBuf,
+    sent_at: Time,
+    /// The generation of the account's subscriptions at which the notice was last known to be true.
+    generation: u64,
+}
+
+impl Router {
+    /// Records a request from `link` whose subject [has only away
+    /// subscribers](Self::is_only_away). Returns whether the caller must send a notice.
+    pub fn note_away_request(
+        &mut self,
+        link: Token,
+        account: AccountId,
+        subject: &Subject,
+        now: Time,
+    ) -> bool {
+        let is_same = |notice: &&mut Notice| {
+            notice.link == link && notice.account == account && *notice.subject == *subject
+        };
+        if let Some(notice) = self.away_notices.iter_mut().find(is_same) {
+            let is_due = now.since(notice.sent_at) >= REPEAT_AFTER;
+            if is_due {
+                notice.sent_at = now;
+            }
+            return is_due;
+        }
+        let has_room = self.away_notices.len() < NOTICES_MAX;
+        if has_room {
+            let (subject, generation) = (subject.into(), self.generation(account));
+            self.away_notices.push(Notice { link, account, subject, sent_at: now, generation });
+        }
+        has_room
+    }
+
+    /// Removes the notices that are no longer true. The caller must withdraw them.
+    pub fn take_outdated_notices(&mut self) -> Vec<Notice> {
+        // While the away weights are being updated, every subject looks reachable.
+        if self.away_notices.is_empty() || !self.is_away_current() {
+            return Vec::new();
+        }
+        let mut notices = std::mem::take(&mut self.away_notices);
+        let is_outdated = |notice: &mut Notice| {
+            let generation = self.generation(notice.account);
+            std::mem::replace(&mut notice.generation, generation) != generation
+                && !self.is_only_away(notice.account, &notice.subject)
+        };
+        let outdated = notices.extract_if(.., is_outdated).collect();
+        self.away_notices = notices;
+        outdated
+    }
+}

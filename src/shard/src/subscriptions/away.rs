@@ -1,0 +1,102 @@
+//! Tells other shards and servers which interest is away.
+//!
+//! A link to another server is *away* if it has failed, but keeps its subscriptions in case it
+//! resumes. Requests that only those subscriptions match get "no responders". Every shard gets a
+//! copy of such interest at once. Another server gets a *notice* about one subject, and only after
+//! it has sent a request on that subject.
+
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject::Subject;
+use ringmesh_proto::route::AwayNotice;
+use ringmesh_ring::Token;
+use ringmesh_routing::mailbox::ShardMessage;
+use ringmesh_routing::router::{AwayKeys, AwaySource, Message};
+
+use crate::drivers::Subscriptions;
+
+impl Subscriptions<'_> {
+    /// Marks all interest of a link as away, or none of it.
+    pub(crate) fn set_link_away(&mut self, slot: ConnSlot, is_away: bool) {
+        self.routing.router.outdate_link(slot);
+        self.withdraw_outdated();
+        if is_away {
+            let (source, keys) = self.routing.router.copy_interest(slot);
+            self.set_away(source, Some(keys));
+        }
+    }
+
+    /// Handles a request from the server on `link` whose subscribers are all away.
+    #[cold]
+    pub(crate) fn on_away_request(&mut self, link: Token, request: &Message<'_>) {
+        let (slot, Message { account, subject, .. }) = (ConnSlot::of(link), *request);
+        // Only a Ringmesh server has a session, and only such a server would act on a notice.
+        if self.conns.links.at(slot).is_some_and(|link| link.resumable.is_some())
+            && self.routing.router.note_away_request(link, account, subject, self.cx.now)
+        {
+            self.send_notice(slot, account, subject, true);
+        }
+    }
+
+    /// Handles `+OK AWAY` or `+OK BACK`. A peer can mark only its own interest.
+    pub(crate) fn on_away_notice(&mut self, slot: ConnSlot, notice: AwayNotice<'_>) {
+        self.flow.budget.spend_change();
+        let named = || self.cx.options.accounts.find(notice.account?);
+        let account = self.leaf_account(slot).or_else(named);
+        // A reload may have removed the account.
+        let (Some(account), Ok(subject)) = (account, Subject::new(notice.subject)) else { return };
+        if !notice.is_away {
+            self.routing.router.outdate_matching(slot, account, subject);
+        } else if !self.conns.is_away(slot) {
+            self.withdraw_outdated();
+            for (source, keys) in self.routing.router.copy_matching(slot, account, subject) {
+                self.set_away(source, Some(keys));
+            }
+        }
+    }
+
+    /// Does one turn's work on the interest that is away.
+    pub(crate) fn update_away(&mut self) {
+        self.withdraw_outdated();
+        self.routing.router.update_away();
+        for notice in self.routing.router.take_outdated_notices() {
+            if self.conns.links.is_live(notice.link) {
+                self.send_notice(ConnSlot::of(notice.link), notice.account, &notice.subject, false);
+            }
+        }
+    }
+
+    fn withdraw_outdated(&mut self) {
+        while let Some(source) = self.routing.router.pop_outdated_away() {
+            self.set_away(source, None);
+        }
+    }
+
+    /// Passes a copy of interest to all shards; `None` withdraws it.
+    fn set_away(&mut self, source: AwaySource, keys: Option<AwayKeys>) {
+        self.cx.mail.post_all(self.cx.mail.others(), || ShardMessage::Away(source, keys.clone()));
+        self.flow.backpressure.note_interest();
+        self.routing.router.set_away(self.cx.mail.shard, source, keys);
+    }
+
+    /// Sends a notice in the queue of interest updates, so that it overtakes none of them.
+    fn send_notice(
+        &mut self,
+        slot: ConnSlot,
+        account: AccountId,
+        subject: &Subject,
+        is_away: bool,
+    ) {
+        let name = self.cx.options.accounts.wire_name(account).as_bytes();
+        let account = self.leaf_account(slot).is_none().then_some(name);
+        let line = AwayNotice { subject, account, is_away }.line();
+        if let Some((link, pool)) = self.conns.links.writer(slot) {
+            link.control_queue().write(pool, line.len(), |out| out.extend_from_slice(&line));
+        }
+    }
+
+    /// The account of a leaf node connection; `None` for a route or gateway.
+    fn leaf_account(&self, slot: ConnSlot) -> Option<AccountId> {
+        let session = self.conns.sessions.get(slot)?;
+        session.kind.is_leaf().then_some(session.account)
+    }
+}
