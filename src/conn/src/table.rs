@@ -162,7 +162,8 @@ impl SessionTable {
         known(self.publisher(slot), slot)
     }
 
-    /// Like [`publisher_mut`](Self::publisher_mut), for a caller that knows the result to be `Some`.
+    /// Like [`publisher_mut`](Self::publisher_mut), for a caller that knows the result to be
+    /// `Some`.
     #[track_caller]
     pub fn known_publisher_mut(&mut self, slot: ConnSlot) -> Option<&mut Publisher> {
         known(self.publisher_mut(slot), slot)

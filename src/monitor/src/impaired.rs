@@ -6,8 +6,8 @@
 //! as *impaired*.
 //!
 //! Tools that were written for nats-server take every entry of an endpoint's usual list for a
-//! working connection. A link that is away is therefore only in a list of its own, `away`. The other
-//! links have a `state` in the usual list.
+//! working connection. A link that is away is therefore only in a list of its own, `away`. The
+//! other links have a `state` in the usual list.
 
 use std::collections::BTreeSet;
 

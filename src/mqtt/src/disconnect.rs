@@ -17,8 +17,9 @@ use crate::{Job, Registry, Request, Session};
 /// A will message.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Will {
-    /// The configured user, if any, on whose permission the will depends once it is retained. The
-    /// shard sets it when it authorizes the will.
+    /// The client's user, if it is defined in the configuration. A retained will records this user,
+    /// and is no longer delivered if a reload takes away the user's permission to publish it. The
+    /// shard sets this field when it authorizes the will.
     pub user: Option<Box<str>>,
     /// The translated topic.
     pub subject: Box<str>,
@@ -61,8 +62,9 @@ impl Session {
         self.will = None;
     }
 
-    /// Ends the session of a closing connection. `link` has its packet ids. A connection without a
-    /// link was never accepted and needs no cleanup.
+    /// Ends the session of a closing connection. `link` maps the packet ids of the connection's
+    /// unacknowledged deliveries to JetStream ack subjects. It is `None` if the connection was
+    /// never accepted, and so needs no cleanup.
     ///
     /// The registry stays locked throughout, so that the client's next connection, on any shard,
     /// finds either this connection as the holder, or the packet ids that it has left.
@@ -83,10 +85,13 @@ impl Session {
             registry.keep_ids(&key, link);
         } else if held_session {
             // Delete a clean session's consumers and record. After a takeover this is skipped,
-            // because the next connection discards them itself.
+            // because the next connection discards them itself. *Retired* consumers belong to
+            // subscriptions that have ended, and may not have been deleted yet.
             let names = consumers_of(&self.record).map(|consumer| &consumer.durable_name);
             for name in names.chain(&self.record.retired) {
                 let job = Job::new(Request::delete_consumer(name));
+                // The client's next session gives its PUBREL consumer the same name. Tag this job
+                // so that the new session can cancel it, or a retry would delete the new consumer.
                 let is_reused = name.starts_with(RELEASES_CONSUMER);
                 jobs.push(if is_reused {
                     job.on(Target::Releases(self.hash.clone()))

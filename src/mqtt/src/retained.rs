@@ -116,7 +116,8 @@ impl<'a> Request<'a> {
     /// deletion to streams that source `$MQTT_rmsgs`, which a purge does not reach. A stream that
     /// does not allow TTLs rejects it.
     pub(crate) fn tombstone(subject: &str, ttl: Duration) -> Self {
-        // The tombstone must not replace a message that another client has retained since the purge.
+        // The tombstone must not replace a message that another client has retained since the
+        // purge.
         let condition = (EXPECTED_SEQUENCE, "0".into());
         let ttl = ("Nats-TTL", format!("{}s", ttl.as_secs()).into());
         Self::Store {

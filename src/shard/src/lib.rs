@@ -328,7 +328,8 @@ impl Engine {
         self.reader().rearm_starved();
         // A session changes its socket only after the input of the old socket has been handled.
         self.resumer().continue_handovers();
-        // Other shards must learn in this turn that the copy of an away link's interest is outdated.
+        // Other shards must learn in this turn that the copy of an away link's interest is
+        // outdated.
         self.subscriptions().update_away();
     }
 

@@ -209,7 +209,7 @@ impl ConfigError {
         Self { position: None, text: text.into() }
     }
 
-    /// Sets the position to that of `node` unless there is one already.
+    /// Uses the position of `node`, unless the error already has a position.
     pub(crate) fn or_at(mut self, node: &Node) -> Self {
         self.position.get_or_insert_with(|| node.position.clone());
         self

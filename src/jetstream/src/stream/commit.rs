@@ -2,17 +2,19 @@
 //! `persist_mode: async`.
 //!
 //! The leader changes its stream as soon as it handles a message, so that the next message sees the
-//! result. At the end of the turn it proposes all those changes as one log entry, which commits
-//! when a quorum has stored it. Until then the stream is ahead of what would survive a crash, and
-//! its output has to wait. Three numbers say for how long:
+//! result. Each such call into the stream's code is an *operation*. At the end of the *turn*, one
+//! iteration of the shard's event loop, the leader proposes all those changes as one log entry,
+//! which commits when a quorum has stored it. Until then the stream is ahead of what would survive
+//! a crash, and its output has to wait. Three values say for how long:
 //!
 //! - A [`ChangeId`] counts the changes of the stream. Output that was produced at change 7 may
 //!   reveal the changes up to 7, so it waits until the committed change id is at least 7.
 //! - A *read barrier* is a round of heartbeats, in which a quorum confirms that this replica still
 //!   leads. A leader that is cut off has nothing uncommitted, and would otherwise answer reads from
 //!   a stream that its successor has changed since. A new entry that commits proves the same, so
-//!   only output without one asks for a barrier. Barrier 0 is one that needs no confirmation.
-//! - A [`Gate`] is one of each, and is open when both have been reached.
+//!   output asks for a barrier only if there is no entry to propose. Barriers are numbered, and 0
+//!   stands for no barrier.
+//! - A [`Gate`] is a change id and a barrier number, and is open when both have been reached.
 //!
 //! For example, a publish and then a `STREAM.INFO` arrive in one turn. The publish makes change 7,
 //! and its PubAck waits for change 7. The info has changed nothing, but counts the new message, so
@@ -138,7 +140,8 @@ impl MessageLog {
         self.config.persist_mode == PersistMode::Async || seq <= self.messages.committed_seq()
     }
 
-    /// Whether one more response to a direct get may be held. If not, a commit is outstanding.
+    /// Whether one more response to a direct get may be held. This is false only while a change is
+    /// uncommitted, so a get that has to wait can rely on a commit to come.
     pub(crate) fn may_hold_get(&self) -> bool {
         self.commits.held_get_bytes < HELD_GET_BYTES_MAX
             || self.messages.change_id() <= self.visible_change_id()
@@ -209,6 +212,7 @@ impl MessageLog {
             bus.count_replicated(self.account, messages * followers, bytes * followers);
         }
         self.charge_uncommitted(core);
+        // A *reader* serves direct gets from a follower, and proposes no changes to measure.
         if !self.is_reader {
             self.time_commits(core);
         }
@@ -245,10 +249,10 @@ impl MessageLog {
         consumers: &mut Consumers,
         reached: Gate,
     ) {
-        // A delivery that was held for long is stale: another leader may have been elected
-        // meanwhile, so a new read barrier rechecks it. Do not recheck stale messages during a
-        // leadership transfer. The transfer would not wait for a read barrier that is requested
-        // after the last commit.
+        // A delivery that was held for over `CONFIRMATION_TIME_MAX` is *stale*: another leader may
+        // have been elected meanwhile, so the delivery waits for a new read barrier. We skip that
+        // during a leadership transfer, which would not wait for a barrier that is requested after
+        // the last commit. The delivery would then be recorded, but not sent.
         let doubts_stale = self.commits.is_replicated && !self.commits.is_draining;
         let has_failed = self.has_failed(core) && !self.commits.is_replicated;
         let deliveries = &mut self.commits.deliveries;

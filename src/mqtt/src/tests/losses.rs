@@ -324,7 +324,8 @@ impl Client {
         }
     }
 
-    /// Makes a delivery, if there is one. PUBRELs go first, which is the order that risks duplicates.
+    /// Makes a delivery, if there is one. PUBRELs go first, which is the order that risks
+    /// duplicates.
     fn deliver(&mut self) -> bool {
         let consumers = self.jetstream.consumers.iter();
         let mut all =

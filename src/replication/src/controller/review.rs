@@ -15,7 +15,8 @@
 //! lost and leaving, and adds a new, joining replica on C. The group's leader does the rest. A
 //! server that is merely offline keeps its replicas.
 //!
-//! If too many replicas are lost for Raft to go on, `recovery` takes over.
+//! If too many replicas are lost for Raft to go on, `recovery` takes over. The group is *blocked*
+//! if it can continue only when those replicas return or an operator consents.
 
 use super::Controller;
 use crate::catalog::{Assignment, Loss, Record, Replica, ServerState, Stage, StartPermit};
@@ -40,6 +41,8 @@ impl Controller<'_> {
 
     /// Brings an assignment in line with the registry, and saves it.
     pub(super) fn review(&mut self, mut assignment: Assignment) {
+        // A tool that prepares a store must not start memory streams, or the server's first start
+        // would report their replicas as lost.
         if self.state.defers_volatile && !assignment.spec.durable {
             return;
         }
@@ -58,6 +61,8 @@ impl Controller<'_> {
                 assignment.may_force = false;
                 has_removal |= loss == Some(Loss::Removed);
             }
+            // A group was blocked for a particular set of losses, which no longer applies if a
+            // replica has been lost or has returned since.
             assignment.is_blocked &= old == loss;
         }
         let has_losses = assignment.replicas.iter().any(|replica| replica.loss.is_some());
@@ -74,6 +79,8 @@ impl Controller<'_> {
             return self.table.write(Record::Assignment(assignment.group, None));
         }
         let must_restart = is_empty && assignment.may_restart_empty();
+        // An *abandoned* replica is a replica that the group has gone on without. If its server is
+        // back and that discards no message, the group continues from that replica.
         let is_restored = self.review_abandoned(&mut assignment, must_restart);
         let nodes = self.choose_target(&mut assignment);
         if must_restart && !is_restored && !nodes.is_empty() {
@@ -95,8 +102,10 @@ impl Controller<'_> {
         // A replica that was removed while offline is valid again if its server returns.
         let has_returned = match replica.loss {
             Some(Loss::Removed) => self.peers.is_online(node),
-            // A replaced server has registered again with its old store, so its volume was only
-            // unmounted. If the replica is missing after all, the server will report that again.
+            // A server that seemed wiped has registered again with its old store, so its volume was
+            // only unmounted. `is_provisioned` is false from a registration until all assignments
+            // have been reviewed. If the replica is missing after all, the server will report that
+            // again.
             Some(Loss::Wiped) => !server.is_provisioned,
             Some(Loss::Damaged) | None => false,
         };
@@ -138,8 +147,9 @@ impl Controller<'_> {
             assignment.cluster.clone_from(&server.profile.cluster);
         }
         self.fill(assignment, &mut nodes);
-        // If no other server can take its replica, an evacuated server keeps it. A removed server
-        // keeps it only if it is the group's last replica.
+        // A server that is being evacuated should hand its replicas to other servers, but keeps
+        // this replica if no other server can take it. A removed server keeps it only if it is the
+        // group's last replica.
         for node in leaving {
             let is_member =
                 self.catalog().server(node).is_some_and(|server| server.state.is_member());

@@ -289,8 +289,9 @@ impl Queue {
         self.rest = Some(Box::new(batch));
     }
 
-    /// Makes the blocks of a batch that was [taken](Self::take) shared, so that a zero-copy send can
-    /// outlast the batch. The pool counts their memory until the send is [released](Pool::release).
+    /// Makes the blocks of a batch that was [taken](Self::take) shared, so that a zero-copy send
+    /// can outlast the batch. The pool counts their memory until the send is
+    /// [released](Pool::release).
     pub fn freeze(&mut self, pool: &mut Pool, batch: &mut Batch) {
         batch.share_owned(|bytes| {
             self.shared_bytes += bytes.len();

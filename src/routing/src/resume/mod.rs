@@ -440,7 +440,8 @@ impl Resumable {
         Ok(())
     }
 
-    /// Continues on a new connection. No more input of the [lost](Recovery::on_loss) one may follow.
+    /// Continues on a new connection. No more input of the [lost](Recovery::on_loss) one may
+    /// follow.
     ///
     /// The dialling side passes the offset of `+OK RESUMED`. The accepting side passes `None`, and
     /// gets that line to send.

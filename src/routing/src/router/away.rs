@@ -12,8 +12,8 @@
 //! leaf nodes go away, the away weight is 2, and the subject is still *reachable*. Once the client
 //! unsubscribes, it is not.
 //!
-//! A link that works can have away interest too, if its peer reports that the subscribers lie behind
-//! an away link of its own. Each such subscription gets a copy by itself.
+//! A link that works can have away interest too, if its peer reports that the subscribers lie
+//! behind an away link of its own. Each such subscription gets a copy by itself.
 //!
 //! Invariant: the away weight never exceeds what the away links really contribute, so that a
 //! subscriber who is present is never overlooked. A copy that is partly added only undercounts,

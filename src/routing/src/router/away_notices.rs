@@ -1,8 +1,8 @@
 //! Decides when to tell another server that the subscribers of its requests are away.
 //!
-//! A link is *away* if it has failed, but keeps its subscriptions in case it resumes. A request that
-//! only such links would take gets "no responders". Only the requester's own server can refuse it,
-//! because only that server knows whether its client will see the refusal.
+//! A link is *away* if it has failed, but keeps its subscriptions in case it resumes. A request
+//! that only such links would take gets "no responders". Only the requester's own server can refuse
+//! it, because only that server knows whether its client will see the refusal.
 //!
 //! So when such a request comes from another server, this server queues it, and sends that server a
 //! *notice*. The other server then counts its matching interest as away, and refuses the next

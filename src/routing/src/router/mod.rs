@@ -451,7 +451,8 @@ pub struct Router {
     pub now: ringmesh_ring::Time,
     /// Whether to record deliveries for protocol tracing.
     pub trace: bool,
-    /// With `trace`, the messages that were queued for other servers. The shard logs and removes them.
+    /// With `trace`, the messages that were queued for other servers. The shard logs and removes
+    /// them.
     pub forwarded: Vec<Forwarded>,
     /// Numbers the hops of a traced message.
     pub hops: Hops,

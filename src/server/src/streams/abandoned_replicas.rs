@@ -1,10 +1,10 @@
 //! `ringmesh store list`, `restore` and `discard`.
 //!
-//! A server sometimes has a replica that it can no longer use, for example because the stream went
-//! on with another history. That replica may hold the only copy of some messages, so the server
-//! keeps it as *abandoned* instead of deleting it. With these commands an operator lists the
-//! abandoned replicas of a stopped server, and then makes the stream continue from one of them or
-//! deletes it.
+//! A server sometimes has a replica that it can no longer use, for example because the stream
+//! restarted empty while the server was gone, and has stored other messages since. That replica may
+//! hold the only copy of some messages, so the server keeps it as *abandoned* instead of deleting
+//! it. With these commands an operator lists the abandoned replicas of a stopped server, and then
+//! makes the stream continue from one of them or deletes it.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -25,7 +25,8 @@ pub(super) struct StoppedStore {
 }
 
 impl StoppedStore {
-    /// Opens the store in `home`, the directory that its server logs, with the shard count it has.
+    /// Opens the store in `home`, the path that the server prints as "Store Directory" at startup.
+    /// The store keeps its current number of shards.
     #[expect(clippy::disallowed_methods, reason = "this command is not simulated")]
     pub(super) fn open(home: &Path, encryption: Option<Encryption>) -> Result<Self, String> {
         let path = home.join(STORE);

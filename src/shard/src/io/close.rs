@@ -215,8 +215,9 @@ impl Closer<'_> {
     /// Ends a closing connection whose peer has not closed its side in time.
     pub(crate) fn stop_lingering(&mut self, slot: ConnSlot) {
         match self.conns.links.at_mut(slot) {
-            // The socket has all output, and the kernel delivers it after the close. With unreleased
-            // sends an abort would reset the connection instead, and a slow reader would lose it.
+            // The socket has all output, and the kernel delivers it after the close. With
+            // unreleased sends an abort would reset the connection instead, and a slow reader would
+            // lose it.
             Some(link)
                 if link.closing == Closing::Lingering && link.zero_copy.unreleased_bytes() > 0 =>
             {

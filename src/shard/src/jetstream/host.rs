@@ -352,7 +352,8 @@ impl JetStreamDriver<'_> {
         self.barriers().begin_cluster_barrier(waiter);
     }
 
-    /// Moves JetStream out of its host for a call that also borrows the bus. `None` if it is disabled.
+    /// Moves JetStream out of its host for a call that also borrows the bus. `None` if it is
+    /// disabled.
     fn with_jetstream<T>(&mut self, act: impl FnOnce(&mut JetStream, &mut Self) -> T) -> Option<T> {
         let mut jetstream = self.services.jetstream_host.jetstream.take()?;
         self.services.jetstream_host.schedule = Schedule::Busy;

@@ -2,8 +2,14 @@
 //!
 //! A *resumable session* lets a link to another Ringmesh server, with its queues and interest,
 //! outlive its TCP connection. The replacement begins as an ordinary connection, with a link and a
-//! *protocol session* of its own. Its CONNECT has a *claim*, which names the resumable session and
-//! has its secret. Once the connection is authenticated, only its socket and transport are kept.
+//! *protocol session* of its own: the state of a route, gateway or leaf node connection. "Session"
+//! alone means the resumable session here. The replacement's CONNECT has a *claim*, which names the
+//! session and has its secret. Once the connection is authenticated, only its socket and transport
+//! are kept.
+//!
+//! Both servers do this. The server that has dialled already knows the session, and learns from its
+//! peer the *offset*: how many bytes of the session's output have arrived. The server that has
+//! accepted must find the session and check the claim.
 //!
 //! Completions find their link by its token, so nothing may be in flight on a socket when it
 //! changes links. The new connection first *leaves* its own link, which takes until its receive is
@@ -27,8 +33,9 @@ use crate::owners::{Connections, Context};
 use crate::scheduling::timers::LINGER;
 
 impl Connections {
-    /// Ends the protocol of a newly authenticated connection if it claims a session. Closing it then
-    /// sends it to that session.
+    /// Starts the handover if a newly authenticated connection claims a session, by returning the
+    /// error `SessionResumed`. The caller closes the connection as for any error, but a close for
+    /// this reason keeps the socket open and moves it to the session.
     pub(crate) fn hand_over(&self, slot: ConnSlot) -> Result<(), Disconnect> {
         match self.resumptions.accepted.get(&slot).map(|accepted| accepted.request) {
             Some(Request::Resume(_)) => Err(CloseReason::SessionResumed.into()),
@@ -37,7 +44,8 @@ impl Connections {
     }
 
     /// The session to which a connection goes if it closes for this `reason`; `None` for an
-    /// ordinary close. Its protocol session must still exist.
+    /// ordinary close. Call this before removing the connection's protocol session, which has the
+    /// peer's address and identity.
     pub(crate) fn leaving(&self, slot: ConnSlot, reason: CloseReason) -> Option<Leaving> {
         if reason != CloseReason::SessionResumed {
             return None;

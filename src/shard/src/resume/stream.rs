@@ -21,8 +21,8 @@ use super::{log, session_of};
 use crate::drivers::SessionKeeper;
 
 impl SessionKeeper<'_> {
-    /// Notes what the CONNECT of an accepted connection asks for. Nothing follows from that until the
-    /// peer is authenticated.
+    /// Notes what the CONNECT of an accepted connection asks for. Nothing follows from that until
+    /// the peer is authenticated.
     pub(crate) fn on_connect(&mut self, slot: ConnSlot, json: &[u8]) {
         let introduction = Introduction::parse(json);
         if let Some(request) = introduction.request() {
@@ -80,7 +80,8 @@ impl SessionKeeper<'_> {
         {
             return violation;
         }
-        // The rest of the input is framed. A pause gathers it in the input buffer, for `switch_input`.
+        // The rest of the input is framed. A pause gathers it in the input buffer, for
+        // `switch_input`.
         self.flow_control().await_turn(slot);
         Ok(())
     }

@@ -4,8 +4,9 @@
 //! per second. So each publisher gets a rate instead, and only a publisher that exceeds the rate
 //! waits. The rate depends on the queue's `Pressure`:
 //!
-//! - *Slowed*, for a full queue: 32 KiB or one message per 5 ms, whichever is more.
-//! - A *trickle*, for a queue at its limit: 64 KiB per second by default.
+//! - *Slowed*, for a *full* queue, which has reached its `pause` mark: 32 KiB or one message per
+//!   5 ms, whichever is more.
+//! - A *trickle*, for a queue *at its limit*, the higher `max` mark: 64 KiB per second by default.
 //!
 //! Each rate is a leaky bucket, stored as the time at which the bucket will be empty. Whatever the
 //! publisher adds moves that time forward; the distance from now is its *debt*. The publisher waits
@@ -28,9 +29,9 @@ const SLOWED_BURST: Duration = Duration::from_millis(20);
 /// A queue at its limit takes this fraction of the high-water mark per second, 64 KiB by default.
 const TRICKLE_DIVISOR: usize = 32;
 const TRICKLE_BURST: Duration = Duration::from_secs(1);
-/// The largest debt, in bursts. A publisher that is held but not paused, because another of its
-/// recipients keeps up, goes on adding to its debt. Without a cap, it would be stopped for a very
-/// long time once it is paused.
+/// The largest debt, in bursts. A publisher is not paused for a slow client while another of its
+/// recipients keeps up, so it goes on adding to its debt. Without a cap, it would have to wait for
+/// a very long time once it is paused.
 const BURSTS_OWED_MAX: u32 = 64;
 
 /// How urgently a queue needs its publishers to slow down.

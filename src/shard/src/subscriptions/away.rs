@@ -1,9 +1,16 @@
 //! Tells other shards and servers which interest is away.
 //!
 //! A link to another server is *away* if it has failed, but keeps its subscriptions in case it
-//! resumes. Requests that only those subscriptions match get "no responders". Every shard gets a
-//! copy of such interest at once. Another server gets a *notice* about one subject, and only after
-//! it has sent a request on that subject.
+//! resumes. Requests that only those subscriptions match get "no responders".
+//!
+//! The requester may be on any shard, so every shard at once gets a *copy* of the link's interest,
+//! and discounts those subscribers. An `AwaySource` identifies a copy by the link or subscription
+//! that it was made from. When the link resumes, its copy is *outdated*, and we withdraw it from
+//! every shard.
+//!
+//! The requester may also be on another server, and only that server can refuse the request. After
+//! its first such request, we send that server a *notice* about the subject (`+OK AWAY`), so that
+//! it refuses the next requests itself. `+OK BACK` withdraws the notice.
 
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::subject::Subject;
@@ -25,11 +32,13 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Handles a request from the server on `link` whose subscribers are all away.
+    /// Handles a request that the server on `link` has sent us, if all subscribers of the request's
+    /// subject are away.
     #[cold]
     pub(crate) fn on_away_request(&mut self, link: Token, request: &Message<'_>) {
         let (slot, Message { account, subject, .. }) = (ConnSlot::of(link), *request);
-        // Only a Ringmesh server has a session, and only such a server would act on a notice.
+        // Only a link to a Ringmesh server is resumable, and only such a server would act on a
+        // notice.
         if self.conns.links.at(slot).is_some_and(|link| link.resumable.is_some())
             && self.routing.router.note_away_request(link, account, subject, self.cx.now)
         {
@@ -54,7 +63,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Does one turn's work on the interest that is away.
+    /// Withdraws outdated copies and notices, and applies the next part of the pending copies. The
+    /// shard calls this in each turn of its event loop.
     pub(crate) fn update_away(&mut self) {
         self.withdraw_outdated();
         self.routing.router.update_away();

@@ -1,8 +1,10 @@
 //! The names of segment files, which hold the messages of streams, and a cache of their open
 //! descriptors. Most methods block.
 //!
-//! A store can have far more segments than the process may have descriptors, so the least recently
-//! used files are closed. The shard and its worker threads share the cache.
+//! Each stream is stored in a *partition*, whose segment files are numbered. A store can have far
+//! more segments than the process may have descriptors, so the least recently used files are
+//! closed. The shard shares the cache with its *jobs*, the closures that do its blocking I/O on
+//! worker threads.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -35,8 +37,8 @@ pub(super) struct Files {
 /// connections have used up all descriptors, a worker thread simply waits. The shard cannot wait,
 /// because it is the thread that would close those connections.
 pub(super) struct Spare {
-    /// A handle whose files close at once, so that the descriptor is free when the spare is
-    /// dropped.
+    /// A separate `Fs`, which closes a file as soon as the file is dropped. The store's `Fs` leaves
+    /// that to a worker thread, so the descriptor would not be free in time for the read.
     fs: Fs,
     path: PathBuf,
     file: RefCell<Option<File>>,

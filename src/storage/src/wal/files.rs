@@ -31,9 +31,9 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const READY_FILES: usize = 2;
 /// A file that fills faster makes the next ones larger.
 const GROWTH_PERIOD: Duration = Duration::from_secs(2);
-/// The mean block size below which blocks are small: mostly those of lone publishes. Only their
-/// files are zero-filled. With larger blocks, writing each file twice delays other work by more
-/// than the fsyncs gain.
+/// The mean block size below which blocks are *small*. Most such blocks hold a lone publish. Files
+/// are zero-filled only while blocks are small. With larger blocks, writing each file twice delays
+/// other work by more than the fsyncs gain.
 const SMALL_BLOCK_BYTES: u64 = 2 * PAGE as u64;
 /// The mean block size from which files grow as fast as they are filled.
 const BULK_BLOCK_BYTES: u64 = 32 << 10;

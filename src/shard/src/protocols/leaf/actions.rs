@@ -17,8 +17,8 @@ use crate::drivers::LeafDriver;
 use ringmesh_routing::mailbox::ShardMessage;
 
 impl LeafDriver<'_> {
-    /// Calls `step` unless the connection has closed, and applies the actions that it pushes, even if
-    /// it fails. On an error, the caller must close the connection.
+    /// Calls `step` unless the connection has closed, and applies the actions that it pushes, even
+    /// if it fails. On an error, the caller must close the connection.
     pub(super) fn run(
         &mut self,
         slot: ConnSlot,

@@ -220,8 +220,8 @@ impl MqttDriver<'_> {
         }
     }
 
-    /// Retains and publishes the certificate of a birth. As in nats-server, the permission for a birth
-    /// covers its certificate.
+    /// Retains and publishes the certificate of a birth. As in nats-server, the permission for a
+    /// birth covers its certificate.
     fn publish_certificate(&mut self, birth: Outgoing<'_>) {
         let subject = format!("{}{}", sparkplug::CERTIFICATES, birth.subject);
         self.retain(Outgoing { subject: &subject, ..birth }, None, None);

@@ -45,8 +45,9 @@ impl RouteDriver<'_> {
                 if self.conns.links.is_live(token) {
                     let slot = ConnSlot::of(token);
                     // The first `Continue` means that the credentials in CONNECT were accepted.
-                    // Only now may a connection that asks to resume a session be given to that
-                    // session.
+                    // Only now may the connection replace the failed socket of an existing route,
+                    // if it has asked to. In that case `hand_over` returns an error, and closing
+                    // the connection moves its socket to that route.
                     self.conns.hand_over(slot).map_err(|end| (slot, end))?;
                     self.resume_parsing(slot);
                 }

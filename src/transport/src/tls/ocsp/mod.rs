@@ -204,8 +204,9 @@ impl Checker {
     }
 }
 
-/// The links of a path. `own` is the peer's original certificate; `path` may only have the
-/// rewritten copy from `stand_in`.
+/// The links of a path. `own` is the certificate as the peer has presented it. We cannot take it
+/// from `path`: if webpki would refuse the certificate, for example for being X.509 version 1,
+/// `stand_in` has given webpki a rewritten copy instead.
 fn links(own: &[u8], path: &VerifiedPath<'_>) -> Result<Vec<ChainLink>, CertificateError> {
     let mut links = Vec::new();
     let mut certificate = own.to_vec();
