@@ -35,13 +35,15 @@ mod migrate {
 }
 
 fn main() -> ExitCode {
+    // Lets an idle server return free memory to the kernel.
     ALLOCATOR.enable_trim();
+    // A static binary can crash if a name lookup loads the host's NSS modules.
     if cfg!(target_feature = "crt-static") {
         ringmesh_ring::use_builtin_name_lookup();
     }
     let program = program();
     let commit = option_env!("RINGMESH_COMMIT").filter(|commit| !commit.is_empty());
-    // The tool is a client, and shares neither options nor threads with the server.
+    // `ringmesh migrate` is a NATS client, and shares neither options nor threads with the server.
     if std::env::args_os().nth(1).is_some_and(|word| word == "migrate") {
         return ExitCode::from(migrate::run(&program, std::env::args_os().skip(2).collect()));
     }

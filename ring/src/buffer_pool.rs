@@ -25,7 +25,7 @@ pub(crate) struct PoolLayout {
 
 /// For multishot receives.
 pub(crate) const SMALL: PoolLayout = PoolLayout { bytes: RECEIVE_BYTES_MAX, count: 256 };
-/// The small buffers that are in use unless a burst needs more.
+/// How many of the small buffers are hot. The others are used only if a burst needs more.
 pub(crate) const SMALL_HOT: u16 = 32;
 /// For one-shot bulk receives.
 pub(crate) const LARGE: PoolLayout = PoolLayout { bytes: BULK_RECEIVE_BYTES_MAX, count: 16 };
@@ -85,7 +85,7 @@ impl RecvPool for BufferPool {
     fn bytes(&self, id: u16, len: u32) -> &[u8] {
         assert!(len as usize <= self.layout.bytes, "{len} bytes exceed a buffer");
         // SAFETY: the kernel filled `len` bytes of buffer `id` before it completed the receive, and
-        // does not touch the buffer until it is published again, which only `release` allows.
+        // does not touch the buffer until a backend takes it again, which only `release` allows.
         unsafe { std::slice::from_raw_parts(self.address(id), len as usize) }
     }
 

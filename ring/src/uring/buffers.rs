@@ -45,7 +45,7 @@ pub(super) struct Buffers {
     entries: Mapping,
     tail: u16,
     published: usize,
-    /// The number of buffers to have published at the start of a turn.
+    /// The number of buffers to have published at the start of each iteration of the event loop.
     target: usize,
     /// Consecutive receives that left half the published set unused.
     underused: usize,
@@ -113,6 +113,7 @@ impl Buffers {
         self.published += 1;
     }
 
+    /// Stores the new tail, so that the kernel sees the entries that `publish` has written.
     fn commit(&self) {
         let first = self.entries.start.cast::<BufRingEntry>().as_ptr();
         // SAFETY: `first` points to the ring's first entry, as `tail` requires.

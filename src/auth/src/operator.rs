@@ -40,7 +40,7 @@ pub struct Trust {
     is_strict: bool,
     /// The only accounts, beside the system account, whose users may log in. Empty for all.
     pinned: BTreeSet<Box<str>>,
-    /// The JWT of clients that send none.
+    /// The user JWT that is assumed for clients that send no JWT.
     sentinel: Option<Box<str>>,
 }
 
@@ -115,7 +115,7 @@ impl fmt::Display for JwtRejection {
     }
 }
 
-/// Whether signatures are already verified.
+/// Whether the signatures of the user JWT and the nonce still have to be verified.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Signatures {
     Checked,
@@ -187,7 +187,8 @@ impl Trust {
             || self.pinned.contains(&account.jwt.subject)
     }
 
-    /// Returns the identity of a client that logs in. The two signatures take about 100 µs.
+    /// Returns the identity of a client that logs in. Verifying the signatures of the JWT and the
+    /// nonce takes about 100 µs.
     pub(super) fn check(&self, credentials: &Credentials<'_>) -> Result<Identity, JwtRejection> {
         self.identity(credentials, Signatures::Unchecked)
     }
@@ -286,6 +287,7 @@ impl Trust {
             RateLimit::from_tags(&account.jwt.claims.tags).map_err(JwtRejection::Account)?;
         let has_service = !account.jwt.claims.authorization.auth_users.is_empty();
         Ok(Identity {
+            // If the account has an auth callout, its users must not publish callout requests.
             permissions: if has_service { callout::limited(permissions) } else { permissions },
             limits: SessionLimits {
                 payload: least(rights.payload, limits.payload),

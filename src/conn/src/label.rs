@@ -11,9 +11,9 @@ use super::session::{Claim, ClientMetadata, Phase, Session};
 /// Displays the peer address and connection id and, once authenticated, the client library and
 /// user.
 pub struct Label<'a> {
-    /// The session that the log line is about.
+    /// The state of the connection that the log line is about.
     pub client: &'a Session,
-    /// The table that has the name of the session's account.
+    /// The table that has the name of the connection's account.
     pub accounts: &'a Accounts,
 }
 
@@ -73,7 +73,8 @@ fn library(metadata: &ClientMetadata) -> String {
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(":")
 }
 
-/// The identity of a client: `user:ann`.
+/// The identity of a client, such as `user:ann`. The *claim* is the identity that the client gave
+/// in CONNECT, without its secret.
 pub fn identity_label(metadata: &ClientMetadata) -> Option<String> {
     match &metadata.claim {
         Some(Claim::Nkey(key)) => Some(format!("nkey:{key}")),

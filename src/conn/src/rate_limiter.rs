@@ -21,7 +21,8 @@ use ringmesh_ring::Time;
 /// units per nanosecond, so nothing is rounded.
 const UNITS: i128 = 1_000_000_000;
 
-/// The buckets of one connection. Each holds one second's worth, and starts empty.
+/// The buckets of one connection. Each holds at most one second's worth of tokens, and starts
+/// empty.
 #[derive(Debug)]
 pub struct RateLimiter {
     msgs: Option<Bucket>,
@@ -115,8 +116,8 @@ pub struct RateDebts {
     pruned_len: usize,
 }
 
-/// The most debts that are kept. Each debt takes a login by a user who then does not return, so the
-/// limit is hard to reach.
+/// The most debts that are kept. A debt stays only if its user does not log in again, so the limit
+/// is hard to reach.
 const DEBTS_MAX: usize = 65_536;
 
 impl RateDebts {

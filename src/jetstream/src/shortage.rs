@@ -34,24 +34,27 @@ pub(crate) enum Shortage {
     Account(AccountId),
 }
 
-/// The shortages that have been logged, and have not ended. Checks that only borrow the shard's
-/// state note them.
+/// The shortages that have been logged, and have not ended. The `RefCell` lets the limit checks,
+/// which have only a `&Core`, add a shortage.
 #[derive(Debug, Default)]
 pub(crate) struct Shortages(RefCell<BTreeMap<Shortage, Ongoing>>);
 
 #[derive(Debug)]
 struct Ongoing {
+    /// When `poll` next checks whether the shortage has ended.
     check_at: Time,
+    /// The last refused message; `None` if the disk is full but nothing was refused.
     refused: Option<Refusal>,
 }
 
 /// A message for which there was no room.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Refusal {
-    /// The slot of its stream.
+    /// The index of the message's stream among the shard's streams.
     pub(crate) stream: u32,
     /// The stream's last sequence at that time.
     pub(crate) last_seq: u64,
+    /// What the message would have added to the stream.
     pub(crate) demand: Demand,
 }
 
@@ -78,8 +81,8 @@ pub(crate) fn note(core: &Core, shortage: Shortage, refused: Option<Refusal>) {
     tracing::error!("JetStream refuses messages: no space is left {what}. {remedy}");
 }
 
-/// Notes a full disk, which a follower has without refusing anything, and ends the shortages that
-/// are over.
+/// Ends the shortages that are over. It also notes a full disk, because a shard that has only
+/// followers refuses no message, and would otherwise log nothing.
 pub(crate) fn poll(core: &Core, streams: &Slab<Stream>) {
     if core.health == Health::Full {
         note(core, Shortage::Disk, None);

@@ -27,7 +27,7 @@ pub(super) enum Startup {
 
 impl Mesh {
     /// Whether clients should still wait for the first exchange of interest. This lasts for at most
-    /// two seconds from the first step, and never becomes true again.
+    /// two seconds from the first event that the mesh handles, and never becomes true again.
     #[must_use]
     pub fn is_starting(&self) -> bool {
         self.startup != Startup::Done
@@ -71,8 +71,12 @@ impl Mesh {
             && self.remotes.values().all(|remote| self.has_interest_of(remote))
     }
 
-    /// Each route carries the interest of its own accounts, so all of them are needed. A route has
-    /// an `rtt` once its first PONG has arrived.
+    /// Whether every route to `remote` is connected and has had its first PONG, which sets its
+    /// `rtt`.
+    ///
+    /// Each route carries the interest of different accounts. So the pool must have no free slot,
+    /// and each pinned account must have its dedicated route, unless the peer has refused that
+    /// route.
     fn has_interest_of(&self, remote: &Remote) -> bool {
         let is_refused =
             |account: &String| remote.pooled.get(account) == Some(&PoolFallback::Refused);

@@ -1,9 +1,10 @@
 //! Decides which streams move, how and in what order, and reports what would be lost.
 //!
-//! A stream is copied *live* while the applications run, or *whole* at the *cutover*, the last run,
-//! for which the applications are stopped. Small streams are left for the cutover, and so are
-//! streams whose copy cannot start out as a mirror, such as work queues. A stream's *upstreams* are
-//! the streams that it mirrors or sources. They get a lower *level* and move first.
+//! Streams move from the *origin* to the *destination*. A stream is copied *live* while the
+//! applications run, or *whole* at the *cutover*, the last run, for which the applications are
+//! stopped. Small streams are left for the cutover, and so are streams whose copy cannot start out
+//! as a mirror, such as work queues. A stream's *upstreams* are the streams that it mirrors or
+//! sources. They get a lower *level* and move first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +39,8 @@ pub(crate) struct Move {
     pub(crate) level: usize,
     /// Whether another stream of the origin may mirror or source this stream.
     pub(crate) is_upstream: bool,
-    /// Where its sources must resume. Empty except in the cutover and the dry run.
+    /// Where the copy must resume reading each stream that it sources. Empty except in the cutover
+    /// and the dry run.
     pub(crate) positions: Positions,
 }
 
@@ -74,7 +76,8 @@ impl Migration {
         config
     }
 
-    /// The configuration that a stream's copy gets in the end. Reports what it loses on the way.
+    /// The configuration that a stream's copy gets in the end. Reports each setting that the copy
+    /// loses.
     fn target(&self, stream: &Stream) -> Config {
         let (name, config) = (stream.info.name(), &stream.info.config);
         let mut target = self.adapt(config);
@@ -135,6 +138,7 @@ impl Migration {
         let existing = self.destination.streams(|name| names.contains(name)).await?;
         let levels = levels(&streams);
         let upstreams = self.find_upstreams(&streams).await;
+        // The bytes of small streams that may still be left for the cutover.
         let mut budget = self.options.small_streams.saturating_mul(1 << 20);
         let (mut moves, mut conflicts) = (Vec::new(), Vec::new());
         streams.sort_by_key(|stream| stream.info.state.bytes);
@@ -144,6 +148,8 @@ impl Migration {
                 Some(copy) if copy.created == info.created => {
                     return Err(Error::failed("the origin and the destination are the same"));
                 }
+                // The tool marks its unfinished copies. A stream without the mark is either a
+                // finished copy, or an unrelated stream of the same name.
                 Some(copy) if !staging::is_marked(copy) => {
                     if !verify::is_finished(self, &origin, &target, copy).await? {
                         conflicts.push(info.name().to_owned());
@@ -151,6 +157,7 @@ impl Migration {
                     Method::Done
                 }
                 _ if !can_be_live(&origin) => Method::Whole,
+                // An earlier run has begun a live copy, which this run continues.
                 Some(copy) if live::watermark(copy, info).is_some() => Method::Live,
                 _ if self.options.cutover => Method::Whole,
                 _ if info.state.bytes < budget => {
@@ -170,7 +177,8 @@ impl Migration {
                 conflicts.join(", ")
             )));
         }
-        // The live copy of a mirror follows the copy of the mirrored stream.
+        // The live copy of a mirror follows the copy of the mirrored stream, so that copy must
+        // exist before the cutover. `present` has the names of such copies.
         let mut present = BTreeSet::new();
         moves.reverse();
         moves.sort_by_key(|step| step.level);
@@ -197,8 +205,8 @@ impl Migration {
                 (step.target.number("num_replicas"), step.origin.consumers.len());
             self.report.line(format!("{name}: {size}, R{replicas}, {consumers} consumers: {how}"));
         }
-        // Look for these losses only in the cutover and the dry run. They may be gone by the time
-        // of the cutover, and must not stop a live copy.
+        // Look for losses in the state of sources and consumers only in the cutover and the dry
+        // run. Those losses may be gone by the time of the cutover, and must not stop a live copy.
         if self.options.cutover || self.options.dry_run {
             for step in &mut moves {
                 step.positions = Positions::find(self, &step.origin.info).await?;

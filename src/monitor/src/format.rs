@@ -26,8 +26,8 @@ pub(super) fn json_compact(value: &impl Serialize) -> String {
 pub(super) const SERIALIZABLE: &str = "a struct with string keys always has a JSON form";
 
 /// Collects JSON and escapes it as Go does. Formatting a page of several megabytes takes
-/// milliseconds, so it also offers the CPU now and then, in case a shard is waiting for the same
-/// CPU.
+/// milliseconds, so it also offers to yield the CPU every 4 KiB, in case a shard thread is waiting
+/// for that CPU.
 struct Json {
     text: Vec<u8>,
     /// The length at which the CPU is offered next.
@@ -52,6 +52,7 @@ impl io::Write for Json {
     /// strings, and the serializer never splits a character between two writes.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut rest = bytes;
+        // 0xe2 is the first byte of U+2028 and U+2029, which Go escapes too.
         while let Some(at) = rest.iter().position(|byte| matches!(byte, b'<' | b'>' | b'&' | 0xe2))
         {
             let (escape, len): (&[u8], usize) = match rest[at..] {

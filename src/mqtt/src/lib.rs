@@ -20,6 +20,12 @@
 //!                                                              CONNACK ◀ (reconciling) ◀──┘
 //! ```
 //!
+//! Steps in parentheses are not always needed. *Evicting* closes an earlier connection with the
+//! same client id. A client is *flapping* if another connection took its session over less than a
+//! second ago. *Discarding* removes what earlier sessions have left, and *reconciling* creates the
+//! record's consumers. A *conflict* means that another connection has saved the record since it was
+//! loaded.
+//!
 //! Any request or response can be lost, so each request has a deadline and may be repeated. The
 //! exceptions are the JetStream acknowledgements that follow a client's PUBACK or PUBCOMP, and the
 //! NAKs of a closing connection. They ask for no response: if one is lost, the consumer redelivers
@@ -28,8 +34,8 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `handshake` | CONNECT, takeover, loading and saving the session, CONNACK |
-//! | `session` | phases, responses, barriers and timeouts |
-//! | `pending`, `jobs` | the unanswered requests of a session, and those that outlive one |
+//! | `session` | phases, responses, waits for other shards, and timeouts |
+//! | `pending`, `jobs` | unanswered requests, and requests that outlive their session |
 //! | `publish`, `outbound` | the QoS 1 and 2 exchanges with publishers, and with subscribers |
 //! | `delivery`, `link` | the encoding of deliveries, and the packets that await acknowledgement |
 //! | `packet_ids` | the packet ids of QoS 2 deliveries, which outlive a connection |

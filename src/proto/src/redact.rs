@@ -10,9 +10,9 @@ use super::connect::fold;
 /// The replacement for a secret.
 pub const REDACTED: &str = "[REDACTED]";
 
-/// Prefixes of secret keys.
+/// The prefixes of JSON keys whose values are secret.
 const SECRET_PREFIXES: [&str; 2] = ["pass", "auth_token"];
-/// Other secret keys. A JWT may be a bearer token.
+/// Other JSON keys whose values are secret. A JWT may be a bearer token.
 const SECRETS: [&str; 4] = ["sig", "proxy_sig", "nkey", "jwt"];
 
 /// Redacts the secrets of a CONNECT. Invalid JSON is redacted entirely, because its secrets cannot
@@ -64,7 +64,8 @@ fn string_len(json: &[u8]) -> usize {
     json.len()
 }
 
-/// The bytes after the colon, if one follows.
+/// Takes the bytes `behind` a string. If they begin with a colon, the string is a key, and this
+/// returns the bytes from its value on.
 fn value_of_key(behind: &[u8]) -> Option<&[u8]> {
     behind.trim_ascii_start().strip_prefix(b":").map(<[u8]>::trim_ascii_start)
 }

@@ -55,7 +55,7 @@ pub(super) struct AccountStore {
     notices: BTreeSet<String>,
     /// The accounts that import from each account.
     importers: BTreeMap<Box<str>, BTreeSet<Box<str>>>,
-    /// Accounts that have changed since the last resolution.
+    /// Accounts that have changed since they were last resolved.
     changed: BTreeSet<Box<str>>,
     /// The index of each account in the options.
     positions: BTreeMap<String, usize>,
@@ -272,6 +272,8 @@ impl AccountStore {
         }
         let is_in_use = self.contains(&account) || self.expired.contains_key(&account);
         let is_withdrawn = self.withdrawn.get(&account) == Some(&jwt.signature);
+        // The cache and URL resolvers ignore a push for an account that they have not loaded. They
+        // look it up when it is needed.
         if is_withdrawn || (self.resolver.is_on_demand() && !is_in_use) {
             return (Some(account), Ok(false));
         }
@@ -444,7 +446,8 @@ impl AccountStore {
         self.changed.clear();
     }
 
-    /// Persists a JWT and then caches it, unless it is stale. Returns whether it was stored.
+    /// Writes a JWT to its file and then loads it, unless the same or a newer JWT is loaded.
+    /// Returns whether it was stored.
     ///
     /// # Errors
     /// The JWT is invalid, the store is full, or the write failed.
@@ -518,7 +521,7 @@ pub(super) async fn outdated(at: Option<i64>, checked: &mut Clocks) {
         if clocks.wall < expected || at.is_some_and(|at| at <= date.as_secs().cast_signed()) {
             return;
         }
-        // A step wakes no timer, so the clock is checked at every full second.
+        // Setting the wall clock wakes no timer, so the clock is checked at every full second.
         let elapsed = Duration::from_nanos(date.subsec_nanos().into());
         tokio::time::sleep(Duration::from_secs(1).saturating_sub(elapsed)).await;
     }

@@ -19,7 +19,7 @@ use ringmesh_shard::{HandshakeStep, HandshakeStepDone};
 use super::fair_queue::FairQueue;
 use super::shards::lock;
 
-/// Maximum workers. A step takes 0.1 to 1 ms.
+/// The most worker threads. A step takes 0.1 to 1 ms.
 const THREADS_MAX: usize = 4;
 /// The nice value of workers. At 15, a shard that wakes up preempts a worker at once. At 5, the
 /// shard waited for up to 2 ms.
@@ -75,8 +75,8 @@ impl Steps {
         let (number, oldest) = self.waiting.oldest()?;
         let since = oldest.since;
         // The queue serves the newest step first, so a step whose handshake has timed out would
-        // stay queued for as long as a flood lasts. Take such a step out of turn: running it costs
-        // nothing.
+        // stay queued for as long as a flood lasts. Take such a step first. That costs nothing,
+        // because `run` skips a step that is late.
         let is_late = oldest.step.is_late(since.elapsed());
         let job = if is_late { self.waiting.remove(number) } else { self.waiting.pop() };
         Some((job?, since))

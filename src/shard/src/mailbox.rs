@@ -1,9 +1,12 @@
 //! Sends messages to the other shards of this server, and handles what they send here.
 //!
 //! Each pair of shards has a FIFO queue per direction, a *mailbox*. It carries changes of interest,
-//! barriers, and *batches* of published messages. At the start of a turn, `read_shard_messages`
-//! reads the mailboxes with at most half of the turn's budget. If the budget ends in the middle of
-//! a batch, the next turn continues there.
+//! barriers, and *batches* of published messages. A *barrier* is a marker that the receiver
+//! acknowledges once it has processed all earlier entries.
+//!
+//! A *turn* is one iteration of the event loop, and has a budget of work. At its start,
+//! `read_shard_messages` reads the mailboxes with at most half of that budget. If the budget ends
+//! in the middle of a batch, the next turn continues there.
 //!
 //! The publisher's shard has already authorized each message, and has chosen which shard serves
 //! each queue group. Its knowledge can be out of date, which this module repairs in two ways:
@@ -82,9 +85,11 @@ const MESSAGES_PER_TURN: usize = 256;
 const BATCHES_PER_TURN: usize = 8;
 /// Mailboxes get the turn's budget divided by this.
 const BUDGET_DIVISOR: u64 = 2;
-/// A queue message may be redirected once per shard, plus this many times for members that leave
-/// while it is in flight. After that it goes to another server. After this many further
-/// redirections it is dropped.
+/// The extra redirections of a queue message, for members that leave while it is in flight.
+///
+/// If 3 other shards have members, a message is passed among them until it has made more than 3 + 6
+/// hops, and then goes to another server. On a server with 4 shards, it is dropped after 4 + 2 * 6
+/// hops.
 const SPARE_HOPS: usize = 6;
 
 impl MailboxDriver<'_> {
@@ -105,11 +110,13 @@ impl MailboxDriver<'_> {
         self.routing.router.load.clear();
         while let Some((mut batched, run)) = batch.message(at, self.cx.mail.shard) {
             let source = (batched.source, batched.message.origin.provenance() != Provenance::Local);
+            // The publisher changes, so report whether the previous publisher's recipients keep up.
             if last != Some(source) {
                 self.flow_control().report_load(last.replace(source));
             }
             let rest = Run { bodies: &run.bodies[bodies_at..], ..run };
             batched.message.body = &rest.bodies[..batched.message.body.len()];
+            // `deliver_run` is the fast path, and returns 0 if it cannot deliver the message.
             bodies_at += match self.pipeline().deliver_run(&mut last_run, &batched.message, &rest) {
                 0 => self.deliver_batched(from, &batched),
                 used => used,
@@ -250,6 +257,8 @@ impl MailboxDriver<'_> {
         if self.routing.requests.count_report(*id) && self.conns.links.is_live(*publisher) {
             self.telemetry.counters.unrouted_msgs += 1;
             let slot = ConnSlot::of(*publisher);
+            // If the request crossed a service import, answer with the account and subjects that
+            // the requester used.
             match self.pipeline().cancel_request(reply) {
                 Some(ImportedRequest { account, subject, reply, .. }) => {
                     self.responder().send_no_responders(slot, account, &reply, &subject);

@@ -11,7 +11,7 @@
 //!
 //! A [`Codec`] with a key accepts only encrypted frames, since anyone could forge an unencrypted
 //! frame. A file from before the key was set is read with a codec without a key, but only if the
-//! manifest says that the file is unencrypted.
+//! manifest, the store's record of its files, says that the file is unencrypted.
 //!
 //! To *seal* a frame is to encrypt it and add its checksum, and to *open* it is the reverse. Each
 //! [`Sealer`] derives a key of its own from the configured key and a random salt. It can therefore
@@ -67,6 +67,8 @@ pub(crate) struct Frame {
 pub(crate) enum FrameError {
     /// Truncated, torn, corrupt, out of place, or unencrypted although there is a key.
     Invalid,
+    /// The frame is intact, but no configured key decrypts it. `has_key` says whether any key is
+    /// configured.
     WrongKey {
         has_key: bool,
     },
@@ -118,7 +120,7 @@ impl Codec {
     }
 
     /// Identifies the current key and algorithm; 0 without encryption. Stored with a file's
-    /// metadata, it shows without a read that the file must be rewritten after a key rotation.
+    /// metadata, it shows which files must be rewritten after a key rotation, without reading them.
     pub(crate) fn fingerprint(&self) -> u64 {
         self.0.as_ref().map_or(0, |keys| keys.fingerprint)
     }
@@ -280,7 +282,8 @@ impl FrameError {
 }
 
 impl FileKind {
-    /// The header of a new file. Use `id` in the [`Place`] of its frames, which authenticates it.
+    /// The header of a new file. Use `id` in the [`Place`] of the file's frames, so that they are
+    /// valid only under a header with that id.
     pub(crate) fn header(self, id: u64) -> [u8; FILE_HEADER] {
         let mut header = [0; FILE_HEADER];
         header[..8].copy_from_slice(MAGIC);

@@ -20,7 +20,7 @@ pub(super) enum Topic {
     Statistics,
     /// A monitoring endpoint.
     Body(Body),
-    /// An endpoint whose response is always empty.
+    /// An endpoint whose response is always empty: `IPQUEUESZ`.
     Nothing,
     /// An unsupported endpoint, with its description.
     Unsupported(&'static str),
@@ -165,8 +165,8 @@ pub(super) fn of_the_system_account(id: &str, name: &str) -> Vec<(Topic, String)
     topics
 }
 
-/// The subscriptions for tenants' requests are not advertised to other shards or servers. Each has
-/// its own, so a request is answered only where its client is connected.
+/// The subscriptions for tenants' requests are not advertised to other shards or servers. Each
+/// shard has its own subscriptions, so a request is answered only where its client is connected.
 pub(super) const SCOPE_OF_ACCOUNTS: Scope = Scope::Shard;
 
 /// The server's inbox prefix.

@@ -155,7 +155,8 @@ pub struct JetStreamReport {
 }
 
 impl JetStreamReport {
-    /// Adds the report of a later shard. The settings and the metadata group come from the first.
+    /// Adds the report of a later shard. The settings and the metadata group stay as in `self`, the
+    /// report of the first shard.
     #[must_use]
     pub fn merge(mut self, other: Self) -> Self {
         self.memory += other.memory;

@@ -47,7 +47,7 @@ fn block<T>(
     key.map_or(Ok(()), |key| Err(needs_restart(field, &format!("{name}.{key}"))))
 }
 
-/// TLS cannot be switched on or off.
+/// Returns the key `tls` if that block was added or removed, which needs a restart.
 fn switched(old: Option<&TlsOptions>, new: Option<&TlsOptions>) -> Option<&'static str> {
     (old.is_some() != new.is_some()).then_some("tls")
 }

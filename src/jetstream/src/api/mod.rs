@@ -10,7 +10,10 @@
 //!
 //! A handler may start a task that outlasts one turn of the event loop, such as a large purge. The
 //! request is then *suspended*, and a `Completion` says which response to build when the task has
-//! finished.
+//! finished. A get request may instead be *parked*, to wait for the disk or for a commit.
+//!
+//! Responses go through a `GatedBus`, which holds them back until the stream's changes have
+//! committed. A *slot* is the index of a stream in its shard, or of a consumer in its stream.
 
 pub(super) mod consumer_requests;
 pub(super) mod consumers;
@@ -43,9 +46,10 @@ use super::streams::Streams;
 /// The bytes of JSON that count as one unit of a turn's work budget when they are parsed or built.
 /// The unit is the *subject visit*, the cost of looking at one subject in an index.
 const JSON_BYTES_PER_VISIT: usize = 2;
-/// The longest `Nats-Request-Info` that advisories repeat. A snapshot or a restore retains it.
+/// The longest `Nats-Request-Info` header that advisories repeat. It is limited because a snapshot
+/// or a restore keeps the header in memory while it runs.
 const DISCLOSED_BYTES_MAX: usize = 16 << 10;
-/// A page ends with the entry that reaches this size.
+/// A page of a list response ends with the entry that reaches this size.
 pub(crate) const PAGE_BYTES: usize = 4 << 20;
 
 /// A parsed API request.
@@ -72,8 +76,9 @@ pub(crate) enum Completion {
     ConsumerInfo(u32),
     /// The info of the consumer in this slot, with its new start sequence.
     ConsumerReset(u32, u64),
+    /// The result of a `ConsumerRedrive` request.
     Redriven,
-    /// Handle a get request with the selected messages.
+    /// Dispatch a get request again, now that its subject scan has selected the messages.
     Get,
 }
 
@@ -88,6 +93,7 @@ impl Completion {
     ) -> ApiResult {
         if stream.tasks.is_running() {
             request.suspended.set(Some((stream.slot, self)));
+            // This result is never sent: `finish_request` sees `suspended`, and ignores it.
             return Ok(Vec::new());
         }
         match self {
@@ -250,6 +256,7 @@ impl Streams {
         if let Some(selection) = self.start_selection(op, &request) {
             let slot = match selection {
                 Ok(slot) => slot,
+                // Not a failure: the request must wait for the disk first.
                 Err((slot, wait)) => return self.park_request(slot, wait, message, bus),
             };
             let tasks = &mut self.streams[slot as usize].tasks;
@@ -275,6 +282,7 @@ impl Streams {
         }
     }
 
+    /// Handles a request that gets a regular API response, in JSON with a `type` field.
     fn on_tenant_request(&mut self, op: JsOp, request: &Request<'_>, bus: &mut GatedBus<'_>) {
         let result = match self.admit(request) {
             Err(error) => Err(error),
@@ -452,6 +460,7 @@ pub(crate) fn encode_response(kind: &str, result: &ApiResult) -> Vec<u8> {
     text.extend_from_slice(b"_response\"");
     match result {
         Ok(fields) => {
+            // `fields` is a JSON object. Unless it is `{}`, append it without its braces.
             if fields.len() > 2 {
                 text.push(b',');
                 text.extend_from_slice(&fields[1..fields.len() - 1]);
@@ -483,9 +492,9 @@ fn error_fields(kind: &str) -> &'static str {
 
 /// Whether a request was published in `account` rather than imported into it.
 ///
-/// Every server adds `Nats-Request-Info` when a request crosses a service import. The whole block
-/// is searched and every occurrence must agree, so neither a duplicate nor a malformed preceding
-/// line can hide the server's header.
+/// Every server adds `Nats-Request-Info` when a request crosses a service import. The whole header
+/// `block` is searched and every occurrence must agree, so neither a duplicate nor a malformed
+/// preceding line can hide the server's header.
 pub(crate) fn originates_in(block: &[u8], account: &str) -> bool {
     const HEADER: &[u8] = b"Nats-Request-Info:";
     #[derive(serde::Deserialize)]

@@ -81,7 +81,8 @@ impl Consumers {
         Ok(())
     }
 
-    /// Adds a new consumer if the limits allow it. It has no position and no subscriptions yet.
+    /// Adds a new consumer if the limits allow it, and returns its slot. The consumer has no
+    /// position in the stream and no subscriptions yet.
     pub(crate) fn add(
         &mut self,
         core: &mut Core,
@@ -174,6 +175,8 @@ impl Consumers {
         if !consumer.permit.try_resize(config.memory_size()) {
             return Err(ACCOUNT_MAX);
         }
+        // `unbound` lists the push consumers whose deliver subject has no subscriber. The subject
+        // may change, so take the consumer out; `bind` below checks for a subscriber again.
         core.unbound.remove(account, log.slot, consumer);
         let old_filters = self.configure(slot, config);
         let consumer = &mut self[slot];
@@ -207,6 +210,7 @@ impl Consumers {
         let mut consumer = self.detach(slot)?;
         core.unbound.remove(log.account, log.slot, &consumer);
         core.timers.cancel(consumer.timer_key(log.slot));
+        // This only records the space that is freed on a full disk. A deletion is never refused.
         _ = resize_consumer(core, log, Some(&consumer.config), None);
         consumer.log_deleted();
         consumer.on_changed(core, log);

@@ -2,13 +2,16 @@
 //! Ringmesh store.
 //!
 //! `layout` finds the files, `source` chooses among replicas with the metadata from `cluster`,
-//! `blocks` and `index` read the messages, `positions` finds how far sources have copied, and
-//! `cipher` decrypts. `writer` stores the result, and `target` makes it appear atomically. The
-//! originals are only read. All of it blocks, and runs before there is a shard.
+//! `blocks` and `index` read the messages, `positions` finds how far each stream has copied from
+//! the streams that it sources, and `cipher` decrypts. `writer` stores the result, and `target`
+//! makes it appear atomically. The originals are only read. All of it blocks, and runs before there
+//! is a shard.
 //!
 //! Whatever nats-server would still serve but the new store lacks is a [`Progress::Loss`], and
-//! needs the operator's consent. If a restart of nats-server would lose it too, it is only a
+//! needs the operator's consent. Data that a restart of nats-server would lose too causes only a
 //! warning.
+//!
+//! In the rest of this file, a *source* is a store of nats-server that is being converted.
 
 mod blocks;
 mod cipher;
@@ -40,8 +43,8 @@ use self::writer::Writer;
 pub struct Conversion<'a> {
     /// The directory of a single server, or the directories of all servers of a cluster.
     pub sources: &'a [PathBuf],
-    /// The directory of the server that will serve the streams. They are stored beside it, in its
-    /// [`home`].
+    /// The directory of the server that will serve the streams. The new store is written beside
+    /// that directory, and becomes its [`home`].
     pub target: &'a Path,
     /// The encryption of the new store. Its keys also open an encrypted source.
     pub encryption: Option<&'a Encryption>,
@@ -222,8 +225,8 @@ fn counting(losses: &Cell<usize>, report: &mut dyn FnMut(Progress)) -> impl FnMu
 /// that was done before.
 ///
 /// # Errors
-/// As [`Conversion::run`], if the server or the store is part of a cluster, and if nats-server has
-/// changed its store since the conversion.
+/// As [`Conversion::run`]. It also fails if the server or the store is part of a cluster, or if
+/// nats-server has changed its store since the conversion.
 pub fn at_startup(
     directory: &Path,
     is_clustered: bool,
@@ -235,6 +238,7 @@ pub fn at_startup(
     let store_dir = target::parent_of(directory);
     let is_above = is_unused(directory) && layout::has_accounts(store_dir);
     let source = if is_above { store_dir } else { directory };
+    // The home is another directory only if an earlier conversion has completed.
     if home(directory) != directory {
         match target::find_changed_source(directory) {
             Ok(None) => {}
@@ -294,8 +298,8 @@ fn warn_of_originals(directory: &Path, encryption: Option<&Encryption>) {
     );
 }
 
-/// Runs `process` for each file stream. It reports the progress within its stream, and returns a
-/// summary.
+/// Runs `process` for each file stream. `process` reports the bytes read within its stream, which
+/// become progress over all streams here, and returns a summary line.
 fn for_each_stream(
     source: &Source,
     report: &mut dyn FnMut(Progress),

@@ -15,9 +15,10 @@ use crate::error::ApiError;
 
 /// The recipient of one API request to the origin stream.
 pub(crate) enum OriginApi {
-    /// The subject in the stream's own account, which may lead to another domain.
+    /// The account of the mirror or source, and the request's subject in that account. The subject
+    /// may lead to another domain.
     Own(AccountId, String),
-    /// The account that exports the API to the stream's account.
+    /// The account of the mirror or source, and its request as the exporting account gets it.
     Imported(AccountId, Crossing),
 }
 

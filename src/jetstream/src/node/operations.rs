@@ -1,4 +1,4 @@
-//! Who serves each API operation.
+//! Which server handles each kind of JetStream API request.
 //!
 //! Requests about one stream's messages and consumers go to that stream's leader. Requests that
 //! list, create or move streams go to the *metadata leader*, which keeps the catalog of all
@@ -9,6 +9,7 @@ use ringmesh_routing::router::Delivered;
 
 use crate::api::messages::is_erasure;
 
+/// Who handles a request. This has nothing to do with the routes between servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
     /// The stream's leader.
@@ -66,7 +67,7 @@ pub(super) const fn route_of(op: JsOp) -> Route {
     }
 }
 
-/// Whether a request may be repeated after its leader was lost.
+/// Whether a request may be repeated after the leader that was handling it was lost.
 pub(super) const fn is_idempotent(op: JsOp) -> bool {
     matches!(
         op,
@@ -87,7 +88,7 @@ pub(super) const fn is_idempotent(op: JsOp) -> bool {
 #[derive(Clone, Copy)]
 pub(super) struct Parsed<'a> {
     pub(super) op: JsOp,
-    /// The names in the subject; empty where it has none.
+    /// The names in the subject, such as a stream and its consumer; empty where it has none.
     pub(super) names: [&'a str; 2],
     pub(super) body: &'a [u8],
 }
@@ -99,8 +100,8 @@ impl<'a> Parsed<'a> {
         Some(Self { op: call.jetstream()?, names: call.names.map(Option::unwrap_or_default), body })
     }
 
-    /// Whether it deletes a message and asks for it to be overwritten on disk. The response waits
-    /// for the overwrite.
+    /// Whether the request deletes a message and asks for the message to be overwritten on disk.
+    /// The response waits for the overwrite.
     pub(super) fn is_erasure(self) -> bool {
         self.op == JsOp::MessageDelete && is_erasure(self.body)
     }

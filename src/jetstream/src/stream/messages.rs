@@ -117,7 +117,7 @@ pub(crate) struct Messages {
     first_time: Cell<WallTime>,
     /// The number of subjects, when it was last known.
     subject_count: Cell<u64>,
-    /// The turn's work counter, shared by all streams.
+    /// The visits in this iteration of the event loop, counted for all streams together.
     pub(crate) visited: Rc<Cell<u64>>,
 }
 
@@ -141,7 +141,7 @@ impl Messages {
         }
     }
 
-    /// Charges work to the current turn, in subject visits.
+    /// Adds `visits` to the work of this iteration of the event loop.
     pub(crate) fn charge(&self, visits: usize) {
         self.visited.set(self.visited.get() + visits as u64);
     }
@@ -308,7 +308,8 @@ impl Messages {
         }
     }
 
-    /// Breaks with the first match at or after `seq`, unless that takes more than `visits`.
+    /// Asks the subject index for the first match at or after `seq`. `Break` has the answer, which
+    /// is `None` if nothing matches. `Continue` means that `visits` were not enough.
     fn search_subjects(
         &self,
         seq: u64,
@@ -376,7 +377,7 @@ pub(crate) const fn stored_bytes(totals: &ringmesh_storage::Totals, storage: Sto
     }
 }
 
-/// The result of a lookup that found no match below `seq`.
+/// Converts a lookup into a `Scan`. After a cache miss, the search resumes at `seq`.
 fn scan_result(seq: u64, found: Result<Option<Meta>, Pending>) -> Scan {
     match found {
         Ok(Some(meta)) => Scan::Found(meta),

@@ -67,13 +67,14 @@ pub(super) struct Text {
 }
 
 impl Text {
-    /// An empty page. Like the exporter's `-prefix`, `prefix` replaces the first word of the names
-    /// that start with `gnatsd_` or `jetstream_`.
+    /// An empty page. Like `-prefix` of prometheus-nats-exporter, `prefix` replaces the first word
+    /// of the names that start with `gnatsd_` or `jetstream_`.
     pub(super) fn new(capacity: usize, prefix: Option<String>) -> Self {
         Self { out: String::with_capacity(capacity), names: BTreeSet::new(), prefix }
     }
 
-    /// Starts a metric. Different texts can yield the same name, and then the first metric wins.
+    /// Starts a metric. `MetricName` maps both `a.b` and `a-b` to `a_b`. If the page already has a
+    /// metric of this name, the returned `Family` writes nothing.
     pub(super) fn family(&mut self, name: MetricName, help: &str, kind: Kind) -> Family<'_> {
         let name = match (&self.prefix, name.0.split_once('_')) {
             (Some(prefix), Some(("gnatsd" | "jetstream", rest))) => MetricName::join(prefix, rest),

@@ -7,7 +7,8 @@
 //! Nearly all lines are a PUB or HPUB in *canonical* form, with single spaces and CRLF, so `next`
 //! first tries a fast parser for that form. Anything else goes to the general parser.
 //!
-//! Session limits are checked separately, by [`Publish::check`].
+//! The limits of a connection, such as `max_payload`, are checked separately, by
+//! [`Publish::check`].
 //!
 //! Invariant: the result does not depend on how the input is fragmented. An unknown verb fails at
 //! its first wrong byte, so a peer that speaks another protocol gets its error at once.
@@ -28,7 +29,7 @@ use super::line::{
 pub enum ClientOp<'a> {
     /// `CONNECT {json}`, with the unparsed JSON.
     Connect(&'a [u8]),
-    /// `PUB` or `HPUB`; the message follows in the stream.
+    /// `PUB` or `HPUB`; the message follows in the input.
     Publish(Publish<'a>),
     /// `SUB subject [queue] sid`. The subject is not validated here.
     Subscribe {
@@ -72,7 +73,7 @@ pub struct Publish<'a> {
     pub size: u32,
 }
 
-/// The limits that a session sets for a message.
+/// The limits on one connection's messages.
 #[derive(Clone, Copy, Debug)]
 pub struct PublishLimits {
     /// The largest `size`, in bytes.
@@ -82,7 +83,7 @@ pub struct PublishLimits {
 }
 
 impl Publish<'_> {
-    /// Checks the message against the session's limits, before its payload is read.
+    /// Checks the message against the connection's limits, before its payload is read.
     ///
     /// # Errors
     /// [`ParseError::HeadersNotSupported`] for an HPUB of a client without headers,
@@ -248,6 +249,7 @@ fn canonical_publish(bytes: &[u8], max_control_line: usize) -> Option<(Publish<'
     (line_len - 2 - start <= max_control_line).then_some((publish, line_len))
 }
 
+/// Parses the arguments that begin at `start`. Returns them, `start`, and the length of the line.
 #[inline(always)]
 fn canonical_arguments(
     bytes: &[u8],
@@ -281,6 +283,7 @@ enum Verb {
     Err,
 }
 
+/// The flag says whether whitespace must follow the verb.
 const VERBS: [VerbName<Verb>; 10] = [
     (b"PUB", Verb::Pub, true),
     (b"HPUB", Verb::Hpub, true),

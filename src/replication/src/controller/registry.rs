@@ -4,7 +4,8 @@
 //! The registry is part of the *catalog*, the metadata that this group replicates, which also has
 //! an *assignment* of replicas for each stream. The *controller* edits the catalog on the group's
 //! leader. The *phase* says whether the cluster is still forming, accepts streams, or has dissolved
-//! in favour of another cluster. An *observer* is a member that never votes.
+//! in favour of another cluster. An *observer* is a member that never votes. A server is *writable*
+//! if it is online and its disk is healthy.
 //!
 //! A server needs no request to join. The controller compares every heartbeat with the catalog, and
 //! *registers* a server that is new or has changed.
@@ -67,8 +68,11 @@ impl Controller<'_> {
         self.state.writable = writable;
     }
 
-    /// Marks the servers as provisioned and completes evacuations, now that every assignment has
-    /// been reviewed since the last change of the registry.
+    /// Called when the controller has reviewed every assignment since the last change of the
+    /// registry.
+    ///
+    /// Each server now has the replicas that were waiting for it, so it is *provisioned*. The
+    /// replicas of an evacuating server have been assigned elsewhere, so it is evacuated.
     pub(super) fn on_scan_complete(&mut self) {
         for mut server in self.catalog().records().cloned().collect::<Vec<_>>() {
             server.is_provisioned = true;
@@ -90,6 +94,9 @@ impl Controller<'_> {
 
     /// Creates or updates the record of a heartbeat's sender. It ignores a sender of another
     /// cluster or epoch, and a sender whose version does not support the formats in use.
+    ///
+    /// The *epoch* rises when the catalog is *rescued*: continued from one replica after its quorum
+    /// was lost. `boot` changes with each restart of a server.
     fn register(&mut self, heartbeat: &Heartbeat) {
         let (Some(theirs), Some(own)) = (heartbeat.membership, self.peers.own().membership) else {
             return;
@@ -112,6 +119,8 @@ impl Controller<'_> {
             is_observer: heartbeat.is_observer,
         };
         let server = match self.catalog().server(heartbeat.node).cloned() {
+            // A member keeps its state, except that a restart ends an evacuation. It also keeps its
+            // old name if its new name is taken.
             Some(Server { state, is_provisioned, boot, profile, .. }) if state.is_member() => {
                 let is_back = state == ServerState::Evacuated && boot != heartbeat.boot;
                 let state = if is_back { ServerState::Active } else { state };
@@ -121,14 +130,17 @@ impl Controller<'_> {
                 }
                 server
             }
+            // A removed server may register again only after a restart.
             Some(known) if known.boot == heartbeat.boot && known.state == ServerState::Removed => {
                 Server { metadata: theirs.metadata, ..known }
             }
             Some(_) | None if self.claim_name(heartbeat) => announced,
+            // A former member whose name is taken stays out.
             Some(known) => Server { metadata: theirs.metadata, ..known },
-            // A wiped server may be back before its old identity counts as offline. We do not
-            // refuse it, but try again later.
+            // A wiped server may be back before its old identity counts as offline. Its catalog is
+            // empty, so it reports 0 servers. We do not refuse it, but try again later.
             None if heartbeat.servers == 0 && self.is_in_holders_cluster(heartbeat) => return,
+            // A new server whose name is taken is refused, by recording it as replaced.
             None => Server { state: ServerState::Replaced, is_gone: true, ..announced },
         };
         self.change_server(server);
@@ -159,8 +171,8 @@ impl Controller<'_> {
         self.catalog().servers().find(|server| server.profile.name == name)
     }
 
-    /// Whether the sender may take over its name from the current holder: it is in the holder's
-    /// cluster, or the holder was that cluster's only member. An observer never replaces a server
+    /// Whether the sender may take over its name from the current holder: it has the holder's NATS
+    /// cluster name, or no other member has that cluster name. An observer never replaces a server
     /// that is not an observer.
     fn is_in_holders_cluster(&self, heartbeat: &Heartbeat) -> bool {
         self.holder_of(&heartbeat.profile.name).is_none_or(|holder| {
@@ -210,6 +222,8 @@ impl Controller<'_> {
         if header.epoch != epoch {
             header.epoch = epoch;
             header.ids.on_rescue();
+            // Start a new series of ids, because the rescued catalog may have forgotten some ids
+            // that were issued.
             self.state.has_series = false;
         }
         if bootstrap::should_dissolve(self.peers, header.phase) {
@@ -248,8 +262,8 @@ impl Controller<'_> {
     /// Chooses the voters of the metadata group. The current voters stay while they are members,
     /// and online servers fill the remaining places. If there are more servers than places, a voter
     /// gives way to an online learner in two cases: it has been offline for a while, or the swap
-    /// spreads the voters more evenly over the clusters. With three clusters, the quorum then
-    /// survives the loss of any one.
+    /// spreads the voters more evenly over the NATS clusters of a supercluster. With three
+    /// clusters, the quorum then survives the loss of any one.
     fn choose_voters(&self) -> Vec<Member> {
         let is_absent = |node: NodeId| self.peers.offline_for(node, self.now) >= DEMOTE_AFTER;
         let (voting, mut spare): (Vec<_>, Vec<_>) =
@@ -282,7 +296,7 @@ impl Controller<'_> {
     }
 }
 
-/// The number of voters in a server's cluster.
+/// The number of voters in a server's NATS cluster.
 fn voters_in_cluster(voters: &[&Server], server: &Server) -> usize {
     voters.iter().filter(|voter| voter.profile.cluster == server.profile.cluster).count()
 }

@@ -60,8 +60,8 @@ pub enum ShardMessage {
         /// The listener that accepted the connection.
         kind: ListenerKind,
     },
-    /// A new connection from a server that has lost its previous one. The receiver has the
-    /// *session* with that server, which continues on this connection.
+    /// A new connection from a server that has lost its previous one. The receiving shard has kept
+    /// the state of the old link, which continues on this connection.
     Resume(Box<Handover>),
     /// The interest of the sender's clients or routes in a key has a new weight, which for a queue
     /// group is the number of members. A weight of 0 removes the interest.
@@ -97,7 +97,8 @@ pub enum ShardMessage {
     Barrier {
         /// Identifies the barrier to the sender.
         token: Token,
-        /// How often the barrier has been relayed after redirected messages.
+        /// How often the barrier has been passed on. A shard that has redirected queue messages to
+        /// another shard passes the barrier on too, so that it cannot overtake them.
         hops: u8,
     },
     /// A barrier that also waits for the receiver's routes.
@@ -120,16 +121,16 @@ pub enum ShardMessage {
         publisher: Token,
         /// The queue.
         cause: HoldCause,
-        /// False ends the hold.
+        /// True pauses the publisher, and false resumes it.
         is_held: bool,
     },
     /// The sender has applied this many option updates. Its later messages may name accounts that
     /// the latest one added.
     OptionsApplied(u64),
-    /// Requests for the control plane. They pass through the first shard, which publishes the
+    /// Requests for the control thread. They pass through the first shard, which publishes the
     /// responses, so that the requester's interest arrives there first.
     ControlDeliveries(Inbound<Delivered>),
-    /// Complete traces, which the first shard passes to the control plane.
+    /// Complete traces, which the first shard passes to the control thread.
     ControlTraces(Inbound<MessageTrace>),
     /// Events for a trace that the receiver has open.
     Traced {
@@ -259,11 +260,11 @@ pub struct MessageBatch {
     pub weight: usize,
     /// The number of messages.
     pub messages: u32,
-    /// The offset of the last entry.
+    /// The offset of the last entry. Within a batch, an *entry* is one serialized message or run.
     last: usize,
-    /// The start of the turn that posted the batch.
+    /// When the sender's turn began in which it posted the batch.
     pub posted_at: Time,
-    /// The receiver's read offset.
+    /// The offset of the entry that the receiver delivers next.
     pub read: usize,
     /// The receiver's read offset in the [bodies](Run::bodies) of the entry at `read`.
     pub bodies_read: usize,
@@ -303,7 +304,8 @@ pub struct MessageSource {
     /// The message was *redirected*: the member of a queue group for which it was meant had left,
     /// so it was sent on. It is only for the named queue groups.
     pub is_redirected: bool,
-    /// The message was redirected, and no other server had done that before.
+    /// This server is the first to redirect the message. A message that another server has
+    /// redirected is not sent on in search of a better member, or it could go round in circles.
     pub is_first_redirect: bool,
     /// How many shards have redirected the message.
     pub hops: u8,
@@ -665,7 +667,7 @@ impl<C> Mailboxes<C> {
         })
     }
 
-    /// Whether any mailbox has too many buffered entries for further interest changes.
+    /// Whether so many entries wait for room in some queue that further interest changes must wait.
     #[must_use]
     pub fn has_backlog(&self) -> bool {
         self.outgoing.iter().flatten().any(|outgoing| outgoing.waiting.len() > BACKLOG_MAX)

@@ -17,8 +17,10 @@ use ringmesh_ring::{Time, Token};
 
 use super::Router;
 
-/// The notices that a shard has in force at once. Each is checked again whenever the subscriptions
-/// of its account change. Requests on further subjects time out.
+/// The most notices that a shard has in force at once.
+///
+/// The limit bounds the work of checking each notice again whenever the subscriptions of its
+/// account change. Requests on further subjects get no notice, and time out.
 const NOTICES_MAX: usize = 256;
 /// How soon a notice is repeated if requests keep coming. The peer forgets a notice when the
 /// matching interest shrinks, and it cannot refuse every request.
@@ -67,7 +69,8 @@ impl Router {
 
     /// Removes the notices that are no longer true. The caller must withdraw them.
     pub fn take_outdated_notices(&mut self) -> Vec<Notice> {
-        // While the away weights are being updated, every subject looks reachable.
+        // The router updates its record of away subscriptions in several steps. Until it has
+        // finished, every subject looks reachable.
         if self.away_notices.is_empty() || !self.is_away_current() {
             return Vec::new();
         }

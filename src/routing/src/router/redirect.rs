@@ -17,8 +17,8 @@ use super::{Delivery, Message, RemoteTarget, Router};
 use crate::outbound::LinkTable;
 use crate::sublist::{Eligible, Member, Owner};
 
-/// What speaks against a target. The derived order compares the fields from the top, so the gravest
-/// drawback comes first. The smallest value is preferred.
+/// The disadvantages of redirecting a message to a target. The derived order compares the fields
+/// from the top, so the gravest drawback comes first. The smallest value is preferred.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Drawbacks {
     /// The state of the link to the target. Behind a link that has failed or is silent, the message
@@ -57,9 +57,9 @@ impl Router {
         let scope = self.redirect_scope(message);
         let (matches, groups) = self.sublists[message.account].search(message.subject);
         let queue = matches.queues.iter().find(|queue| *queue.name == *group)?;
-        // This shard has members, but none took the message, for example because their permissions
-        // deny it. Their interest stays, so two such servers would pass the message back and forth
-        // for ever.
+        // Another server has redirected the message here, and this shard has members, but none took
+        // it, for example because their permissions deny it. Drop the message: the members'
+        // interest stays, so two such servers would pass the message back and forth for ever.
         if message.origin.was_redirected_remotely() && groups.has_clients(queue) {
             return None;
         }
@@ -83,6 +83,7 @@ impl Router {
             };
             is_candidate(target).then_some((drawbacks, target))
         };
+        // Choose at random among the members with the smallest drawbacks.
         let least = groups.others(queue).filter_map(assess).map(|(found, _)| found).min()?;
         let others = |member| assess(member).is_some_and(|(found, _)| found == least);
         let eligible = Eligible { clients: false, except: None, others };

@@ -31,7 +31,8 @@ use ringmesh_conn::Disconnect;
 const CLIENT_EVENT_BYTES: usize = 512;
 /// The estimated size of a message, excluding subject and body.
 const DELIVERED_BYTES: usize = 192;
-/// Messages per account, and client events, that one turn reports. The rest are dropped.
+/// One turn reports at most this many messages per account, and this many client events. The rest
+/// are dropped.
 const EVENTS_PER_TURN: usize = 1024;
 
 /// The events of the current turn.
@@ -44,7 +45,7 @@ pub(crate) struct PendingEvents {
     clients: Vec<ClientEvent>,
     /// Cached interest in client events, by account.
     event_interest: Vec<EventInterest>,
-    /// Cached interest in authentication errors.
+    /// Cached interest in authentication errors, in the field `disconnects`.
     refusals: EventInterest,
     /// Without a sink, events are discarded.
     pub(crate) sink: Option<EventSink>,
@@ -57,7 +58,8 @@ impl PendingEvents {
     }
 }
 
-/// Interest in client events, valid for one generation of the system account's sublist.
+/// Interest in client events, valid until the `generation` of the system account's subscriptions
+/// changes.
 #[derive(Clone, Copy, Default)]
 struct EventInterest {
     generation: Option<u64>,
@@ -112,7 +114,7 @@ impl Notifier<'_> {
         }
     }
 
-    /// Releases a client's share of its account's connection limit.
+    /// Stops counting a client against its account's connection limit.
     pub(crate) fn leave_account(&mut self, slot: ConnSlot) {
         let Some(client) = self.conns.sessions.known_mut(slot) else { return };
         if std::mem::take(&mut client.is_counted) {
@@ -146,7 +148,8 @@ impl Notifier<'_> {
     /// Queues the event for a client that an auth callout has rejected.
     pub(crate) fn note_callout_refusal(&mut self, slot: ConnSlot, mut refusal: CalloutRefusal) {
         if self.routing.router.has_interest(refusal.account, ACCOUNT_AUTH_ERRORS.as_bytes()) {
-            // The service chooses the text, and the event must keep to its estimated size.
+            // The callout service chooses the text. Cut it, so that the event stays near its
+            // estimated size.
             refusal.reason = refusal.reason.chars().take(CLIENT_EVENT_BYTES).collect();
             let reason = Some(CloseReason::AuthenticationFailure);
             self.push_client_event(slot, ClientChange::RefusedByCallout(refusal), reason);

@@ -71,6 +71,7 @@ pub(super) struct ResponderReport {
     pub(super) account: String,
     /// The reply subject in that account.
     pub(super) req_id: String,
+    /// The responder's part of the metric. The name is nats-server's.
     pub(super) m2: Metric,
 }
 
@@ -120,6 +121,7 @@ impl Metric {
     }
 }
 
+/// The round-trip time in a client's JSON description, in nanoseconds; 0 if it is unknown.
 fn rtt(client: &Value) -> i64 {
     client["rtt"].as_i64().unwrap_or(0).max(0)
 }
@@ -128,7 +130,8 @@ fn nanos(span: Duration) -> i64 {
     i64::try_from(span.as_nanos()).unwrap_or(i64::MAX)
 }
 
-/// The headers of the Jaeger, Zipkin or W3C trace of a request, if that trace is sampled.
+/// The Jaeger, Zipkin or W3C tracing headers in a request's header `block`, if they say that the
+/// trace is sampled.
 pub(super) fn sampled_headers(block: &[u8]) -> Option<TracingHeaders> {
     let value = |name: &str| {
         let found =

@@ -2,7 +2,7 @@
 //!
 //! A *resumable session* is a route, leaf node or gateway link between Ringmesh servers that
 //! outlives its TCP connection. After a fault it dials again, and each such connection is an
-//! *attempt*, with a slot of its own.
+//! *attempt*, with its own *slot* in the table of connections.
 //!
 //! An attempt reads the INFO, and checks that the same server has answered. It then sends CONNECT
 //! with the *claim*, which names the session and has its secret. If the peer answers `+OK RESUMED`,
@@ -28,8 +28,8 @@ use crate::drivers::Resumer;
 use crate::handshake::dial::Target;
 use crate::owners::{Connections, Context};
 
-/// The time for the handshake of an attempt. A connection that has vanished holds up the next
-/// attempt for this long.
+/// The time for the handshake of an attempt. If an attempt gets no answer, the next attempt waits
+/// for this long.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Ends an attempt, and leaves its session as it is.
@@ -72,7 +72,8 @@ impl Resumer<'_> {
                 return Err(CloseReason::SessionResumed.into());
             }
             (Stage::Claimed, RouteOp::Err(text)) => {
-                // Any other error, such as a timeout, may be a symptom of the fault.
+                // Only these two errors end the session. Any other error, such as a timeout, may be
+                // a symptom of the network fault.
                 let verdicts = [ErrorText::UnknownSession, ErrorText::AuthorizationViolation];
                 let text = String::from_utf8_lossy(text);
                 if let Some(verdict) = verdicts.iter().find(|error| text.contains(error.as_str())) {
@@ -81,7 +82,8 @@ impl Resumer<'_> {
                 }
                 return Err(ABANDON);
             }
-            // Nothing may follow CONNECT, not even a PONG.
+            // Ignore these. Until the peer has answered the claim, we must send nothing after
+            // CONNECT, not even a PONG.
             (Stage::Claimed, RouteOp::Info(_) | RouteOp::Ping) => {}
             _ => return Err(ABANDON),
         }

@@ -58,7 +58,8 @@ impl Timers {
         self.due = due;
     }
 
-    /// Starts the write deadline timer of a link, unless it is running.
+    /// Starts the write deadline timer of a link, which is a connection's sending side, unless the
+    /// timer is running.
     pub(crate) fn watch_progress(
         &mut self,
         token: Token,
@@ -84,10 +85,13 @@ impl Timers {
         link.timed = false;
         // A closing connection is bounded by the linger timeout instead.
         let is_open = link.closing == Closing::No;
+        // The deadline applies only while output waits for the socket. `refused` means that the
+        // socket is the bottleneck, as when it took only part of the last send.
         if !is_open || link.pending_bytes() == 0 || !(link.refused || link.is_sending()) {
             return None;
         }
         let deadline = options.write_deadline_of(link);
+        // The link is closed after `misses_max` consecutive deadlines, counted from `since`.
         let (since, misses_max) = options.write_patience(link);
         let end_of = |count: u32| since + deadline.saturating_mul(count);
         let misses = (1..=misses_max).rfind(|count| end_of(*count) <= now).unwrap_or(0);

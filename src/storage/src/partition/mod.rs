@@ -54,14 +54,15 @@ pub(crate) use self::signals::Signals;
 use self::state::PartitionData;
 use crate::types::PartitionId;
 
-/// A handle to a partition. Callbacks must not reenter it.
+/// A handle to a partition. A callback that is passed to one of its methods must not use the
+/// partition, which is still borrowed.
 #[derive(Clone)]
 pub struct Partition(Rc<RefCell<PartitionData>>);
 
 impl Partition {
     /// An empty, unreplicated partition in memory. Pass it to
-    /// [`Store::attach`](crate::Store::attach) to have it named by
-    /// [`Store::take_dirty`](crate::Store::take_dirty).
+    /// [`Store::attach`](crate::Store::attach) so that
+    /// [`Store::take_dirty`](crate::Store::take_dirty) reports its changes.
     pub fn volatile(id: PartitionId) -> Self {
         Self(Rc::new(RefCell::new(PartitionData::new(id, Messages::Volatile(Box::default())))))
     }
@@ -115,7 +116,8 @@ pub struct Settings {
     /// About how many bytes the partition will hold at most. It sizes the segments.
     pub retained_bytes_hint: Option<u64>,
     /// Messages are mostly read one at a time and in no order, and replaced by subject. New batches
-    /// are small, and the subject index keeps [footprints](crate::Footprint).
+    /// are small, and the subject index keeps [message sizes](crate::Footprint), so that a message
+    /// can be removed without reading it.
     pub has_random_reads: bool,
     /// Nothing waits for a commit, so the unreplicated entries of 10 ms share a write.
     pub is_async: bool,
@@ -161,7 +163,8 @@ pub enum Applied {
     Done,
     /// The budget is spent. Call again with the same entry.
     More,
-    /// Call again with the same entry when the partition is ready.
+    /// The entry must wait, for example for a disk read. Call again with the same entry when the
+    /// partition is ready.
     Pending,
 }
 

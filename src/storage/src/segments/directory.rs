@@ -11,9 +11,12 @@ pub(super) type Directory = Vec<Entry>;
 /// The location of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
+    /// The first and last sequence of the batch.
     pub(super) first: u64,
     pub(super) last: u64,
+    /// The timestamp of the batch's last message.
     pub(super) last_time: u64,
+    /// Where the metadata frame begins in the file.
     pub(super) offset: u64,
     /// The length of the metadata frame.
     pub(super) records_len: u32,
@@ -42,6 +45,8 @@ pub(super) fn position(directory: &[Entry], seq: u64) -> usize {
     let span = u128::from(last.last.saturating_sub(first.first)) + 1;
     let guess = usize::try_from(share * directory.len() as u128 / span).unwrap_or(0);
     let is_before = |entry: &Entry| entry.last < seq;
+    // Move away from the guess in steps of 1, 4, 16 and so on, until the answer is in
+    // `start..=end`.
     let (mut start, mut end, mut step) = (guess, guess, 1);
     while start > 0 && !is_before(&directory[start - 1]) {
         (start, end, step) = (start.saturating_sub(step), start - 1, step * 4);
@@ -97,6 +102,7 @@ pub(super) fn parse_directory(mut bytes: &[u8]) -> Option<Directory> {
 /// differences in time and offset, and the lengths of the two frames.
 type Stored = (u64, u64, u64, u64, u32, u32);
 
+/// The entry relative to which the first entry is encoded.
 const ORIGIN: Entry =
     Entry { first: 0, last: 0, last_time: 0, offset: 0, records_len: 0, bodies_len: 0 };
 

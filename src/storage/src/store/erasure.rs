@@ -31,13 +31,14 @@ const QUIET_SPEEDUP: u32 = 40;
 /// response waits for such a scrub.
 const REMOVAL_SLOWDOWN: u32 = 5;
 
-/// Logs, with the number of their last published erasure.
+/// For each partition, its handle to the WAL and the number of its last published erasure.
 type Published = BTreeMap<PartitionId, (Log, u64)>;
 
 #[derive(Default)]
 pub(super) struct Erasures {
-    /// The erasures that the running scrub will complete. Those in `waiting` need the next scrub.
+    /// The erasures that the running scrub will complete; `None` if no scrub is running.
     scrubbing: Option<Published>,
+    /// The erasures that need the next scrub.
     waiting: Published,
     /// The removal of a partition was published after the last scrub began.
     has_removals: bool,
@@ -78,7 +79,8 @@ impl Erasures {
 }
 
 impl Durable {
-    /// Starts a scrub after a restart. Until it ends, any partition may have a pending erasure.
+    /// Starts a scrub again that a restart has interrupted. Until the scrub ends, any partition may
+    /// have a pending erasure.
     pub(super) fn resume_scrub(&mut self) {
         let logs =
             self.members.values().map(|member| (member.log.clone(), member.log.on_scrub_resumed()));

@@ -1,7 +1,8 @@
-//! A sorted set of sequences.
+//! A sorted set of message sequences, such as all sequences of one subject.
 //!
-//! A KV key usually has one message, while other subjects have millions. Up to two sequences
-//! are stored inline and more in short lists, which bounds the cost of an insert.
+//! A KV key usually has one message, while other subjects have millions. Up to two sequences are
+//! stored inline. A larger set is split into lists of a few thousand sequences, so that an insert
+//! in the middle shifts only one list.
 //!
 //! Invariants: sequences ascend, no list is empty, and `Many` holds at least three.
 

@@ -32,7 +32,7 @@ use crate::error::{Error, Result};
 use crate::frame::{Codec, FrameError, frame_checksum};
 use crate::io::Pages;
 
-/// The search for further blocks leaves a file after this many bytes without one.
+/// The scanner stops searching a file after this many bytes without a valid block.
 const SEARCH_BYTES_MAX: u64 = 3 * BLOCK_BYTES_MAX as u64;
 
 /// Durable blocks that cannot be read.
@@ -60,7 +60,7 @@ pub(super) struct Scanner<'a> {
     pub(super) confirmed: u64,
     /// The highest file number that a block's header says existed.
     pub(super) last_file: u64,
-    /// Some block does not have the current encryption key.
+    /// Some block was not written with the current encryption key and algorithm.
     pub(super) is_outdated: bool,
     /// Valid blocks that do not continue the chain.
     orphans: Vec<(Block, Vec<u8>)>,
@@ -178,6 +178,8 @@ impl<'a> Scanner<'a> {
         offset: u64,
         window: &mut Window,
     ) -> Result<Option<BlockFrame>> {
+        // A block without records is one page with two copies of its frame. If the first copy is
+        // invalid, try the second.
         for start in [0, COPY_OFFSET] {
             let page = window.read(file, offset, PAGE)?;
             let Some(len) = claimed_len(&page[start..]) else { continue };
@@ -214,7 +216,8 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    /// Continues with the chain that ends in the last orphan.
+    /// Reports the unreadable blocks as a gap, and accepts the unbroken series of orphans that ends
+    /// in the last orphan. Earlier orphans count as part of the gap.
     fn skip_gap(&mut self) -> Result<()> {
         let orphans = std::mem::take(&mut self.orphans);
         let is_broken = |pair: &[(Block, Vec<u8>)]| {

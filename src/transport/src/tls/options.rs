@@ -164,6 +164,8 @@ impl TlsOptions {
             .map_err(|error| unreadable(&self.key_file, &error))?;
         let chain = certificates(&self.cert_file)?;
         check_key(&chain[0]).map_err(|error| self.bad_pair(&error))?;
+        // rustls cannot parse some certificates that nats-server accepts, such as X.509 version 1.
+        // So compare the key with a rewritten copy, but send the original chain to peers.
         let leaf = parsable(&chain[0]).into_owned();
         let checked = CertifiedKey::from_der(vec![leaf], key, provider);
         Ok(CertifiedKey::new(chain, checked.map_err(|error| self.bad_pair(&error))?.key))
@@ -193,7 +195,7 @@ impl TlsOptions {
         Ok((roots, anchors))
     }
 
-    /// Derives the revocation checks of peers in this `role`, if they are enabled.
+    /// Builds the OCSP revocation checker for peers in this `role`; `None` without `ocsp_peer`.
     fn checker(&self, role: Role, roots: &Roots, anchors: &Anchors) -> Option<Arc<Checker>> {
         Some(Arc::new(Checker {
             policy: self.ocsp_peer?,
@@ -311,7 +313,8 @@ impl TlsAcceptor {
     }
 
     /// Whether a handshake with this certificate chain would succeed at `now`, the time since the
-    /// Unix epoch. Another handshake must have proved possession of the key.
+    /// Unix epoch. This checks only the chain: an actual handshake must have proved that the client
+    /// has the key.
     #[must_use]
     pub fn accepts(&self, chain: &[CertificateDer<'_>], now: Duration) -> bool {
         let now = UnixTime::since_unix_epoch(now);

@@ -2,7 +2,8 @@
 //!
 //! The *partition* is the replica's state machine: the stream in the shard's store. It is *durable*
 //! if it is on disk, and *volatile* if it is in memory. A *log mark* is a position in the sequence
-//! of its WAL writes, which become durable in order.
+//! of its WAL writes, which become durable in order. The *hard state* is what the replica persists
+//! beside its log, such as its term and vote.
 //!
 //! Input, such as a message or a tick, only changes the replica's state. [`Replica::advance`] then
 //! does everything that has become possible, in a fixed order: it writes and sends entries, applies
@@ -62,6 +63,7 @@ pub(super) struct Replica {
     partition: Partition,
     hard: HardState,
     membership: Membership,
+    /// The membership that the host wants the group to reach.
     target: Option<Target>,
     failure: Option<Failure>,
     /// The last committed index that the partition has applied. After a rollback it is below the
@@ -80,13 +82,16 @@ pub(super) struct Replica {
     hard_state_mark: LogMark,
     /// No membership entry has a higher index.
     membership_index_max: u64,
+    /// The last index of the log at the previous tick, to detect a tick without new entries.
     last_index_at_tick: u64,
     service: Service,
     reads: Reads,
     follower_reads: FollowerReads,
     election: Election,
     leadership: Leadership,
+    /// The snapshots that this replica is sending.
     outgoing: Vec<Outgoing>,
+    /// The snapshot that this replica is receiving.
     incoming: Option<Box<Incoming>>,
     repair: Option<Box<Repair>>,
     /// Senders that are not in our membership. We remember where they are, so that we can respond.
@@ -208,8 +213,8 @@ impl Replica {
         }
     }
 
-    /// Does everything that is possible now. Returns true if it has stopped for lack of budget, and
-    /// must be called again.
+    /// Does everything that is possible now. Returns true if it has stopped because the shard's
+    /// work budget is spent, and must be called again.
     pub(super) fn advance(&mut self, shard: &mut Shard) -> bool {
         // One round may produce work for the next, such as a vote, a new leader's first entry or a
         // membership entry.
@@ -283,7 +288,7 @@ impl Replica {
         self.leadership.idle_ticks = 0;
     }
 
-    /// Stops serving and leading.
+    /// Stops leading or campaigning, so the host may no longer change the partition.
     pub(super) fn resign(&mut self, shard: &mut Shard) {
         if self.consensus.role() != RaftRole::Follower {
             self.consensus.step_down();
@@ -416,13 +421,15 @@ fn recover(config: &ReplicaConfig, partition: &Partition) -> Result<(HardState, 
         Some(HardState { term, snapshot_index_min, snapshot_position, .. }) => {
             Ok((HardState { term, snapshot_index_min, snapshot_position, ..joiner() }, true))
         }
+        // Data without a hard state: the replica must not found a group, so it joins too.
         None if partition.committed() > 0 => Ok((joiner(), true)),
         None => Ok((HardState::new(identity, Membership::of_voters(0, &config.founders)), true)),
     }
 }
 
 /// The membership to start with: the last that the partition has applied, unless the group was
-/// founded or forced after that. It is empty for a replica that has yet to join.
+/// founded, or `Replica::force` was called, after that. It is empty for a replica that has yet to
+/// join.
 fn current_membership(hard: &HardState, partition: &Partition) -> Result<Membership, Failure> {
     let annotation = partition.annotation();
     if !hard.has_joined {

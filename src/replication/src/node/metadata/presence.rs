@@ -4,7 +4,8 @@
 //! The *catalog* lists the cluster's servers and streams, and the *metadata group* is the Raft
 //! group that replicates it. The *seat* is this server's persistent identity, and its replica of
 //! that group. An *observer* is a leaf node that has a replica of its hub's catalog, but never
-//! votes.
+//! votes. A *twin* is an online server that runs on a copy of this server's store. A *rival*
+//! belongs to another cluster that has had streams too, so the two clusters cannot merge.
 //!
 //! Twice a second, every server broadcasts a heartbeat with its identity, its cluster and how much
 //! of the catalog it has. Heartbeats work without a leader, so they are the basis for everything
@@ -38,6 +39,7 @@ impl Metadata {
         let node = heartbeat.node;
         let shards = heartbeat.shards;
         let had_twin = self.peers.twin().is_some();
+        // True if the sender has just come online or restarted.
         if self.peers.on_heartbeat(now, heartbeat, report.map(Bytes::from)) {
             self.next_heartbeat = now;
             self.next_report = now;
@@ -154,9 +156,12 @@ impl Metadata {
             status.applied >= if is_alone { status.last_index } else { status.commit }
         });
         let last = status.as_ref().map_or((0, 0), |status| (status.last_term, status.last_index));
+        // If the replica is damaged, report the last entry that recovery found in it.
         let last = last.max(self.seat.last_seen());
         let has_state =
             applied > 0 || status.as_ref().is_some_and(|status| status.role != Role::Joining);
+        // `is_bound` is this server's own record that its cluster has had a stream, so it holds
+        // even without a catalog.
         let phase = if identity.is_bound { Phase::Used } else { self.feed.header.phase };
         let Usage { store_bytes, memory_bytes, .. } = self.usage;
         let heartbeat = Heartbeat {
@@ -247,7 +252,8 @@ impl Metadata {
     fn has_lost_partner(&self, shard: &Shard) -> bool {
         let catalog = self.table.catalog();
         // In a group of two voters, every quorum includes this server, so it has every committed
-        // entry. During a membership change, that must hold for both halves of the configuration.
+        // entry. During a membership change, that must hold for both the old and the new voters,
+        // the two *halves*.
         let is_in_every_quorum = |Status { voters, identity, .. }| {
             let is_listed =
                 |id: &ReplicaId| catalog.servers().any(|server| server.metadata.replica == *id);
@@ -360,5 +366,5 @@ const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 const DURABILITY_INTERVAL: Duration = Duration::from_millis(5);
 const FAST_HEARTBEAT_PERIOD: Duration = Duration::from_secs(1);
 const UNFORMED_WARNING_AFTER: Duration = Duration::from_secs(5);
-/// How often a heartbeat carries the host's usage report, if that has not changed.
+/// How often a heartbeat carries this server's usage report while the report stays the same.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);

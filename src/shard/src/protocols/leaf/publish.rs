@@ -18,7 +18,8 @@ use super::Frame;
 use crate::drivers::LeafDriver;
 
 impl LeafDriver<'_> {
-    /// Enforces the payload limit, then frames and publishes an `LMSG`. Returns the bytes consumed.
+    /// Enforces the payload limit, and publishes an `LMSG` if its payload has arrived in full.
+    /// Returns the bytes consumed.
     pub(super) fn read_publish(
         &mut self,
         slot: ConnSlot,
