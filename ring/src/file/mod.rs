@@ -83,8 +83,10 @@ pub enum FileOp {
         durable: Durable,
     },
     /// Reads as many bytes as `bytes` has, or up to the end of the file. Completes with
-    /// [`FileOutcome::Read`]. What the page cache holds is copied on the ring's thread, and epoll
-    /// also waits there for a file with [`Access::Direct`].
+    /// [`FileOutcome::Read`].
+    ///
+    /// Data that is in the page cache is copied on the ring's own thread. With the epoll backend, a
+    /// read of a file with [`Access::Direct`] also blocks that thread until the disk responds.
     Read {
         /// An open file.
         file: File,
@@ -93,8 +95,8 @@ pub enum FileOp {
         /// The destination buffer; whole pages with [`Access::Direct`].
         bytes: Pages,
     },
-    /// `fdatasync`: makes durable all writes that completed before it was pushed. Completes with
-    /// [`FileOutcome::Done`].
+    /// `fdatasync`: makes durable all writes that completed before the flush was submitted.
+    /// Completes with [`FileOutcome::Done`].
     Flush {
         /// An open file.
         file: File,
@@ -276,7 +278,7 @@ pub enum Durable {
 pub enum FileOutcome {
     /// A write completed.
     Written {
-        /// The bytes that were pushed.
+        /// The buffer of the write, which the caller gets back.
         bytes: Pages,
         /// After an error any part of the bytes may have been written.
         result: Result<(), Errno>,

@@ -1,6 +1,7 @@
 //! The submission and completion queues of one io_uring instance.
 //!
-//! Invariant: the queue views never outlive the ring that they borrow.
+//! `Queues` owns the ring, and also the submitter and the two queues, which borrow the ring. These
+//! three *views* claim a `'static` lifetime, so `drop` must destroy them before it frees the ring.
 
 use std::io;
 use std::mem::ManuallyDrop;
@@ -44,7 +45,8 @@ impl Queues {
         }
     }
 
-    /// Whether the kernel has pending task work or overflowed completions.
+    /// Whether the kernel has completions that it will post only during an `io_uring_enter`:
+    /// deferred work of this thread (*task work*), or completions that did not fit in the queue.
     pub(super) fn wants_enter(&self) -> bool {
         self.sq.taskrun() || self.sq.cq_overflow()
     }

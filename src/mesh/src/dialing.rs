@@ -69,7 +69,8 @@ impl Mesh {
         }
     }
 
-    /// Dials the remaining routes to a peer after one has registered.
+    /// Dials the remaining routes to peer `id` after one route has completed its handshake
+    /// (*registered*). `is_solicitor` says that this server dialled that route.
     pub(super) fn after_registration(&mut self, id: &str, is_solicitor: bool, step: &mut Step<'_>) {
         self.ensure_target(id, step.now);
         self.schedule_repair(id, step.now);
@@ -77,7 +78,8 @@ impl Mesh {
         if is_solicitor && is_pooled {
             let Some(remote) = self.remotes.get(id) else { return };
             let mut missing = self.missing_accounts(remote);
-            // Accounts that fall back to the pool have their own retry schedule.
+            // A pinned account without its dedicated route may be using the pool instead. Such an
+            // account has its own retry schedule.
             missing.retain(|account| !remote.pooled.contains_key(account));
             // Pooled routes need nothing here: each PONG triggers the next dial.
             if !missing.is_empty() {
@@ -112,15 +114,19 @@ impl Mesh {
             target.expires_at = Time::MAX;
         }
         if let Some(remote) = self.remotes.get_mut(&id) {
-            // If the PING was sent after the resent gossip, that gossip has arrived.
+            // We resend gossip that may have been lost with a route. If this PONG answers a PING
+            // that was sent after the resend, the peer has received that gossip.
             let is_confirmed = |(_, repeated): &mut (Time, Time)| step.now.since(*repeated) > rtt;
             remote.unconfirmed_gossip.take_if(is_confirmed);
+            // The repair timer dials this peer's missing routes, and backs off while that fails.
+            // The peer responds again, so end the backoff.
             if std::mem::take(&mut remote.repairs) > 0 {
                 self.schedule_repair(&id, step.now);
             }
         }
         if let Some(Lane::Account(account)) = &lane {
-            // A rejection would have arrived before the PONG.
+            // The peer has accepted the account's dedicated route, because a rejection would have
+            // arrived before the PONG.
             self.account_confirmed(&id, account, step);
         }
         if probed {
@@ -362,6 +368,7 @@ impl Mesh {
         self.attempt_failed(key, step.now);
     }
 
+    /// Records that the network or the server has turned away a dial of this target.
     pub(super) fn mark_refused(&mut self, id: &TargetId) {
         if let Some(target) = self.targets.get_mut(id) {
             target.has_refused = true;

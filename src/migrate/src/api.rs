@@ -28,7 +28,7 @@ const MESSAGE_NOT_FOUND: u16 = 10037;
 const TEMPORARY: [u16; 4] = [10008, 10118, 10119, 10167];
 /// The API level of nats-server 2.15, which introduced the backup format and `seq` for sources.
 const LEVEL_CURRENT: u64 = 5;
-/// How long a system may fail to respond. It covers an election.
+/// How long a system may fail to respond. It is long enough for a leader election.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Requests that are in flight at once for one task.
@@ -358,7 +358,7 @@ pub(crate) enum Topology {
     Cluster(String),
 }
 
-/// Turns one error of the API into `None`.
+/// Turns the API error with `err_code` into `Ok(None)`. Other errors pass through.
 fn unless<T>(err_code: u16, result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.kind == Kind::Api(err_code) => Ok(None),

@@ -75,7 +75,8 @@ impl<'a> Scan<'a> {
     pub(crate) fn new(system: &'a System, stream: &StreamInfo, first: u64, last: u64) -> Self {
         let state = &stream.state;
         let count = state.messages.max(1);
-        // A task reads about eight messages, or 64 KiB if that is less.
+        // Each request loop reads about eight messages, or 64 KiB if that is less. Its span is
+        // wider if sequences were deleted: with three deleted for each message, 32 sequences.
         let messages = ((64 << 10) / (state.bytes / count).max(1)).clamp(1, 8);
         Self {
             system,
@@ -168,7 +169,8 @@ impl Deliveries {
         Ok(Self { messages, count: 0, is_drained: false })
     }
 
-    /// The next message, unless the consumer is idle or stuck, or a delivery has been lost.
+    /// The next message. Returns `None` if the consumer is idle or stuck, or a delivery has been
+    /// lost. The scan then continues with requests.
     async fn next(&mut self, system: &System, stream: &str) -> Result<Option<Message>> {
         // Only a message extends the wait. If permissions deny our response to flow control, the
         // consumer sends heartbeats that ask for it forever.
@@ -178,7 +180,9 @@ impl Deliveries {
         {
             let reply = delivery.reply.as_deref();
             let Some(ack) = reply.and_then(AckSubject::parse) else {
-                // A heartbeat names the request for flow control that holds the consumer up.
+                // This is not a message. Answer it if it is a flow control request, or a heartbeat
+                // that names an unanswered flow control request. Any other heartbeat means that the
+                // consumer is idle.
                 let headers = delivery.headers.as_ref();
                 let stalled = headers.and_then(|headers| headers.get("Nats-Consumer-Stalled"));
                 let Some(subject) = reply.or_else(|| stalled.map(|value| value.as_str())) else {

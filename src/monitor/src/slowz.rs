@@ -18,7 +18,8 @@ use super::format::{duration, time};
 /// Builds the response.
 pub(super) async fn slowz(source: &dyn Source) -> Slowz {
     let reports = source.reports(ReportRequest { incidents: true, ..Default::default() }).await;
-    // The sort is stable, so incidents of one turn also end up newest first.
+    // Incidents from one iteration of a shard's event loop have the same time. The sort is stable,
+    // so reversing each shard's list puts those newest first too.
     let mut all: Vec<_> = reports.iter().flat_map(|report| report.incidents.iter().rev()).collect();
     all.sort_by_key(|incident| Reverse(incident.at));
     let clocks = source.clocks();

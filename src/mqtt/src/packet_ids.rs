@@ -6,9 +6,10 @@
 //! connection gave id 5 to message B, the client would drop B. If it sent A with id 6, the client
 //! would process A twice.
 //!
-//! All ids of a session are one message in `$MQTT_sess`, beside its record. One write is in flight
-//! at a time, and covers all deliveries until then. Completing a delivery causes a write only if no
-//! other QoS 2 delivery is in flight, so some of the saved ids may be free again.
+//! All ids of a session are one message in `$MQTT_sess`, beside the session's *record*, the message
+//! with its subscriptions. One write is in flight at a time, and covers all deliveries until then.
+//! Completing a delivery causes a write only if no other QoS 2 delivery is in flight, so some of
+//! the saved ids may be free again.
 //!
 //! The next connection cannot tell such a free id from the id of a message that was purged or has
 //! expired while the client held it. It therefore sends PUBREL for every saved id whose message
@@ -21,6 +22,9 @@
 //! ```
 //!
 //! The encoding is `postcard`'s. Deliveries without a consumer have an empty name.
+//!
+//! The *link* (`MqttLink`) is the connection's sending side. It assigns the packet ids, and holds
+//! packets back until their ids are saved.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -75,8 +79,10 @@ enum Save {
 /// The contents of the stored message.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct SavedIds {
-    /// The sequence of the writer's session record, which is higher for a later connection.
+    /// Identifies the connection that saved these ids: the stream sequence of the session record
+    /// that it stored. A later connection has a higher sequence.
     writer: u64,
+    /// The packet id that was assigned last.
     last: u16,
     /// By consumer, the stream sequences in ascending order, and their packet ids.
     deliveries: BTreeMap<Box<[u8]>, Vec<(u64, u16)>>,
@@ -212,7 +218,8 @@ impl Session {
         (Resumption { positions, last_id: Some(saved.last), reservations }, released)
     }
 
-    /// Saves the link's packet ids if they have changed, and then sends the packets that it holds.
+    /// Saves the link's packet ids if they have changed, and then sends the packets that the link
+    /// has held back for that save.
     pub fn save_ids(&mut self, env: &mut Env<'_>) {
         if matches!(self.ids.save, Save::Idle) {
             self.write_ids(env, 0);

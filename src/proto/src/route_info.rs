@@ -87,7 +87,8 @@ pub struct RouteInfo {
     /// Whether the server is in lame duck mode.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub ldm: bool,
-    /// The compression mode: configured by the acceptor, or selected by the solicitor.
+    /// The compression mode: the configured mode from the server that accepted the connection, or
+    /// the selected mode from the server that dialled it (the *solicitor*).
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
     pub compression: Option<String>,
     /// The route import permissions.
@@ -96,13 +97,14 @@ pub struct RouteInfo {
     /// The route export permissions.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
     pub export: Option<SubjectRules>,
-    /// Whether the server supports `LS+`.
+    /// Whether the server supports `LS+` on routes, which announces a leaf node's subscription with
+    /// the name of that leaf node's cluster (its *origin*).
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub lnoc: bool,
     /// Whether the server supports `LS-` with an origin.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub lnocu: bool,
-    /// Whether the server supports leaf interest without an origin; implies the two above.
+    /// Whether the server supports leaf interest without an origin; implies `lnoc` and `lnocu`.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub ln: bool,
     /// The route pool size; 0 if pooling is unsupported.
@@ -117,7 +119,8 @@ pub struct RouteInfo {
     /// Correlates the request to pin an account with its response.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub route_acc_add_reqid: String,
-    /// Whether the receiver of this gossip forwards it.
+    /// Whether the receiver of this gossip announces the server to its own peers: 0 by the default
+    /// rules, 1 never, and 2 even though it learned of the server by gossip.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub gossip_mode: i64,
     /// The name of a gateway; then the INFO is not about routes.
@@ -241,7 +244,8 @@ pub struct RouteConnect {
     /// Obsolete, and rejected.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub new_account: bool,
-    /// The [request](crate::resume::Request) for a resumable session; empty for none.
+    /// The [request](crate::resume::Request) that this route survive a broken TCP connection
+    /// without losing messages; empty for none.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub ringmesh_session: String,
 }
@@ -270,7 +274,7 @@ impl RouteInfo {
         line(out, b"INFO ", self, b" \r\n");
     }
 
-    /// Appends a forwarded INFO or a gateway INFO, which has none.
+    /// Appends a forwarded INFO or a gateway INFO, which has no trailing space.
     pub fn encode(&self, out: &mut Vec<u8>) {
         line(out, b"INFO ", self, b"\r\n");
     }

@@ -1,10 +1,11 @@
 //! The control loop, and the state of the control plane.
 //!
 //! One thread does everything that is not message traffic. `Control::run` waits for the next event
-//! and handles it: a signal, an event from a shard, a result for the mesh or for a system query, or
-//! a timer. Handlers do not wait. Work that takes time, such as an account lookup or lame duck
-//! mode, runs as a task on the same thread, and shares `Control` through an `Rc`. A task must not
-//! hold one of the `RefCell` borrows across an `await`.
+//! and handles it: a signal, an event from a shard, a result for the *mesh* (the state machine that
+//! decides which routes to dial) or for a system query, or a timer. Handlers do not wait. Work that
+//! takes time, such as an account lookup or lame duck mode, runs as a task on the same thread, and
+//! shares `Control` through an `Rc`. A task must not hold one of the `RefCell` borrows across an
+//! `await`.
 //!
 //! The control plane never touches a shard's state. After a change, such as a reload or a new
 //! account JWT, it derives a complete new set of options and sends that to every shard
@@ -83,7 +84,7 @@ pub(super) struct Control {
     files: Files,
     details: Shared<ServerDetails>,
     lame_duck: Cell<bool>,
-    /// The shard of the latest outbound leaf node or gateway.
+    /// The shard that `assign_shard` picked last.
     last_assigned: Cell<ShardId>,
     random: RefCell<fastrand::Rng>,
 }
@@ -524,7 +525,10 @@ impl Control {
     }
 
     /// Records whether the hub, whose JetStream this server extends, has bound `remote` to the
-    /// hub's account of the same name. See `leaf_bindings` for why that matters.
+    /// hub's account of the same name.
+    ///
+    /// A *binding* is the pair of accounts that a leaf node connection joins. See `leaf_bindings`
+    /// for why their names matter.
     pub(super) fn record_binding(self: &Rc<Self>, remote: &LeafRemote, is_confirmed: bool) {
         let has_changed = self.derived.borrow_mut().bindings.record(remote, is_confirmed);
         if has_changed {
@@ -533,7 +537,8 @@ impl Control {
         }
     }
 
-    /// Persists the confirmations of the configured remotes, and retries until that succeeds.
+    /// Saves to disk what `record_binding` has recorded for the remotes that are still configured,
+    /// and retries until that succeeds.
     fn save_bindings(self: &Rc<Self>) {
         let bindings = &mut self.derived.borrow_mut().bindings;
         let is_retrying = bindings.is_unsaved();
@@ -632,8 +637,8 @@ impl Control {
         self.send_to(reservation.shard, ShardCommand::AccountResolved(reservation.token));
     }
 
-    /// Resolves the accounts whose JWTs have changed, and their importers. Returns their indices in
-    /// the options.
+    /// Rebuilds the accounts whose JWTs have changed, and the accounts that import from them.
+    /// Returns their indices in the options.
     fn resolve_changed_accounts(self: &Rc<Self>) -> Vec<usize> {
         let changed = match &mut *self.accounts.borrow_mut() {
             Some(store) => store.define_changed(&mut self.loaded.borrow_mut().options),

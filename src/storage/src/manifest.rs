@@ -2,8 +2,9 @@
 //! recovery starts.
 //!
 //! A *partition* holds one stream. The file is a series of transactions, each in one *frame*, the
-//! unit of checksums and encryption. The first holds the whole state, and each checkpoint appends a
-//! transaction with its changes. When the file has doubled, it is rewritten as one transaction.
+//! unit of checksums and encryption. The first transaction holds the whole state, and each
+//! checkpoint appends a transaction with its changes. When the file has doubled, it is rewritten as
+//! one transaction.
 //!
 //! Without the manifest the shard's data cannot be found, so there are two copies. They are written
 //! and synced one after the other, so a crash tears at most one copy. For example, after a crash
@@ -36,9 +37,9 @@ pub(crate) struct Manifest {
     directory: PathBuf,
     codec: Codec,
     contents: Contents,
-    /// `None` for a copy that is out of date.
+    /// `None` for a copy that lacks transactions, for example because the disk was full.
     copies: [Option<Copy>; 2],
-    /// A copy is not rewritten for its growth until it is longer than this.
+    /// A copy that has doubled in size is rewritten only once it is longer than this.
     bytes_min: u64,
     was_outdated: bool,
     predates_key: bool,
@@ -90,7 +91,9 @@ struct Copy {
 struct Loaded {
     contents: Contents,
     copy: Copy,
+    /// The last valid transaction is followed by bytes that are torn or corrupt.
     has_invalid_tail: bool,
+    /// Some transaction is encrypted with an old key.
     is_outdated: bool,
     predates_key: bool,
 }
@@ -265,7 +268,7 @@ impl Manifest {
         Ok(())
     }
 
-    /// Rewrites the copies that are out of date or have doubled in size, or both copies if
+    /// Rewrites the copies that lack transactions or have doubled in size, or both copies if
     /// `is_forced`. Returns false if the disk is too full for that.
     pub(crate) fn compact(&mut self, fs: &Fs, is_forced: bool) -> Result<bool> {
         let is_due = |index: &usize| {

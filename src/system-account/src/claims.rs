@@ -50,6 +50,7 @@ impl Events {
             }
             ClaimsTopic::List => ClaimsRequest::List,
             ClaimsTopic::Pack => {
+                // Do not answer our own request, which we recognize by its reply subject.
                 let own = self.inbox(resolver_sync::INBOX);
                 if let Some(resolver_sync) = &mut self.resolver_sync
                     && message.reply.as_deref() == Some(&*own)

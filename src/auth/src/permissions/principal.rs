@@ -135,6 +135,8 @@ impl Principal {
         subject: &[u8],
         reply: Option<&[u8]>,
     ) -> Option<Privilege> {
+        // MQTT stores its messages under `$MQTT.msgs.`. The state of a session is under
+        // `$MQTT.sess.`, and its pending PUBRELs are under `$MQTT.out.`.
         let store = subject.strip_prefix(b"$MQTT.")?;
         if !self.is_mqtt(account, reply) {
             None

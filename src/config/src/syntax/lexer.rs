@@ -521,7 +521,8 @@ impl Lexer<'_> {
             }
         };
         text.push(byte);
-        // Unexpected EOF is detected relative to the last escape.
+        // `unexpected_end` fails only if there is text after the mark. So a file that ends right
+        // after an escape gives no "Unexpected EOF" error.
         self.mark = self.at;
         Ok(())
     }
@@ -552,8 +553,8 @@ impl Lexer<'_> {
             match self.bump() {
                 END => return self.fail("Unexpected EOF processing block.".into()),
                 ')' if self.input[self.at - 2] == b'\n' => {
-                    // At EOF nats-server includes the parenthesis in the string, and digests must
-                    // match.
+                    // At EOF nats-server includes the parenthesis in the string, and our digest of
+                    // the configuration must equal nats-server's.
                     if self.at == self.input.len() {
                         return self.emit(Token::Text);
                     }
@@ -786,7 +787,8 @@ impl<'a> Lexer<'a> {
         Ok(spanned)
     }
 
-    /// Emits an unescaped string. Its column is computed from its end, as in nats-server.
+    /// Emits a string whose escapes have been decoded into `text`. Its column is computed from its
+    /// end, as in nats-server.
     fn emit_text(&mut self, text: &[u8]) -> Step {
         let column = (self.at - self.mark_line_start).saturating_sub(text.len());
         let spanned = Spanned {

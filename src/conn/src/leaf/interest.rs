@@ -6,8 +6,9 @@
 //! client of L1 subscribes to `orders`, we do not tell L2, which reaches L1 over its own route.
 //!
 //! [`Advertiser`] decides what is sent, and [`judge_interest`] what is accepted. A new connection
-//! first gets a *sync* of all existing interest, in batches. Both run for every subscription, so
-//! they return their decisions directly instead of building a list of actions.
+//! first gets a *sync* of all existing interest, in batches. `Advertiser` and `judge_interest` run
+//! for every subscription, so they return their decisions directly instead of building a list of
+//! actions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -61,8 +62,9 @@ pub struct Recipient<'a> {
     pub(super) leaf: &'a Leaf,
     pub(super) permissions: Option<&'a Permissions>,
     /// The part of the total that is withheld: the interest of the peer's origin cluster or, if the
-    /// peer is isolated, of all leaf nodes.
+    /// peer has asked not to learn of other leaf nodes (`isolate`), the interest of all leaf nodes.
     pub(super) withheld: &'a LocalInterest,
+    /// The peer is a *hub*: a server to which this server connects as a leaf node.
     pub(super) is_hub: bool,
 }
 
@@ -179,8 +181,8 @@ impl Advertiser {
     }
 
     /// Sends one batch of `total` to the connection of [`next_sync`](Self::next_sync), or abandons
-    /// that sync if `recipient` is `None`. Syncs take turns, so a turn costs one batch however many
-    /// are pending.
+    /// that sync if `recipient` is `None`. Syncs are served round-robin, so one call costs one
+    /// batch however many are pending.
     pub fn continue_sync(
         &mut self,
         total: &LocalInterest,
@@ -271,8 +273,9 @@ pub fn judge_interest<'a>(
     let Ok(key) = InterestKey::new(session.account, interest.subject, interest.queue) else {
         return InterestVerdict::Invalid;
     };
-    // A peer that has not negotiated fence groups could let any client join such a group, and that
-    // client would take messages away from the stream.
+    // A fence group is a queue group that is reserved for a stream's leader. A peer that has not
+    // negotiated fence groups could let any client join such a group, and that client would take
+    // messages away from the stream.
     if key.is_fence() && !leaf.connect.ringmesh_fences {
         return InterestVerdict::Ignore;
     }

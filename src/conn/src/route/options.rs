@@ -1,4 +1,4 @@
-//! Route options.
+//! The options of routes, the connections between the servers of one cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,8 +43,8 @@ pub struct RouteOptions {
     pub enabled: bool,
     /// The outbound buffer limits of one route.
     pub outbound: OutboundLimits,
-    /// Close a route if one batch exceeds the write deadline despite progress
-    /// (`cluster.write_timeout: close`).
+    /// Close a route if sending one batch of output takes longer than the write deadline, even
+    /// though the peer keeps reading (`cluster.write_timeout: close`).
     pub closes_on_deadline: bool,
     /// The timeout for the CONNECT of an inbound route, if authentication is required.
     pub auth_timeout: Option<Duration>,
@@ -56,12 +56,15 @@ pub struct RouteOptions {
     pub pool_size: u16,
     /// False with `no_system_account`.
     pub has_system_account: bool,
-    /// Filters the interest that is sent.
+    /// The subjects on which this server accepts messages from routes. It tells its peers only of
+    /// subscriptions to these subjects.
     pub import: SubjectRule,
-    /// Filters the interest that is accepted.
+    /// The subjects on which this server sends messages to routes. It ignores its peers' other
+    /// subscriptions.
     pub export: SubjectRule,
-    /// The mode for routes that are already compressed. If this mode does not compress, those
-    /// routes keep the mode that they have negotiated.
+    /// The mode that a reload applies to open routes. It changes only routes that are already
+    /// compressed. If this mode does not compress, those routes keep the mode that they have
+    /// negotiated.
     pub compression: Mode,
     /// The RTT thresholds of `s2_auto`.
     pub thresholds: Vec<Duration>,

@@ -1,8 +1,8 @@
 //! Stream snapshots: backups that are sent to a client in acknowledged chunks.
 //!
 //! The stream keeps running meanwhile. The snapshot copies the consumers' state when it starts, and
-//! then reads the messages in steps. It omits messages that are added after the start, or that are
-//! removed before it reaches them.
+//! then reads the messages in *steps* of about 256 KiB, between which the shard does other work. It
+//! omits messages that are added after the start, or that are removed before it reaches them.
 //!
 //! The client's window bounds the unacknowledged chunks: by default 8 MiB, or 64 chunks of 128 KiB.
 //!
@@ -49,7 +49,8 @@ pub(crate) struct Snapshot {
     memory: Permit,
     slot: u32,
     account: AccountId,
-    /// The stream's slot and id.
+    /// The stream's index in the shard's table of streams, and its id. Another stream may take over
+    /// the index, and then the id differs.
     stream: (u32, u32),
     /// The stream's last change when its state and consumers were copied. Nothing is sent until
     /// that change has committed.
@@ -66,8 +67,9 @@ pub(crate) struct Snapshot {
     pub(crate) subscription: Option<SubscriptionId>,
     /// The size of a chunk, in bytes.
     chunk: usize,
-    /// The remaining window, in chunks.
+    /// How many more chunks may be sent before the client must acknowledge one.
     credits: usize,
+    /// The number of full chunks sent so far.
     sent: u64,
     consumers: Vec<(Rc<str>, ConsumerConfig, ConsumerState)>,
     /// The next sequence to read, and the last sequence to include.
@@ -78,7 +80,8 @@ pub(crate) struct Snapshot {
     /// With `jsck`: how many ranges of messages the stream had lost to corruption when the snapshot
     /// began. If the number grows, the snapshot fails.
     lost_before: Option<usize>,
-    /// It is blocked on a disk read or a commit.
+    /// The last `read` stopped at a message that must first be loaded from disk, or has not
+    /// committed yet.
     is_blocked: bool,
     encoder: Encoder,
     uncompressed: Vec<u8>,
@@ -240,6 +243,7 @@ impl Snapshot {
             state.memory_size() + consumer.map_or(0, |consumer| consumer.permit.amount())
         });
         let copied: usize = copied.sum();
+        // Count the copying towards the shard's limit on work per iteration of its event loop.
         core.charge(copied / 64);
         Self {
             _permit: core.quotas.charge(stream.account, Resource::Snapshots, 1),
@@ -285,6 +289,7 @@ impl Snapshot {
     ) -> Result<Step, &'static str> {
         let outbox = &stream.commits.outbox;
         let has_responded = outbox.has_passed(*self.response.get_or_insert_with(|| outbox.end()));
+        // `visible` is the proof that the copied state has committed, which `send_visible` demands.
         let visible = if has_responded { stream.visible(0, self.change_id) } else { None };
         let Some(visible) = visible else {
             stream.log.park(core, Wait::Commit, Reader::Job(Job::Snapshot(self.slot)));
@@ -395,7 +400,8 @@ impl Snapshot {
         Ok(Some(meta.body_len as usize))
     }
 
-    /// Sends the final status and publishes the advisory.
+    /// Sends the final status and publishes the advisory. An empty `status` is a success that is
+    /// reported with an empty message, for a snapshot smaller than one chunk.
     fn end(self, core: &mut Core, bus: &mut GatedBus<'_>, status: &str) {
         if let Some(id) = self.subscription {
             bus.unsubscribe(id);

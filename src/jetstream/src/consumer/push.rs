@@ -51,7 +51,8 @@ pub(crate) struct Push {
 #[derive(Debug, Default)]
 pub(crate) struct Unbound(BTreeMap<AccountId, BTreeMap<Box<[u8]>, BTreeSet<Slots>>>);
 
-/// The slots of a stream and of one of its consumers.
+/// A stream's index in the shard's table of streams, and a consumer's index in that stream's table
+/// of consumers.
 type Slots = (u32, u32);
 
 impl Unbound {
@@ -191,6 +192,8 @@ impl Consumer {
         bytes: u64,
     ) {
         let flow_control = self.config.flow_control;
+        // With this ack policy, the response to flow control is also the acknowledgement. A
+        // consumer at `max_ack_pending` must ask for it, however little of the window is used.
         let needs_ack = self.config.ack_policy == AckPolicy::FlowControl && self.state.is_full();
         let Some(push) = &mut self.push else { return };
         push.last_sent = core.now;
@@ -263,7 +266,7 @@ impl Consumer {
         }
         // A heartbeat that is very late suggests that this process was paused, and another leader
         // may have moved the consumer on. Only then is the leader confirmed first: confirming every
-        // heartbeat would keep idle groups from hibernating.
+        // heartbeat would keep the Raft groups of idle streams from going silent (*hibernating*).
         let is_doubtful = core.options.is_replicated && core.now - due > CONFIRMATION_TIME_MAX;
         let needs = if is_doubtful { Needs::Leadership } else { Needs::Order };
         // Repeat the subject of an outstanding flow control request. The request or its response

@@ -87,6 +87,7 @@ impl Writer {
         let node = Node::open(options, store, now).map_err(failed)?;
         let mut writer = Self { node, path, accepts_loss };
         writer.run_until(|node| node.is_recovered() && node.is_metadata_leader())?;
+        // Do not start memory streams here, or the server's first start would report them as lost.
         writer.node.defer_volatile_groups().map_err(failed)?;
         Ok(writer)
     }
@@ -243,6 +244,8 @@ impl Writer {
     fn expire(&mut self, core: &mut Core, stream: &mut Stream) -> Result<()> {
         core.set_clocks(Clocks::read());
         loop {
+            // Each call removes a bounded number of messages, and counts its work in `visited`. A
+            // call that did no work has found nothing left to expire.
             core.visited.set(0);
             blocking(|| {
                 stream.reaper().expire(core);
@@ -269,7 +272,7 @@ impl Writer {
         self.run_until(|node| !partition.has_uncommitted() && node.store().health() == Health::Ok)
     }
 
-    /// Runs turns until the condition holds and the store has nothing more to write.
+    /// Calls `turn` until the condition holds and the store has nothing more to write.
     fn run_until(&mut self, is_done: impl Fn(&mut Node) -> bool) -> Result<()> {
         let mut active = Instant::now();
         loop {
@@ -364,6 +367,8 @@ fn new_core(secrets: Secrets, clocks: Clocks) -> Core {
     core
 }
 
+/// Adds an imported consumer to the stream, and drops its state for messages that the stream does
+/// not have.
 fn add_consumer(core: &mut Core, stream: &mut Stream, source: SourceConsumer) {
     let SourceConsumer { config, created, state } = source;
     // Nothing records which messages were the last when the consumer was created. A memory consumer

@@ -18,7 +18,8 @@ use super::listing::Listed;
 use crate::api::{ApiResult, success};
 use crate::error::{ApiError, UNAVAILABLE};
 
-/// How long a deletion waits for its replicas. The forwarding server waits longer.
+/// How long a deletion waits for its replicas. The server that has forwarded the client's request
+/// to the metadata leader waits longer.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long after its last heartbeat a server without a route may merely be reconnecting.
@@ -45,7 +46,8 @@ pub(super) enum Next {
 }
 
 impl Deletion {
-    /// Must be called while the catalog still has `assignment`.
+    /// Must be called while the catalog, the cluster's list of streams, still has the stream's
+    /// entry `assignment`. Only the catalog says which shard of each server has the replica.
     pub(super) fn new(assignment: &Assignment, node: &Node, now: Time) -> Self {
         let group = assignment.group;
         let address = |server| Some(Address { node: server, shard: node.shard_of(group, server)? });

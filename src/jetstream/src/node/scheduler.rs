@@ -1,8 +1,10 @@
 //! Schedules the calls and replies from one shard to another server, round-robin by account.
 //!
-//! A large packet is sent in fragments, so that neither a heartbeat nor another account waits for
-//! all of it. An account's packets keep their order. Packets can be lost, as they can on a route,
-//! and the caller then learns of that from its next inquiry.
+//! A *call* is a request that one server sends to another server, such as a forwarded JetStream API
+//! request. A *packet* is one encoded call or reply. A large packet is sent in fragments, so that
+//! neither a heartbeat nor another account waits for all of it. An account's packets keep their
+//! order. Packets can be lost, as they can on a route, so a caller that waits asks the other server
+//! whether its call is still in progress.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -26,7 +28,7 @@ const QUEUE_BYTES_MAX: usize = 128 << 20;
 /// How long an incomplete packet is kept after its last fragment.
 const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// An encoded envelope that waits for the congestion window.
+/// An encoded call or reply that waits until congestion control lets more bytes go to its server.
 pub(super) struct Packet {
     /// Unique among the packets of all shards and servers.
     pub(super) id: u128,

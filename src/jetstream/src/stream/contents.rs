@@ -139,7 +139,7 @@ impl Contents<'_> {
     }
 
     /// Like [`evict`](Self::evict), for the oldest message of a subject, whose sequence is `seq`.
-    /// It does not read the message unless a consumer needs the copy.
+    /// It does not read the message unless a waiting consumer needs a copy of it.
     pub(super) fn evict_oldest(&mut self, core: &mut Core, subject: &[u8], seq: u64) -> bool {
         // Use the ordinary path if a consumer needs the copy, and for a memory stream. Reading from
         // memory is cheap, and such a stream may have no table in which to look up the message's
@@ -155,7 +155,10 @@ impl Contents<'_> {
         true
     }
 
-    /// Removes a message to enforce a limit. Consumers that wait for its commit get a copy.
+    /// Removes a message to enforce a limit. Returns whether the message existed.
+    ///
+    /// A consumer may deliver a message only after its commit. A later publish can evict the
+    /// message before then, so the consumers that wait for that commit get a copy to deliver.
     pub(super) fn evict(&mut self, core: &mut Core, seq: u64) -> bool {
         let mut body = Vec::new();
         let is_copied = self.log.readers.take_awaited(seq)
@@ -209,7 +212,8 @@ impl Contents<'_> {
         self.schedules.arm(core, self.log);
     }
 
-    /// Loads a few of the per-message keys after `after`. Returns whether there are more.
+    /// Loads a few of the table's entries for message ids, TTLs and schedules. It starts behind the
+    /// key `after`, and advances that key. Returns whether there may be more.
     pub(super) fn load_step(&mut self, core: &Core, after: &mut Vec<u8>) -> bool {
         let entries = self.log.messages.values_after(&[PER_MESSAGE], after, KEYS_PER_STEP);
         let has_more = entries.len() == KEYS_PER_STEP;

@@ -3,7 +3,11 @@
 //! `Expiry` knows when the next message expires, and arms the stream's timer. `Reaper` does the
 //! removing: after a publish for the limits, on the timer for age and TTL, and after an
 //! acknowledgement for interest and work queue retention. It removes a bounded number of messages
-//! at once, and leaves the rest to a task or to the next timer.
+//! at once, and leaves the rest to the next timer or to a *task*: work that the stream does in
+//! small steps, between which the shard serves others.
+//!
+//! The *table* is the stream's key-value store, which keeps the TTLs across restarts. A *turn* is
+//! one iteration of the shard's event loop.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -39,7 +43,7 @@ pub(super) struct Expiry {
     ttls: BTreeSet<(WallTime, u64)>,
     /// Lower bounds on the timestamp and the sequence of the messages that `max_age` applies to.
     oldest: Option<(WallTime, u64)>,
-    /// Expiry waits for the disk until then.
+    /// After expiry has found that a message must first be read from disk, it pauses until then.
     resumes_at: Time,
 }
 
@@ -134,7 +138,8 @@ pub(super) fn excess_of_subject(log: &MessageLog, subject: &[u8]) -> Result<Opti
     Ok(log.messages.subject(subject)?.filter(|state| state.count > max).map(|state| state.first))
 }
 
-/// Whether the stream would exceed `max_msgs` or `max_bytes` with these additions.
+/// Whether the stream would exceed `max_msgs` or `max_bytes` after adding `messages` and `bytes`. A
+/// negative limit means no limit.
 pub(super) fn is_over_limits(log: &MessageLog, messages: u64, bytes: u64) -> bool {
     let (max_msgs, max_bytes) = (log.config.max_msgs, log.config.max_bytes);
     u64::try_from(max_msgs).is_ok_and(|max| log.messages.len() + messages > max)

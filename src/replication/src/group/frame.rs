@@ -36,12 +36,16 @@ impl Priority {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Header {
     pub(super) from: Address,
+    /// The number of shards of the sending server.
     pub(super) shards: u32,
+    /// Random for each start of the sending process, so that the receiver notices a restart.
     pub(super) boot_id: u64,
     /// Numbers the frames to this destination, so that the receiver notices a lost frame.
     pub(super) sequence: u64,
     pub(super) health: DiskHealth,
+    /// The sending server is shutting down.
     pub(super) is_leaving: bool,
+    /// One of the sender's Raft groups has a member on the receiving shard.
     pub(super) wants_heartbeats: bool,
 }
 
@@ -163,6 +167,8 @@ impl Reassembly {
             if flags & FIRST != 0 {
                 *partial = Some(Gather::default());
             }
+            // Drop a message that grows too large. Its remaining fragments then find no partial
+            // message, and are ignored.
             partial.take_if(|message| message.len() + length > message_bytes_max(priority));
             match partial {
                 Some(message) if is_small => message.extend_from_slice(&data),
@@ -181,7 +187,8 @@ impl Reassembly {
 const fn message_bytes_max(priority: Priority) -> usize {
     match priority {
         Priority::Control | Priority::Bulk => 16 << 20,
-        // One entry holds all changes of a turn, which may include an atomic batch.
+        // One log entry holds all of a stream's changes from one iteration of the event loop, which
+        // may include an atomic batch.
         Priority::Entries => 2 << 30,
     }
 }

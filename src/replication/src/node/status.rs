@@ -3,8 +3,8 @@
 //!
 //! The *catalog* is the cluster's replicated list of servers and streams, and a stream's entry is
 //! its *assignment*. The stream's Raft group is *hosted* if the assignment puts one of its replicas
-//! on this shard. Only shard 0 has the catalog, so on other shards it looks empty. The *host* is
-//! this crate's caller.
+//! on this shard. Only shard 0 has the catalog, so on other shards it looks empty. A group *serves*
+//! on the replica that leads it and accepts writes.
 
 use std::rc::Rc;
 
@@ -62,12 +62,12 @@ impl Node {
         self.shard.view.format_level
     }
 
-    /// Whether the host should hold back writes to the group until [`Event::Committed`].
+    /// Whether the caller should hold back writes to the group until [`Event::Committed`].
     pub fn is_congested(&self, group: GroupId) -> bool {
         self.shard.groups.is_congested(group)
     }
 
-    /// Whether the leader's disk is full, or a disk that its quorum needs. The host should then
+    /// Whether the leader's disk is full, or a disk that its quorum needs. The caller should then
     /// refuse everything but removals.
     pub fn is_full(&self, group: GroupId) -> bool {
         self.shard.groups.is_full(group)
@@ -173,7 +173,8 @@ impl Node {
         self.table().map(Table::change_id).unwrap_or_default()
     }
 
-    /// Whether a change id of the current leadership has committed.
+    /// Whether a change to the catalog has committed. This server must have made the change since
+    /// it last became the metadata leader.
     pub fn is_committed(&self, change_id: ChangeId) -> bool {
         self.table().is_some_and(|table| change_id <= table.committed_change_id())
     }

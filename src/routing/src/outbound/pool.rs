@@ -48,7 +48,7 @@ pub struct Pool {
     large: Vec<Vec<u8>>,
     shared: Vec<Arc<Block>>,
     lists: Vec<Vec<Segment>>,
-    /// Empty blocks, kept for the allocations of their reference counts.
+    /// The emptied `Arc`s of thawed blocks. `freeze` reuses them, and so need not allocate.
     thawed: Vec<Arc<Block>>,
     /// The total capacity of the shared blocks in use.
     shared_bytes_in_use: usize,
@@ -82,7 +82,8 @@ impl Pool {
     /// recipient could benefit and there is space.
     #[must_use]
     pub fn payload(&mut self, len: usize) -> Arc<Block> {
-        // A backlog holds thousands of payloads, and their capacity counts as memory in use.
+        // Ask for no minimum capacity, whereas `shared` asks for 64 KiB. A backlog holds thousands
+        // of payloads, and their whole capacity counts as memory in use.
         let Some(block) = self.registered.allocate(len) else { return self.heap_block(len, 0) };
         self.count(&block);
         block

@@ -49,9 +49,9 @@ pub(super) enum Plain {
     Included,
     /// That server has no plain subscribers.
     Absent,
-    /// They have already had a copy, because this one was redirected after a member of a queue
-    /// group had left. So it is marked as being for queue groups only. A nats-server does not know
-    /// the mark, and delivers the message to them again.
+    /// They have already had a copy, and this second copy replaces a delivery to a queue group
+    /// member that had left. So this copy is marked as being for queue groups only. A nats-server
+    /// does not know the mark, and delivers the message to them again.
     Served,
 }
 
@@ -91,8 +91,8 @@ impl Scope {
             Owner::ShardRoutes(shard) | Owner::ShardRouteLeafs(shard, _) => {
                 return Some(RemoteTarget::ShardRoutes(shard));
             }
-            // Removing a closed link's interest takes several turns. If the link were picked for a
-            // queue group in the meantime, the message would be lost.
+            // Removing a closed link's interest takes several iterations of the event loop. If the
+            // link were picked for a queue group in the meantime, the message would be lost.
             Owner::Route(slot) | Owner::RouteLeafs(slot, _) => {
                 (slot, queue.is_none() || links.is_open(slot))
             }
@@ -104,7 +104,8 @@ impl Scope {
 }
 
 impl Publication<'_> {
-    /// Sends one copy to each server that has been selected, and completes the set of shards.
+    /// Sends one copy to each server that has been selected, and adds the shards that were drawn
+    /// for a queue group to the shards that must get the message.
     #[inline]
     pub(super) fn publish_to_servers(&mut self, message: &Message<'_>) {
         if !self.outcome.links.is_empty() || !self.outcome.groups.is_empty() {
@@ -267,7 +268,7 @@ fn cargo(message: &Message<'_>) -> Cargo {
 }
 
 /// Whether a message may be sent to a gateway. A closed gateway can still match, because removing
-/// its interest takes several turns.
+/// its interest takes several iterations of the event loop.
 pub(super) fn may_cross(links: &LinkTable, slot: ConnSlot, message: &Message<'_>) -> bool {
     links.is_open(slot) && crosses_gateway(links, slot, message.account, message.subject)
 }

@@ -32,7 +32,8 @@ pub struct Offer {
     pub imported_as: Option<Box<[u8]>>,
 }
 
-/// A message as it was queued for another server, for protocol tracing.
+/// A message as it was queued for another server. It is for the protocol trace in the server's log
+/// (the `trace` option), which is unrelated to `Nats-Trace-Dest`.
 #[derive(Debug)]
 pub struct Forwarded {
     /// The route, gateway or leaf node connection.
@@ -92,7 +93,8 @@ pub struct Hop {
     pub slot: ConnSlot,
     /// The hop id.
     pub name: String,
-    /// The message is trace-only and was withheld, because the peer would deliver it.
+    /// The message is trace-only and was not sent, because the peer does not support
+    /// `Nats-Trace-Only` and would deliver it.
     pub is_withheld: bool,
 }
 

@@ -35,7 +35,7 @@ use super::descriptors::Shares;
 
 /// The prefix of stores that were set aside because they cannot be opened.
 const DAMAGED: &str = "damaged-";
-/// The lock file, which contains the owner's domain.
+/// The lock file. It contains the JetStream domain of the server that holds the lock.
 const LOCK: &str = "lock";
 /// The parent of per-domain subdirectories.
 const DOMAINS: &str = "domains";
@@ -153,7 +153,8 @@ fn has_quarantined_store(path: &Path) -> bool {
     entries.any(|entry| entry.file_name().to_string_lossy().starts_with(DAMAGED))
 }
 
-/// The highest format level of this server. Tests make a debug build pose as another version.
+/// The newest version of the disk and wire formats that this server supports. Tests make a debug
+/// build pose as another version.
 fn format_level() -> u32 {
     if cfg!(debug_assertions)
         && let Ok(posed) = std::env::var("RINGMESH_TEST_FORMAT_LEVEL")
@@ -238,7 +239,8 @@ impl StoreDir {
         self.shards
     }
 
-    /// Recovers every shard's store and discards the result, so that a reload can fail as a whole.
+    /// Recovers every shard's store and discards the result. A reload that enables JetStream can
+    /// then be rejected before any shard has started JetStream.
     ///
     /// # Errors
     /// A store is unreadable, or there are not `shards` of them.

@@ -58,13 +58,15 @@ impl Accepting {
         self.has_stopped && self.on_closed.is_some()
     }
 
-    /// Whether no more connections are accepted through listeners of a kind.
+    /// Whether no more connections are accepted through listeners of a kind. After `stop`, as in
+    /// lame duck mode, routes are still accepted until the shutdown.
     pub(crate) const fn has_stopped(&self, kind: ListenerKind) -> bool {
         self.is_shutting_down || (self.has_stopped && !matches!(kind, ListenerKind::Routes))
     }
 }
 
 impl Handshaker<'_> {
+    /// Creates the link and the session of an accepted connection, and starts its handshake.
     pub(crate) fn adopt_client(
         &mut self,
         socket: OwnedSocket,
@@ -127,7 +129,9 @@ impl Handshaker<'_> {
 }
 
 impl Reader<'_> {
-    /// Assigns an accepted connection to a shard.
+    /// Passes an accepted connection to `shard`, or closes it if it may not have a file descriptor.
+    /// A shard that has many new connections spreads them over several iterations of its event
+    /// loop.
     pub(crate) fn assign_connection(
         &mut self,
         shard: ShardId,

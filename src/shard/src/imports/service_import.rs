@@ -30,6 +30,7 @@ pub(super) struct ServiceChain<'a> {
     accounts: &'a Accounts,
     /// The account in which the message was published.
     origin: AccountId,
+    /// The imports that have matched this message so far.
     used: Vec<&'a Arc<ServiceImport>>,
     /// The hops whose imports have not been matched yet.
     hops: Vec<Hop>,
@@ -46,7 +47,11 @@ impl<'a> ServiceChain<'a> {
         self.hops.pop()
     }
 
-    /// Uses up an import of the hop's account for a request with the header block `block`.
+    /// Applies `service`, an import of the hop's account, to a request with the header block
+    /// `block`. Returns the exporting account and the request's subject there.
+    ///
+    /// `NotImported` means that the caller should skip this import: it does not match, has been
+    /// applied already, or would deliver the request twice.
     pub(super) fn apply(
         &mut self,
         hop: &Hop,
@@ -83,9 +88,11 @@ impl<'a> ServiceChain<'a> {
     }
 }
 
-/// The origin of a request in the exporting account. A hub sends its request to every member of
-/// this cluster, and each member imports it. So the imported copy must not cross routes either, or
-/// the service would get it several times.
+/// The origin of a request in the exporting account.
+///
+/// A *hub* is a server to which this server connects as a leaf node. It sends its request to every
+/// member of this cluster, and each member imports it. So the imported copy must not cross routes
+/// either, or the service would get it several times.
 pub(super) fn origin_in_exporter<'a>(
     slot: ConnSlot,
     request: &Message<'_>,

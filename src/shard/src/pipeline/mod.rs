@@ -21,9 +21,10 @@
 //! nats-server, a client's permissions apply to the mapped subject, and a leaf node's permissions
 //! to the subject that it sent.
 //!
-//! Every message takes this path, unless it repeats a control line (see [`deliver`]). Most stages
-//! are skipped for most messages. A stage runs only if the connection's [`Stages`] say that it is
-//! needed, or if the message names a reserved subject.
+//! Every message takes this path, unless a client repeats the `PUB` line of its previous message,
+//! which has passed these stages already (see [`deliver`]). Most stages are skipped for most
+//! messages. A stage runs only if the connection's [`Stages`] say that it is needed, or if the
+//! message names a reserved subject.
 
 mod authorize;
 pub(super) mod deliver;
@@ -280,6 +281,8 @@ impl Pipeline<'_> {
             shards = imported.shards;
         }
         let needs_responder = wants_responders && !is_imported;
+        // If the only subscribers are behind links that have lost their peer, report "no
+        // responders". A queued request could run long after the client has given up.
         let delivery = if needs_responder && self.is_refused(slot, message, message) {
             Delivery::default()
         } else {
@@ -306,9 +309,11 @@ impl Pipeline<'_> {
         self.finish_ingest(stages.sender, shards);
     }
 
-    /// Tells another server if only links that are away have taken its request. A leaf node's
-    /// request must have been neither mapped nor imported, because the leaf node cannot tell the
-    /// interest of a mapping or an import from the interest of a subscriber.
+    /// Tells the server that sent a request if all the request's subscribers are behind links that
+    /// are *away*: links that have lost their peer, and keep its messages in case it returns.
+    ///
+    /// A leaf node's request must have been neither mapped nor imported, because the leaf node
+    /// cannot tell the interest of a mapping or an import from the interest of a subscriber.
     #[inline]
     fn report_if_away(&mut self, stages: &Stages, message: &Message<'_>) {
         if message.reply.is_some()

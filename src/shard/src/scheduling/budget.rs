@@ -21,6 +21,9 @@
 //! of step 1 *yields*: it flushes at once, and leaves steps 2 and 3 to the next turn, which starts
 //! immediately and does not yield.
 //!
+//! A *session* is a connection's protocol state, and its *operations* are the commands in its
+//! input, such as `PUB`. A *chunk* is the buffer of one bulk read.
+//!
 //! Invariant: a session's operations run in order, and the head of the run queue advances by at
 //! least one operation.
 
@@ -80,6 +83,9 @@ impl Budget {
     /// Starts a turn. Returns how many subscriptions of closed connections may be removed first.
     /// That is at least as many as the previous turn added or removed, or clients that connect,
     /// subscribe and leave could outrun the removal.
+    ///
+    /// `work` is the turn's budget, and `bulk_work` is what the `BulkLimit` allows of it.
+    /// `delivered` is the number of messages that the shard has delivered since it started.
     pub(crate) fn begin_turn(&mut self, work: u64, bulk_work: u64, delivered: u64) -> u64 {
         self.has_low_rate_input = false;
         // Discard work that was incurred on this thread before the turn. In a simulation several
@@ -149,12 +155,14 @@ impl Budget {
         self.chunks.iter().any(|(other, _)| *other == token)
     }
 
-    /// The most work that bulk traffic may do in this turn, given the budget of a long turn.
+    /// The most work that bulk traffic may do in this turn, given the budget `work_per_turn` that
+    /// applies while no low-rate connection is active.
     pub(crate) fn bulk_work(&self, now: Time, work_per_turn: u64) -> u64 {
         self.bulk_limit.work(now, work_per_turn)
     }
 
-    /// Records `len` bytes from a connection that counts as a bulk source until `bulk_until`.
+    /// Records `len` bytes from a connection. `bulk_until` is that connection's state, which this
+    /// call updates: the time until which it counts as sending a lot.
     pub(crate) fn note_receive(&mut self, now: Time, len: usize, bulk_until: &mut Time) {
         self.has_low_rate_input |= self.bulk_limit.note_input(now, len, bulk_until);
     }
@@ -202,7 +210,8 @@ impl Budget {
         self.has_yielded
     }
 
-    /// Detaches this turn's bulk input. The drained buffer goes back to [`recycle`](Self::recycle).
+    /// Takes this turn's bulk input. The caller returns the emptied vector to
+    /// [`recycle`](Self::recycle).
     pub(super) fn take_chunks(&mut self) -> Vec<(Token, RecvBuffer)> {
         std::mem::take(&mut self.chunks)
     }

@@ -23,7 +23,8 @@ use ringmesh_routing::mailbox::ShardMessage;
 
 use crate::drivers::BarrierDriver;
 
-/// The token index of JetStream's barriers, which no connection has.
+/// A barrier's token normally names the connection that waits for it. No connection has this index,
+/// which marks the barriers that JetStream waits for.
 pub(crate) const JETSTREAM_BARRIER: u32 = u32::MAX - 1;
 
 /// The token index of relayed barriers, which no connection has.
@@ -36,6 +37,7 @@ pub(crate) struct Relays {
     /// last barrier.
     redirected_to: BTreeMap<Upstream, ShardSet>,
     waiting: Vec<Relay>,
+    /// The number in the token of the next relay.
     next: u32,
 }
 

@@ -6,6 +6,8 @@
 //!   read, so that pending calls should be repeated.
 //! - *Garbage* is memory that is too large to free in one turn, such as the messages of a purged
 //!   stream. The shard frees it in steps.
+//!
+//! A *partition* stores one stream, and a *turn* is one iteration of the shard's event loop.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -46,7 +48,7 @@ impl Signals {
         self.0.ready.borrow_mut().insert(id);
     }
 
-    /// The partitions that have begun a new entry since the last call.
+    /// The partitions that have become dirty since the last call.
     pub(crate) fn take_dirty(&self) -> Vec<PartitionId> {
         self.0.dirty.take().into_iter().collect()
     }

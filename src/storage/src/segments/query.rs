@@ -4,6 +4,10 @@
 //! right segment, checks in the segment's *live set* that the message has not been removed, and
 //! then gets the *batch* that holds it. It never waits for the disk. If it needs something that is
 //! not cached, it returns a [`Miss`], and the caller loads that part and repeats the lookup.
+//!
+//! A batch has *records*, which describe its messages, and their *bodies*, which are loaded
+//! separately. A segment's *directory* lists its written batches. The newest messages are in the
+//! *open* batch, which is only in memory.
 
 use super::live::LiveSet;
 use super::load::Miss;
@@ -60,6 +64,7 @@ impl SegmentList {
 
     /// Replaces `out` with the body of a message. Returns false if there is no such message.
     pub(super) fn read_body(&mut self, seq: u64, out: &mut Vec<u8>) -> Result<bool, Miss> {
+        // This partition has a reader, so its newly written bodies are worth caching again.
         self.cache_credit = self.shared.options.cache_bytes;
         let Some((index, _)) = self.locate(seq)? else { return Ok(false) };
         let (records, bodies) = self.batch(index, seq, true)?;
@@ -128,6 +133,7 @@ impl SegmentList {
             }
             let live = self.live_set(index)?;
             let records = self.records(index, seq)?;
+            // If the batch lacked this live message, the loop might never advance.
             records.find(seq).ok_or_else(|| Miss::damaged(index))?;
             for record in records.starting_at(seq).iter().filter(|record| live.contains(record.seq))
             {

@@ -10,6 +10,10 @@
 //!
 //! A copy is expensive, so an erasure may wait for it. With 40 MiB of live rows, the copy happens
 //! at the third checkpoint, counting the checkpoint that has the erasure.
+//!
+//! Each partition has one `Record` in the database, and *rows* of two kinds: *blocks* of subjects,
+//! and *pages* with the older sequences of a subject. The keys of its rows start with its
+//! *generation*, so a new generation drops all its rows at once.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -26,7 +30,7 @@ use crate::error::{Error, Result};
 use crate::frame::Codec;
 use crate::io::Fs;
 
-/// The input of a checkpoint's job.
+/// Everything that the worker thread needs to write one checkpoint's changes.
 pub(crate) struct Writer {
     pub(super) directory: PathBuf,
     pub(super) codec: Codec,
@@ -58,7 +62,7 @@ pub(super) struct Update {
     pub(super) erased: Vec<Key>,
 }
 
-/// The output of a checkpoint's job. It is durable, but has no effect until its root is in the
+/// The new state of the database. It is durable, but has no effect until its root is in the
 /// *manifest*, the file from which recovery starts.
 pub(crate) struct Written {
     root: Vec<u8>,
@@ -87,6 +91,8 @@ impl Writer {
                     snapshot.as_ref().map(|snapshot| encode(&snapshot.root)).unwrap_or_default();
                 Ok(Written { root, snapshot, corruption: None })
             }
+            // The index can be rebuilt from the messages, so its corruption must not fail the
+            // checkpoint.
             Err(error @ Error::Corruption { .. }) => {
                 Ok(Written { root: Vec::new(), snapshot: None, corruption: Some(error) })
             }
@@ -139,6 +145,8 @@ impl Writer {
         for update in &self.updates {
             has_erased |= update.apply(transaction)?;
         }
+        // Count the commits since an erased subject was left in the file; 0 means that there is
+        // none.
         let age = &mut transaction.root.erasure_age;
         *age += u64::from(has_erased || *age > 0);
         Ok(())

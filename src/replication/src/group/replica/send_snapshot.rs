@@ -30,6 +30,7 @@ use crate::group::meter::Charge;
 use crate::group::shard::Shard;
 use crate::group::wire::{Body, Source, Transfer};
 
+/// A snapshot or repair that this replica is sending.
 pub(super) struct Outgoing {
     pub(super) to: Member,
     id: u64,
@@ -40,7 +41,9 @@ pub(super) struct Outgoing {
     sent_chunks: u64,
     /// The sizes of the chunks in flight.
     window: VecDeque<Charge>,
+    /// Ticks of 50 ms since the receiver's last acknowledgement.
     silent_ticks: u32,
+    /// Ticks since the request arrived.
     ticks: u32,
 }
 
@@ -106,6 +109,8 @@ impl Replica {
                 while transfer.window.len() as u64 > sent.saturating_sub(chunks) {
                     transfer.window.pop_front();
                 }
+                // A probe asks how many chunks we have sent. The answer is queued behind the
+                // chunks, so the receiver notices even if the last chunks were lost.
                 if is_probe {
                     self.send_bulk(
                         &from,
@@ -131,6 +136,8 @@ impl Replica {
     fn queue_transfer(&mut self, transfer: Outgoing) {
         if !transfer.is_repair {
             self.wake();
+            // The receiver knows that the log has committed up to `index_min`, which a new leader
+            // may not have learned yet.
             self.consensus.adopt_commit(transfer.index_min);
             self.consensus.begin_snapshot(transfer.to.replica.0, self.committed());
         }
@@ -153,6 +160,8 @@ impl Replica {
             return;
         }
         self.unblock_snapshots(shard);
+        // A replica that has itself lost messages starts no snapshot until it is repaired. It could
+        // not tell the receiver which of those messages were removed.
         let awaits_repair = self.awaits_repair();
         for mut transfer in std::mem::take(&mut self.outgoing) {
             let is_deferred = awaits_repair
@@ -183,6 +192,7 @@ impl Replica {
         };
         let is_blocked =
             stalled_ticks >= STALLED_TICKS || !self.membership.has_quorum(can_acknowledge);
+        // `speculative` is set while the partition has changes that have not committed.
         if !is_blocked || self.speculative.is_none() {
             return;
         }

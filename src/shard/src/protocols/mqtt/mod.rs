@@ -15,6 +15,8 @@
 //! as a SUBSCRIBE, and the session pushes `Action`s: send this packet, add this subscription, make
 //! this JetStream request. An action can close the connection, so the session is borrowed only
 //! during the call, and is looked up again for each action.
+//!
+//! A *turn* is one iteration of the shard's event loop.
 
 mod authorize;
 mod jetstream;
@@ -44,6 +46,7 @@ use ringmesh_routing::mailbox::ShardMessage;
 
 /// The state shared by the MQTT connections of a shard.
 pub(crate) struct MqttState {
+    /// The shard's state as a client of JetStream, such as its name in reply subjects.
     node: Node,
     /// A scratch buffer for message bodies.
     body: Vec<u8>,
@@ -78,7 +81,8 @@ impl MqttState {
         self.responses.extend(inbox.extract_if(.., |message| ringmesh_mqtt::is_response(message)));
     }
 
-    /// When the next attempt of a job is due.
+    /// When the shard must next send or repeat a JetStream request that no connection waits for,
+    /// such as the request that stores a will.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         self.node.next_deadline()
     }
@@ -236,7 +240,9 @@ fn account_at(conns: &Connections, slot: ConnSlot) -> Option<AccountId> {
     conns.sessions.get(slot).map(|client| client.account)
 }
 
-/// Locks the registry. No action may be applied meanwhile, because closing a session locks it too.
+/// Locks the registry, which knows for all shards which connection holds each session.
+///
+/// No action may be applied meanwhile, because closing a session locks it too.
 fn registry(shared: &Shared) -> MutexGuard<'_, Registry> {
     shared.mqtt.lock().unwrap_or_else(PoisonError::into_inner)
 }
