@@ -119,6 +119,8 @@ fn borrow(file: File) -> io::Result<ManuallyDrop<fs::File>> {
 
 fn close(file: OwnedFile) -> io::Result<()> {
     let open = borrow(file.id())?;
+    // Invalidate all copies of the handle first, because the close lets the kernel give the
+    // descriptor's number to another file.
     Generation::retire(file.id().fd);
     drop(ManuallyDrop::into_inner(open));
     Ok(())
@@ -154,7 +156,7 @@ fn read(file: File, at: u64, bytes: &mut [u8]) -> io::Result<usize> {
     Ok(filled)
 }
 
-/// See [`Disk::read_cached`].
+/// Reads only what is in the page cache, and returns 0 on any error. See [`Disk::read_cached`].
 pub(crate) fn read_cached(file: File, at: u64, bytes: &mut [u8]) -> usize {
     let Ok(file) = borrow(file) else { return 0 };
     preadv2(&*file, &mut [IoSliceMut::new(bytes)], at, ReadWriteFlags::NOWAIT).unwrap_or(0)
@@ -197,7 +199,8 @@ fn zero_fill(file: &fs::File, size: u64) -> io::Result<()> {
 /// Preallocates with `fallocate`.
 fn reserve(file: &fs::File, size: u64) -> io::Result<()> {
     let size = libc::off_t::try_from(size).map_err(io::Error::other)?;
-    // Some file systems, such as tmpfs, allocate and clear every page.
+    // Allocate in steps, because some file systems, such as tmpfs, allocate and clear every page,
+    // so that one large call would occupy the CPU for long.
     let step = libc::off_t::try_from(STEP).expect("a step is small");
     let mut at = 0;
     while at < size {

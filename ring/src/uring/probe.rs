@@ -55,6 +55,7 @@ pub fn probe() -> Result<(), StartError> {
 pub fn probe_pool(pool_bytes: usize) -> Result<PoolState, StartError> {
     let mut ring = Uring::with_pool(UringOptions::default(), pool_bytes)?;
     let pool = ring.registered_pool();
+    // The ring registers its pool only at the first use, so prepare a write from the pool.
     if let Ok(mut extent) = pool.allocate(PAGE) {
         extent.extend_from_slice(b"!");
         ring.registration.prepare_write(&mut ring.queues, &extent);
@@ -90,7 +91,8 @@ fn overfill(ring: &mut Uring, mode: SendMode) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the bytes sent, or `None` if the send failed or did not complete in one turn.
+/// Returns the bytes sent, or `None` if the send failed or did not complete within the call that
+/// submitted it.
 fn send_filler(
     ring: &mut Uring,
     socket: Socket,
@@ -109,7 +111,8 @@ fn send_filler(
     Ok(Some(bytes))
 }
 
-/// A byte over a loopback connection: accept, send, receive, as the broker does.
+/// Passes one byte over a loopback connection, with the accept, send and receive operations that
+/// the broker uses.
 fn trial(ring: &mut Uring) -> io::Result<()> {
     let (listener, address) = socket::listen(std::net::SocketAddr::from(([127, 0, 0, 1], 0)))?;
     let accept = Token::new(0, 0);

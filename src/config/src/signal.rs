@@ -44,12 +44,12 @@ impl ServerSignal {
 /// The processes that get the signal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SignalTarget {
-    /// The one process with the server's name; an error if there are several.
+    /// The one process with the server's program name; an error if there are several.
     Only,
     /// The process of this id.
     Process(u64),
-    /// Every process with the server's name whose id begins with these digits; all if there are
-    /// none.
+    /// Every process with the server's program name whose id begins with these digits. `12*`
+    /// selects 12 and 1234, and a bare `*` (no digits) selects all such processes.
     Prefix(String),
 }
 

@@ -40,21 +40,23 @@ pub(super) struct Conn {
     pub(super) lane: Option<Lane>,
     /// Whether this retries a refused dedicated route. Retries are logged at debug level.
     pub(super) is_retry: bool,
-    /// The capability `lnocu` according to CONNECT. It applies if the peer sends no INFO.
+    /// Whether the peer's CONNECT says that it keeps the interest of each leaf node cluster
+    /// separate (`lnocu` or `ln`). This applies only if the peer sends no INFO.
     pub(super) connect_keeps_origins: bool,
     /// Whether the next PONG triggers the dial of the next pooled route.
     pub(super) is_probing: bool,
-    /// Whether the route is away. It keeps its slot, but counts as missing.
+    /// Whether the route is away. It keeps its place in `Remote`, but counts as missing.
     pub(super) is_away: bool,
     /// Whether this server redials on loss, because it dialled this route or a duplicate of it.
     pub(super) solicited: bool,
-    /// Whether that dial was to a configured route.
+    /// Whether this server dialled this route, or its duplicate, at a URL from `routes`.
     pub(super) configured: bool,
     /// Whether the peer is listed in `routes`, regardless of which side dialled.
     pub(super) listed: bool,
     pub(super) rtt: Option<Duration>,
     /// When the peer last proved that it receives our data.
     pub(super) last_seen: Time,
+    /// The route permissions, `import` and `export`, from the peer's INFO.
     pub(super) import: Option<SubjectRules>,
     pub(super) export: Option<SubjectRules>,
 }
@@ -151,7 +153,7 @@ impl Conn {
 #[derive(Debug)]
 pub(super) struct Remote {
     pub(super) name: String,
-    /// The peer's registering INFO, with the address to dial filled in.
+    /// The INFO with which the peer was registered, with the address to dial filled in.
     pub(super) info: RouteInfo,
     pub(super) is_ringmesh: bool,
     /// The negotiated pool size. `None` means that a single route carries all accounts.
@@ -170,8 +172,9 @@ pub(super) struct Remote {
     pub(super) status: Option<LinkStatus>,
     /// When the peer first joined. Preserved across reconnects.
     pub(super) joined: Time,
-    /// `(since, resent_at)`: gossip sent after `since` may have been lost with a route, and was
-    /// resent at `resent_at`. Cleared once a PONG confirms delivery.
+    /// `(since, resent_at)`: the gossip (announcements of other servers) that we sent after `since`
+    /// may have been lost with a route, and was resent at `resent_at`. Cleared once a PONG confirms
+    /// delivery.
     pub(super) unconfirmed_gossip: Option<(Time, Time)>,
     /// Whether all routes to the peer are away, so that it counts as having left.
     pub(super) is_away: bool,
@@ -181,7 +184,8 @@ pub(super) struct Remote {
     pub(super) shutdown_at: Option<Time>,
     /// When this server dials the missing routes, even if the peer is responsible for them.
     pub(super) repair_at: Option<Time>,
-    /// How often the repair timer has fired without success, which sets its backoff.
+    /// How often `repair_at` has passed without success, which sets the backoff of the next
+    /// attempt.
     pub(super) repairs: u32,
 }
 

@@ -1,8 +1,11 @@
 //! Restores a stream with one replica, and adds the others afterwards.
 //!
-//! nats-server 2.15 gives the replica that receives a restore another creation time than the
-//! others, unless it is the only one. After a leader change, a source would take the stream for a
-//! new stream, and copy all its messages again.
+//! When nats-server 2.15 restores a stream with several replicas, the replica that receives the
+//! backup gets a different creation time from the other replicas. After a leader change, a stream
+//! that sources the restored stream would see a new creation time, take it for a new stream, and
+//! copy all its messages again. Restoring a single replica avoids this.
+//!
+//! The *copy* is the restored stream on the destination.
 
 use tokio::time::{Instant, sleep};
 
@@ -60,8 +63,8 @@ impl<'a> ScaleUp<'a> {
         self.config.upstreams().next().is_some()
     }
 
-    /// Gives the restored stream and `all` its consumers their replicas, and waits until the
-    /// replicas are current.
+    /// Gives the restored stream and its consumers their replicas, and waits until the replicas are
+    /// current. `all` includes the consumers that were not restored, which are created here.
     pub(crate) async fn finish(&self, destination: &System, all: &[Consumer]) -> Result<()> {
         let name = self.config.name();
         let consumers = || all.iter().map(|consumer| &consumer.config);

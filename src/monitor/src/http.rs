@@ -146,12 +146,13 @@ impl Monitor {
         permit: Permit,
     ) {
         let service = service_fn(|request| {
-            // The future must borrow these, because the service is called once per request.
+            // Move only references into the future, because this closure runs once per request.
             let monitor = &self;
             let permit = &permit;
             async move {
-                // A connection that waits for its password hash counts as idle, so that those who
-                // guess passwords are evicted before a health probe.
+                // A connection counts as idle while its password waits to be hashed. At the
+                // connection limit, a client that guesses passwords is then evicted before a health
+                // probe is.
                 let access = monitor.log_in(&request, peer).await;
                 permit.set(ConnectionState::Busy);
                 let response = match access {

@@ -62,7 +62,9 @@ struct Service {
     subject: String,
     queue: String,
     responses: u64,
+    /// Responses with a 5xx `Nats-Service-Error-Code`.
     errors: u64,
+    /// Requests without a response after 20 times the typical latency (at least 1 s, at most 60 s).
     unanswered: u64,
     mean_us: u64,
     p50_us: u64,

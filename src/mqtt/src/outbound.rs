@@ -35,17 +35,19 @@ impl Session {
             OnPubrec::Store(ack) if self.record.releases.is_some() => {
                 self.store_pubrel(env, packet, ack, 0);
             }
-            // This session has no PUBREL consumer, so the stream would drop a stored PUBREL. Skip
-            // that step.
+            // This session has no consumer on `$MQTT_out`, so that stream would drop a stored
+            // PUBREL. Skip step 1.
             OnPubrec::Store(ack) => self.on_pubrel_stored(env, packet, &ack),
             OnPubrec::Release => env.send(|out| acknowledge(out, AckKind::Released, packet)),
             OnPubrec::Wait => {}
         }
     }
 
-    /// Stores a PUBREL. Does nothing if the PUBREL has been delivered to us meanwhile, which shows
-    /// that an earlier attempt succeeded. Storing it twice does no harm, because clients answer any
-    /// PUBREL.
+    /// Stores a PUBREL. `ack` is the JetStream ack subject of its message.
+    ///
+    /// Does nothing if the session's consumer has delivered the stored PUBREL meanwhile, which
+    /// shows that an earlier attempt succeeded. Storing it twice does no harm, because clients
+    /// answer any PUBREL.
     pub(crate) fn store_pubrel(
         &mut self,
         env: &mut Env<'_>,
@@ -71,7 +73,8 @@ impl Session {
         }
     }
 
-    /// Carries out a [`FollowUp::Release`](crate::FollowUp::Release).
+    /// Continues with step 2 after the session's consumer has delivered a stored PUBREL; see
+    /// [`FollowUp::Release`](crate::FollowUp::Release).
     pub fn on_pubrel_delivered(&mut self, env: &mut Env<'_>, packet: u16) {
         self.ack_message(env, packet, 0);
     }

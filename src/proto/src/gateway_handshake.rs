@@ -97,8 +97,8 @@ impl RouteInfo {
     }
 }
 
-/// Appends the commands that switch an account to interest-only mode. They may precede its
-/// interest.
+/// Appends the commands that switch an account to interest-only mode. The caller may send the
+/// account's interest after them.
 pub fn encode_account(out: &mut Vec<u8>, gateway: &str, account: &str) {
     for gateway_cmd in [INTEREST_BEGINS, INTEREST_ENDS] {
         let info = RouteInfo {

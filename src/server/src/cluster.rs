@@ -140,7 +140,8 @@ impl Cluster {
         }
     }
 
-    /// Whether clients should still wait for the first exchange of interest.
+    /// Whether this server has just started and still waits for its peers' subscriptions, so that
+    /// clients should not be served yet.
     pub(super) fn is_starting(&self) -> bool {
         self.mesh.borrow().is_starting()
     }

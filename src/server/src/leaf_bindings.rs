@@ -1,4 +1,4 @@
-//! Remembers which leaf node remotes the hub has bound to its account of the same name.
+//! Remembers for which leaf node remotes the hub's account has the same name as the local account.
 //!
 //! A leaf node can *extend* its hub's JetStream: both then share the same streams, and identify an
 //! account by its name. Suppose that the leaf node's account `SHOP` connects with credentials for
@@ -29,6 +29,7 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Bindings {
     /// The directory of the confirmation files; `None` without JetStream.
     directory: Option<PathBuf>,
+    /// The digest of each confirmed remote, as `key` computes it.
     confirmed: BTreeSet<String>,
     is_unsaved: bool,
 }
@@ -94,6 +95,7 @@ impl Bindings {
 
     fn write(&self, directory: &Path) -> io::Result<()> {
         let stored = read_keys(directory)?;
+        // After a failed save, the files may be right but not yet synced.
         if stored == self.confirmed && !self.is_unsaved {
             return Ok(());
         }

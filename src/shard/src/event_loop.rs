@@ -25,8 +25,8 @@ use crate::Engine;
 /// The index in the tokens of listeners. No connection has this index. The token's generation tells
 /// the listeners apart.
 const LISTENERS: u32 = u32::MAX;
-/// A bound on the number of `ListenerKind`s. The second listener of a kind adds it to the
-/// generation of its token, so that all tokens differ.
+/// A bound on the number of `ListenerKind`s. A listener's token generation is its kind plus this
+/// for each earlier listener of that kind: 0 and 16 for two listeners of kind 0.
 const KINDS_MAX: u32 = 16;
 /// The backoff after an accept error such as `EMFILE`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -51,9 +51,12 @@ struct Acceptor {
     token: Token,
     /// An accept operation is in flight.
     armed: bool,
+    /// The accept operation has been cancelled. The listener is closed once that operation has
+    /// ended.
     closing: bool,
     retry_at: Time,
     shards: u16,
+    /// The shard that gets the next connection.
     next: u16,
 }
 
@@ -131,7 +134,8 @@ impl<R: Ring> Shard<R> {
         let counters = self.ring.counters();
         let slept = counters.sleeps != sleeps_before;
         if slept && self.done.is_empty() && now == before {
-            // Only a simulated ring returns while it is asleep.
+            // A simulated ring cannot block, so it returns even though nothing has happened and no
+            // time has passed. There is nothing to do.
             return Ok(());
         }
         // Estimate when the input arrived, for latency measurement. If the ring had to wait, the

@@ -49,6 +49,7 @@ pub(super) struct OcspFailure<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     kind: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    /// The certificate of the peer's chain that has failed; `None` in the advisory about the peer.
     link: Option<Certificate<'a>>,
     peer: Certificate<'a>,
     server: ServerInfo<'a>,
@@ -119,6 +120,7 @@ impl<'a> Disconnected<'a> {
         let r#type = "io.nats.server.advisory.v1.client_disconnect";
         Self {
             who: Connected { r#type, ..Connected::new(client, id, clocks, server) },
+            // The advisory takes the client's view: what the client has sent is the server's input.
             sent: Traffic { msgs: client.in_msgs, bytes: client.in_bytes },
             received: Traffic { msgs: client.out_msgs, bytes: client.out_bytes },
             reason: client.end.map_or("", |end| end.reason),

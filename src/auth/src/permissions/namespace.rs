@@ -136,6 +136,8 @@ pub fn mqtt_topic(subject: &[u8]) -> Option<&[u8]> {
     subject.strip_prefix(b"$MQTT.msgs.").or_else(|| subject.strip_prefix(b"$MQTT.rmsgs."))
 }
 
+/// Whether the tokens after `$JS.<domain>.API.` address a key-value or object store bucket instead
+/// of the API. `$JS.hub.API.$KV.B.key` stands for `$KV.B.key` in the domain `hub`.
 fn is_bucket(call: &[u8]) -> bool {
     call.starts_with(b"$KV.") || call.starts_with(b"$OBJ.")
 }

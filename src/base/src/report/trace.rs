@@ -87,7 +87,8 @@ pub enum Step {
         /// The receiver.
         #[serde(flatten)]
         peer: Peer,
-        /// The hop id, if the receiver is a server.
+        /// If the receiver is a server, the id of this hop. The first server numbers its hops `1`,
+        /// `2` and so on, and the server behind hop `2` continues with `2.1`. Empty for a client.
         #[serde(skip_serializing_if = "str::is_empty")]
         hop: String,
         /// The account of a client or leaf node, if it differs from the ingress account.
@@ -147,7 +148,8 @@ impl Peer {
 }
 
 impl Step {
-    /// The total length of its names, subjects and error texts, which tenants choose.
+    /// The total length of the event's names, subjects and error texts. Clients choose most of
+    /// them, so their length counts towards the cost of a trace.
     #[must_use]
     pub const fn text_len(&self) -> usize {
         match self {

@@ -55,7 +55,7 @@ impl ConfigReader {
                     callout.accounts =
                         self.take(names(value, "allowed accounts")).unwrap_or_default();
                 }
-                // The file refers to this key as a variable.
+                // An unknown key is allowed if the configuration uses it as a variable (`$key`).
                 _ if value.used => {}
                 _ => {
                     let text =
@@ -69,6 +69,7 @@ impl ConfigReader {
             (false, true) => "authorized users to be specified",
             (false, false) => return Some(callout),
         };
+        // An invalid value has left its field empty too, and already has an error of its own.
         if self.errors.len() == errors_before {
             self.errors.push(last.error(format!("Authorization callouts require {missing}")));
         }

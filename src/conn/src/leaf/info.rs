@@ -78,7 +78,8 @@ fn send_info(
 fn subject_rules(lists: &Lists) -> SubjectRules {
     let Lists { mut allow, deny } = lists.clone();
     if !allow.is_empty() {
-        // Loop detection must work whatever the permissions.
+        // Leaf nodes detect loops by subscribing to `$LDS.` subjects, which an allow list must not
+        // exclude.
         allow.push("$LDS.>".to_owned());
     }
     SubjectRules { allow, deny }

@@ -51,7 +51,7 @@ pub struct InterestView<'a> {
     pub origins: &'a OriginClusters,
     /// The sum of all tables in `origins`.
     pub leafs: &'a LocalInterest,
-    /// The route permission that filters it.
+    /// The routes' `import` permission. Only interest in the subjects that it permits is sent.
     pub import: &'a SubjectRule,
 }
 
@@ -140,10 +140,12 @@ pub(super) struct Exchange {
     /// Whether to exchange the fence groups of streams. A server that does not know fence groups
     /// would let its clients join them, and so take messages away from a stream.
     pub(super) has_fences: bool,
-    /// The interest of the system account. With `no_system_account` it exists only for the traffic
-    /// between Ringmesh servers. A nats-server with that option would log an error about it.
+    /// Whether to exchange the interest of the system account. With `no_system_account`, that
+    /// account exists only for the traffic between Ringmesh servers, and a nats-server with that
+    /// option would log an error about it.
     pub(super) has_system_account: bool,
-    /// The origin clusters of leaf node interest; see the module's documentation.
+    /// Whether the interest of each leaf node cluster is exchanged separately. False for a peer
+    /// that merges origins; see the module's documentation.
     pub(super) keeps_origins: bool,
 }
 
@@ -154,7 +156,7 @@ enum Phase {
     Closed,
     /// Existing interest is being sent, in addition to changes.
     Syncing {
-        /// The unfinished passes, which take turns.
+        /// The unfinished scans of interest tables, which send one batch each in rotation.
         passes: VecDeque<Pass>,
         /// The barrier rounds whose PING must follow the last pass.
         rounds: Vec<Token>,
@@ -171,8 +173,9 @@ struct Pass {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
-    /// The fence groups, which precede the rest of the clients' table. A peer that knew a stream's
-    /// plain interest first would route publishes that the stream ignores.
+    /// The fence groups, which precede the rest of the clients' table. If the peer learned of a
+    /// stream's plain subscription first, it would send publishes that name no fence group, and the
+    /// stream would ignore them.
     Fences,
     /// The clients' table without the fence groups.
     Clients,
@@ -311,7 +314,8 @@ impl RouteInterest {
         let batch = pass.cursor.advance(table, *budget);
         *budget -= batch.entries.len();
         for (key, sum) in table.range(batch.entries) {
-            // Each server advertises only its own leaf nodes.
+            // In a table of leaf nodes, `own` counts the leaf nodes that are connected to this
+            // server. Other servers advertise their leaf nodes themselves.
             let weight = if leafs.is_some() { sum.own } else { sum.all() };
             if weight > 0
                 && (leafs.is_some() || key.is_fence() == (pass.source == Source::Fences))
@@ -351,7 +355,8 @@ impl RouteInterest {
         mut send: impl FnMut(Update<'_>),
     ) {
         let carried_before = std::mem::replace(&mut self.carried, carried);
-        // Accounts that have just got their ids have no interest yet, so they need no scan.
+        // If the list has only grown at its end, the added accounts are new and have no interest
+        // yet, so they need no scan.
         if self.carried.starts_with(&carried_before) && previous == view.import {
             return;
         }

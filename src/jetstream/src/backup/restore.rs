@@ -64,7 +64,7 @@ pub(crate) struct Restore {
     /// state for messages that the backup lacks, and count their pending messages.
     reconciled: u32,
     account: AccountId,
-    /// The stream's slot.
+    /// The stream's index in the shard's table of streams.
     pub(crate) stream: u32,
     client: Client,
     pub(crate) subscription: Option<SubscriptionId>,
@@ -92,7 +92,7 @@ struct RestoreRequest {
 /// Why a restore step stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pause {
-    /// The work budget is exhausted.
+    /// The restore has done as much work as it may in this turn of the event loop.
     Turn,
     /// The disk is busy.
     Disk,
@@ -140,6 +140,7 @@ pub(crate) fn begin(
 ) -> ApiResult {
     let account = request.message.account;
     let (stream, core, jobs) = handle.for_restore()?;
+    // A stream has this deadline only while it waits for its upload to begin.
     if stream.restore_deadline.take().is_none() {
         return Err(NAME_TAKEN_FOR_RESTORE);
     }
@@ -194,6 +195,8 @@ impl Streams {
         let found = self.jobs.restores.iter().find(|(_, restore)| restore.stream == stream_slot);
         if let Some(slot) = found.and_then(|(key, _)| u32::try_from(key).ok()) {
             self.end_restore(slot, Err(failed("the stream's leader has changed")), bus);
+            // `end_restore` has queued its response until the catalog changes. This shard will no
+            // longer serve the stream by then, so send the response now.
             bus.on_catalog_commit(
                 &mut self.streams[stream_slot as usize].log.commits.after_restore,
             );
@@ -306,6 +309,7 @@ impl Streams {
                 Err(error)
             }
         };
+        // The last chunk gets the result as its response. Earlier chunks get an empty response.
         let last = restore.replies.pop();
         for reply in restore.replies {
             bus.signal(account, &reply);
@@ -324,6 +328,7 @@ impl Streams {
         let subject = format!("ADVISORY.STREAM.RESTORE_COMPLETE.{name}");
         self.core.send_advisory(bus, account, &subject, "advisory.v1.restore_complete", &completed);
         let stream = &mut self.streams[stream_slot as usize];
+        // Delay the responses until the catalog has made the stream visible or has deleted it.
         bus.await_catalog(&mut stream.log.commits.after_restore);
     }
 
@@ -343,7 +348,8 @@ impl Streams {
 }
 
 impl Restore {
-    /// Applies buffered entries within one step's budget.
+    /// Applies buffered entries of the archive until it has to stop, and returns why. After the end
+    /// of the archive, it reconciles the consumers, and then returns `Pause::Input`.
     fn read(&mut self, core: &mut Core, stream: &mut Stream) -> Result<Pause, ApiError> {
         if core.ledger.is_disabled(self.account) {
             return Err(NOT_ENABLED);
@@ -415,6 +421,7 @@ impl Restore {
                 stream.consumers.restore(core, &stream.log, *consumer)?;
             }
             Entry::Removed(seq) => drop(stream.contents().take(core, seq)),
+            // A copy of nats-server's storage blocks may still contain deleted messages.
             Entry::Message(message)
                 if self.unpacker.has_raw_blocks() && message.seq < self.state.first_seq => {}
             Entry::Message(message) => {
@@ -570,6 +577,7 @@ impl Consumers {
         let limit =
             core.ledger.limits_of(log.account, &log.config).map_err(rejected)?.max_consumers;
         let is_full = usize::try_from(limit).is_ok_and(|max| max > 0 && self.len() >= max);
+        // `add` grants that exemption to `Principal::Source`, but not to `Principal::User`.
         let creator = if is_full { Principal::User } else { Principal::Source };
         let slot = self.add(core, log, &name, config, creator).map_err(rejected)?;
         let consumer = &mut self[slot];

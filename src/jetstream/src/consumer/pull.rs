@@ -6,9 +6,10 @@
 //! is next. Under `pinned_client`, for example, a group is *pinned* to one client, and only
 //! requests with that client's pin id get messages.
 //!
-//! A delivery may be *held* until its record has committed or a quorum has confirmed the leader.
-//! The status that ends a request must not overtake the request's deliveries, so it goes through
-//! the consumer's `Window`, which keeps them in order.
+//! A delivery may be *held* in the server until the consumer's state that records it has committed,
+//! or until a quorum has confirmed that this server still leads the stream. The status that ends a
+//! request must not overtake the request's deliveries, so it goes through the consumer's `Window`,
+//! which keeps them in order.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -88,6 +89,7 @@ pub(crate) struct Pull {
     pub(crate) left: u64,
     /// The request had no batch size, which means one message.
     has_default_batch: bool,
+    /// Messages delivered for this request so far.
     pub(crate) sent: u64,
     /// What remains of `max_bytes`, if set.
     pub(crate) bytes_left: Option<u64>,
@@ -236,6 +238,9 @@ pub(crate) struct Pulls {
 
 impl Pulls {
     /// The index of the request to serve next.
+    ///
+    /// Under `overflow`, a request with `min_pending` or `min_ack_pending` is served only while the
+    /// consumer has at least that many undelivered or unacknowledged messages.
     pub(super) fn next(&self, policy: PriorityPolicy, state: &AckState) -> Option<usize> {
         let mut waiting = self.waiting.iter();
         match policy {
@@ -306,6 +311,8 @@ impl Pulls {
             }
             return false;
         }
+        // Only a request that leaves part of its `max_bytes` unused gets a status, which tells the
+        // client how many bytes remain.
         if pull.bytes_left.is_some_and(|left| left > 0) {
             self.end(core, bus, outlet, index, "409 Batch Completed");
         } else {
@@ -376,8 +383,8 @@ impl Pulls {
     /// heartbeats that are due, with `headers`. Returns whether it has ended any with a status.
     ///
     /// As in nats-server, any request's timer also ends `no_wait` requests that are blocked only by
-    /// `max_ack_pending`. Clients rely on this. Such requests stay if the consumer `awaits_commit`,
-    /// because it then has a message for them.
+    /// `max_ack_pending`. Clients rely on this. Such requests stay if `awaits_commit` is set, which
+    /// says that the consumer has a message for them and only waits for a commit.
     pub(super) fn expire(
         &mut self,
         core: &mut Core,

@@ -34,7 +34,8 @@ const MOUNT_POINT: &str = "this directory is a volume of its own, and the import
     use that as store_dir";
 const BUSY: &str = "another import is running here";
 
-/// The exclusive right to convert into a `store_dir`.
+/// The directory in which a conversion builds its store, and the lock that keeps a second
+/// conversion out of the same `store_dir`.
 pub(super) struct Staging {
     path: PathBuf,
     /// The open `store_dir`, which holds the lock.
@@ -115,6 +116,7 @@ pub(super) fn check_usable(target: &Path) -> Result<()> {
 pub(super) fn check_space(target: &Path, bytes: u64) -> Result<()> {
     let parent = parent_of(target);
     let Some(disk) = parent.ancestors().find_map(|path| statvfs(path).ok()) else { return Ok(()) };
+    // The files of an interrupted conversion are reused or deleted, so their space is available.
     let available =
         disk.f_bavail.saturating_mul(disk.f_frsize) + disk_usage(&target.with_file_name(PARTIAL));
     let required = bytes + bytes / 10 + OVERHEAD_BYTES;

@@ -149,6 +149,7 @@ pub(super) fn check_update(
     }
     config.check_update(&old.config)?;
     check_resources(request.account, &config, Some(group), ctx)?;
+    // While the disk is full, definitions may grow only by a small amount in total.
     ctx.streams.core.margin.resize(metadata_size(&old.config), metadata_size(&config))?;
     let (account, consumers) = (old.account.clone(), old.consumers.clone());
     Ok((group, Definition { account, config, consumers, ..*old }))
@@ -216,7 +217,8 @@ fn check_config(
     let config = config.check(pedantic, window_max, &|name| {
         let (_, definition) = find(ctx.account_name(account), name, ctx).ok()?;
         let config = &definition.config;
-        // Charge for the lists that the validation of sources will walk.
+        // The validation will walk this stream's sources and subjects. Count that towards the work
+        // that the shard may do in one iteration of its event loop.
         ctx.streams.core.charge((1 + config.sources.len()) * (1 + config.subjects.len()));
         Some(config)
     })?;
@@ -235,7 +237,8 @@ fn check_replicas(
     if config.num_replicas > 1 && !ctx.is_clustered() { Err(REPLICAS) } else { Ok(()) }
 }
 
-/// Checks account limits, subject overlap and the reservation. `own` is the stream being updated.
+/// Checks the account's limits, subject overlap, and whether the server has room for `max_bytes`.
+/// `own` is the stream being updated.
 fn check_resources(
     account: AccountId,
     config: &StreamConfig,
@@ -256,7 +259,7 @@ fn check_resources(
         ctx.streams.core.charge(budget.visits());
         checked?;
     }
-    // In a cluster, placement checks each server.
+    // In a cluster, the room on each server is checked when the stream's servers are chosen.
     if ctx.is_clustered() { Ok(()) } else { check_reservation(config, own, ctx) }
 }
 

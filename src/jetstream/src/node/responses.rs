@@ -6,8 +6,8 @@
 //! request therefore gets a private reply subject, and [`Intercept`] captures what the handler
 //! publishes to that subject. The captured response returns to A as the reply to its call.
 //!
-//! Some responses first wait for a *barrier*: a round trip through all shards and routes, after
-//! which they know of the subscriptions that the request has added.
+//! Some responses are first *held* for a *barrier*: a round trip through all shards and routes,
+//! after which those shards and servers know of the subscriptions that the request has added.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,8 +28,8 @@ use crate::bus::{MessageBus, PublishOutcome, Waiter};
 /// A request that is still without a response after this time fails.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Barrier numbers wrap here, so that they fit into a token. The host uses the higher numbers for
-/// its own barriers.
+/// Barrier numbers wrap here, so that they fit into the token that identifies a barrier. The shard
+/// uses the higher numbers for its own barriers.
 const BARRIERS_MAX: u32 = 1 << 23;
 
 /// A forwarded request in progress.
@@ -80,6 +80,7 @@ impl HeldReply {
 pub(super) struct Responses {
     /// The start of the private reply subjects. It is random, so that no client can name one.
     prefix: Box<[u8]>,
+    /// The requests that have no response yet, each with the time at which it fails.
     inbound: BTreeMap<RequestId, (Inbound, Time)>,
     last_id: u64,
     /// The request, header length and body of each captured response.
@@ -120,7 +121,7 @@ impl Responses {
         self.inbound.get_mut(&id).map(|(inbound, _)| inbound)
     }
 
-    /// Ends a request without a response for its client.
+    /// Ends a request with a reply that is meant for the forwarding server, not for the client.
     pub(super) fn finish(
         &mut self,
         message: &Delivered,
@@ -188,7 +189,8 @@ impl Responses {
         self.held.entry(self.next_barrier).or_default().push(reply);
     }
 
-    /// The number of a barrier that the shard must start.
+    /// The number of a barrier that the shard must start; `None` if no reply waits for a new
+    /// barrier.
     pub(super) fn take_barrier(&mut self) -> Option<u32> {
         let number = self.next_barrier;
         self.held.contains_key(&number).then(|| {
@@ -266,8 +268,8 @@ impl MessageBus for Intercept<'_> {
 
     fn await_relay(&mut self, account: AccountId, reply: &[u8], waiter: Waiter) -> bool {
         let found = id_of(self.prefix, account, reply).and_then(|id| self.inbound.get_mut(&id));
-        // The creation has no barrier if this shard has forwarded the request itself. It then
-        // publishes the response too, and the consumer need not wait.
+        // A request to create a consumer has no barrier if this shard has forwarded the request to
+        // itself. This shard then publishes the response too, and the consumer need not wait.
         let Some((inbound, _)) = found.filter(|(inbound, _)| inbound.barrier.is_some()) else {
             return false;
         };

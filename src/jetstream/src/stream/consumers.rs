@@ -93,12 +93,16 @@ impl Stream {
     pub(crate) fn serve(&mut self, slot: u32, core: &mut Core, bus: &mut GatedBus<'_>) {
         self.check_for_losses(core);
         let Some(consumer) = self.consumers.get_mut(slot) else { return };
+        // While a scan or its request is unfinished, the consumer waits on a list and is served
+        // afterwards. `is_ready` says that it is queued, so that `wake` does not queue it again.
         consumer.is_ready = self.tasks.defer_consumer(slot);
         if consumer.is_ready {
             return;
         }
         let Some(acked) = consumer.deliver(core, bus, &mut self.log) else { return };
         self.reaper().release(core, &acked);
+        // Skip this during a restore, during a handover to another leader, and after a disk
+        // failure.
         if self.log.is_complete && !self.log.is_leaving(core) && !self.log.has_failed(core) {
             let consumer = &mut self.consumers[slot];
             consumer.search_backlogs(core, &mut self.log);
@@ -156,6 +160,8 @@ impl Stream {
         let applied = self.consumers[slot].on_ack(core, bus, &self.log, ack, message);
         let Some(Applied { acked, pull, redelivered_up_to }) = applied else { return };
         self.reaper().release(core, &acked);
+        // `+NXT` is both an acknowledgement and a pull request, and its reply subject is for the
+        // messages.
         match (pull, &message.reply) {
             (Some(request), Some(reply)) => self.pull(core, bus, slot, request, reply),
             (None, Some(reply)) => {

@@ -32,6 +32,7 @@ const RANGES_MAX: usize = 1 << 18;
 #[derive(Debug)]
 pub(crate) struct ReleasedRanges {
     ranges: BTreeMap<u64, Range>,
+    /// Charges the number of ranges to the account's quota.
     permit: Permit,
 }
 
@@ -59,7 +60,8 @@ impl ReleasedRanges {
         })
     }
 
-    /// Records and persists a message.
+    /// Records that a message has been released, and persists its range in `table`, if there is
+    /// one.
     pub(super) fn insert(&mut self, table: Option<&Partition>, id: StagedId) {
         if self.contains(id) {
             return;

@@ -108,7 +108,7 @@ pub struct Routed<'a> {
     pub has_queue_list: bool,
     /// Plain subscriptions do not receive it. A Ringmesh extension, encoded as `||` or `++`.
     pub queues_only: bool,
-    /// How many of the `size` bytes are headers; `None` is RMSG.
+    /// How many of the `size` bytes are headers; `None` for an RMSG, which has no headers.
     pub header_len: Option<u32>,
     /// The size of headers and payload, excluding the CRLF. Below 1,000,000,000; `max_payload` is
     /// enforced by the first server.
@@ -234,6 +234,7 @@ fn canonical_message(bytes: &[u8], accounts_in_lines: bool) -> Option<(Routed<'_
     if bytes.get(START - 1) != Some(&b' ') {
         return None;
     }
+    // Setting bit 5 of each byte converts the four letters to lower case.
     let (routed, line_len) = match verb | 0x2020_2020 {
         RMSG => canonical_arguments(bytes, START, accounts_in_lines, canonical_size)?,
         HMSG => canonical_arguments(bytes, START, accounts_in_lines, canonical_sizes)?,
@@ -374,6 +375,8 @@ enum Verb {
     Ignored,
 }
 
+/// Each verb's name, its meaning, and whether whitespace must follow it.
+///
 /// PUB and HPUB are omitted: nats-server ignores them on routes, and never sends them.
 const VERBS: [VerbName<Verb>; 17] = [
     (b"RS+", Verb::Interest { add: true, leaf: false }, true),

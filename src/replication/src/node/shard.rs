@@ -28,15 +28,16 @@ pub(super) struct Shard {
     pub(super) view: View,
     pub(super) now: Time,
     pub(super) events: Events,
-    /// Frames to this very shard, and local frames that wait for `poll`.
+    /// The messages that wait for `poll`: this shard's messages to itself, and the frames from
+    /// elsewhere other than Raft frames and heartbeats.
     pub(super) inbox: VecDeque<(Kind, Bytes)>,
     /// The number of replicas that were found to have another history than their leader, since the
     /// start.
     pub(super) divergences: u64,
     frames: Vec<Frame>,
     raft_frames: Vec<(Address, Gather)>,
-    /// Partitions to remove at the start of the next poll, when the host has seen that they have
-    /// stopped.
+    /// Partitions to remove at the start of the next poll. By then the host has seen that their
+    /// groups have stopped, and no longer uses them.
     doomed: Vec<PartitionId>,
 }
 
@@ -141,6 +142,7 @@ impl Shard {
     pub(super) fn take_frames(&mut self, frames: &mut Vec<Frame>) {
         frames.append(&mut self.frames);
         self.groups.take_frames(&mut self.raft_frames);
+        // The boot id only identifies frames between shards of one process, which these are not.
         let header = Envelope { kind: Kind::Raft, cluster: self.view.cluster, boot: 0 }.encode();
         for (to, body) in self.raft_frames.drain(..) {
             // Another member on this same server can only be a lost replica, which needs no frames.

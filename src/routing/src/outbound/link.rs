@@ -125,7 +125,8 @@ pub enum Closing {
     No,
     /// Flushing queued output before shutting down the write side.
     Draining,
-    /// Flushing queued output before the connection is passed to a [`Resumable`] session.
+    /// Flushing queued output before the socket is handed to another link, whose [`Resumable`]
+    /// session continues on it.
     Leaving,
     /// The write side is shut down; further input is read and discarded.
     Lingering,
@@ -285,10 +286,12 @@ pub struct Link {
     pub resumable: Option<Box<Resumable>>,
     /// The permissions of a client's user, if it has any.
     pub guard: Option<Box<Guard>>,
-    /// The deliveries to report to their consumers if a client disconnects.
+    /// The client's unacknowledged JetStream deliveries, which are reported to their consumers if
+    /// the client disconnects.
     pub unacked: Option<Box<Unacked>>,
-    /// The queue groups of stream leaders that were elected since the last PING that this peer has
-    /// answered. An earlier leader may have stored what the peer sends them. See `router::fence`.
+    /// The queue groups of the stream leaders that were elected since the last PING that this peer
+    /// has answered. A message that the peer sends to such a group may be a late copy of a message
+    /// that an earlier leader has stored. See `router::fence`.
     pub unconfirmed_fences: Unconfirmed,
     /// The kind of peer, which decides how messages are encoded for it.
     pub kind: LinkKind,
@@ -312,7 +315,8 @@ pub struct Link {
     pub headers: bool,
     /// The shutdown state.
     pub closing: Closing,
-    /// Whether this is a route whose peer, which may be a nats-server, has not responded to PING.
+    /// Whether this is a route whose peer has not responded to PING. Unlike down and away, this
+    /// needs no resumable session, so it also applies to a nats-server.
     pub is_suspected: bool,
     /// Whether messages were queued in this turn.
     pub has_messages: bool,
@@ -499,7 +503,8 @@ impl Link {
             + self.resumable.as_deref().map_or(0, Resumable::own_bytes)
     }
 
-    /// The bytes that the link's [adapter](Adapter::held_bytes) holds outside the queue.
+    /// The bytes of the messages that the link's [adapter](Adapter::held_bytes) to another
+    /// protocol, such as MQTT, has accepted but not yet written to the queue.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.kind.adapter().map_or(0, Adapter::held_bytes)
@@ -610,9 +615,10 @@ impl Link {
 
     /// Takes the batch that [`refill`](Self::refill) has prepared.
     pub fn take_batch(&mut self, pool: &mut Pool) -> Option<Batch> {
-        // Outside routes, `queue` holds both the framed batch and the output that is still
-        // unframed. A resumable session frames nothing while it waits to hear where the peer wants
-        // to continue, and unframed bytes must not reach the socket.
+        // A resumable session sends its bytes in frames of its own. Outside routes, `queue` holds
+        // both the framed batch and the output that is still unframed. The session frames nothing
+        // while it waits to hear where the peer wants to continue, and unframed bytes must not
+        // reach the socket.
         let is_unframed = self.resumable.is_some()
             && self.account_queues.is_none()
             && !self.queue.has_partial_batch();
@@ -805,7 +811,8 @@ impl Link {
         self.send = SendState::Idle;
         self.receive_mode = ReceiveMode::Light;
         self.refused = false;
-        // The new connection may take another path.
+        // The new connection may take another network path, so return to one zero-copy send at a
+        // time.
         self.zero_copy.stop_overlapping();
         self.progress_at = now;
         self.batch_at = now;
@@ -996,7 +1003,8 @@ impl LinkTable {
         self.dirty.len()
     }
 
-    /// Moves all queued payloads out of registered memory. Recipients still share them.
+    /// Copies all queued payloads from the memory that is registered with io_uring to the heap, so
+    /// that slow connections cannot occupy all of that memory. Recipients still share the payloads.
     pub fn evict(&mut self) {
         let mut eviction = Eviction::default();
         for link in self.entries.iter_mut().filter_map(|entry| entry.link.as_deref_mut()) {

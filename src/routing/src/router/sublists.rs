@@ -1,10 +1,10 @@
 //! The sublists (subscription tables) of all accounts on one shard.
 //!
 //! An account id is never reused, so a server whose accounts come and go has many ids that are no
-//! longer in use. To save memory, only an account that is active or has subscriptions keeps a
-//! sublist. Reading the sublist of any other account gives a shared empty sublist. Mutable access
-//! creates a real sublist, and the next [sweep](Sublists::sweep) frees it again if it is still
-//! empty.
+//! longer in use. To save memory, only an account that is *active* (it exists on this server and is
+//! not disabled) or has subscriptions keeps a sublist. Reading the sublist of any other account
+//! gives a shared empty sublist. Mutable access creates a real sublist, and the next
+//! [sweep](Sublists::sweep) frees it again if it is still empty.
 //!
 //! A sublist's *generation* is a counter that changes with its subscriptions. Whoever caches the
 //! recipients of a subject compares generations to see whether they are still valid.

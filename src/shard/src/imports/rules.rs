@@ -93,6 +93,8 @@ impl<'a> ImportRules<'a> {
             let services = self.options.accounts.get(account).services.iter();
             services.filter(|service| subject::matches(service.local().as_bytes(), subject)).count()
         };
+        // No second import matches in the client's account or at `hop`, and the exporting account
+        // does not pass the request on through an import of its own.
         imports(request.account, request.subject) <= 1
             && imports(hop.account, &hop.subject) == 1
             && imports(next.account, next.subject) == 0

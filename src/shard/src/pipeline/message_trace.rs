@@ -1,9 +1,9 @@
 //! Distributed message tracing (`Nats-Trace-Dest`).
 //!
-//! Each server that a traced message passes through publishes one report, a list of events
+//! Each server that a traced message passes through publishes one *trace*, a list of events
 //! (`Step`s), to the trace destination. Within a server the message can reach several shards and
-//! streams, so the *ingress shard*, where the message arrived, keeps the trace open until all of
-//! them have sent their events.
+//! streams, so the *ingress shard*, where the message arrived, keeps the trace open until each of
+//! them has sent a *report* with its events.
 //!
 //! For example, a message arrives on shard 0 and is posted to shards 1 and 2. The trace is
 //! `missing` three reports, including the report of shard 0 itself. When the last has arrived, the
@@ -38,7 +38,7 @@ use crate::{ShardEvent, dispatch};
 const OPEN_MAX: usize = 16_384;
 /// Client egress events per trace and shard. Each takes a few hundred bytes.
 const CLIENTS_MAX: usize = 4096;
-/// The id of a trace that is not reported.
+/// The id of a trace that is never opened or published, because its destination is invalid.
 const UNREPORTED: u32 = 0;
 /// The estimated fixed sizes of a trace and of an event.
 const TRACE_BYTES: usize = 256;
@@ -134,8 +134,10 @@ impl TraceRecorder<'_> {
         traced: Traced,
         message: &Message<'_>,
     ) -> Traced {
-        // Each shard numbers its hops from 1, so add the shard to the id. Keep the incoming hop id
-        // in front, so that the ids also differ from the ids on earlier servers.
+        // A hop id names one forwarding of the message to another server. Each shard numbers its
+        // hops from 1, so add the shard to the id. Keep the incoming hop id in front, so that the
+        // ids also differ from the ids on earlier servers. For example, if the message arrived as
+        // hop `2`, the first hop from shard 3 is `2.s3.1`.
         let hop = headers::value(message.headers(), headers::TRACE_HOP.as_bytes());
         let prefix = match hop {
             Some(hop) if message.origin.provenance() != Provenance::Local => text(hop) + ".",
@@ -326,7 +328,8 @@ impl Pipeline<'_> {
         if headers::contains(headers, headers::TRACE_ORIGIN_ACCOUNT)
             && (headers::requests_trace(headers) || is_sampled())
         {
-            // An older nats-server on the path would publish the events in any account it names.
+            // An older nats-server on the path would publish the events in whichever account this
+            // header names, even if the sender has no access to that account.
             let name = headers::TRACE_ORIGIN_ACCOUNT;
             self.conns
                 .log(self.cx)
@@ -357,7 +360,9 @@ impl Pipeline<'_> {
         ))
     }
 
-    /// The trace destination for these headers, and its sampling percentage.
+    /// The trace destination for these headers, and its sampling percentage. Without
+    /// `Nats-Trace-Dest`, the account's `msg_trace` applies if a `traceparent` header has the
+    /// sampled flag.
     fn dest_of(&self, account: AccountId, headers: &[u8]) -> Option<(Box<[u8]>, u8)> {
         if let Some(dest) = headers::trace_dest(headers) {
             return (dest != headers::TRACE_DISABLED).then(|| (dest.into(), 100));
@@ -433,7 +438,8 @@ impl Connections {
 /// The egress error of a trace-only message for a server without tracing support.
 const TRACING_UNSUPPORTED: &str = "Not delivered because remote does not support message tracing";
 
-/// Marks a trace-only message with an invalid destination, which still must not be delivered.
+/// Marks a message that has an invalid trace destination and `Nats-Trace-Only`. That header forbids
+/// its delivery, even though no trace can be published.
 fn unreported(headers: &[u8]) -> Option<Traced> {
     headers::is_trace_only(headers).then_some(Traced { number: UNREPORTED, is_trace_only: true })
 }

@@ -51,11 +51,12 @@ use super::queues::{Queues, Source};
 use super::stalls::{Holds, Stalls};
 use super::{PublisherId, TICK};
 
-/// Publishers resumed per turn. Each may publish all its buffered input at once.
+/// Publishers resumed per turn of the event loop. Each may publish all its buffered input at once.
 pub(super) const RESUMES_PER_TURN: usize = 16;
 /// What a message takes in a queue besides its payload, roughly.
 const MESSAGE_OVERHEAD: u64 = 32;
-/// Within one read, a publisher's recipients are assessed again after this many bytes of its input.
+/// Within one read, the queues of a publisher's recipients are assessed again after this many bytes
+/// of its input.
 const ASSESS_BYTES: u64 = 4 << 10;
 /// How long a publisher counts as paced after it has had to wait.
 const PACED_FOR: Duration = Duration::from_secs(1);
@@ -74,7 +75,8 @@ pub(crate) struct Backpressure {
     reached_shards: ShardSet,
     /// The current publisher's total of sent bytes at which its recipients are next assessed.
     next_assessment: u64,
-    /// The current operation has changed interest.
+    /// The protocol operation being executed, such as SUB, has posted an interest change to the
+    /// other shards.
     has_changed_interest: bool,
 }
 
@@ -93,7 +95,8 @@ impl Backpressure {
         }
     }
 
-    /// Starts tracking another publisher.
+    /// Begins to process one connection's input. That connection is the *current publisher* until
+    /// the next call.
     pub(crate) const fn begin_publisher(&mut self) {
         self.reached_shards = ShardSet::NONE;
         self.next_assessment = 0;
@@ -126,7 +129,8 @@ impl Backpressure {
         self.has_progress = true;
     }
 
-    /// Whether a connection of this shard is paused by a hold, or has been lately.
+    /// Whether a connection of this shard is *paced*: a hold has paused it within the last
+    /// `PACED_FOR`.
     pub(super) fn is_paced(&self, shard: ShardId, token: Token, now: Time) -> bool {
         let held_at = self.feeds.get(PublisherId { shard, token }).and_then(|feed| feed.held_at);
         held_at.is_some_and(|at| now - at < PACED_FOR)

@@ -50,6 +50,8 @@ impl Subscriptions<'_> {
         self.telemetry.accounts.of(subscription.account).subscriptions -= 1;
         self.announce_client(slot, subscription.key(), -1);
         self.unsubscribe_shadows(id);
+        // If this was the inbox of a JetStream pull request that went through an import, end that
+        // request.
         self.end_abandoned_pulls(subscription.key());
     }
 
@@ -61,7 +63,9 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Propagates a client's interest change, and makes its next PONG wait for that.
+    /// Announces that a client has added (`change` is 1) or removed (-1) a subscription. The
+    /// client's next PONG waits until the other shards know, and with `sub_barrier: cluster` the
+    /// other servers too.
     pub(crate) fn announce_client(&mut self, slot: ConnSlot, key: InterestKey<'_>, change: i32) {
         let shards = self.announce(key, change);
         if let Some(client) = self.conns.sessions.get_mut(slot) {
@@ -70,7 +74,7 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Adds an internal subscription.
+    /// Adds an internal subscription without announcing it. The caller does that, if necessary.
     pub(crate) fn subscribe_internal(
         &mut self,
         internal: InternalId,

@@ -39,8 +39,9 @@ pub struct SnapshotSender {
     /// cannot serve the request, or the transfer is over.
     generation: Option<u64>,
     header: Header,
-    /// How many secure erasures the receiver has applied. If our count differs, the receiver must
-    /// erase the messages in our gaps instead of just removing them.
+    /// How many secure erasures (removals that also overwrite the message on disk) the receiver has
+    /// applied. If our count differs, the receiver must erase the messages in our gaps instead of
+    /// just removing them.
     receiver_erasures: u64,
     /// How many corrupt ranges the partition had dropped when the transfer began.
     losses: u64,
@@ -50,6 +51,7 @@ pub struct SnapshotSender {
     has_ended: bool,
     /// Records that are not in a block yet.
     encoded: Vec<u8>,
+    /// The sequence and time of the last encoded message, relative to which the next is encoded.
     previous: Previous,
     body: Vec<u8>,
     /// Encoded records, each with the change id (the partition's serial number of a mutation) of
@@ -151,7 +153,7 @@ impl SnapshotSender {
         self.header.index
     }
 
-    /// The annotation in force at [`index`](Self::index).
+    /// The data that replication has attached to the partition, as of [`index`](Self::index).
     pub fn annotation(&self) -> Annotation {
         self.header.annotation.clone()
     }
@@ -240,6 +242,8 @@ impl SnapshotSender {
             return Ok(self.encode_gap(state, Span { last: span.last.min(next - 1), ..span }));
         }
         if !span.with_messages {
+            // The receiver has these messages, so skip those that are known to follow without a
+            // gap.
             return Ok(state.messages.dense_until(next) + 1);
         }
         // If either read finds the message corrupt, the next step sees it as a lost range.
@@ -269,6 +273,7 @@ impl SnapshotSender {
         if let Some(lost) = lost.filter(|lost| lost.first <= first) {
             let last = lost.last.min(gap.last);
             if gap.with_messages {
+                // A lost range may be sent in several parts. Only its first part counts its bytes.
                 let bytes = if lost.first == first { lost.bytes } else { 0 };
                 self.push(&Record::Lost(Lost { first, last, bytes }));
             }
@@ -288,11 +293,15 @@ impl SnapshotSender {
 impl PartitionData {
     /// The last log index whose removals the sender may have seen in the live state.
     fn removals_index(&self) -> u64 {
+        // An uncommitted removal may be in any applied entry, or in the entry that the leader is
+        // still collecting in `changes`.
         let index = if self.removal_change_id <= self.committed().change_id {
             self.history.committed.index
         } else {
             self.history.applied + u64::from(!self.changes.is_empty())
         };
+        // An earlier snapshot or repair may have brought in removals up to `consistent_from`, and
+        // `cursor` is in an entry that is partly applied.
         index.max(self.consistent_from).max(self.cursor.map_or(0, |cursor| cursor.index))
     }
 }

@@ -143,8 +143,8 @@ impl Segments {
         self.run_blocking(|state| state.remove(seq, false))
     }
 
-    /// Removes a message without reading it, and returns whether it existed. It blocks unless
-    /// [`contains`](Self::contains) has just succeeded.
+    /// Removes a message without reading it, and returns whether it existed. It may block to load
+    /// the bitmap, unless [`contains`](Self::contains) has just succeeded.
     pub(crate) fn remove_known(&self, seq: u64, subject: &[u8], footprint: Footprint) -> bool {
         self.run_blocking(|state| state.remove_known(seq, Usage::of(subject.len(), footprint)))
     }
@@ -218,7 +218,7 @@ impl Segments {
     }
 
     /// The ranges that were dropped as corrupt since the last call. They hold no live message, and
-    /// the totals already exclude them. A new loss wakes the partition.
+    /// the totals already exclude them. A new loss wakes the partition, so that it calls this.
     pub(crate) fn take_losses(&self) -> Vec<Lost> {
         std::mem::take(&mut self.0.borrow_mut().new_losses)
     }
@@ -256,8 +256,11 @@ impl Segments {
     }
 
     /// The size from which a log entry should use a [`reference`](Self::reference) to its messages
-    /// instead of containing them. The size is lower while a sync is running, because the entry
-    /// would have to wait anyway. `None` if direct writes are not allowed at the moment.
+    /// instead of containing them.
+    ///
+    /// Such a *direct write* puts the messages only into the segment file, and not also into the
+    /// WAL. The size is lower while a sync is running, because the entry would have to wait anyway.
+    /// `None` if direct writes are not allowed at the moment.
     pub(crate) fn direct_write_bytes_min(&self) -> Option<usize> {
         let state = self.0.borrow();
         let divisor = if state.writer.is_syncing() { 8 } else { 1 };
@@ -279,6 +282,8 @@ impl Segments {
         state.read_reference(reference).map_err(|error| state.io.report(error)).ok()
     }
 
+    /// Runs `read`. If it misses the caches, starts to load what it lacks and returns `Pending`, or
+    /// waits for the load if the caller is inside `blocking`.
     fn read<T: Default>(
         &self,
         mut read: impl FnMut(&mut SegmentList) -> Result<T, Miss>,
@@ -309,6 +314,8 @@ impl Segments {
                 Ok(value) => return value,
                 Err(miss) => miss,
             };
+            // Keep the caches within their limits, but evict only once. A later eviction could drop
+            // what an earlier miss of this call has loaded.
             if std::mem::take(&mut is_first_miss) {
                 state.shared.caches.borrow_mut().shrink();
             }

@@ -29,8 +29,8 @@ const SLOW: Duration = Duration::from_secs(2);
 /// The age of an operation at which the disk is probed, and the pause between such probes.
 const OVERDUE: Duration = Duration::from_secs(1);
 
-/// The number of stalled stores in a directory. They share one disk, and an idle store would not
-/// notice a stall by itself.
+/// The number of stalled stores, one store per shard, in the server's storage directory. They share
+/// one disk, so all count as stalled if any is: an idle store would not notice a stall by itself.
 pub(crate) type StalledStores = Arc<AtomicUsize>;
 
 pub(super) struct Watchdog {
@@ -66,7 +66,8 @@ impl Watchdog {
         (self.writes_to_recover.is_some() || !io.is_idle()).then_some(self.next_sample)
     }
 
-    /// Takes a sample if one is due. Without `may_probe` it writes nothing.
+    /// Takes a sample if one is due. `may_probe` is false while the store is full or closing, and
+    /// no probe is written then.
     pub(super) fn poll(&mut self, io: &Io, wal: &Wal, may_probe: bool) {
         let now = io.now();
         if now < self.next_sample {

@@ -1,4 +1,4 @@
-//! The subject index of a volatile partition.
+//! The subject index of a volatile partition: the messages of a stream that is kept only in memory.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -24,9 +24,10 @@ struct Subject {
     seqs: Sequences,
 }
 
-/// Subjects and lists freed per step.
+/// The most subjects and lists of sequences that one call of `free_some` frees.
 const FREED_MAX: usize = 1024;
-/// Subjects skipped linearly before a seek descends the tree.
+/// A seek steps over this many subjects one by one, in case its target is near, before it searches
+/// the tree.
 const STEPS_MAX: usize = 8;
 
 impl VolatileIndex {

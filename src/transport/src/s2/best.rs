@@ -83,6 +83,7 @@ impl Best {
             out.literal(uncompressed, emitted, found.start)?;
             out.copy(found.offset, found.length)?;
             emitted = found.start + found.length;
+            // Add the positions inside the match to the chains, so that later input can match them.
             let insert_end = emitted.min(end + 1).min(at + 1 + INSERT_MAX);
             for position in at + 1..insert_end {
                 chains.insert(uncompressed, position);

@@ -37,6 +37,7 @@ impl Deflate {
             let rest = &self.uncompressed[taken..];
             // Fails only on API misuse.
             let done = compress.compress_vec(rest, &mut self.compressed, FlushCompress::Sync);
+            // If the output has filled the buffer, the compressor may have more to write.
             let is_flushed = self.compressed.len() < self.compressed.capacity();
             let is_consumed = compress.total_in() == self.uncompressed.len() as u64;
             if done.is_err() || (is_flushed && is_consumed) {

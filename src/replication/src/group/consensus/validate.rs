@@ -34,8 +34,11 @@ pub(super) fn is_acceptable(receiver: &Consensus, message: &Message) -> bool {
     }
 }
 
-/// Checks a heartbeat. A leader announces a commit index only up to what this replica has
-/// acknowledged, so a higher index means that this replica has lost entries.
+/// Checks a heartbeat.
+///
+/// A leader announces a commit index only up to what this replica has acknowledged, so a higher
+/// index means that this replica has lost entries. The heartbeat's `position` has the leader's hash
+/// at the commit index, which must equal this replica's hash there.
 pub(super) fn check_heartbeat(receiver: &Consensus, heartbeat: &Message) -> Result<(), Failure> {
     if heartbeat.commit > receiver.last_index() {
         return Err(Failure::LogLost);
@@ -79,12 +82,15 @@ fn check_entry(receiver: &Consensus, index: u64, term: u64, hash: u64) -> Result
     Ok(())
 }
 
+/// Whether terms never decrease from the preceding entry, through the message's entries, to the
+/// sender's current term.
 fn has_valid_terms(message: &Message) -> bool {
     if !matches!(message.kind, Kind::Append | Kind::Snapshot) {
         return true;
     }
     let entries = message.entries.iter().map(|entry| entry.term);
-    // The library reports term 0 for an index outside the log, so term 0 would match there.
+    // Only index 0 may have term 0. The library reports term 0 for an index outside the log, so a
+    // message that claimed term 0 there would seem to match our log.
     (message.log_term == 0) == (message.index == 0)
         && [message.log_term.max(1)].into_iter().chain(entries).chain([message.term]).is_sorted()
 }

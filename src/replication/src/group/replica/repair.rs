@@ -9,7 +9,8 @@
 //! down. A gets 100 to 120 from B. It asks B again and gets nothing, so B is exhausted. A then
 //! waits for C.
 //!
-//! A request holds a limited number of ranges, called a *page*, so each peer has a cursor.
+//! A request holds a limited number of ranges, called a *page*, so each peer has a cursor. The peer
+//! responds with a transfer in *chunks*. Time is counted in *ticks* of 50 ms.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +30,7 @@ pub(super) struct Repair {
     cursors: BTreeMap<ReplicaId, u64>,
     /// The peers that had none of the lost messages when we last asked them for all ranges.
     exhausted: BTreeSet<ReplicaId>,
+    /// Counts the requests, so that each request goes to the next peer.
     attempts: usize,
     /// What was lost when the last request was sent.
     requested: Ranges,
@@ -78,8 +80,9 @@ impl Replica {
         };
         let target = self.current_target();
         self.others().any(|member| {
-            // We wait indefinitely only for voters that stay. A replica that is being removed may
-            // be gone for good.
+            // We wait indefinitely only for voters that are also in `target`, the membership to
+            // which the group is changing, if any. A replica that is being removed may be gone for
+            // good.
             let is_permanent = self.membership.is_voter(member.replica.0)
                 && target.is_none_or(|target| target.voters.contains(member));
             (is_permanent || repair.idle_ticks < IDLE_TICKS_MAX)
@@ -100,6 +103,7 @@ impl Replica {
         }
         let mut repair = self.repair.take().unwrap_or_default();
         if !repair.covers(&ranges) {
+            // More has been lost since the search began. Cancel the transfer and start over.
             self.incoming = None;
             *repair = Repair { ranges, ..Repair::default() };
         }

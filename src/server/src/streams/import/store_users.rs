@@ -23,7 +23,8 @@ pub(super) fn find(directory: &Path) -> Option<u32> {
     let own = identity(Path::new("/proc/self/exe"));
     pids.find(|pid| {
         let process = PathBuf::from(format!("/proc/{pid}"));
-        // Ringmesh may run under the name nats-server, and never writes to that server's files.
+        // Skip the processes of this very executable. Ringmesh may be installed under the name
+        // nats-server, but it never writes to the files of a nats-server store.
         identity(&process.join("exe")) != own
             && (configured_store(&process).is_some_and(|path| is_store(&path))
                 || written_stores(&process).any(|path| is_store(&path)))

@@ -1,9 +1,10 @@
 //! The events in the life of an MQTT connection, other than its packets.
 //!
 //! An MQTT *session* is the state machine of one client id, and `drive` passes it an event and
-//! carries out its actions. The *registry*, which all shards share, records which connection holds
-//! each client id. When a second connection uses the same id, it *takes over* the session, and the
-//! first connection is closed.
+//! carries out its actions. (`conns.sessions` is something else: the table of connections of every
+//! protocol.) The *registry*, which all shards share, records which connection holds each client
+//! id. When a second connection uses the same id, it *takes over* the session, and the first
+//! connection is closed.
 
 use std::sync::Arc;
 
@@ -43,7 +44,9 @@ impl MqttDriver<'_> {
         let slot = ConnSlot::of(token);
         match timer {
             Timer::KeepAlive => self.check_keep_alive(token),
+            // Two clients keep taking the session from each other, and this one is refused.
             Timer::Flapping => self.close_duplicate(slot),
+            // CONNECT waits until earlier connections with the same client id have been read.
             Timer::Queued => {
                 let shared = Arc::clone(&self.cx.shared);
                 self.drive(slot, |session, env| {
@@ -54,6 +57,7 @@ impl MqttDriver<'_> {
                 self.drive(slot, Session::on_request_timer);
                 self.resume_if_unblocked(slot);
             }
+            // The packet ids of the session's QoS 2 deliveries have yet to be saved.
             Timer::Ids => {
                 self.drive(slot, Session::on_ids_timer);
             }
@@ -108,9 +112,11 @@ impl MqttDriver<'_> {
             if let Some(will) = will {
                 self.publish_will(account, &will);
             }
+            // Return the unacknowledged deliveries, which would otherwise wait for `ack_wait`.
             for nak in naks {
                 jetstream::send(&mut self.pipeline(), account, &nak, None);
             }
+            // These JetStream requests delete the state of a clean session.
             for job in jobs {
                 jetstream::submit(&mut self.pipeline(), account, job);
             }
@@ -137,6 +143,7 @@ pub(crate) fn detach_session(closer: &mut Closer<'_>, slot: ConnSlot) {
     let Some(session) = client.state.take_mqtt() else { return };
     let link = closer.conns.links.at_mut(slot).and_then(MqttAdapter::detach);
     let conn = ConnId { shard: closer.cx.mail.shard, token: closer.conns.links.token(slot) };
+    // The shard takes over the client's QoS 2 messages that are still being stored after PUBREL.
     session.leave_releases(&mut closer.services.mqtt.node, account, conn.token);
     let closed = session.close(&mut registry(&closer.cx.shared), account, conn, link);
     if let Some(mut closed) = closed {
