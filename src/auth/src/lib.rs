@@ -12,16 +12,17 @@
 //! expiry.
 //!
 //! A plaintext secret is compared at once. Checking a bcrypt hash takes about 100 ms and would
-//! stall the shard, so the verdict is then a [`HashJob`], which the caller runs on a worker thread.
-//! After a reload, the caller [rechecks](Authenticator::recheck) every client against the new
-//! authenticator. The caller also enforces the authentication timeout.
+//! stall the *shard*, the event loop thread that serves the connection. The verdict is then a
+//! [`HashJob`], which the caller runs on a worker thread. After a reload, the caller
+//! [rechecks](Authenticator::recheck) every client against the new authenticator. The caller also
+//! enforces the authentication timeout.
 //!
 //! # Modules
 //!
 //! | item | contents |
 //! |---|---|
 //! | [`account`] | the account table, with each account's limits, imports and mappings |
-//! | [`permissions`] | publish and subscribe rules, and the principals of messages |
+//! | [`permissions`] | publish and subscribe rules, and on whose authority a message is sent |
 //! | [`jwt`], [`Trust`] | operator mode: decoding JWTs, and admitting users by them |
 //! | [`callout`] | authentication by an external service |
 //! | [`UserKey`] | the credentials with which this server logs in to another |
@@ -98,7 +99,7 @@ pub enum AuthMethod {
     Token(String),
     /// A user list. An empty list disables authentication.
     Users(Vec<User>),
-    /// A JWT that one of these accounts has signed.
+    /// Operator mode: a user JWT, signed by one of the accounts that the `Trust` lists.
     Jwts(Trust),
 }
 
@@ -275,7 +276,8 @@ pub enum Recheck {
     Unchanged,
     /// The credentials are still valid, possibly with new permissions.
     Valid(Identity),
-    /// The user is no longer in this account. Reconnecting may succeed.
+    /// The user is no longer in this account, or must now log in differently, for example with a
+    /// certificate. Reconnecting may succeed.
     Moved,
     /// The credentials are no longer valid.
     Invalid,

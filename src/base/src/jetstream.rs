@@ -32,8 +32,8 @@ pub struct StreamLimits {
     /// Open atomic batches per stream, and likewise open fast batches. `None` allows 50 atomic and
     /// 1,000 fast batches.
     pub batches_per_stream: Option<usize>,
-    /// Open batches of each kind per account and shard. This can only lower the built-in quota of
-    /// an account, so the default is `usize::MAX`.
+    /// Open batches of each kind per account, on each shard (event loop thread). This can only
+    /// lower the built-in quota of an account, so the default is `usize::MAX`.
     pub batches_per_account: usize,
     /// How long a batch waits for its next message.
     pub batch_timeout: Duration,
@@ -138,9 +138,11 @@ pub struct JetStreamOptions {
     pub is_replicated: bool,
     /// Whether the server extends a hub. The value at startup applies.
     pub extends_hub: bool,
-    /// Local accounts with a leaf node remote, for which the hub has not confirmed that it binds
-    /// the remote to its account of the same name. While this server extends the hub's JetStream,
-    /// these accounts get no JetStream, because they would reach the streams of the wrong account.
+    /// Local accounts that have a leaf node remote, unless the hub has confirmed that it puts that
+    /// connection into the hub's account of the same name.
+    ///
+    /// While this server extends the hub's JetStream, these accounts get no JetStream, because they
+    /// would reach the streams of the wrong account.
     pub unconfirmed_accounts: Vec<String>,
     /// The name reported as `leader` in responses.
     pub server_name: String,

@@ -185,8 +185,8 @@ pub struct Options {
     pub io: Io,
     /// `max_pending_total` (Ringmesh only): maximum pending bytes over all connections.
     pub max_pending_total: u64,
-    /// `resume_window` (Ringmesh only): the longest network fault that a route, gateway or leaf
-    /// node connection to another Ringmesh server outlasts. Zero turns that off.
+    /// `resume_window` (Ringmesh only): how long a route, gateway or leaf node connection to
+    /// another Ringmesh server may take to resume after a network fault. Zero disables resumption.
     pub resume_window: Duration,
     /// `queue_balance` (Ringmesh only).
     pub queue_balance: QueueBalance,
@@ -563,7 +563,7 @@ pub enum BusyPoll {
     Off,
     /// Never sleep; for dedicated cores.
     Always,
-    /// Spin for this long after each arrival.
+    /// Spin for this long after receiving data or being woken by another thread, and then sleep.
     For(Duration),
 }
 

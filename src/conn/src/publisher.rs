@@ -1,8 +1,9 @@
 //! The inbound side of a connection, common to all kinds.
 //!
 //! A `Publisher` holds a connection's buffered input, and says whether that input may be executed
-//! now. While a connection is *paused*, its input is only buffered, and after a while the shard
-//! stops receiving from it. `PauseReason` lists everything that a connection can wait for.
+//! now. While a connection is *paused*, its input is only buffered, and after a while its *shard*
+//! (the event loop thread that serves it) stops receiving from it. `PauseReason` lists everything
+//! that a connection can wait for.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{ShardId, ShardSet};
@@ -27,15 +28,18 @@ pub struct Publisher {
     pub last_read_at: Time,
     /// The time of the last message or interest change.
     pub active_at: Time,
-    /// Until this time the connection counts as a source of bulk traffic. The shard keeps its turns
-    /// short only for the sake of connections that are not.
+    /// Until this time the connection counts as a source of bulk traffic, because it has recently
+    /// sent 8 KiB or more at once.
+    ///
+    /// Input from any other connection makes the shard shorten its event loop iterations, so that
+    /// small messages do not wait long behind bulk work.
     pub bulk_until: Time,
     /// Messages received.
     pub in_msgs: u64,
     /// Header and payload bytes received.
     pub in_bytes: u64,
-    /// The other shards that the connection's operations have affected since its last PING. Its
-    /// next PONG waits for them.
+    /// The other shards to which the connection has sent work, such as a message or a subscription,
+    /// since its last PING. Its next PONG waits until they have processed that work.
     pub touched_shards: ShardSet,
 }
 
@@ -45,7 +49,8 @@ pub enum ReadState {
     /// Input is processed as it arrives.
     #[default]
     Ready,
-    /// The connection has used its budget and continues in the next turn.
+    /// The connection has used up its share of this event loop iteration, and continues in the
+    /// next.
     AwaitsTurn,
     /// Input is buffered until the cause clears.
     Paused(Box<PauseReason>),
@@ -57,9 +62,10 @@ pub enum PauseReason {
     /// The connection adds too much to a full queue: the queue of a link to another server, of
     /// JetStream, or of a slow client.
     Held,
-    /// The mailboxes of these other shards are full.
+    /// The queues that carry messages from this shard to these other shards are full.
     FullMailboxes(ShardSet),
-    /// The connection has changed interest faster than the other shards apply it.
+    /// The connection has subscribed or unsubscribed faster than the other shards apply the
+    /// changes.
     InterestBacklog,
     /// The connection's last message was expensive to match, so it waits until this time.
     Cooldown(Time),
@@ -67,16 +73,18 @@ pub enum PauseReason {
     RateLimit {
         /// When the pause began.
         since: Time,
-        /// When the debt is checked again.
+        /// When to check again whether the connection is back within its limit.
         until: Time,
     },
     /// Authentication or the TLS handshake is in progress.
     Login,
-    /// These shards have not yet processed the operations that preceded its PING.
+    /// The connection has sent a PING, and its PONG waits until these shards have processed what
+    /// the connection sent before the PING.
     Barrier(ShardSet),
     /// An MQTT session is waiting for JetStream responses.
     JetStream,
-    /// The control plane has yet to decide on its last handshake message.
+    /// The control plane, the thread that manages cluster membership, has yet to decide on the
+    /// connection's last handshake message.
     ControlPlane,
 }
 
@@ -109,7 +117,8 @@ impl Publisher {
         self.state = ReadState::Paused(Box::new(reason));
     }
 
-    /// Why the connection is paused; `None` if it is ready or only out of budget.
+    /// Why the connection is paused; `None` if it is ready, or only waits for the next event loop
+    /// iteration.
     #[must_use]
     pub fn pause_reason(&self) -> Option<&PauseReason> {
         match &self.state {
@@ -118,7 +127,8 @@ impl Publisher {
         }
     }
 
-    /// Records that a shard has passed the PING barrier. Returns whether it was the last.
+    /// Records that `shard` has processed what the connection sent before its PING. Returns whether
+    /// the PONG was waiting for no other shard.
     pub fn end_barrier(&mut self, shard: ShardId) -> bool {
         let ReadState::Paused(reason) = &mut self.state else { return false };
         let PauseReason::Barrier(waiting) = &mut **reason else { return false };

@@ -39,7 +39,8 @@ pub(crate) enum Resource {
     MessageIds,
     /// Stream and consumer definitions.
     MetadataBytes,
-    /// Start lists of `last_per_subject` consumers.
+    /// The sequences that `last_per_subject` consumers deliver first: the last message of each
+    /// subject.
     StartListBytes,
     /// The keys of consumers that order by key, while they are busy or have a backlog.
     KeyBytes,
@@ -51,7 +52,8 @@ pub(crate) enum Resource {
     PullBytes,
     /// Messages that wait for a busy stream.
     QueuedBytes,
-    /// The part of `QueuedBytes` that is not publishes, not counting streams that are stuck.
+    /// The requests among `QueuedBytes`, as opposed to publishes. A stream that has made no
+    /// progress for seconds does not count, or it would block its whole account.
     BacklogBytes,
     /// Read requests that wait for the disk.
     ReadBytes,
@@ -63,7 +65,7 @@ pub(crate) enum Resource {
     ForwardedBytes,
     /// The expected size of the responses to forwarded requests that have been sent.
     ResponseBytes,
-    /// The expected replies that the metadata leader gathers from other shards.
+    /// The expected size of the replies that the metadata leader collects from other shards.
     GatherBytes,
     /// Changes that are not committed yet.
     UncommittedBytes,
@@ -167,9 +169,10 @@ impl Permit {
 
     /// Whether the permit's holder should stop taking more of the resource.
     ///
-    /// The holders of an account share a quarter of the limit, and each may take only as much as
-    /// remains free of that quarter. Holders that never release anything thus cannot starve the
-    /// others. The other three quarters let every holder reach `floor`.
+    /// The holders of an account's permits share a quarter of the limit, and each may take only as
+    /// much as remains free of that quarter. Holders that never release anything thus cannot starve
+    /// the others. A holder that has less than `floor` may always take more, until the account
+    /// reaches the whole limit.
     ///
     /// For example, with a limit of 128 MiB, a lone holder has its share at 16 MiB. If it keeps
     /// that, a second holder can still take 8 MiB.

@@ -14,6 +14,11 @@
 //!
 //! A run can be killed at any point, and the next run continues from what it finds at the
 //! destination.
+//!
+//! A `Move`, usually named `step`, is the plan for one stream. Its `target` is the configuration
+//! that the copy gets in the end. Its `level` is higher than the levels of its *upstreams*, the
+//! streams that it mirrors or sources. `check_consent` fails if the report lists something that is
+//! not carried over, unless the operator has passed `--accept-loss`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -91,7 +96,7 @@ async fn remove_orphans(migration: &Migration, moves: &[Move]) -> Result<()> {
     Ok(())
 }
 
-/// Repeats a step that has failed for a reason which may pass.
+/// Runs `step` up to `ATTEMPTS` times, while it fails for a reason that may be temporary.
 pub(crate) async fn persist<T>(
     migration: &Migration,
     name: &str,
@@ -202,7 +207,8 @@ async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
     for step in moves {
         remove_replaced_consumers(migration, step, copied_at).await?;
     }
-    // Each step since the first check could have removed messages, so this one comes last.
+    // Opening the copies and removing consumers could have removed messages, so the copies are
+    // verified again last.
     let checks = stream::iter(&ends).map(|(step, copied)| check_open(migration, step, copied));
     checks.buffer_unordered(PARALLEL).try_collect::<()>().await?;
     // Check for consent once more. For a copy that an earlier run has opened, only the last check
@@ -231,6 +237,7 @@ async fn remove_replaced_consumers(
     // A killed run may have deleted some replaced consumers already.
     let deleted = consumers::find_deleted(&step.origin.consumers, &all).count();
     for consumer in &unused {
+        // Delete only if there are as many new consumers as restored consumers to replace.
         if deleted + unused.len() == created.len() {
             if destination.is_nats_server() && !is_standalone {
                 sleep_until(copied_at + RESTORE_CHECK).await;
@@ -247,7 +254,7 @@ async fn remove_replaced_consumers(
     consumers::remove_copied_jobs(migration, step).await
 }
 
-/// Makes a copy complete, without opening it.
+/// Brings a copy up to date and verifies it, but does not yet give it the origin's configuration.
 async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move, Copied)> {
     let name = step.name();
     if step.method == Method::Done {
@@ -262,7 +269,8 @@ async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move
     if step.method == Method::Live {
         let finish = async || match live::finish(migration, step).await {
             Err(error) if error.kind == Kind::Unavailable => Err(error),
-            // Another attempt would find the same difference.
+            // Another attempt would find the same difference, so wrap any other error in `Ok`,
+            // which stops `persist` from retrying.
             result => Ok(result),
         };
         match persist(migration, name, finish).await? {
@@ -282,9 +290,9 @@ async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move
         None if whole::is_idle(migration, step) => {
             persist(migration, name, async || whole::copy(migration, step).await).await?
         }
-        // Make only one attempt. This copy reads its upstreams at once, and may take jobs out of
-        // the copy of a work queue, which a second attempt would lose. A failure ends the run, and
-        // the next run copies both streams again.
+        // Make only one attempt. This copy reads its upstreams at once, and may take messages out
+        // of the copy of a work queue, which a second attempt would lose. A failure ends the run,
+        // and the next run copies both streams again.
         None => whole::copy(migration, step).await.map_err(|error| error.about(name))?,
     };
     migration.report.line(format!("{name}: verified {}", report::size(&step.origin.info.state)));
@@ -301,6 +309,8 @@ async fn await_links(migration: &Migration, step: &Move) -> Result<()> {
         let is_full = link.get("error")["err_code"] == STORE_FAILED;
         !is_full && (link.has("error") || link.get("active").as_i64() == Some(-1))
     };
+    // Do not wait if an upstream is not part of this migration, or if the stream could not reach an
+    // upstream at the origin either.
     if step.target.upstreams().any(is_left_behind) || origin.links().any(is_broken) {
         return Ok(());
     }

@@ -1,8 +1,8 @@
 //! Requests that no connection waits for: wills, the removal of clean sessions, and writes that get
 //! no acknowledgement.
 //!
-//! No client would repeat such a request if it were lost, so the shard keeps it as a *job* and
-//! repeats it until JetStream responds.
+//! No client would repeat such a request if it were lost, so the *shard* (the connection's event
+//! loop thread) keeps it as a *job* and repeats it until JetStream responds.
 //!
 //! A repetition must not undo what has happened since. For example, a will retains `offline` on a
 //! status topic and gets no response, and the device reconnects and retains `online`. Repeating the
@@ -109,7 +109,8 @@ pub enum Attempt {
         account: AccountId,
         /// The request.
         request: Rc<Request<'static>>,
-        /// The subject of the response; `None` if the account has too many jobs.
+        /// The subject of the response. `None` if the account has too many jobs: the request is
+        /// then sent only once, and nobody waits for the response.
         reply: Option<String>,
     },
     /// Warn that JetStream has not responded to any attempt of this request.
@@ -135,10 +136,12 @@ struct Entry {
 /// The next request of a job.
 #[derive(Clone, Copy, Debug)]
 enum Next {
+    /// Send the request as it is.
     First,
+    /// Try again. For a retained message, read the subject's last message first.
     Repeat,
     /// Replace the subject's last retained message, which has this sequence and is older than the
-    /// job's message.
+    /// job's message. 0 means that the subject has no message.
     Replace(u64),
 }
 

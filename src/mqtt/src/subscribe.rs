@@ -3,8 +3,9 @@
 //! Each topic filter is a core subscription for QoS 0 messages. With QoS 1 or 2 it also has a
 //! durable push consumer on `$MQTT_msgs`, with a deliver subject private to the session.
 //!
-//! The shard feeds a packet's filters one by one and applies the actions in between, because the
-//! subscriptions of each filter count towards the limit that the next filter is checked against.
+//! The caller passes in a packet's filters one by one, and carries out the resulting `Action`s in
+//! between, because the subscriptions of each filter count towards the limit that the next filter
+//! is checked against.
 //!
 //! The session's stored *record* is saved before its consumers are created or deleted, and lists
 //! the consumers to delete as *retired*. If the server fails in between, the next CONNECT
@@ -133,8 +134,9 @@ impl Session {
     }
 
     pub(crate) fn finish_change(&mut self, env: &mut Env<'_>, change: &Change) {
-        // Save the packet ids after deleting a consumer. The next connection could not ask that
-        // consumer which of its saved ids are free.
+        // A session with QoS 2 stores which packet ids are in use. After deleting a consumer, store
+        // them again: the next connection could not ask that consumer which of the stored ids have
+        // become free.
         if !std::mem::take(&mut self.record.retired).is_empty() && self.has_qos2() {
             env.link.iter_mut().for_each(|link| link.mark_ids_unsaved());
             self.save_ids(env);
@@ -146,6 +148,7 @@ impl Session {
         }
         let mut packet = Vec::new();
         suback(&mut packet, change.id, change.granted.as_deref());
+        // The packet waits until the server's other threads know of the changed subscriptions.
         self.send_after_barrier(env, packet);
     }
 

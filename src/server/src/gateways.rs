@@ -63,7 +63,8 @@ pub(super) struct Gateways {
     inbound: RefCell<BTreeMap<String, usize>>,
     /// The number of dials so far, which is the id of the latest.
     dials: Cell<u64>,
-    /// The mesh's last view of the JetStream servers, to which the remote clusters are added.
+    /// The JetStream servers of this cluster, as the mesh (the manager of the routes) last reported
+    /// them. The remote clusters are added to this.
     local_peers: RefCell<Option<Peers>>,
 }
 
@@ -439,8 +440,8 @@ impl Dialler {
         false
     }
 
-    /// Has the shard connect to `url`, which is one of `urls`. `resumes` is the link that is away,
-    /// if any.
+    /// Has the shard connect to `url`, which is one of `urls`. If `resumes` is set, the new socket
+    /// is meant to resume that link, which is away.
     fn send_dial(
         &self,
         url: &RouteUrl,

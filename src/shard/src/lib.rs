@@ -101,7 +101,7 @@ pub use handshake::tls::{HandshakeOffload, HandshakeRate, HandshakeStep, Handsha
 pub use io::flush::ZERO_COPY_BYTES_MIN;
 pub use jetstream::JetStream;
 
-/// The token of timers and operations that belong to no connection.
+/// The token of timers and I/O operations that belong to no connection.
 const NO_CONNECTION: Token = Token::new(u32::MAX, 1);
 
 /// An event that a shard reports to the control plane.
@@ -124,7 +124,7 @@ pub enum ShardEvent {
     Accounts(BTreeSet<AccountId>),
     /// Client connects and disconnects.
     Clients(Inbound<ClientEvent>),
-    /// An auth callout request, which gets exactly one result unless its login is abandoned.
+    /// An auth callout request. It gets exactly one result, unless its connection closes first.
     Callout(Box<CalloutRequest>),
     /// A TLS handshake waits for a revocation check.
     CheckPeer(Box<PeerCheckRequest>),
@@ -281,11 +281,14 @@ impl Engine {
 
     /// Runs everything that can still publish in this turn.
     fn continue_input(&mut self) {
-        // Small reads were handled as they completed. If their deliveries are waiting, bulk work
-        // yields for one turn, so that the flush is not delayed by it.
+        // Small reads were handled as they completed. If their deliveries are waiting, *bulk* work
+        // (the input of connections that send a lot, and JetStream) yields for one turn, so that it
+        // does not delay those deliveries.
         let should_yield = self.reader().should_yield();
         if !should_yield {
-            // A connection that is let in here can have its input served in the next step.
+            // *Churn* is the opening and closing of connections, which is spread over turns. It
+            // goes first, so that a connection which it admits has its input served in the next
+            // step.
             self.reader().continue_churn();
             self.reader().serve_waiting();
         }
@@ -306,8 +309,9 @@ impl Engine {
         {
             self.leaf().set_extension_status(status);
         }
-        // MQTT sessions wait for the responses that JetStream has just sent. They publish in turn,
-        // and must not be paused for the recipients of the previous publisher.
+        // MQTT sessions wait for the responses that JetStream has just sent, and may then publish.
+        // Forget the recipients of the previous publisher, or the sessions could be paused for
+        // those recipients.
         self.routing.router.load.clear();
         self.mqtt().process_responses();
         self.reader().resume_woken();
@@ -318,25 +322,29 @@ impl Engine {
     /// Decides which connections close, continue or receive again, now that the queues have this
     /// turn's messages.
     fn regulate_input(&mut self) {
-        // A read closes the recipients that it has overflowed. These are the ones of timers,
-        // JetStream and MQTT. They go first, because the memory that they free may be enough.
+        // Close the recipients whose queues were overfilled by timers, JetStream or MQTT; a read
+        // does that for its own recipients. This goes first, because it may free enough memory to
+        // meet the memory limit.
         self.closer().close_overflowed();
         self.watchdog().enforce_memory_limit();
         // A publisher may have been waiting for a recipient that was just closed.
         self.reader().resume_paused();
-        // By now all receive buffers of this turn are back in their pool.
+        // Restart the receives that found no free buffer. By now all receive buffers of this turn
+        // are back in their pool.
         self.reader().rearm_starved();
         // A session changes its socket only after the input of the old socket has been handled.
         self.resumer().continue_handovers();
-        // Other shards must learn in this turn that the copy of an away link's interest is
-        // outdated.
+        // Every shard has a copy of the subscriptions of a link that is *away* (failed, but able to
+        // resume), in order to discount them. If a copy is outdated, they must learn that in this
+        // turn.
         self.subscriptions().update_away();
     }
 
     /// Passes the output of this turn to the control plane, the sockets and the other shards.
     fn send_output(&mut self, clock: &dyn Fn() -> Time) {
         self.notifier().emit_events();
-        // A barrier's PING follows the interest, because its PONG proves that a route has that.
+        // A *barrier* waits until the routes know of earlier subscriptions. Its PING must follow
+        // those subscriptions on each route, so that the PONG proves that they have arrived.
         self.sync_interest();
         self.barriers().ping_for_barriers();
         // Without a route to wait for, the barrier has ended at once and woken its clients.

@@ -256,6 +256,7 @@ impl Import {
         if !importer.exports.iter().any(|export| export.kind == self.kind) {
             return Ok(());
         }
+        // For each account that the search has reached, the imports that it has not followed yet.
         let mut unvisited = BTreeMap::new();
         let mut pending = vec![(&*self.account, &*self.subject)];
         while let Some((name, subject)) = pending.pop() {

@@ -1,6 +1,7 @@
 //! The message API: `STREAM.MSG.GET`, `STREAM.MSG.DELETE` and direct get.
 //!
-//! A follower can serve direct gets too. Its `Stream` is then a *reader* (`is_reader`).
+//! A follower can serve direct gets too. Its `Stream` is then a *reader* (`is_reader`). A get that
+//! a follower cannot serve goes to `unserved_gets`, from where it is routed again.
 //!
 //! A get has up to three stages. If it has wildcards, `Stream::plan` may start a subject scan that
 //! selects the sequences. Then the bodies are read, which can *park* the request: set it aside
@@ -125,8 +126,8 @@ const BYTES_MAX: usize = 64 << 20;
 /// A response buffer up to this size is kept for the next response.
 const RECYCLED_BYTES_MAX: usize = 64 << 10;
 
-/// The effort to spend on a direct search for the next match. If that is not enough, a task scans
-/// the subjects in steps.
+/// The effort to spend on searching for the next match at once. If that is not enough, a subject
+/// scan continues in the background, in steps.
 const SEARCH_EFFORT_MAX: usize = 1024;
 
 /// Why a direct get has no messages yet.
@@ -400,8 +401,8 @@ impl Stream {
         Ok(next)
     }
 
-    /// Permits sending the batch's next response at once, unless it would reveal an uncommitted
-    /// change or overtake a held response.
+    /// Permits sending the batch's next response at once. `None` if the response would reveal an
+    /// uncommitted change, or overtake an earlier response of the batch that waits for a commit.
     fn visible_part(&self, get: &BatchedGet) -> Option<Visible> {
         if get.has_held && !self.commits.outbox.is_empty() {
             return None;
@@ -581,6 +582,8 @@ impl Streams {
             Ok(selection) => selection?,
             Err(pending) => return Some(Err((slot, Wait::Disk(pending)))),
         };
+        // A follower applies no log entries until the get is served, so that the result of the scan
+        // stays valid.
         selection.selected.pin = stream.is_reader.then(|| stream.messages.pin());
         self.streams[slot as usize].runner().select(&mut self.core, selection);
         Some(Ok(slot))
@@ -595,7 +598,7 @@ impl Streams {
         bus: &mut GatedBus<'_>,
     ) {
         if self.core.may_wait(message.account) {
-            // The caller completes the trace.
+            // The caller completes the message trace, if there is one, so the parked copy has none.
             let message = Box::new(Delivered { traced: None, ..message.clone() });
             self.streams[slot as usize].log.park(
                 &mut self.core,
@@ -700,7 +703,8 @@ impl Streams {
     }
 }
 
-/// Responds to `STREAM.MSG.GET`, or returns what it has to wait for.
+/// Responds to `STREAM.MSG.GET`. The outer `Err` is no failure: it has the stream's slot, and the
+/// disk read that the request must wait for.
 pub(super) fn get(
     mut handle: ReadHandle<'_>,
     request: &Request<'_>,

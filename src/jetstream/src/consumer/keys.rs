@@ -2,10 +2,10 @@
 //!
 //! Several workers share the consumer, but messages with the same *key* (the subject, or its first
 //! tokens) must be processed one at a time and in order. A key is *busy* while one of its messages
-//! is unacknowledged. The cursor *skips* the messages of a busy key, so that they do not block
-//! other keys. Skipped messages are not queued: the key's *backlog* stores only the sequence of the
-//! first skipped message. Once that message is delivered, a search of the stream's index finds the
-//! next.
+//! is unacknowledged. The *cursor*, the consumer's read position in the stream, *skips* the
+//! messages of a busy key, so that they do not block other keys. Skipped messages are not queued:
+//! the key's *backlog* stores only the sequence of the first skipped message. Once that message is
+//! delivered, a search of the stream's index finds the next.
 //!
 //! For example, messages 1, 2 and 3 have key A, and message 4 has key B. The consumer delivers 1,
 //! notes that A's backlog begins at 2, skips 3 and delivers 4. When 1 is acknowledged, it delivers
@@ -169,8 +169,8 @@ impl Keys {
         }
         let key = self.update(key, |state| {
             state.unacked += 1;
-            // The backlog now begins after this message. A redriven message is older than the
-            // backlog, and does not move it.
+            // The backlog now begins after this message. A message that `CONSUMER.REDRIVE` delivers
+            // again is older than the backlog, and does not move it.
             if let Some(backlog) = state.backlog.as_mut().filter(|backlog| backlog.from <= seq) {
                 *backlog = Backlog::unsearched(seq + 1);
             }
@@ -179,6 +179,7 @@ impl Keys {
         self.consumer_seqs.insert((consumer_seq, seq));
     }
 
+    /// Whether message `seq` is unacknowledged, and so keeps its key busy.
     pub(super) fn is_held_by(&self, seq: u64) -> bool {
         self.held.contains_key(&seq)
     }
@@ -307,7 +308,9 @@ impl Consumer {
         self.filters.is_empty() || any_matches(&self.filters, subject)
     }
 
-    /// Selects the lowest undelivered message whose key is free.
+    /// Selects the lowest undelivered message whose key is free. `Pick::Skipped` means that the
+    /// search has made progress, and the caller must call again. An `Err` means that a disk read
+    /// must complete first.
     pub(super) fn pick_by_key(
         &mut self,
         core: &mut Core,
@@ -417,9 +420,11 @@ impl Consumer {
         }
     }
 
-    /// Finds the first message of each backlog, within the turn's budget. This runs even if no
-    /// worker is waiting, so that the ack floor stays exact and the next delivery need not wait for
-    /// the search.
+    /// Finds the first message of each backlog, as far as the budget of this event loop iteration
+    /// allows.
+    ///
+    /// This runs even if no worker is waiting, so that the ack floor stays exact and the next
+    /// delivery need not wait for the search.
     pub(crate) fn search_backlogs(&mut self, core: &mut Core, log: &mut MessageLog) {
         let pending = loop {
             match self.search_backlog(core, &log.messages) {

@@ -81,6 +81,7 @@ impl Sources {
 
     /// Reconciles the upstream links with the configuration.
     pub(crate) fn start(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, log: &MessageLog) {
+        // A follower opens its stream only to serve direct gets. The leader does the copying.
         if log.is_reader {
             return;
         }
@@ -355,7 +356,7 @@ impl Sources {
                 if has_other_history(&log.source_tracker, upstream) {
                     let (account, name) = (&log.account_name, &log.config.name);
                     tracing::warn!("JetStream mirror '{account} > {name}': {SEQUENCES_REUSED}");
-                    // This consumer starts behind the reused sequences, so request another that
+                    // This consumer starts after the reused sequences, so request another that
                     // reads from the beginning. A durable consumer has not skipped them, because it
                     // resumes from its acknowledgements.
                     if !upstream.rereads && config.ack_policy != AckPolicy::FlowControl {
@@ -372,7 +373,8 @@ impl Sources {
                 upstream.start_over();
             }
         }
-        // A consumer that has delivered already does not reveal where it started.
+        // `stream_seq` is the sequence after which the consumer starts, but only if it has
+        // delivered nothing yet, that is, if `consumer_seq` is 0.
         let SequencePair { consumer_seq, stream_seq, .. } = response.delivered;
         // Timestamps need not ascend, so a start by time may have passed messages that were never
         // copied. In that case start by sequence instead. A durable consumer is safe, because it
@@ -573,8 +575,9 @@ fn name_consumer(core: &Core, log: &MessageLog, is_mirror: bool, source: &Source
     name
 }
 
-/// Whether something else in this cluster serves the origin's direct gets. A mirror that has
-/// lost its link may be far behind, so it only stands in where nothing else does.
+/// Whether another stream in this cluster, such as the origin itself, serves the origin's direct
+/// gets. A mirror that has lost its link may be far behind, so it serves them only if no other
+/// stream does.
 fn has_rival_for_origin_gets(bus: &mut GatedBus<'_>, log: &MessageLog) -> bool {
     if !log.config.mirror_direct {
         return false;

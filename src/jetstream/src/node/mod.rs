@@ -1,5 +1,5 @@
-//! JetStream on one shard: a replication node, the streams that it leads, and the routing of API
-//! requests. A standalone server runs the same code as a cluster.
+//! JetStream on one shard (event loop thread): a replication node, the streams that it leads, and
+//! the routing of API requests. A standalone server runs the same code as a cluster.
 //!
 //! A client can send an API request to any server, but the request must be handled by a leader: the
 //! leader of its stream, or the *metadata leader*, which changes the catalog of streams. Either may
@@ -22,7 +22,7 @@
 //! | `extension` | whether a leaf node joins its hub's JetStream, and for which accounts | all |
 //! | `nats_servers` | whether nats-server members store the cluster's streams | first |
 //! | `missing_accounts` | loads accounts from an on-demand resolver | all |
-//! | `surveys` | what an account stores on all servers, for the allowances of its limits | all |
+//! | `surveys` | what an account stores on all servers, to enforce its cluster-wide limits | all |
 //! | `usage`, `view`, `report`, `metrics`, `alerts` | accounting and monitoring | all |
 
 mod admin;
@@ -415,7 +415,8 @@ impl JetStream {
         }
     }
 
-    /// Handles a message from the inbox. Its body ends with CR LF.
+    /// Handles a message from the host's queue of requests and publishes for JetStream. Its body
+    /// ends with CR LF.
     pub fn handle(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
         let Self { ctx, handlers, .. } = self;
         match Subscription::of(&message) {
@@ -480,7 +481,8 @@ impl JetStream {
         self.ctx.streams.take_visits()
     }
 
-    /// Whether an account's messages should all stay queued.
+    /// Whether the host should leave all of an account's messages in its queue for now, for example
+    /// because too many of them already wait for busy streams.
     #[must_use]
     pub fn is_blocked(&self, account: AccountId) -> bool {
         self.ctx.streams.is_blocked(account)
@@ -496,8 +498,8 @@ impl JetStream {
         self.ctx.transport.local.drain(..)
     }
 
-    /// Requests from other shards and servers. They belong in the inbox, behind the messages that
-    /// their clients have published before.
+    /// Requests from other shards and servers. The host must queue them for `handle`, behind the
+    /// messages that their clients have published before.
     pub fn take_forwarded(&mut self) -> impl Iterator<Item = Delivered> {
         self.handlers.forwarded.drain(..)
     }
@@ -507,13 +509,16 @@ impl JetStream {
         self.handlers.missing_accounts.take_due(&self.ctx)
     }
 
-    /// The number of a barrier to start. Report with [`on_barrier`](Self::on_barrier) when all
-    /// shards and routes have applied the interest changes of this shard so far.
+    /// The number of a *barrier* to start: a round trip through all shards and routes.
+    ///
+    /// Some responses wait for a barrier, so that the subscriptions which their request has added
+    /// are known everywhere. Report with [`on_barrier`](Self::on_barrier) when all shards and
+    /// routes have applied the interest changes of this shard so far.
     pub fn take_barrier(&mut self) -> Option<u32> {
         self.ctx.responses.take_barrier()
     }
 
-    /// Handles a completed barrier.
+    /// Sends the responses that have waited for the barrier `number`.
     pub fn on_barrier(&mut self, number: u32) {
         self.ctx.responses.on_barrier(number, &mut self.ctx.transport);
     }

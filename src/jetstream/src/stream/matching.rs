@@ -11,7 +11,8 @@ use ringmesh_storage::{Pending, SubjectState, Visit};
 
 use super::messages::Messages;
 
-/// Subjects skipped linearly before seeking.
+/// How many subjects of a range that cannot match the scan steps over, before it seeks to the end
+/// of that range.
 const STEPS: usize = 8;
 
 /// A cursor over the subjects that match a filter, which holds one page of them.
@@ -50,7 +51,7 @@ impl SubjectPage {
     }
 
     /// Replaces the page with the next matching subjects, looking at about `visits` subjects. If it
-    /// returns `Pending`, the page is empty.
+    /// returns `Pending`, a disk read must complete first, and the page is empty.
     pub(crate) fn load_next(
         &mut self,
         messages: &Messages,
@@ -84,6 +85,8 @@ impl SubjectPage {
             if is_paused { Visit::Stop } else { visit }
         });
         self.is_last = result.is_ok() && !is_paused;
+        // Return the matches so far even if the scan has to wait for the disk. The next call
+        // continues after them.
         if self.entries.is_empty() { result } else { Ok(()) }
     }
 
@@ -98,6 +101,7 @@ impl SubjectPage {
 struct Skip {
     /// No subject that sorts before this one can match.
     next: Vec<u8>,
+    /// How many subjects before `next` the scan has stepped over.
     passed: usize,
 }
 
@@ -150,6 +154,7 @@ fn pass_all(tokens: &[u8], next: &mut Vec<u8>) {
     next.clear();
     if let Some((dot, tokens)) = tokens.split_last() {
         next.extend_from_slice(tokens);
+        // For `a.x.` the bound is `a.x/`, because `/` is the byte after the dot.
         next.push(dot + 1);
     }
 }

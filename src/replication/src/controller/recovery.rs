@@ -97,6 +97,7 @@ impl Controller<'_> {
             return self.state.recoveries.cancel(assignment.group);
         }
         // If only a minority is lost, Raft normally replaces it before the first probe is due.
+        // Replicas that are still joining do not count towards the size of the group.
         let delay = if 2 * lost >= former { Duration::ZERO } else { PROBE_INTERVAL };
         self.state.recoveries.schedule(assignment.group, self.now + delay);
     }
@@ -148,6 +149,8 @@ impl Controller<'_> {
                 assignment.is_blocked = true;
                 return self.save(assignment);
             }
+            // If a replica of an earlier epoch is back with its data, the group continues from that
+            // replica instead of restarting empty.
             Verdict::RestartEmpty if self.review_abandoned(&mut assignment, true) => {
                 return self.review(assignment);
             }
@@ -189,8 +192,8 @@ impl Controller<'_> {
         assignment.data_loss = assignment.spec.durable.then_some(DataLoss::Emptied);
     }
 
-    /// Makes `survivor` the only voter of a new epoch, under a new id. The other servers of the
-    /// target join it with empty replicas.
+    /// Makes `survivor` the only voter of a new epoch, under a new id. The other servers that
+    /// should have a replica join it with empty replicas.
     fn force_onto(&mut self, assignment: &mut Assignment, survivor: ReplicaId, is_lossless: bool) {
         let mut replica = assignment.replica(survivor).expect("it has responded").clone();
         let mut nodes = target_nodes(assignment);
@@ -213,8 +216,8 @@ impl Controller<'_> {
         self.retarget(assignment, &nodes);
     }
 
-    /// Begins a new epoch without the assignment's replicas. Some of them keep their data as
-    /// abandoned replicas:
+    /// Begins a new epoch without the assignment's replicas. Some of them are *abandoned*: they
+    /// leave the group, but their data is kept in case it is needed. Those are:
     ///
     /// - replicas that we could not ask, because they are offline or were removed;
     /// - damaged replicas that were passed over, for a better survivor or by an operator;
@@ -227,8 +230,8 @@ impl Controller<'_> {
             (false, false) => Standing::Awaited,
         };
         self.begin_epoch(assignment, standing, |replica| {
-            // With the standing `Awaited`, the epoch begins only if the damaged replicas have no
-            // data left, so they need not be kept.
+            // `Awaited` means that writes may be lost and no operator has agreed. The epoch then
+            // begins only if the damaged replicas have no data left, so they need not be kept.
             let is_passed_over =
                 standing != Standing::Awaited && replica.loss == Some(Loss::Damaged);
             is_passed_over || (is_lossless && replica.loss.is_none()) || self.is_away(replica)
@@ -264,13 +267,15 @@ fn judge(assignment: &Assignment, positions: &Positions, lost_servers: usize) ->
     let survivors = || states().filter(|(id, _)| is_intact(id));
     let latest = survivors().max_by_key(|(_, position)| position.applied);
     if let Some((_, Position { voters, .. })) = latest {
+        // During a membership change there are two sets of voters, the new and the old (`halves`),
+        // and a commit needs a majority of each. Otherwise the second set is empty.
         let mut halves = voters.iter().filter(|voters| !voters.is_empty());
-        // Each half of the configuration still has an intact majority, so Raft can recover alone.
+        // Each set of voters still has an intact majority, so Raft can recover alone.
         if halves.clone().all(|voters| 2 * intact(voters) > voters.len()) {
             return Verdict::Wait;
         }
-        // Any quorum includes at least one of any half of the voters. So if half of the voters have
-        // survived, one of them has every committed entry.
+        // If at least half of a set's voters have survived, every majority includes a survivor. So
+        // some survivor has every committed entry.
         let complete =
             |voters: &[ReplicaId]| survivors().filter(|(id, _)| voters.contains(id)).count();
         // The survivors may not have applied the latest membership change. So they must also

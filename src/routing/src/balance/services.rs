@@ -9,8 +9,8 @@
 //! the group has become empty, so that they survive a restart of the members and are scraped once
 //! more.
 //!
-//! Only `SERVICES_MAX` services have statistics. When all places are taken, an account with few
-//! places takes one from the account with the most.
+//! Only `SERVICES_MAX` services can have statistics. At that limit, a service of an account that
+//! has few of them takes the place of a service of the account that has the most.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
@@ -126,7 +126,7 @@ impl Services {
         let service = &mut self.services[slot];
         service.references -= 1;
         if service.references == 0 {
-            // Forget what we learned: the next members may run another version of the service.
+            // Forget the usual latency: the next members may run another version of the service.
             service.health = Health::default();
             service.suspension = Suspension::default();
             self.remove_if_unused(slot);

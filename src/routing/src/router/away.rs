@@ -13,7 +13,7 @@
 //! unsubscribes, it is not.
 //!
 //! A link that works can have away interest too, if its peer reports that the subscribers lie
-//! behind an away link of its own. Each such subscription gets a copy by itself.
+//! behind an away link of the peer's own. Each such subscription is then copied separately.
 //!
 //! Invariant: the away weight never exceeds what the away links really contribute, so that a
 //! subscriber who is present is never overlooked. A copy that is partly added only undercounts,
@@ -32,7 +32,8 @@ use crate::sublist::{Owner, SharedKey, Sublist, Subscription};
 /// The subscriptions of a link at the moment when it went away, with their weights.
 pub type AwayKeys = Arc<[(SharedKey, u32)]>;
 
-/// What a copy was made of, on the shard that has the link.
+/// Identifies a copy of interest by its original: a link, or one subscription of a link. It is
+/// unique only on the shard that has the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AwaySource {
     link: ConnSlot,
@@ -40,7 +41,7 @@ pub struct AwaySource {
     subscription: Option<SubscriptionId>,
 }
 
-/// The keys that one turn adds or removes.
+/// The most keys (subjects with their queue groups) that one event loop iteration adds or removes.
 const KEYS_PER_TURN: usize = 256;
 
 #[derive(Default)]
@@ -167,7 +168,8 @@ impl Router {
             && self.away.outdated.is_empty()
     }
 
-    /// Does one turn's work of adding and removing copies.
+    /// Adds or removes up to `KEYS_PER_TURN` keys of the copies. Call it once per event loop
+    /// iteration.
     pub fn update_away(&mut self) {
         for _ in 0..KEYS_PER_TURN {
             let away = &mut self.away;

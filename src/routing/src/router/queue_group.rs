@@ -15,9 +15,13 @@
 //! of the same tier.
 //!
 //! The last tiers are the members behind *impaired* links. A link to another server is *suspected*
-//! when it has failed or is silent, and *away* once nats-server would have closed it. A *fence
-//! group* is the queue group in which a stream's leader alone subscribes, under a name that is new
-//! for each election, so that it takes no message that an earlier leader may have stored.
+//! when it has failed or is silent, and *away* once nats-server would have closed it.
+//!
+//! A message is *redirected* if it arrives for a member that has left, and is passed on to another
+//! shard or server for that queue group only.
+//!
+//! A *fence group* is a queue group whose only member is a stream's leader. Its name is new for
+//! each election, so that the leader takes no message that an earlier leader may have stored.
 
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::report::LinkHealth;
@@ -88,9 +92,11 @@ impl Rank {
     }
 }
 
-/// The state of a link as a queue group sees it. The interest of a server that has failed stays
-/// until its link times out or its session ends, and would swallow its share of the messages. A
-/// fence group has one member, and so no choice: to it, every link counts as connected.
+/// The state of a link as a queue group sees it.
+///
+/// The interest of a failed server stays until its link is closed for good, and would swallow its
+/// share of the messages. A fence group has only one member to choose from, so for such a group
+/// every link counts as connected.
 pub(super) fn health(links: &LinkTable, link: ConnSlot, group: &Name) -> LinkHealth {
     match links.at(link).map(Link::health) {
         Some(health) if health != LinkHealth::Connected && !fence::is_group(group) => health,
@@ -130,9 +136,10 @@ impl Allowed {
     fn of(message: &Message<'_>, name: &[u8], skips_routes: bool, links: &LinkTable) -> Self {
         let origin = &message.origin;
         let leaves = !skips_routes && (origin.may_leave() || origin.is_redirected());
-        // Only Ringmesh routes and hubs can name fence groups, so a message from any other server
-        // may reach a fence group without naming it. That does not hold for a redirected message,
-        // which is a second copy: the stream would store it twice.
+        // A message from another server *names* the queue groups that it is meant for. Only
+        // Ringmesh routes and hubs can name fence groups, so a message from any other server may
+        // reach a fence group without naming it. That does not hold for a redirected message, which
+        // is a second copy: the stream would store it twice.
         let is_fence = fence::is_group(name) && !origin.is_redirected();
         let is_for_group = |groups, fencing| match fencing {
             Fencing::ByPing(slot) if is_fence => {
@@ -240,6 +247,7 @@ impl Publication<'_> {
             Some(Owner::ShardGateway(..)) => origin.may_be_redirected_to_cluster(),
             owner => owner.is_some_and(Owner::is_on_other_shard),
         };
+        // `None` leaves the group unserved here, so that the message is redirected.
         if may_detour && groups.others(queue).any(is_elsewhere) {
             return None;
         }
@@ -325,6 +333,7 @@ impl Publication<'_> {
         if !matches!(allowed.rank, Rank::Clients | Rank::Leafs) || !is_balanced(&queue.name) {
             return (drawn, None);
         }
+        // The balancer can track a request only if its response will pass through this shard.
         let is_visible = |chosen: &Chosen| chosen.client.is_some() || balanced.sees_remote_response;
         // If the only member is another shard or server, there is no alternative to pick. There is
         // nothing to measure either, because the worker's own shard keeps the statistics.
@@ -415,7 +424,7 @@ impl Publication<'_> {
             Owner::Gateway(slot) => {
                 allowed.here && !self.scope.skips_gateways && may_cross(self.links, slot, message)
             }
-            // A closed route can still match, because removing its interest takes several turns.
+            // A closed route can still match, because removing its interest takes a while.
             Owner::Route(slot) | Owner::RouteLeafs(slot, _) => {
                 allowed.routes && self.links.is_open(slot)
             }

@@ -113,6 +113,8 @@ impl Reloader<'_> {
     /// With `recheck`, open connections must pass the certificate and credential checks again. With
     /// `announce`, they are sent the new INFO.
     fn set_options(&mut self, options: Arc<EngineOptions>, recheck: bool, announce: bool) {
+        // This shard's later messages may depend on the new options, so the other shards must apply
+        // the options before they read those messages.
         self.post_options_barrier();
         self.routing.router.set_accounts(Arc::clone(&options.accounts));
         options.apply_to(&mut self.routing.router);

@@ -33,11 +33,13 @@ use super::latency_metric::{Metric, Status, TracingHeaders, sampled_headers};
 use super::responses::{Name, name_of};
 
 const REPORT_PREFIX: &str = "$SYS.LATENCY.M2.";
-/// Requests that a shard measures at once, as the requester's and as the responder's.
+/// The most requests that a shard measures at once. The same limit applies separately to the
+/// deliveries that it notes for other shards' measurements.
 const MEASUREMENTS_MAX: usize = 4096;
 /// Requests from one importer to one exporter that a shard measures at once.
 const SHARE_MAX: usize = 512;
-/// The interval at which timeouts and abandoned requests are found.
+/// How often a *sweep* looks for requests that have timed out, or whose requester has unsubscribed
+/// from its inbox.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a response waits for the report of its responder.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -107,8 +109,11 @@ pub(super) struct Answered {
     pub(super) delivered_at: Time,
 }
 
-/// The name of a request that can be measured, given its generated reply subject. Pulls and fast
-/// batches have reply subjects of their own shape, and are not measured.
+/// The random token that identifies a request in its generated reply subject, which has the shape
+/// `_R_.<6 bytes>.<6 bytes>`.
+///
+/// Pulls and fast batches have reply subjects of other shapes. They give `None`, and are not
+/// measured.
 pub(super) fn measurable_name(reply: &[u8]) -> Option<Name> {
     let has_usual_shape = reply.split(|byte| *byte == b'.').map(<[u8]>::len).eq([3, 6, 6]);
     if has_usual_shape { name_of(reply) } else { None }

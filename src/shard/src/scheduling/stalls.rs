@@ -11,8 +11,8 @@
 //!   pauses the connection.
 //!
 //! For example, P on shard 0 floods a full route on shard 1. Shard 1 has a stall for P, and tells
-//! shard 0 to hold P. When P has waited off its excess, shard 1 ends the hold. Both tables are
-//! empty unless a queue has recently been full.
+//! shard 0 to hold P. Once the pause has brought P's average rate down to the permitted rate, shard
+//! 1 ends the hold. Both tables are empty unless a queue has recently been full.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -27,7 +27,8 @@ use super::pacing::{Pacing, Pressure};
 use super::queues::{Queues, Source};
 use crate::pipeline::NO_PUBLISHER;
 
-/// A stall is forgotten after this long without pressure.
+/// A stall is forgotten once its publisher has neither been held nor added to a backlogged queue
+/// for this long.
 const FORGET_AFTER: Duration = Duration::from_secs(1);
 
 /// The publishers, on any shard, that have lately added to a full queue of this shard.
@@ -110,7 +111,8 @@ impl Stalls {
             has_been_held: false,
             expires_at: Time::ZERO,
         });
-        // A publisher that takes turns between slow recipients waits for the fullest.
+        // A publisher that alternates between slow recipients waits for the recipient with the
+        // fullest queue.
         if pressure < queues.pressure(stall.queue, stall.account, source, cause) {
             return;
         }
@@ -156,7 +158,8 @@ impl Holds {
         self.0.get(&publisher).into_iter().flatten().map(|(_, cause)| *cause)
     }
 
-    /// Whether a link holds the messages that a publisher sends in one account.
+    /// Whether a publisher must wait because `account` has too much queued on a link to another
+    /// server.
     pub(crate) fn has_account(&self, publisher: Token, account: AccountId) -> bool {
         self.of(publisher).any(|cause| matches!(cause, HoldCause::Link(_, of) if of == account))
     }

@@ -43,6 +43,7 @@ impl SegmentList {
     /// that tells when they are durable. Returns `None` if the log entry must hold the messages
     /// itself, for example because a segment with some of them has been dropped or rewritten.
     pub(super) fn reference(&mut self, first: u64) -> Option<(Reference, SyncMark)> {
+        // `retired_seq` is the highest sequence in any segment that was dropped or rewritten.
         if first <= self.retired_seq {
             return None;
         }
@@ -58,6 +59,7 @@ impl SegmentList {
         }
         let reference = Some(Reference(spans)).filter(Reference::is_bounded)?;
         self.segments.range_mut(start..).for_each(|segment| segment.is_referenced = true);
+        // These bytes bypass the WAL, but bring the next checkpoint forward as if they were in it.
         self.add_debt(reference.0.iter().map(|span| span.len).sum());
         let mark = self.writer.sync(reference.0.iter().map(|span| span.file));
         Some((reference, mark))
@@ -117,5 +119,5 @@ impl Referenced {
     }
 }
 
-/// The most that one entry refers to.
+/// The most bytes that one log entry may refer to.
 const BYTES_MAX: u64 = 256 << 20;

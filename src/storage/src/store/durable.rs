@@ -47,7 +47,8 @@ pub(super) struct Durable {
     pub(super) watchdog: Watchdog,
     /// The durable partitions, each with its Raft log.
     pub(super) members: Members,
-    /// Partitions that `take_ready` must report, but that have no background work to poll.
+    /// Partitions that `Store::take_ready` must report to its caller, although they have no
+    /// background work to poll.
     pub(super) ready: BTreeSet<PartitionId>,
     /// The corruption that recovery has found and survived.
     pub(super) damage: Vec<Error>,

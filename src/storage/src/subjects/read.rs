@@ -53,7 +53,7 @@ struct Scan<'a> {
     emptied: Option<(Key, usize)>,
 }
 
-/// Why a scan leaves a block.
+/// Why a scan leaves a block, which is a run of consecutive subjects of the base.
 enum Exit {
     /// The block has no more subjects, and the scan continues with the next block.
     End,
@@ -67,8 +67,10 @@ enum Exit {
 const READ_AHEAD: usize = 32;
 /// The consecutive emptied subjects after which a scan yields.
 const EMPTIED_MAX: usize = 4096;
+/// How many ranges of emptied subjects are remembered.
 const EMPTY_RANGES_MAX: usize = 8;
-/// Subjects skipped linearly before a seek starts over.
+/// After a seek, the scan steps over at most this many subjects before it searches for its position
+/// anew.
 const STEPS_MAX: usize = 8;
 /// The most blind changes that one call for the subject count looks up.
 const COUNTED_MAX: usize = 1024;
@@ -76,6 +78,7 @@ const COUNTED_MAX: usize = 1024;
 /// changes with blocking reads, if there are few. Otherwise a steady trickle of new subjects would
 /// keep the count pending for ever.
 const COUNT_ATTEMPTS_MAX: u32 = 4;
+/// The most blind changes that the count looks up with blocking reads.
 const COUNTED_BLOCKING_MAX: usize = 32;
 
 impl<'a> Stack<'a> {
@@ -267,6 +270,8 @@ impl Layers {
         let (deltas, net_subjects) = match self.frozen.get_mut(layer) {
             None => (&mut self.top.deltas, &mut self.top.net_subjects),
             Some(frozen) => {
+                // While a checkpoint's worker thread shares the layer, its deltas cannot change, so
+                // only the layer's total is updated.
                 let Some(deltas) = Arc::get_mut(&mut frozen.deltas) else {
                     let delta =
                         frozen.deltas.get(subject).expect("an uncounted subject has a delta");

@@ -41,7 +41,7 @@ pub(crate) struct RecoveredLog {
     pub(crate) state: LogState,
     pub(crate) image: SharedImage,
     pub(super) slots: BTreeMap<u64, Slot>,
-    /// The log's last record in the replay, or 0.
+    /// The number of the last record that the replay has applied to this log, or 0.
     seen: u64,
     /// The bytes of the gaps after `seen` that may have held records of this log.
     suspect_bytes: u64,
@@ -62,6 +62,7 @@ pub(crate) struct Recovered {
     pub(super) location: Location,
     pub(super) files: Vec<WalFile>,
     pub(super) blocks: VecDeque<BlockLocation>,
+    /// The last block that a later block confirms as durable. `sync` rewrites the blocks after it.
     confirmed: u64,
 }
 

@@ -1,6 +1,6 @@
 //! A leader's duties: proposals, flow control, hibernation and leadership transfer.
 //!
-//! - **Proposals.** At the end of a turn, the partition's changes become one log entry.
+//! - **Proposals.** The partition's changes in one event loop iteration become one log entry.
 //! - **Flow control.** Each follower has a *window* of unacknowledged messages. The window is 0
 //!   while the follower is *throttled*, because its link or disk is congested, or *absent*, because
 //!   its link is down or its disk cannot take entries.
@@ -11,7 +11,8 @@
 //!   failed or too slow, or it is being removed from the group. It then picks a successor, lets its
 //!   pending writes commit, stops serving, and asks the successor to campaign.
 //!
-//! Timers count *ticks* of 50 ms.
+//! Timers count *ticks* of 50 ms. The *library* is the Raft implementation behind `consensus`. The
+//! *target* is the membership that the group has been asked to reach.
 //!
 //! The *partition* is the replica's stored stream. While the leader *serves*, JetStream changes the
 //! partition directly, ahead of the commit. `is_watched` is set for the metadata group.
@@ -46,6 +47,7 @@ pub(super) struct Leadership {
     pub(super) leader_transfer: Option<LeaderTransfer>,
     /// No automatic transfer begins before this tick.
     leader_transfer_tick_min: u32,
+    /// The membership equals the target, and `Event::TargetReached` has been emitted.
     pub(super) has_reached_target: bool,
     /// The entry cache may exceed its limit, to keep the entries that a follower needs after its
     /// snapshot.
@@ -56,7 +58,8 @@ pub(super) struct Leadership {
     heard: usize,
 }
 
-/// A leadership transfer: drain, stop serving, then let the library transfer.
+/// A leadership transfer in progress. The leader lets its pending writes commit and stops serving,
+/// and only then has the library hand over to the replica `to`.
 #[derive(Clone, Copy)]
 pub(super) struct LeaderTransfer {
     to: u64,
@@ -86,7 +89,7 @@ impl Replica {
             self.speculative = Some((index, self.consensus.term()));
             self.append(KIND_CHANGES, data, shard);
         } else if !self.partition.has_uncommitted() {
-            // An unreplicated volatile partition commits without entries.
+            // A memory stream with a single replica commits without log entries.
             shard.events.push_back(Event::Committed(self.group()));
         }
     }
@@ -137,8 +140,8 @@ impl Replica {
             let next = progress.next;
             let was_paused = progress.is_paused;
             let window = if !self.is_throttled(member, shard) {
-                // A follower that keeps up gets many small messages, one per turn. A follower that
-                // is catching up gets full messages, so fewer of them suffice.
+                // A follower that keeps up gets many small messages, one per event loop iteration.
+                // A follower that is catching up gets full messages, so fewer of them suffice.
                 if next > applied { WINDOW_MESSAGES } else { CATCHUP_WINDOW_MESSAGES }
             } else {
                 if !self.is_absent(member, shard) {
@@ -327,7 +330,7 @@ impl Replica {
     /// The voter to hand over to: `wanted`, or else the best.
     fn successor(&self, wanted: Option<ReplicaId>, shard: &Shard) -> Option<u64> {
         // If our own problem is a full disk, a successor with a full disk is no improvement. If we
-        // are shutting down or have any other problem, it is.
+        // are shutting down or have any other problem, even such a successor is better.
         let must_leave = shard.is_leaving || self.health(shard) != DiskHealth::Full;
         let is_eligible = |member: &&Member| {
             let peer = self.peer(member, shard);

@@ -1,4 +1,5 @@
-//! The part of a node that exists only on shard 0: this server's role in the metadata group.
+//! This server's role in the metadata group. It exists only on shard 0, the first event loop
+//! thread.
 //!
 //! The metadata group replicates the *catalog*, which lists the cluster's servers and assigns each
 //! stream to some of them. `Metadata` ties these parts together, and polls them in order:
@@ -10,7 +11,8 @@
 //! - The `Feed` passes committed assignments to the shards that must run the replicas.
 //! - The `View` is the little that every shard must know, such as the cluster id and the leader.
 //!
-//! Joining and leaving a cluster, and sending heartbeats, are in `presence`.
+//! The *host* is JetStream, which drives this code and receives its `Event`s. Joining and leaving a
+//! cluster, and sending heartbeats, are in `presence`.
 
 mod presence;
 
@@ -62,6 +64,7 @@ struct Leadership {
     is_announced: bool,
     /// The leadership is about to end, so no new changes are accepted.
     is_draining: bool,
+    /// The last change of the catalog that `announce_commit` has seen committed.
     committed: ChangeId,
 }
 
@@ -180,8 +183,10 @@ impl Metadata {
         });
     }
 
-    /// Sends the metadata leader what an operator has decided about abandoned replicas while this
-    /// server was stopped. Each decision is repeated until the catalog shows its effect.
+    /// Sends the metadata leader what an operator has decided, while this server was stopped, about
+    /// its *abandoned* replicas: those whose group has continued without them.
+    ///
+    /// Each decision is repeated until the catalog shows its effect.
     pub(super) fn submit_decisions(&mut self, shard: &Shard, reports: &mut Reports) {
         if self.seat.identity().decisions.is_empty()
             || !self.is_registered(shard)

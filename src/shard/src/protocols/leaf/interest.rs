@@ -2,8 +2,8 @@
 //!
 //! Each side tells the other which subjects it has subscribers for, with `LS+` and `LS-`. For a
 //! queue group the line has a *weight*, the number of members. A new connection first gets a
-//! *sync*: all existing interest of its account, one batch per turn. After that it gets each
-//! change.
+//! *sync*: all existing interest of its account, one batch per *turn* (event loop iteration). After
+//! that it gets each change.
 //!
 //! We also advertise *implicit* interest in the subjects of mappings and service imports. They have
 //! no subscription, but their messages must come here to be mapped or imported.
@@ -81,8 +81,10 @@ impl LeafDriver<'_> {
         if weight > 0
             && let Some(denied) = denied_imports(&mut self.conns.links, slot)
         {
-            // A fence group, in which only a stream's leader subscribes, does not count as a queue
-            // group here: a nats-server would see a plain subscription in its place.
+            // A wildcard or queue subscription can turn on the filtering by the deny list, as in
+            // nats-server. A fence group, in which only a stream's leader subscribes, does not
+            // count as a queue group here: a nats-server would see a plain subscription in its
+            // place.
             denied.on_subscription(key.subject, key.queue.is_some() && !key.is_fence());
         }
         let before = self.subscriptions().set_leaf_interest(slot, key, weight);
@@ -95,6 +97,7 @@ impl LeafDriver<'_> {
             weight.cast_signed() - before.cast_signed(),
         );
         let others = self.cx.mail.others();
+        // The peer's next PONG waits until the other shards have applied this change.
         self.conns.touch_shards(slot, others);
         if let Some(session) = self.conns.sessions.known_mut(slot) {
             let conn = ConnId { shard: self.cx.mail.shard, token: self.conns.links.token(slot) };
