@@ -1,8 +1,9 @@
-//! The *doorbell*, with which another thread wakes a ring.
+//! The *doorbell*, with which another thread wakes a *ring*: the I/O queue on which a shard's event
+//! loop waits.
 //!
-//! A shard that posts a message to another shard rings that shard's doorbell. If the other shard is
-//! busy, this only sets a flag. Only if it is asleep in the kernel does the sender pay for a system
-//! call, by writing to an eventfd.
+//! A shard that posts a message to another shard calls `Doorbell::ring` on that shard's doorbell.
+//! If the other shard is busy, this only sets a flag. Only if it is asleep in the kernel does the
+//! sender pay for a system call, by writing to an eventfd.
 
 use std::fs::File;
 use std::io::Write;
@@ -12,9 +13,9 @@ use crate::sync::atomic::{AtomicBool, Ordering, fence};
 
 /// Wakes a ring from any thread. Clones wake the same ring.
 ///
-/// A sender publishes its message and then rings. Before sleeping, the ring sets `asleep` and then
-/// checks `rung` again. The two fences ensure that at least one side sees the other's write, so no
-/// wakeup is lost. A system call is needed only if the ring is asleep.
+/// A sender publishes its message and then calls `Doorbell::ring`. Before sleeping, the ring sets
+/// `asleep` and then checks `rung` again. The two fences ensure that at least one side sees the
+/// other's write, so no wakeup is lost. A system call is needed only if the ring is asleep.
 #[derive(Clone, Debug)]
 pub struct Doorbell {
     shared: Arc<Shared>,

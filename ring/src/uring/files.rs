@@ -26,8 +26,8 @@ const PRIMARY: u32 = 0;
 /// The fsync linked to a write. It produces a completion only if the write succeeded.
 const FLUSH: u32 = 1;
 
-/// Invariant: the bytes of a slot are here from `prepare` until the completion that gives them
-/// back.
+/// Invariant: a slot keeps its operation's buffer from `prepare` until `complete` returns the
+/// buffer to the caller, because the kernel may access the buffer until then.
 pub(super) struct Files {
     slots: Slab<Slot>,
     worker: Worker,
@@ -74,7 +74,8 @@ impl Files {
         self.worker.set_pool(pool);
     }
 
-    /// See [`Worker::begin_turn`].
+    /// Called once per iteration of the event loop. Starts the operations that the kernel has
+    /// cancelled, and that `complete` has passed to the worker to run again.
     pub(super) fn begin_turn(&mut self) {
         self.worker.begin_turn();
     }
@@ -165,7 +166,8 @@ impl Files {
         u32::try_from(self.slots.insert(Slot { token, file, pending })).unwrap_or(u32::MAX)
     }
 
-    /// Handles a completion entry.
+    /// Handles a completion entry of the slot `at`. `result` is the kernel's: a number of bytes, or
+    /// a negated `errno`.
     pub(super) fn complete(
         &mut self,
         at: u32,
@@ -186,7 +188,8 @@ impl Files {
         let outcome = match pending {
             Pending::Flush => FileOutcome::Done { result: count.map(|_| ()) },
             Pending::Write { bytes, .. } => {
-                // A short write to a file means that the file system is full.
+                // A short write to a file means that the file system is full. A completion of the
+                // linked fsync has no byte count, and implies that the whole write succeeded.
                 let check_len = |count| {
                     if stage == FLUSH || count == bytes.len() {
                         Ok(())

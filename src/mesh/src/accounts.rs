@@ -68,7 +68,8 @@ impl Mesh {
         accounts.into_iter().collect()
     }
 
-    /// Accounts pinned only by peers. A newly joined server may not accept routes for them.
+    /// The accounts that only peers have pinned. A server that has just joined might refuse
+    /// dedicated routes for them, so they use the pool to that server until it confirms them.
     pub(super) fn unconfirmed_accounts(&self) -> impl Iterator<Item = (String, PoolFallback)> {
         let peer_pinned = self.peer_pinned.difference(&self.options.accounts);
         peer_pinned.map(|account| (account.clone(), PoolFallback::Unconfirmed))
@@ -171,6 +172,7 @@ impl Mesh {
             self.peer_pinned.insert(account.clone());
             self.pin_on_other_peers(remote, &account, soon);
         }
+        // `account_confirmed` acts only on an account that is listed as using the pool, so list it.
         if let Some(remote) = self.remotes.get_mut(remote) {
             remote.pooled.entry(account.clone()).or_insert(PoolFallback::Unconfirmed);
         }
@@ -180,8 +182,8 @@ impl Mesh {
         self.schedule_repair(remote, step.now);
     }
 
-    /// Dials the other peers for a newly pinned account. They may have received the same request,
-    /// in which case they now expect the account's interest only on a dedicated route.
+    /// Dials the other peers for a newly pinned account. Those peers may have received the same
+    /// request, in which case they now expect the account's interest only on a dedicated route.
     fn pin_on_other_peers(&mut self, except: &str, account: &str, until: ringmesh_ring::Time) {
         for id in self.remote_ids().into_iter().filter(|id| id != except) {
             let Some(remote) = self.remotes.get_mut(&id) else { continue };

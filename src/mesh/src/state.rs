@@ -42,9 +42,11 @@ pub struct Mesh {
     pub(super) attempts: BTreeMap<DialKey, Attempt>,
     /// The configured routes that have a hostname instead of an IP address.
     pub(super) names: BTreeMap<Seed, Hostname>,
+    /// The URLs of this server and its peers that are advertised to clients.
     pub(super) urls: KnownUrls,
     pub(super) gateways: RemoteGateways,
-    /// Accounts pinned at a peer's request, whether or not they are also pinned locally.
+    /// The accounts that a peer has asked to *pin*, that is, to give a dedicated route. The local
+    /// configuration may pin them too.
     pub(super) peer_pinned: BTreeSet<String>,
     /// Pin requests sent since the last reload: account by request id.
     pub(super) pin_requests: BTreeMap<String, String>,
@@ -291,12 +293,14 @@ const EXTENSION_VERSION: i64 = 1;
 /// Capability: of two simultaneous dials, the dial by the server with the smaller id wins.
 const CAP_PICK: &str = "pick";
 
-/// Capability: messages can be flagged for queue groups only.
+/// Capability: a message can be flagged so that only queue groups get it, and plain subscribers do
+/// not.
 pub(super) const CAP_QUEUES_ONLY: &str = "queues-only";
 
-/// Capability: messages name the fence groups of the streams that they are for. Each new leader of
-/// a stream subscribes in a queue group of its own, so that it gets no publish that was routed to
-/// an earlier leader.
+/// Capability: messages name the fence groups of the streams that they are for.
+///
+/// Each new leader of a stream subscribes in a new queue group, its *fence group*, so that it gets
+/// no publish that was routed to an earlier leader.
 pub(super) const CAP_FENCES: &str = "fences";
 
 /// The protocol extensions that this server supports.

@@ -1,9 +1,10 @@
-//! Checks that the origin stands still.
+//! Checks that no client is changing the *origin*, the system that streams are migrated from.
 //!
 //! The *cutover* is the last run of a migration from the origin system to the destination. Whatever
-//! a client changes during it would be missing at the destination. So the tool compares two surveys
-//! of all streams and consumers, a second apart before the cutover, and again after copying.
-//! Changes that servers make by themselves, such as expiry, do not count.
+//! a client changes during it would be missing at the destination. So the tool takes *surveys*,
+//! which list the state of all streams and consumers. It compares two surveys a second apart before
+//! the cutover, and compares again after copying. Changes that servers make by themselves, such as
+//! expiry, do not count.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use crate::sources;
 
 /// How long nothing may change before a cutover begins.
 const QUIET: Duration = Duration::from_secs(1);
-/// Sources and their acknowledgements may need a few such periods to come to rest.
+/// How many periods of `QUIET` to try. Sources and their acknowledgements may need a few periods to
+/// come to rest.
 const ATTEMPTS: usize = 5;
 
 /// Waits for a quiet period, and returns the streams as they are then.
@@ -68,9 +70,10 @@ fn is_same(old: &Stream, new: &Stream, all: &[Stream]) -> bool {
     let count_differs = old.info.state.messages != new.info.state.messages;
     // Expiry also ends pending deliveries, and moves the floor of acknowledgements.
     let has_expired = count_differs && new.info.config.expires_messages();
-    // The consumer of a mirror or source never stands still while that stream is full, because each
-    // attempt to resume resets it. Ignore such consumers if their streams move too: the position of
-    // those streams shows any real progress.
+    // A *copier* is the consumer through which a mirror or source reads this stream. While the
+    // copying stream is full, its copier keeps changing, because each attempt to resume resets the
+    // copier. Ignore the copiers if all copying streams are migrated too: the positions of those
+    // streams show any real progress.
     let links = all.iter().flat_map(|stream| stream.info.links());
     let links = links.filter(|link| link.name() == new.info.name() && !link.has("external"));
     let copiers = new.consumers.iter().filter(|consumer| consumer.config.is_flow_controlled());

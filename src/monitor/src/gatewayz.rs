@@ -54,7 +54,7 @@ impl Params {
         })
     }
 
-    /// Whether the request scans the subscription tables.
+    /// Whether the response lists subscriptions, for which the shards must scan their tables.
     pub(super) const fn scans(&self) -> bool {
         self.subscriptions || self.subscriptions_detail
     }
@@ -122,7 +122,7 @@ pub(super) struct Gatewayz {
     port: u64,
     outbound_gateways: BTreeMap<String, Gateway>,
     inbound_gateways: BTreeMap<String, Vec<Gateway>>,
-    /// Ringmesh only.
+    /// The gateways that are away. nats-server has no such field.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     away: Vec<AwayLink>,
 }

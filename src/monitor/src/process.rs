@@ -77,6 +77,7 @@ fn cpu_time() -> Option<Duration> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
     // The parenthesized command name may contain anything, so parse from the last `)`.
     let (_, after_name) = stat.rsplit_once(')')?;
+    // `utime` and `stime` are fields 14 and 15 in proc(5), and `after_name` starts at field 3.
     let mut fields = after_name.split_ascii_whitespace().skip(11);
     let ticks = fields.next()?.parse::<u64>().ok()? + fields.next()?.parse::<u64>().ok()?;
     Some(Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second()))

@@ -13,7 +13,7 @@ use super::diagnostics;
 /// The options of a CONNECT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connect {
-    /// Whether operations are acknowledged with `+OK`.
+    /// Whether the server acknowledges each PUB, SUB and so on with `+OK`.
     pub verbose: bool,
     /// Whether published subjects are checked.
     pub pedantic: bool,
@@ -27,7 +27,7 @@ pub struct Connect {
     pub tls_required: bool,
     /// The protocol version: 0, or 1 for asynchronous INFO. Not validated here.
     pub protocol: i64,
-    /// Whether the obsolete `account` or `new_account` was set, which the session rejects.
+    /// Whether the obsolete `account` or `new_account` was set. The server rejects such a CONNECT.
     pub account_used: bool,
     /// User name.
     pub user: Option<Box<str>>,

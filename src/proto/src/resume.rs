@@ -14,8 +14,9 @@
 //!     ├── +OK SESSION <window> ─────────────────────────▶│
 //! ```
 //!
-//! Each `+OK SESSION` is the last plain line of its direction; frames follow it. After a fault, the
-//! same side dials again, and authenticates as it did before:
+//! Each `+OK SESSION` is the last plain line of its direction; frames follow it. After a *fault*,
+//! the failure of the connection, the same side dials again, and authenticates as it did before.
+//! Its *claim* is the ticket that it was given, with the number of the attempt:
 //!
 //! ```text
 //!     ◀── INFO ──────────────────────────────────────────┤
@@ -75,9 +76,9 @@ pub enum Request {
 pub enum SessionLine {
     /// `+OK SESSION`: the sender's further output is framed.
     Start {
-        /// The longest fault that the sender waits out, in whole milliseconds.
+        /// How long the sender keeps the session after a fault. It is sent in whole milliseconds.
         window: Duration,
-        /// Only the accepting server sends one.
+        /// `None` in the line of the server that has dialled.
         ticket: Option<Ticket>,
     },
     /// `+OK RESUMED`: the claim was accepted.

@@ -115,6 +115,7 @@ fn for_clients(
     let timeout = own.and_then(|own| own.timeout);
     let delegation = delegation(options, accounts);
     let permissions = authorization.permissions.clone();
+    // Clients of the callout service's account must not publish authorization requests.
     let permissions = match &delegation {
         Some(delegation) => delegation.limit(AccountId::GLOBAL, permissions),
         None => permissions,
@@ -173,6 +174,7 @@ fn users(options: &Options, accounts: &Accounts, no_auth_user: Option<&str>) -> 
         has_nkey: user.has_nkey,
         connection_types: user.connection_types,
         rate_limit: user.rate_limit,
+        // A user who exists only to be mapped from a certificate must not log in by name alone.
         needs_certificate: !user.has_nkey
             && user.password.is_empty()
             && no_auth_user != Some(&user.user)

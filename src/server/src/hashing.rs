@@ -23,8 +23,8 @@ const HASHERS_MIN: usize = 2;
 /// The length of the history used for fairness.
 const HISTORY_LEN: usize = 64;
 
-/// Starts a worker for each of the `cores`. The workers exit after the shards. `on_done` receives
-/// each request and whether its password matched.
+/// Starts a worker for each of the `cores`. The workers exit once the shards have dropped the
+/// senders of `requests`. `on_done` receives each request and whether its password matched.
 pub(super) fn start(
     cores: usize,
     requests: mpsc::Receiver<HashRequest>,
@@ -87,9 +87,11 @@ impl Queue {
         }
     }
 
-    /// The position of the request to serve next. Half-closed and recently served clients go last.
-    /// Among equals the newest goes first, for the reason given in
-    /// [`fair_queue`](super::fair_queue).
+    /// The position of the request to serve next. Clients that have sent EOF go last. The others
+    /// are ranked by how often their address and user name were served recently.
+    ///
+    /// Among equals the newest request goes first. Under overload, serving the oldest would serve
+    /// only requests that are about to time out.
     fn best(&self) -> Option<usize> {
         let mut by_source = BTreeMap::<_, usize>::new();
         let mut by_user = BTreeMap::<_, usize>::new();

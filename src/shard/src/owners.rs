@@ -62,8 +62,9 @@ pub(crate) struct Context {
     pub(crate) wall: WallTime,
     /// The secret key of hash tables whose keys peers choose.
     pub(crate) seed: u64,
-    /// For choices that peers may predict.
+    /// For choices that need not be secret. Its output is predictable.
     pub(crate) random: fastrand::Rng,
+    /// The cryptographic random generator, for values that peers must not guess.
     pub(crate) secrets: Secrets,
     /// The queues to and from the other shards, and from the control plane.
     pub(crate) mail: Mailboxes<ShardCommand>,
@@ -91,16 +92,17 @@ impl Context {
     }
 }
 
-/// The sockets of a shard, and their sessions.
+/// The connections of a shard. Each has a *link*, its output side, and a *session*, its input side
+/// and protocol state.
 ///
-/// Invariant: a connection's link and session have the same slot. A slot is freed only when no
-/// operation is in flight on its socket and no table refers to it.
+/// Invariant: a connection's link and session have the same slot. A slot is freed only when no I/O
+/// is in flight on its socket and no table refers to it.
 pub(crate) struct Connections {
     /// The output side of each connection.
     pub(crate) links: LinkTable,
     /// The input side and the protocol state of each open connection.
     pub(crate) sessions: SessionTable,
-    /// Operations to submit at the end of the turn.
+    /// The I/O operations to submit to the ring at the end of the turn.
     pub(crate) ops: Vec<(Token, Op)>,
     pub(crate) timers: Timers,
     /// Connections whose pause has ended, in the order in which they continue.
@@ -114,7 +116,7 @@ pub(crate) struct Connections {
     /// Keeps clients from using up the file descriptors.
     pub(crate) descriptors: DescriptorGuard,
     pub(crate) dials: Dials,
-    /// The connections that are to continue an interrupted link to another Ringmesh server.
+    /// New connections that replace a failed connection to another Ringmesh server.
     pub(crate) resumptions: Resumptions,
 }
 
@@ -145,6 +147,7 @@ pub(crate) struct Logins {
     pub(crate) proxied: Proxied,
     pub(crate) handshakes: Handshakes,
     pub(crate) upgrades: Upgrades,
+    /// The bcrypt checks that worker threads have yet to finish.
     pub(crate) rechecks: Rechecks,
 }
 
@@ -160,13 +163,16 @@ impl Logins {
 }
 
 /// Who is interested in what, and the messages and barriers that are under way.
+///
+/// A *barrier* is a marker that follows earlier messages to other shards or servers. A client's
+/// PONG waits until they have acknowledged the marker.
 pub(crate) struct Routing {
     pub(crate) router: Router,
     /// The interest that other shards and servers are told about.
     pub(crate) interest: InterestTables,
-    /// The number of internal subscriptions.
+    /// The number of subscriptions that the server itself holds, for example for JetStream.
     pub(crate) internal_subscriptions: usize,
-    /// The internal client's subscriptions that serve only this shard's connections.
+    /// The control plane's subscriptions that only this shard's publishers can reach.
     pub(crate) shard_scoped: BTreeMap<AccountId, Vec<SubscriptionId>>,
     /// The queue groups in which this server's stream leaders subscribe, so that they do not get
     /// messages that were routed before their election.
@@ -177,6 +183,7 @@ pub(crate) struct Routing {
     pub(crate) incoming: Incoming,
     /// Requests for which other shards may yet report that they have no responder.
     pub(crate) requests: Requests,
+    /// The requests that have crossed to another account through a service import.
     pub(crate) imports: Imports,
     /// Clients whose PONG waits until all routes have answered a PING.
     pub(crate) barriers: Barriers,

@@ -14,7 +14,7 @@ const SHARED_BYTES_MIN: usize = 512;
 #[derive(Clone, Debug, Default)]
 pub struct Gather {
     owned: Vec<u8>,
-    /// Each long piece, after the number of owned bytes that precede it.
+    /// Each long piece, with the offset in `owned` at which it belongs.
     shared: Vec<(usize, Bytes)>,
     shared_len: usize,
 }

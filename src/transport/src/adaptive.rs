@@ -26,7 +26,7 @@ use super::Level;
 const WINDOW_BYTES: u64 = 256 << 10;
 /// The consecutive bad windows that lower the level. A single bad window may be an outlier.
 const BAD_WINDOWS: u32 = 2;
-/// A level that lasts this many windows resets the backoff.
+/// If a level lasts this many windows before it is lowered, the backoff returns to `RETRY_MIN`.
 const STABLE_WINDOWS: u32 = 16;
 /// The bounds of the probe backoff.
 const RETRY_MIN: Duration = Duration::from_secs(1);

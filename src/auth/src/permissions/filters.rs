@@ -112,6 +112,9 @@ impl Filters {
     }
 
     /// Which entries match a subject if their final `*` may stand for several tokens.
+    ///
+    /// In nats-server the allow entry `a.*` permits a subscription to `a.>`, through which the user
+    /// receives `a.b.c`. So this search finds the entry `a.*` for the subject `a.b.c`.
     pub(super) fn find_widened(&self, subject: &[u8]) -> Found {
         self.search(subject, Search { queue: None, mode: Mode::Widened })
     }

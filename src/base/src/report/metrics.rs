@@ -85,7 +85,8 @@ pub struct ReplicaHealth {
     pub leaderless: u64,
     /// Streams that this server leads, and that have a replica that is offline or missing.
     pub under_replicated: u64,
-    /// Streams that were recovered without a quorum.
+    /// Streams that lost their quorum for good and were forced to continue, possibly without some
+    /// of their messages.
     pub forced: u64,
     /// Replicas that wait for an operator's decision: their stream has lost its majority, has
     /// replicas with conflicting messages, or is unknown to the catalog.
@@ -120,12 +121,16 @@ pub struct StoreMetrics {
     pub fsync_pending: Duration,
     /// The size of the WAL's files.
     pub wal_bytes: u64,
-    /// Reads that have stalled the shard.
+    /// The number of reads for which the shard's thread had to block on the disk.
     pub blocking_reads: u64,
 }
 
 impl StoreMetrics {
     /// The states of a store.
+    ///
+    /// Writers pause while it is `congested`, and new data is rejected while it is `full`.
+    /// `stalled` means that a write to the disk has taken several seconds, and `failed` that
+    /// nothing becomes durable until a restart.
     pub const STATES: [&str; 5] = ["ok", "congested", "stalled", "full", "failed"];
 }
 
@@ -197,7 +202,7 @@ pub struct StreamFaults {
     /// Why the last publish was rejected, if the stream still has no room for it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rejection: Option<String>,
-    /// The sources that copy nothing, or a mirror's origin.
+    /// The sources from which the stream cannot copy. A mirror's origin counts as a source.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub broken_sources: Option<BrokenSources>,
     /// The dead letters that could not be stored yet.

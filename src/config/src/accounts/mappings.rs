@@ -19,7 +19,8 @@ impl ConfigReader {
             return Vec::new();
         }
         let mut mappings = Vec::new();
-        // An entry that the file refers to as a variable (`used`) is not a mapping.
+        // Any entry can also define a variable. If the file refers to an entry as `$name`, the
+        // entry is marked `used`, and is not a mapping.
         for (source, entry) in node.entries().into_iter().filter(|(_, entry)| !entry.used) {
             if !subject::is_valid_filter(source.as_bytes()) {
                 let text = format!("Subject {} is not a valid subject", quote(source));
@@ -75,6 +76,7 @@ fn destination(node: &Node) -> Result<WeightedDestination, ConfigError> {
             "dest" | "destination" => subject = text(value)?,
             "weight" => weight = Some(percent(value)?),
             "cluster" => cluster = text(value)?,
+            // The entry defines a variable.
             _ if value.used => {}
             _ => {
                 let text = format!("Unknown field {} for mapping destination", quote(key));

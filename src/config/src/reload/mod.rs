@@ -110,7 +110,7 @@ pub enum ChangedOption {
     ClusterPoolSize,
     /// `cluster.accounts`
     ClusterAccounts,
-    /// `cluster.compression`, with its thresholds where they matter
+    /// `cluster.compression`: the mode, or the RTT thresholds of `s2_auto`
     ClusterCompression,
     /// `cluster.max_pending`
     ClusterMaxPending,
@@ -154,8 +154,8 @@ pub enum ChangedOption {
     ServerMetadata,
 }
 
-/// Rereads the configuration file and compares it. The error is logged after
-/// `Failed to reload server configuration: `.
+/// Rereads the configuration file and compares it with the running configuration. The error is
+/// logged after `Failed to reload server configuration: `.
 pub fn reload(current: &Loaded) -> Result<Reloaded, String> {
     let Some(path) = &current.config_file else {
         return Err("can only reload config when a file is provided using -c or --config".into());
@@ -218,7 +218,10 @@ fn keep_route_listener(current: &Loaded, new: &mut Loaded) -> Result<(), String>
     Ok(())
 }
 
-/// If a flag set the server name, the file must have the same name or none.
+/// Reads the file and applies the command-line flags again.
+///
+/// A server name in the file wins over the flag here, so that `compare` rejects a file whose name
+/// differs from the running server's name.
 fn read_again(current: &Loaded, path: &str) -> Result<Loaded, String> {
     let file = read_file(path, Settings::default())?;
     if file.reader.lacks_operator {
@@ -324,6 +327,7 @@ impl Changes {
         self.record(O::PingMax, "ping_max", old.ping_max, new.ping_max);
 
         require_unchanged("HTTPHost", &old.http_host, &new.http_host)?;
+        // The error shows nats-server's values: 0 for no listener, and -1 for any free port.
         let port = |port: Option<u16>| match port {
             None => 0,
             Some(0) => -1,

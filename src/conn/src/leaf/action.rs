@@ -56,7 +56,7 @@ pub enum Action {
     OpenSession(Box<Identity>),
     /// Close the previous connection of the same leaf node, which may be on another shard.
     Evict(ConnId),
-    /// Make the connection a member of its origin cluster, and able to carry messages.
+    /// Record which origin cluster the peer belongs to, and let the connection carry messages.
     Join {
         /// The origin cluster; `None` if the peer is a hub.
         origin: Option<SharedName>,
@@ -65,11 +65,13 @@ pub enum Action {
     },
     /// Send the loop detection subject, and then the interest of the account.
     Advertise,
-    /// Let more subjects cross, and send the interest that was withheld.
+    /// The leaf node now extends its hub's JetStream. Let these subjects cross the connection, and
+    /// send the interest in them that was withheld so far.
     Extend(Extended),
     /// Tell JetStream that a hub has agreed to let this server extend the hub's JetStream.
     NotifyJetStream,
-    /// Send an event of the remote with this [index](super::Hub::index) to the control plane.
+    /// Send an event about a hub to the control plane. The number is the [index](super::Hub::index)
+    /// by which the control plane knows that hub.
     Report(usize, HubEvent),
     /// Publish the connect event of an outbound connection.
     PublishConnectEvent,

@@ -40,14 +40,15 @@ pub enum RouteCommand {
         /// The RTT thresholds of `s2_auto`.
         thresholds: Vec<Duration>,
     },
-    /// Complete the handshake and start the interest sync.
+    /// Complete the handshake, and start sending this server's interest to the peer.
     Register {
         /// The connection.
         token: Token,
         /// The negotiated parameters.
         registration: Box<Registration>,
     },
-    /// Resume parsing after CONNECT or INFO.
+    /// Resume parsing. The shard pauses after a CONNECT or INFO until the control plane has handled
+    /// that line.
     Continue {
         /// The connection.
         token: Token,
@@ -57,7 +58,7 @@ pub enum RouteCommand {
         /// The connection.
         token: Token,
     },
-    /// Remove the remote interest of an account.
+    /// Remove the subscriptions that the peer has sent for an account over this route.
     RemoveAccount {
         /// The connection.
         token: Token,

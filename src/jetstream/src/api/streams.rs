@@ -219,7 +219,9 @@ fn deleted(messages: &Messages) -> Vec<u64> {
     let (mut deleted, mut seq, end) = (Vec::new(), messages.first_seq(), messages.last_seq() + 1);
     let count_from = |seq| blocking(|| messages.count_from(seq));
     while deleted.len() < DELETED_MAX && !messages.is_empty() && count_from(seq) < end - seq {
-        // Bisect for the end of the run of live messages, which may be very long.
+        // Search for the first deleted sequence at or after `seq`. The run of messages before it
+        // may be very long, so double the step and then bisect. All of `seq..low` exist, and some
+        // sequence in `seq..high` does not.
         let (live, mut low, mut high) = (count_from(seq), seq, end);
         let mut step = 1;
         while low + 1 < high {
@@ -253,7 +255,8 @@ pub(crate) fn prefetch_request(messages: &Messages, message: &Delivered) -> Resu
 }
 
 impl Streams {
-    /// A stream's entry in the response to `STREAM.LIST`.
+    /// A stream's entry in the response to `STREAM.LIST`. `None` if the stream is not running on
+    /// this shard, or is still being restored.
     pub(crate) fn list_entry(&self, group: GroupId) -> Option<Vec<u8>> {
         let stream = self.stream(group).filter(|stream| stream.is_complete)?;
         json_response(&StreamInfo {
@@ -332,6 +335,8 @@ pub(crate) fn describe(stream: &Stream, core: &Core) -> ApiResult {
     json_response(&StreamInfo::new(stream, core))
 }
 
+/// Starts to serve `STREAM.INFO`. If the listing of subjects outlasts this turn, the result is
+/// empty, and `complete_info` builds the response later.
 pub(super) fn info(
     mut handle: ReadHandle<'_>,
     request: &Request<'_>,
@@ -362,8 +367,10 @@ pub(super) fn complete_info(stream: &mut Stream, core: &Core, request: &Request<
     json_response(&info)
 }
 
-/// Builds the response to a purge. A consumer whose filters the purge covers, and that has no
-/// message left, moves to the end of the stream.
+/// Builds the response to a purge.
+///
+/// If the purge's filter covers all filters of a consumer, and that consumer has nothing left to
+/// deliver or to be acknowledged, it moves to the end of the stream.
 pub(super) fn complete_purge(
     stream: &mut Stream,
     core: &mut Core,
@@ -385,6 +392,8 @@ pub(super) fn complete_purge(
     json_response(&Purged { success: true, purged })
 }
 
+/// Starts a purge. If it outlasts this turn, the result is empty, and `complete_purge` builds the
+/// response later.
 pub(super) fn purge(
     mut handle: StreamHandle<'_>,
     request: &Request<'_>,

@@ -5,19 +5,19 @@
 //! then sends what it can. `acks` handles what comes back.
 //!
 //! [`Consumer`] composes the parts below, and connects them to the stream and the bus. No part sees
-//! the whole consumer. An operation that involves several parts, such as a delivery or an
-//! acknowledgement, is a method of `Consumer` in the module of that operation.
+//! the whole consumer. Work that involves several parts is a method of `Consumer` in the module for
+//! that work, such as `deliver` or `acks`.
 //!
 //! | part | owns |
 //! |---|---|
 //! | [`AckState`] | what is delivered and acknowledged, with deadlines; all that is persisted |
 //! | its [`Cursor`](cursor::Cursor) | the position in the stream, and the count of what remains |
-//! | its [`keys`] and [dead letters](dead_letter) | the state of one option each |
+//! | its [`keys`] and [dead letters](dead_letter) | the state of `order_by`, and of `dead_letter` |
 //! | [`Pulls`] | the waiting pull requests, and the pins of priority groups |
 //! | [`Push`] | the binding, heartbeats and flow control of a push consumer |
 //! | [`Pace`] | when the next delivery may leave |
 //! | [`Window`] | its share of the deliveries that wait for a commit |
-//! | [`Persistence`], [`Inboxes`] | its values in the stream's table |
+//! | [`Persistence`], [`Inboxes`] | what it has saved in the stream's key-value table |
 
 pub(super) mod acks;
 pub(super) mod config;
@@ -111,8 +111,10 @@ pub(crate) struct Consumer {
     pub(crate) subscriptions: Vec<SubscriptionId>,
     /// `None` if its state is not persisted.
     pub(crate) persistence: Option<Persistence>,
-    /// Whether [`wake`](Self::wake) has queued it for delivery at the end of the turn.
+    /// Whether [`wake`](Self::wake) has queued it for delivery at the end of this turn of the event
+    /// loop.
     pub(crate) is_ready: bool,
+    /// Whether delivery waits for a message to be read from disk, or for a message to commit.
     pub(crate) parked: Parked,
     /// The time of its last activity.
     pub(crate) active_at: Time,
@@ -133,7 +135,7 @@ pub(crate) enum Announcement {
     /// The response is being produced. By the time the consumer first runs, the response will be in
     /// the stream's outbox or already sent.
     Due,
-    /// The response is in the stream's outbox, before this position.
+    /// The response waits for a commit in the stream's outbox, before this position.
     Held(Position),
     /// The response returns through the shard that forwarded the request, while deliveries take a
     /// direct path. That shard has not yet confirmed that it has published the response.
@@ -152,7 +154,8 @@ pub(crate) enum Pick {
     Removed { seq: u64 },
     /// The search has passed messages that do not match or are gone. Call `pick` again.
     Skipped,
-    /// With `order_by`: every remaining message waits for its key.
+    /// With `order_by`: each remaining message must wait until an earlier message with the same key
+    /// is acknowledged.
     Blocked,
     /// Nothing can be delivered now.
     Nothing,
@@ -261,8 +264,9 @@ impl Consumer {
     ) -> Result<Option<u64>, ringmesh_storage::Pending> {
         let Some(seq) = self.state.first_tracked(from) else { return Ok(None) };
         messages.charge(4);
-        // State from a backup or from nats-server does not say which keys are busy, so take the key
-        // from the message's subject.
+        // With `order_by`, an unacknowledged message blocks later messages with the same key. State
+        // from a backup or from nats-server does not record these keys, so take the key from the
+        // message's subject.
         if let Some(keys) = self.state.keys.as_ref().filter(|keys| !keys.is_held_by(seq))
             && let Some(stored) = messages.get(seq)?
         {
@@ -315,6 +319,7 @@ impl Consumer {
         if self.state.keys.is_some() {
             return self.pick_by_key(core, messages);
         }
+        // A `last_per_subject` consumer first delivers the messages that were listed at its start.
         if let Some(seq) = self.state.cursor.listed().first().copied() {
             let Some(stored) = messages.get(seq)? else {
                 // After a filter update, the consumer is not notified of every removal.

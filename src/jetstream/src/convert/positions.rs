@@ -1,10 +1,11 @@
-//! How far a stream has copied each of its sources.
+//! Finds out, for the import of a nats-server store, how far a stream has copied each of its
+//! sources. That sequence in the source is the source's *position*.
 //!
 //! Each copied message has a header with its sequence in the source, but a work queue or a limit
 //! may have removed the last copy. nats-server 2.15 therefore also writes `sources.db`, when it
-//! stops and every two minutes. What came later, and everything for earlier versions, is known only
-//! from the records in the blocks, and a removed message keeps its record only until its block is
-//! compacted.
+//! stops and every two minutes. Progress since then, and all progress of earlier versions, must be
+//! read from the records in the stream's message files, its *blocks*. A removed message keeps its
+//! record only until its block is compacted.
 //!
 //! A mirror needs none of this, because its position is its last sequence.
 
@@ -24,7 +25,8 @@ use crate::stream::headers::PublishHeaders;
 pub(super) struct Positions {
     /// By [`Source::key`]. A source that has copied nothing may be absent.
     pub(super) by_key: BTreeMap<String, SourceProgress>,
-    /// The messages that have vanished without a record, and may have advanced a position.
+    /// How many messages have vanished without a record. Each may have been a copy, so a source's
+    /// true position may be later than `by_key` says.
     pub(super) unknown: u64,
 }
 
@@ -66,7 +68,7 @@ impl Positions {
         let mut by_key = saved.by_key.clone();
         let known_until = saved.last_seq.max(first_seq.saturating_sub(1));
         let mut unknown = last_seq.saturating_sub(known_until);
-        // For each key, the sequence of its last record.
+        // For each source, the stream sequence of the last record that was copied from it.
         let mut last_records = BTreeMap::new();
         blocks.visit_all(&mut |record| {
             if !record.is_message() {
@@ -83,8 +85,8 @@ impl Positions {
             }
             Ok(())
         })?;
-        // If every source has a record, a message that vanished before the oldest of those records
-        // cannot have advanced any position.
+        // Say the last copies of the only two sources are at sequences 70 and 90. A message that
+        // vanished before 70 does not matter, because its source has a later copy.
         if last_records.len() == keys.len()
             && let Some(oldest) = last_records.values().min()
         {

@@ -49,12 +49,12 @@ pub(crate) struct Upstream {
     /// The latest timestamp among the messages that a source has copied. `None` if it is not known,
     /// and always for a mirror.
     pub(crate) latest: Option<WallTime>,
-    /// The consumer was requested to start at `latest` instead of after `seq`.
+    /// Whether the consumer was requested to start at the time `latest` instead of after `seq`.
     pub(crate) starts_by_time: bool,
     /// The last consumer sequence received.
     pub(crate) consumer_seq: u64,
-    /// The origin sequence of that delivery, or the consumer's start. It is below `seq` while the
-    /// consumer repeats messages that were copied before.
+    /// The origin sequence of the last delivery, or the consumer's start before any delivery. It is
+    /// below `seq` while the consumer repeats messages that were copied before.
     pub(crate) delivered_seq: u64,
     /// The origin's identity, which changes when the origin is recreated or restarts empty. Empty
     /// if it is not known.
@@ -67,8 +67,10 @@ pub(crate) struct Upstream {
     /// When the origin last sent anything.
     pub(crate) last_seen: Option<Time>,
     pub(crate) error: Option<ApiError>,
-    /// The API level to require. It is lowered when the origin's server rejects it, from 5 to 4 and
-    /// then to 0, which requires none.
+    /// The JetStream API level that the request for a consumer requires of the origin's server.
+    ///
+    /// Level 5 adds the check of `identity`, and level 4 the consumer option `sourcing`. When the
+    /// server rejects a level, the link falls back from 5 to 4 and then to 0, which requires none.
     pub(crate) level: u64,
     /// The reply subject of the create request.
     pub(crate) inbox: String,
@@ -79,6 +81,7 @@ pub(crate) struct Upstream {
     subscriptions: Vec<SubscriptionId>,
     /// Deliveries that overtook the create response, and their quota.
     early: (Vec<Delivered>, Option<Permit>),
+    /// The consecutive failed attempts, each of which doubles the backoff.
     failures: u32,
     /// The consecutive heartbeats in which the origin has asked for flow control again.
     stalled_heartbeats: u32,
@@ -180,6 +183,7 @@ impl<'a> Delivery<'a> {
     pub(crate) fn parse(reply: &'a [u8]) -> Option<Self> {
         let text = std::str::from_utf8(reply).ok()?.strip_prefix("$JS.ACK.")?;
         let count = text.split('.').count();
+        // In the longer form, the domain and the account hash precede the stream's name.
         let ahead = if count >= 9 { 2 } else { 0 };
         let mut tokens = text.split('.').skip(ahead + 1);
         let consumer = tokens.next()?;
@@ -536,8 +540,10 @@ impl Upstream {
         }
     }
 
-    /// Whether a source has already copied a different message with this sequence. That is the case
-    /// if the delivery is newer than everything that the source has copied.
+    /// Whether a source has already copied a different message with this sequence.
+    ///
+    /// Say the source has copied up to sequence 100, and now gets a sequence 3 that is newer than
+    /// all those copies. The origin must have started over, so this message 3 is new.
     fn is_reused(&self, delivery: Delivery<'_>) -> bool {
         self.latest.is_some_and(|latest| delivery.time > latest)
             && delivery.stream_seq <= self.seq

@@ -30,7 +30,8 @@ use crate::core::Event;
 use crate::stream::Role;
 use crate::streams::{StartError, Stop};
 
-/// How long a response waits for routes to confirm the interest of a stream.
+/// How long a response waits until other shards and servers have applied a change to a stream's
+/// subscriptions. This wait is unrelated to read barriers.
 pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a shard waits for the removal of a deleted stream.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -146,7 +147,8 @@ impl Replicas {
         ctx.responses.fail(ctx.now, group, &mut ctx.transport);
     }
 
-    /// Removes the group's read barriers up to `index`, and returns the number of the last one.
+    /// Removes the group's read barriers up to the replication node's number `index`. Returns the
+    /// stream's number for the last barrier removed.
     fn take_barriers(&mut self, group: GroupId, index: u64) -> Option<u64> {
         let mut last = None;
         while let Some((&key, _)) = self.barriers.range((group, 0)..=(group, index)).next() {
@@ -259,8 +261,10 @@ impl Replicas {
         }
     }
 
-    /// Serves a client's request whose turn has come. `from_catalog` is what the forwarding server
-    /// has looked up for it: the alternates for an info, or the candidates for a step-down.
+    /// Serves a client's request that another shard or server has forwarded.
+    ///
+    /// `from_catalog` is what the forwarding server has looked up in the cluster's list of streams:
+    /// the stream's `alternates` for an info request, or the candidates for a step-down.
     pub(super) fn handle(
         &self,
         group: GroupId,
@@ -300,7 +304,7 @@ impl Replicas {
         }
     }
 
-    /// The encoded info of a stream; empty if it is hidden.
+    /// The encoded info of a stream; empty while the stream is being restored.
     pub(super) fn describe(&self, group: GroupId, ctx: &mut Context) -> Result<Bytes, Outcome> {
         self.check_leader(group, 0, ctx)?;
         self.refresh_view(group, ctx);

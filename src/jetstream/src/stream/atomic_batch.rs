@@ -2,8 +2,9 @@
 //!
 //! The messages of a batch are *staged* in memory until the publisher sends `Nats-Batch-Commit`.
 //! (In this file, "commit" means that request, not a Raft commit.) Each message is then validated
-//! as if its predecessors were stored. The changes of a turn form one log entry, so the batch is
-//! also atomic across a crash.
+//! as if its predecessors were stored. The whole batch is stored in one turn of the event loop, and
+//! a stream's changes in one turn form one Raft log entry, so the batch is also atomic across a
+//! crash.
 //!
 //! Batches are limited in size, in idle time, and in number per stream and per account.
 
@@ -43,11 +44,13 @@ pub(crate) struct Batches {
 
 #[derive(Debug)]
 struct Batch {
+    /// Counts the batch against the limit on open batches, until the batch is dropped.
     _slot: Permit,
+    /// Charges the memory of `messages` to the account.
     memory: Permit,
     messages: Vec<Staged>,
     bytes: usize,
-    /// The batch is abandoned unless another message arrives by then.
+    /// The batch is dropped unless another message arrives by then.
     deadline: Time,
 }
 
@@ -62,6 +65,7 @@ struct Staged {
 struct Checked {
     message: Staged,
     expires: Expires,
+    /// Whether the message is a delete marker or a KV purge, whose expiry leaves no new marker.
     is_marker: bool,
     effects: Effects,
 }
@@ -102,7 +106,9 @@ struct Committed {
 struct Draft {
     /// Messages by subject.
     subjects: BTreeMap<Box<[u8]>, u64>,
+    /// The values of `Nats-Msg-Id`.
     ids: BTreeSet<Box<[u8]>>,
+    /// In a counter stream, the value of each subject's counter after these messages.
     counts: BTreeMap<Box<[u8]>, Count>,
     messages: u64,
     bytes: u64,
@@ -320,7 +326,8 @@ fn commit(
     let visits_max =
         core.visited.get() + VISITS_PER_REQUEST + target.log().messages.recent_subject_count();
     for mut message in messages {
-        // Each wildcard in a condition or roll-up scans the subject index.
+        // Each wildcard in an expected-sequence header or a roll-up scans the subject index, and
+        // `visited` counts the subjects scanned. Reject a batch that would block the shard.
         if core.visited.get() > visits_max {
             return Err(INSUFFICIENT);
         }
@@ -340,6 +347,7 @@ fn commit(
         let Staged { subject, header_len, body } = message;
         let (time, subject) = (core.date(), &*subject);
         let message = Incoming { time, subject, header_len, expires, is_marker, body: &body };
+        // With interest retention, a message that no consumer wants only uses up its sequence.
         let admission = target.has_interest(subject).then_some(&mut admission);
         let seq = target.log().messages.last_seq() + 1;
         target.store_checked(core, bus, seq, message, effects, admission);

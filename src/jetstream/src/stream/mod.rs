@@ -7,17 +7,19 @@
 //! |---|---|---|
 //! | [`MessageLog`] | the definition, the messages, and what waits for their commit | |
 //! | [`Consumers`] | delivery state and its subscriptions | the log |
-//! | [`Expiry`], [`Schedules`], [`DedupWindow`] | an index of the messages each | the log |
-//! | [`Tasks`] | removals and scans that outlast a turn | [`Contents`] |
+//! | [`Expiry`], [`Schedules`], [`DedupWindow`] | TTLs, schedules, message ids | the log |
+//! | [`Tasks`] | removals and scans that take several event loop turns | [`Contents`] |
 //! | [`Intake`] | subject transforms, the PubAck and the last message id | the log |
 //! | [`Batches`], [`FastBatches`], [`Sources`] | open batches and links to origins | [`Appender`] |
 //!
 //! A change that spans several parts borrows them together, in layers. [`Contents`] adds or removes
-//! one message, and keeps the consumers, the indexes and the ledger consistent. On top of it,
-//! [`Reaper`] applies retention and [`Runner`] runs tasks. [`Appender`] uses all three to store a
-//! message that its [`Validator`](validate::Validator) has accepted.
+//! one message, and updates the consumers, those three indexes, and the *ledger*, which counts the
+//! storage that each account uses. On top of it, [`Reaper`] applies retention and [`Runner`] runs
+//! tasks. [`Appender`] uses all three to store a message that its
+//! [`Validator`](validate::Validator) has accepted.
 //!
-//! A publish enters at `Stream::ingest`.
+//! A publish enters at `Stream::ingest`. The *catalog* is the cluster's replicated list of streams,
+//! and a stream's *definition* is its configuration and version as the catalog has them.
 
 pub(super) mod atomic_batch;
 pub(super) mod bodies;
@@ -83,7 +85,7 @@ use super::mirror::config::SourceProgress;
 use super::operation::GatedBus;
 use super::quotas::{Permit, Resource, metadata_size};
 
-/// A stream and its consumers. It dereferences to its log for queries, which cannot change it.
+/// A stream and its consumers. It dereferences to its `MessageLog`, for reading only.
 pub(crate) struct Stream {
     pub(crate) log: MessageLog,
     pub(crate) consumers: Consumers,
@@ -102,7 +104,7 @@ pub(crate) struct Stream {
     /// name is new for each leader, which shuts out publishes that were routed to an earlier
     /// leader. See [`fence`].
     fence: Option<NameBuf>,
-    /// The stream's creation has not been announced yet.
+    /// The advisory for the stream's creation has not been sent yet.
     pub(crate) is_new: bool,
     /// The stream is deleted unless the upload of its backup begins by this time.
     pub(crate) restore_deadline: Option<Time>,
@@ -262,6 +264,7 @@ impl Stream {
         if new.version <= self.log.version {
             return;
         }
+        // The response to a finished restore has waited for this change, which reveals the stream.
         if !new.is_restoring {
             bus.on_catalog_commit(&mut self.log.commits.after_restore);
         }
@@ -347,7 +350,8 @@ impl Stream {
         self.consumers.suspend(core, bus, &self.log, status);
     }
 
-    /// Handles the committed deletion of the stream, which supersedes its uncommitted changes.
+    /// Handles the deletion of the stream, once the catalog has committed it. The stream's own
+    /// uncommitted changes no longer matter, so the responses that wait for them are sent now.
     pub(crate) fn on_deleted(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
         bus.on_catalog_commit(&mut self.log.commits.outbox);
         bus.on_catalog_commit(&mut self.log.commits.erasures);
@@ -377,8 +381,8 @@ impl Stream {
                     fence,
                     Subscription::Stream(self.log.slot),
                 ));
-                // Not every server is told of the fence group. A plain subscription, which delivers
-                // nothing, makes the other servers send their publishes this way too.
+                // Not every server is told of the queue group `fence`. A plain subscription, which
+                // delivers nothing, makes the other servers send their publishes this way too.
                 if fence.is_some() {
                     self.subscriptions.extend(bus.subscribe(
                         account,
@@ -412,13 +416,15 @@ impl Stream {
     }
 
     /// Handles a message published to one of the stream's subjects: stores it, or hands it to its
-    /// batch, and stages the PubAck.
+    /// batch, and queues the PubAck, which is sent after the commit.
     pub(crate) fn ingest(
         &mut self,
         core: &mut Core,
         bus: &mut GatedBus<'_>,
         mut incoming: Delivered,
     ) {
+        // Responses are not stored. Otherwise a client could write to any stream of its account, by
+        // naming the stream's subject as its reply subject.
         if !incoming.principal.may_be_stored() {
             return;
         }

@@ -41,18 +41,20 @@ pub(super) struct Replicas {
     entries: BTreeMap<GroupId, Entry>,
     /// Assignments to reconcile. `None` means that the assignment was deleted.
     incoming: BTreeMap<GroupId, Option<Rc<Assignment>>>,
+    /// How complete and how recent the assignments from shard 0 are.
     feed: FeedState,
     /// Whether the shard has caught up with a current catalog at least once since it started.
     has_synced: bool,
     /// The groups of the running replicas.
     running: BTreeMap<PartitionId, GroupId>,
-    /// The running replicas of groups that have restarted empty. The controller must be told of
-    /// their first message, because from then on the old data cannot simply be restored.
+    /// The running replicas of groups that lost their data and have restarted empty. The controller
+    /// must be told of their first message, because from then on the old data cannot simply be
+    /// restored.
     blank: BTreeSet<PartitionId>,
     /// Groups to reconcile again once the catalog is current: their replica is in [`Run::Waiting`],
     /// or they have an abandoned replica that we have not inspected yet.
     waiting: BTreeSet<GroupId>,
-    /// Groups that need no peer and do not serve yet.
+    /// Groups with a single replica that do not serve yet. `is_recovered` waits for them.
     starting: BTreeSet<GroupId>,
     /// Stored partitions that no assignment mentions.
     unclaimed: BTreeSet<u64>,
@@ -160,8 +162,8 @@ impl Replicas {
         shard.events.push(event);
     }
 
-    /// If a group has restarted empty, reports its first message in the turn that proposes that
-    /// message.
+    /// Called when a partition has new changes. If its group has restarted empty, reports the
+    /// group's first message as soon as that message is proposed.
     pub(super) fn on_dirty(&mut self, shard: &Shard, partition: PartitionId) {
         if self.blank.contains(&partition)
             && let Some(group) = self.group_of(partition)
@@ -241,7 +243,8 @@ impl Replicas {
             Run::Lost(_) => return Err(Unhealthy::Lost),
         };
         // A replica is healthy only once it counts toward the quorum. A rolling restart relies on
-        // that before it stops the next server.
+        // that before it stops the next server. `voters[1]` has the outgoing voters, and is empty
+        // unless a membership change is under way.
         let votes = status.voters[0].contains(&member.replica) && status.voters[1].is_empty();
         // If a stream is moving here and its old server is down, that is not this server's fault.
         let awaits_source = status.role == Role::Joining
@@ -323,7 +326,10 @@ impl Replicas {
         }
     }
 
-    /// Keeps, forces, stops or starts the local replica, so that it matches the assignment.
+    /// Keeps, stops or starts the local replica, so that it matches the assignment.
+    ///
+    /// If the group has lost its quorum and this replica was chosen as the *survivor*, the replica
+    /// is *forced*: it continues as the group's only member.
     fn transition(
         &mut self,
         shard: &mut Shard,
@@ -482,9 +488,11 @@ impl Entry {
         {
             return Some((Report::Written { epoch: assignment.epoch }, true));
         }
-        // Until the controller hears that a new group has started, replicas without a partition may
-        // start empty. So may a *latecomer*, from which the leader has had no acknowledgement. The
-        // leader reports whom it has heard, so that the controller can withdraw those permits.
+        // A *permit* lets a replica without a partition start empty. The replicas of a new group
+        // have permits until the controller hears that the group has started. A *latecomer*, a
+        // replica that has not acknowledged any entry yet, keeps its permit longer. The leader
+        // reports which replicas it has not heard from, so that the controller can withdraw the
+        // permits of the others.
         let is_unformed = assignment.spec.durable && !assignment.is_formed;
         let has_latecomers =
             assignment.replicas.iter().any(|replica| replica.permit == StartPermit::AnyBoot);

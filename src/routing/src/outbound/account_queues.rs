@@ -70,7 +70,7 @@ impl AccountQueues {
         self.control.pending_bytes() + accounts.sum::<usize>()
     }
 
-    /// Pending bytes, excluding shared blocks.
+    /// Pending bytes, excluding buffers that several connections share. The `Pool` counts those.
     #[must_use]
     pub(crate) fn own_bytes(&self) -> usize {
         let accounts = self.accounts.iter().map(|entry| entry.queue.own_bytes());
@@ -90,8 +90,8 @@ impl AccountQueues {
         self.control.has_work() || self.accounts.iter().any(|entry| entry.queue.has_work())
     }
 
-    /// Moves about `bytes` to `out`, control traffic first. A segment that would exceed the limit
-    /// waits for its own batch, so that it does not delay the small messages ahead of it.
+    /// Moves about `bytes` to `out`, control traffic first. A buffer that would exceed the limit
+    /// waits for the next batch, so that it does not delay the small messages ahead of it.
     pub fn take(&mut self, pool: &mut Pool, bytes: usize, out: &mut Vec<Segment>) {
         let control = self.control.drain_to(pool, bytes, out);
         let mut taken = control;

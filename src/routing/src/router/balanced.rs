@@ -6,8 +6,8 @@
 //! balancer every message that may be a response.
 //!
 //! Another shard or server can be judged only if its responses pass through this shard. If they
-//! take another path, a healthy server would look stuck, so such requests are not tracked for
-//! remote members.
+//! take another path, a healthy server would look stuck, so the balancer does not track such a
+//! request when it goes to another shard or server.
 
 use ringmesh_base::subject::{self, API_QUEUE, Name, RESERVED_QUEUE};
 use ringmesh_proto::headers;
@@ -65,7 +65,7 @@ pub(super) fn is_balanced(group: &Name) -> bool {
         || !(fence::is_group(group) || *group == *RESERVED_QUEUE || *group == *API_QUEUE)
 }
 
-/// The group of a member, for the balancer.
+/// The key under which the balancer keeps statistics for the queue group of the `chosen` member.
 pub(super) fn service_of<'a>(
     subscriptions: &'a Slab<Subscription>,
     groups: &'a Groups,
@@ -94,7 +94,8 @@ pub(super) fn draws_responses(
     let subscribers = inbox.plain.iter().filter_map(|member| subscriptions.get(member.id.index()));
     subscribers.map(|subscription| subscription.owner).any(|owner| match owner {
         Owner::Client(_) | Owner::Import(_) | Owner::Internal(_) | Owner::Leaf(_) => true,
-        // Servers and shards respond directly, unless this shard connects them to the requester.
+        // The inbox is on another server or shard. The response returns through this shard only if
+        // the request also arrived from another server or shard, respectively.
         Owner::Route(_) | Owner::RouteLeafs(..) => matches!(origin, Origin::Route { .. }),
         Owner::Shard(_) | Owner::ShardLeafs(..) => matches!(origin, Origin::Shard { .. }),
         Owner::Gateway(_)
@@ -105,7 +106,7 @@ pub(super) fn draws_responses(
 }
 
 impl Router {
-    /// Completes the requests to which a message responds.
+    /// If a message is the response to tracked requests, tells the balancer their outcome.
     #[inline]
     pub(super) fn note_response(&mut self, message: &Message<'_>) {
         let subject = subject::without_gateway_prefix(message.subject).unwrap_or(message.subject);

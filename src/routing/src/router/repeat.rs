@@ -1,9 +1,9 @@
 //! The fast path for consecutive messages with the same control line.
 //!
-//! Say one receive holds 200 messages that all begin with `PUB ticks 64`. The ordinary path would
-//! parse, match and encode 200 times. Here, `prepare_repeated` finds the recipients once, and
-//! encodes the control line that each will get, its *head*, such as `MSG ticks 1 64`. The result is
-//! cached until the account's subscriptions change.
+//! Say one read from a socket holds 200 messages that all begin with `PUB ticks 64`. The ordinary
+//! path would parse, match and encode 200 times. Here, `prepare_repeated` finds the recipients
+//! once, and encodes the control line that each will get, its *head*, such as `MSG ticks 1 64`. The
+//! result is cached until the account's subscriptions change.
 //!
 //! `publish_repeated` then delivers the whole *run* of 200 messages. Recipients with the same head,
 //! such as clients that use the same sid, form a group. The run is encoded once per group, and the
@@ -83,7 +83,8 @@ pub struct PublishTemplate<'a> {
     pub subject: &'a Subject,
     /// The reply subject.
     pub reply: Option<&'a Subject>,
-    /// A client, or a route or another shard that names no queue group.
+    /// The sender: a client, a route or another shard. Messages from a route or shard qualify only
+    /// if they name no queue group.
     pub origin: Origin<'a>,
 }
 
@@ -98,9 +99,10 @@ impl Router {
         })
     }
 
-    /// Computes the recipients of a line. The fast path applies if all are plain subscriptions of
-    /// this shard's clients, routes or gateways, without an auto-unsubscribe limit, or of other
-    /// shards.
+    /// Finds the recipients of a control line, and caches them in `last`.
+    ///
+    /// The fast path applies if each recipient is another shard, or a client, route or gateway of
+    /// this shard whose subscription has neither a queue group nor an auto-unsubscribe limit.
     pub fn prepare_repeated(
         &mut self,
         links: &LinkTable,
@@ -140,8 +142,9 @@ impl Router {
         }
         let matches = self.sublists[template.account].matches(template.subject);
         // A client's message needs a member drawn for each queue group. A message from a route or
-        // another shard names no group here, so groups can be ignored, except for a stream's fence
-        // group, which may take a message that does not name it.
+        // another shard goes only to the queue groups that it names, and here it names none. The
+        // exception is a *fence group*, the queue group in which a stream's leader subscribes: it
+        // may take a message that does not name it.
         if matches
             .queues
             .iter()
@@ -182,9 +185,12 @@ impl Router {
                 return false;
             }
             let link = if is_route { None } else { links.at(slot) };
+            // A client of another protocol, such as MQTT, needs its own encoding.
             if link.is_some_and(|link| link.kind.adapter().is_some()) {
                 return false;
             }
+            // The user's permissions may deny the subject, or need each request recorded so that
+            // the user may respond to it.
             if let Some(guard) = link.and_then(|link| link.guard.as_ref()) {
                 if guard.withholds(subject, None) {
                     continue;
@@ -389,7 +395,7 @@ impl Router {
             return false;
         };
         if to.is_route {
-            // Only the messages of connections take the fast path, and never replication.
+            // Raft traffic never takes the fast path, so these messages are best-effort.
             let cargo = || Cargo { account, traffic: Traffic::BestEffort, messages: count, bytes };
             if !self.load.admit_to_server(to.slot, link, account, &self.route_marks, cargo) {
                 // The link has dropped the messages. Put it on the flush list, because the flush

@@ -67,6 +67,7 @@ impl Pipeline<'_> {
                         self.conns.tracer(self.cx).own_subscription(id, key);
                         self.subscriptions().announce(key, 1);
                     }
+                    // Other shards and servers must not learn of this subscription.
                     Scope::Shard => drop(self.routing.interest.unannounced.insert(id)),
                 }
                 let subscription = self.subscriptions().subscribe_internal(id, key);
@@ -101,7 +102,10 @@ impl Pipeline<'_> {
         }
     }
 
-    /// Passes the router's copies of a message to their internal subscribers.
+    /// Hands out `copies`, which has one copy of `message` per matching internal subscription.
+    ///
+    /// JetStream, MQTT and service imports each take their copies, and the control plane gets the
+    /// rest.
     pub(crate) fn dispatch_internal(&mut self, message: &Message<'_>, copies: &mut Vec<Delivered>) {
         let client = message.origin.client();
         self.enqueue_for_jetstream(message, copies);

@@ -6,8 +6,8 @@
 //! would deliver messages that nobody receives.
 //!
 //! So each imported pull has a subscription of its own in the exporting account, which ends when
-//! the requester's inbox has no subscriber left. That subscription is announced before the request
-//! is sent, so this works wherever the consumer is.
+//! the requester's inbox has no subscriber left. Other shards and servers learn of that
+//! subscription before they get the request, so this works wherever the consumer is.
 //!
 //! Bounds: every pull is also a pending request in `responses`, and counts towards the limits
 //! there.
@@ -43,7 +43,7 @@ pub(super) struct Key {
 pub(super) struct ImportedPulls {
     /// The subscription of each pull in the exporting account.
     subscriptions: BTreeMap<Key, SubscriptionId>,
-    /// Subscriptions of requests that have ended, for the engine to remove.
+    /// The subscriptions of pulls that have ended, until the shard removes them from the router.
     ended: Vec<SubscriptionId>,
     /// Where the next sweep starts; `None` while none is scheduled.
     sweep_from: Option<Key>,
@@ -61,7 +61,8 @@ impl ImportedPulls {
         self.subscriptions.is_empty()
     }
 
-    /// The pulls that may have lost their last interest with a subscription to `filter`.
+    /// The pulls whose inbox may have no subscriber left, now that a subscription to `filter` has
+    /// ended.
     pub(super) fn affected_by(&self, account: AccountId, filter: &[u8]) -> Vec<Key> {
         let wildcard = filter.iter().position(|byte| matches!(byte, b'*' | b'>'));
         let prefix = &filter[..wildcard.unwrap_or(filter.len())];

@@ -47,9 +47,11 @@ impl SessionKeeper<'_> {
 }
 
 impl Resumer<'_> {
-    /// Sends an acknowledgement or a heartbeat, dials, or advances a fault, whichever is due.
+    /// Does what is due for a session: sends an acknowledgement or a heartbeat, dials an attempt,
+    /// marks the link as away or back, or gives the session up.
     pub(crate) fn on_timer(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
+        // False while back-pressure pauses the link's input. The peer's silence then means nothing.
         let is_reading =
             self.conns.links.at(slot).is_some_and(|link| link.is_receiving() || link.is_down());
         // The link may be closing.
@@ -92,10 +94,13 @@ impl Closer<'_> {
         }
     }
 
-    /// Forgets a closing connection of any kind. If it has a session, that ends with it.
+    /// Called for every connection that closes. If it is an attempt, forgets the attempt. If it is
+    /// a link with a resumable session, ends the session and closes the session's attempts.
     pub(crate) fn end_resumable(&mut self, slot: ConnSlot) {
         self.conns.resumptions.accepted.remove(&slot);
         self.conns.resumptions.destinations.remove(&slot);
+        // An attempt that the peer has admitted closes too, but has succeeded: its socket moves to
+        // the session.
         if let Some(attempt) = self.conns.resumptions.attempts.remove(&slot)
             && !matches!(attempt.stage, Stage::Admitted { .. })
         {
@@ -106,6 +111,7 @@ impl Closer<'_> {
         let Some(link) = self.conns.links.at_mut(slot) else { return };
         let pending = link.pending_bytes();
         let Some(session) = &mut link.resumable else { return };
+        // The link closes while it waits for a new connection, so its messages may be lost.
         let is_abandoned = session.can_resume() && session.recovery.fault_since().is_some();
         let bytes = pending + session.unacknowledged_bytes();
         session.end();

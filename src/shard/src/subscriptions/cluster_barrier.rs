@@ -3,14 +3,14 @@
 //! A client subscribes on server A, flushes, and then tells a client of server B to publish.
 //! Normally B may not know the subscription yet, and the message is lost. With this option, A
 //! withholds the client's PONG until every route has answered a PING that A sent behind the
-//! subscription.
+//! subscription. That wait is the *barrier*.
 //!
-//! All the clients that begin to wait in one turn form a *round*. A round costs one PING per route,
-//! however many clients wait.
+//! All the clients that begin to wait in one turn of the event loop form a *round*. A round costs
+//! one PING per route, however many clients wait.
 //!
-//! A round stops waiting for a route that closes, goes away or takes more than 2 s. Timeouts are
-//! counted and logged. A route that has too many unanswered PINGs gets no more, and counts as timed
-//! out at once.
+//! A round stops waiting for a route that closes, takes more than 2 s, or is *away*: its connection
+//! has failed, and has not been resumed in time. Timeouts are counted and logged. A route that has
+//! too many unanswered PINGs gets no more, and counts as timed out at once.
 
 use std::time::Duration;
 
@@ -30,7 +30,8 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct BarrierWaiter {
     /// The shard that serves the client.
     pub(crate) shard: ShardId,
-    /// The client's connection on that shard.
+    /// The client's connection on that shard. If the index is `JETSTREAM_BARRIER`, the waiter is
+    /// that shard's JetStream instead, and the generation is JetStream's number for the barrier.
     pub(crate) token: Token,
 }
 
@@ -41,7 +42,8 @@ pub(crate) struct Barriers {
     next_waiters: Vec<BarrierWaiter>,
     /// Rounds in flight.
     rounds: slab::Slab<Round>,
-    /// The next generation, which detects reuse of a slab index.
+    /// The generation of the next round. It keeps a late PONG or timer from counting for a newer
+    /// round at the same index of `rounds`.
     next: u32,
 }
 
@@ -111,13 +113,14 @@ impl BarrierDriver<'_> {
         }
     }
 
-    /// Handles a shard's acknowledgement of a client's barrier.
+    /// Notes that the shard `from` has finished its part of a client's barrier. After the last
+    /// shard, sends the client's PONG and resumes reading from the client.
     pub(crate) fn on_client_barrier_done(&mut self, from: ShardId, token: Token) {
         if !self.conns.links.is_live(token) {
             return;
         }
         let slot = ConnSlot::of(token);
-        // A client that is closing still has its link, but no session.
+        // A client that is closing is still in `links`, but no longer in `sessions`.
         let Some(client) = self.conns.sessions.get_mut(slot) else { return };
         if client.publisher.end_barrier(from) {
             self.responder().pong(slot);

@@ -69,7 +69,8 @@ impl Partition {
             .is_some_and(|durable| durable.segments.is_loading(pending))
     }
 
-    /// The first of at most `limit` messages from `from` on whose sequence and subject match.
+    /// Finds the first message at or after `from` for whose sequence and subject `matches` returns
+    /// true. It examines at most `limit` messages.
     pub fn scan(
         &self,
         from: u64,
@@ -113,7 +114,7 @@ impl Partition {
         self.state().messages.subject_count_from(subject, seq)
     }
 
-    /// Visits subjects in byte order. It may visit some and then be pending.
+    /// Visits subjects in byte order. It may return `Pending` after it has visited some subjects.
     pub fn subjects(
         &self,
         from: Bound<&[u8]>,
@@ -133,7 +134,7 @@ impl Partition {
         self.state().messages.lost()
     }
 
-    /// A copy of a value.
+    /// A copy of the table's value for `key`.
     pub fn value(&self, key: &[u8]) -> Option<Vec<u8>> {
         self.state().table.value(key).map(<[u8]>::to_vec)
     }
@@ -161,7 +162,8 @@ impl Partition {
         self.state_mut().table.watch(prefix);
     }
 
-    /// The watched keys that `apply`, a snapshot or a rollback changed, in byte order.
+    /// The watched keys that have changed since the last call, in byte order. Only changes by a
+    /// replicated log entry (`apply`), a snapshot or a rollback count.
     pub fn take_changed_keys(&self) -> Vec<Box<[u8]>> {
         self.state_mut().table.take_changed_keys()
     }

@@ -13,6 +13,9 @@
 //!    with zeros. They include the old batch.
 //!
 //! By step 3 no checkpoint refers to the gaps, so a crash at any point loses nothing.
+//!
+//! A segment's *directory* is the list of batches in its footer. A segment is *sealed* once it
+//! takes no more messages.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -33,13 +36,16 @@ use crate::io::{Queue, Task};
 #[derive(Default)]
 pub(super) struct Excision {
     running: Option<Running>,
-    /// The excision waits for a load, and no compaction may start meanwhile.
+    /// The excision waits for a part of the segment to be read from disk, and no compaction may
+    /// start meanwhile.
     is_loading: bool,
     retry_at: Option<Time>,
 }
 
 struct Running {
+    /// Identifies the segment.
     key: u64,
+    /// Where the new footer is in the file.
     footer: Extent,
     /// How many of the segment's erasures this excision completes.
     count: usize,
@@ -48,6 +54,7 @@ struct Running {
     /// The number of checkpoints that had begun when the footer was written. Any later checkpoint
     /// names the footer.
     epoch: u64,
+    /// The background task of step 3. `None` until a checkpoint has stored the footer's position.
     task: Option<Task<()>>,
 }
 
@@ -58,13 +65,17 @@ impl Excision {
 }
 
 impl SegmentList {
-    /// Advances or starts an excision. Returns whether work remains that no checkpoint will
-    /// schedule.
+    /// Advances or starts an excision.
+    ///
+    /// Returns whether it must be polled again. While it waits for a checkpoint it need not be,
+    /// because `release_excised` continues it.
     pub(super) fn poll_excision(&mut self) -> bool {
         if let Some(running) = &self.excision.running {
             match running.task.as_ref().map(Task::take) {
                 Some(Some(result)) => self.on_overwritten(result),
+                // The gaps are still being overwritten.
                 Some(None) => return true,
+                // The segment still exists, and waits for the checkpoint.
                 None if self.position_of(running.key).is_some() => return false,
                 None => {}
             }
@@ -102,7 +113,7 @@ impl SegmentList {
     }
 
     /// Called when a checkpoint has finished. Starts to overwrite the gaps if that checkpoint has
-    /// the new footer, which is so if the footer was written before the epoch `before`.
+    /// the new footer, which is so if `Running::epoch` is below `before`.
     pub(super) fn release_excised(&mut self, before: u64) {
         let is_due = |running: &mut Running| running.task.is_none() && running.epoch < before;
         let Some(mut running) = self.excision.running.take_if(is_due) else {
@@ -110,8 +121,8 @@ impl SegmentList {
                 self.excision.running.iter().any(|running| running.task.is_none());
             return;
         };
-        // After a salvage or a repair, the segment has another footer, which may list batches in
-        // our gaps. The excision then starts over.
+        // If the segment was found corrupt and rewritten meanwhile, it has another footer, which
+        // may list batches in our gaps. The excision then starts over.
         let is_current = |segment: &&Segment| {
             !segment.is_damaged
                 && matches!(segment.directory, Part::Stored(at) if at == running.footer)
@@ -141,8 +152,8 @@ impl SegmentList {
         // After a crash, the file may have copies of messages beyond its valid length.
         self.writer.truncate(segment.summary.file, segment.summary.len);
         segment.directory = Part::Resident(directory);
-        // A bitmap that is stored in the file would be overwritten with the gaps, so it moves to
-        // memory.
+        // The bitmap of the segment's remaining messages may be stored in the file, where it would
+        // be overwritten with the gaps. So move it to memory.
         segment.set_live(live.clone());
         for (at, (records, bodies)) in batches.into_iter().rev() {
             let bodies = bodies.expect("a sealed segment has no open batch");
@@ -219,7 +230,7 @@ fn gaps(directory: &[Entry], end: u64) -> Vec<Range<u64>> {
     starts.zip(ends).map(|(start, end)| start..end).filter(|gap| !gap.is_empty()).collect()
 }
 
-/// The most that one excision copies, which bounds its work in a turn.
+/// The most that one excision copies, which bounds how long it occupies the shard.
 const BYTES_MAX: u64 = 256 << 10;
 /// An estimate of the footer's size per batch.
 const FOOTER_ENTRY_BYTES: u64 = 12;

@@ -35,12 +35,15 @@ use crate::{Directory, Partition, PartitionId};
 
 /// The storage of one shard. It is sans-io.
 ///
-/// In each turn, pass completions to [`complete`](Self::complete), serve
+/// In each turn of the event loop, pass completions to [`complete`](Self::complete), serve
 /// [`take_ready`](Self::take_ready) and [`take_dirty`](Self::take_dirty), call
 /// [`end_turn`](Self::end_turn), and submit [`take_ops`](Self::take_ops).
 pub struct Store {
+    /// The queues through which partitions report that they have changes, or work to do.
     signals: Signals,
+    /// What `take_ready` returns next.
     ready: BTreeSet<PartitionId>,
+    /// `None` in a store without a disk.
     durable: Option<Box<Durable>>,
 }
 
@@ -70,7 +73,7 @@ pub struct Stats {
     pub wal_replay_bytes: u64,
     /// Completed checkpoints.
     pub checkpoints: u64,
-    /// Reads that stalled the shard.
+    /// Reads for which the shard's thread had to block on the disk.
     pub blocking_reads: u64,
     /// Searches for a single subject in the subject index.
     pub subject_lookups: u64,
@@ -130,7 +133,8 @@ impl Store {
         Some(self.durable.as_ref()?.members.get(&id)?.partition.clone())
     }
 
-    /// Creates an empty durable partition. It survives a crash once its log mark is durable.
+    /// Creates an empty durable partition. It survives a crash once the WAL is durable up to its
+    /// `log_mark`.
     ///
     /// # Panics
     /// If it exists, or the store has no disk.
@@ -154,17 +158,17 @@ impl Store {
         }
     }
 
-    /// Makes a volatile partition report to this store.
+    /// Lets `take_dirty` and `take_ready` name a volatile partition too.
     pub fn attach(&self, partition: &Partition) {
         partition.attach(&self.signals);
     }
 
-    /// The partitions that have changes to take.
+    /// The partitions with new changes, which the host must append to their logs.
     pub fn take_dirty(&mut self) -> Vec<PartitionId> {
         self.signals.take_dirty()
     }
 
-    /// The partitions whose pending reads may now succeed, or whose durable mark has advanced.
+    /// The partitions whose pending reads may now succeed, or more of whose log has become durable.
     pub fn take_ready(&mut self) -> Vec<PartitionId> {
         self.poll_partitions();
         std::mem::take(&mut self.ready).into_iter().collect()
@@ -225,8 +229,10 @@ impl Store {
         })
     }
 
-    /// Whether all creations and removals so far are durable, and all log writes other than those
-    /// that wait for a snapshot or a direct write.
+    /// Whether all creations, removals and log writes so far are durable.
+    ///
+    /// It ignores log writes that wait for a snapshot, or for a *direct write*, which stores the
+    /// messages of a large entry in a segment file instead of in the WAL.
     #[must_use]
     pub fn is_durable(&self) -> bool {
         self.durable.as_ref().is_none_or(|durable| durable.wal.is_durable())
@@ -328,7 +334,8 @@ impl Store {
     /// Takes a checkpoint with blocking file operations, unless the disk is full or has failed.
     /// Afterwards, damage to the WAL can no longer destroy what has been written so far.
     pub fn checkpoint_blocking(&mut self, now: Time) {
-        // A checkpoint publishes only the partitions and hard states that are durable in the WAL.
+        // A checkpoint includes only the partitions and Raft hard states that are already durable
+        // in the WAL, so finish the WAL's writes first.
         self.run_blocking(now);
         self.request_checkpoint();
         self.run_blocking(now);

@@ -36,14 +36,15 @@ use crate::types::{Footprint, PartitionId};
 
 /// A partition's index: the last checkpoint, and the layers of changes on top of it.
 pub(super) struct Layers {
+    /// Reads and caches the database's rows, for all indexes of the shard.
     pub(super) loader: Rc<Loader>,
     /// The memory of the top and frozen layers of all indexes of the shard.
     pub(super) overlay_bytes: Rc<Cell<usize>>,
     /// The seed of the hash tables. It is random because tenants choose the subjects, and could
     /// otherwise cause collisions.
     seed: u64,
-    /// The loader's epoch when we last looked. If that has changed, the shard has discarded the
-    /// database.
+    /// The loader's epoch at the last `refresh`. The loader's epoch changes when the shard discards
+    /// the database as unreadable.
     epoch: u64,
     /// The last checkpoint.
     pub(super) base: Record,
@@ -54,6 +55,7 @@ pub(super) struct Layers {
     /// The coverage of the base with the frozen layers.
     frozen_coverage: Coverage,
     pub(super) top: Layer<Deltas>,
+    /// Where the most recently used subject is in each layer, which saves searching for it again.
     pub(super) position: RefCell<Position>,
     /// Which messages the index has. Never `Unknown`.
     pub(super) coverage: Coverage,
@@ -66,10 +68,14 @@ pub(super) struct Layers {
     /// Changes with each freeze and each rollback. A checkpoint that finishes compares it, to see
     /// whether the layers that it wrote are still the frozen layers.
     pub(super) freezes: u64,
-    /// How many calls for the subject count have found new uncounted subjects, since the count last
-    /// succeeded.
+    /// How many calls of `subject_count` have found more uncounted subjects than the call before,
+    /// since the count last succeeded.
+    ///
+    /// A subject is *uncounted* if it was changed without reading its row, so that the index does
+    /// not know whether it is new. After a few attempts the count reads those rows with blocking
+    /// I/O.
     pub(super) count_attempts: u32,
-    /// The number of subjects that the last such call left uncounted.
+    /// The number of subjects that the last call of `subject_count` left uncounted.
     pub(super) left_uncounted: usize,
 }
 
@@ -175,14 +181,16 @@ impl Layers {
         position.set_top(slot);
     }
 
-    /// Keeps the footprint of a message, unless a rebuild has yet to reach it.
+    /// Keeps the size of a message, so that the message can be removed without being read. Does
+    /// nothing if a rebuild has yet to reach the message.
     pub(super) fn note_footprint(&mut self, seq: u64, footprint: Footprint) {
         if !matches!(self.coverage, Coverage::Below(end) if seq >= end) {
             self.top.note_footprint(seq, footprint);
         }
     }
 
-    /// Replaces the top layer with one that hides everything.
+    /// Empties the index, with a new top layer that hides the frozen layers and the base. The list
+    /// of securely erased subjects stays, because the database's file may still have their names.
     pub(super) fn clear(&mut self, coverage: Coverage) {
         let erased = std::mem::take(&mut self.top.erased);
         self.replace_top(true);
@@ -230,9 +238,9 @@ impl Layers {
         }
     }
 
-    /// Merges a small top layer with the frozen layer that an abandoned checkpoint has left.
-    /// Otherwise each failed checkpoint, for example on a full disk, would add a layer that reads
-    /// must search.
+    /// Merges a small top layer with the frozen layer that a failed checkpoint has left. Otherwise
+    /// each failed checkpoint, for example on a full disk, would add a layer that reads must
+    /// search.
     fn fold(&mut self) {
         if self.top.clears || self.top.charge.bytes() > FOLD_BYTES_MAX {
             return;

@@ -1,9 +1,10 @@
 //! Sector checks, by which recovery tells whether the last block of the WAL is corrupt or was only
 //! torn by a crash.
 //!
-//! A torn block was never acknowledged and can be dropped, but a corrupt block may mean lost
-//! messages. The block's checksum fails in both cases. A disk writes each sector completely or not
-//! at all, so every sector gets a check of its own:
+//! A *block* is one write to the WAL, and holds one checksummed *frame* of records. A torn block
+//! was never acknowledged and can be dropped, but a corrupt block may mean lost messages. The
+//! block's checksum fails in both cases. A disk writes each sector completely or not at all, so
+//! every sector gets a check of its own:
 //!
 //! ```text
 //! sector = 508 bytes of the block's frame or its padding | (crc32c + file id) u32
@@ -75,7 +76,8 @@ pub(super) fn encode(frame: &Gather, pages: &mut Pages, place: Place) {
     }
 }
 
-/// The contents of these sectors, which the frame's own checksum verifies.
+/// The contents of these sectors without their checks. It verifies nothing, because the frame has a
+/// checksum of its own.
 pub(super) fn decode(sectors: &[u8]) -> Vec<u8> {
     let mut frame = Vec::with_capacity(capacity(sectors.len()));
     for sector in sectors.chunks_exact(SECTOR) {

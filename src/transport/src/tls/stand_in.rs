@@ -34,7 +34,7 @@ const EXTENSIONS: u8 = 0xa3;
 pub(super) struct StandIn<'a> {
     /// The bytes of the original that the issuer has signed.
     original: &'a [u8],
-    /// The same part of the stand-in.
+    /// The stand-in's counterpart of `original`, over which webpki checks the signature.
     rewritten: Vec<u8>,
     der: CertificateDer<'static>,
 }

@@ -37,14 +37,15 @@ pub(in crate::group) struct Log {
     /// Entries up to this index count as `cache` and may be evicted. Later entries count as
     /// `backlog`.
     applied: u64,
-    /// Followers get entries after this index only, and a snapshot for the rest. Earlier entries
-    /// date from when the group had one member, and may refer to that member's own files.
+    /// Only entries after this index are sent. A follower that needs others gets a snapshot.
+    /// Earlier entries date from when the group had one member, and may refer to that member's own
+    /// files.
     pub(super) shared_after: u64,
     cache: Charge,
     backlog: Charge,
     /// A follower waits for entries that are being read from the WAL.
     is_loading: Cell<bool>,
-    /// The state that the library takes, once, when it starts.
+    /// The hard state and membership. The `raft` library takes them once, when it starts.
     initial_state: Cell<Option<Box<RaftState>>>,
 }
 
@@ -93,7 +94,8 @@ impl Log {
         self.initial_state.set(Some(Box::new(state)));
     }
 
-    /// The last committed index that has been applied. A rollback does not lower it.
+    /// The last committed index that has been applied. It stays the same when the partition rolls
+    /// back to an earlier state and applies entries again.
     pub(in crate::group) const fn applied(&self) -> u64 {
         self.applied
     }

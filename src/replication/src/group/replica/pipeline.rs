@@ -10,13 +10,14 @@
 //!    committed.
 //! 4. **Evict.** Applied entries stay in memory for followers that lag, within the shard's limit.
 //!
-//! For example, a follower receives entry 12 and writes it, which takes the log's *mark* to 30. Its
-//! acknowledgement waits in `writes` until the WAL reports mark 30 as durable. The leader's next
-//! message says that 12 has committed, and the follower applies it.
+//! A *mark* numbers a replica's writes to the WAL, which become durable in order. For example, a
+//! follower receives entry 12, and writes it with mark 30. Its acknowledgement waits in `writes`
+//! until the WAL reports mark 30 as durable. The leader's next message says that 12 has committed,
+//! and the follower applies it.
 //!
 //! The *partition* is the replica's stored stream, and its *annotation* holds the membership as of
-//! its applied state. A group is *watched* if its followers are read, like the metadata group,
-//! which replicates the *catalog* of streams and servers.
+//! its applied state. A group is *watched* if the server also reads the state of its followers, as
+//! in the metadata group, which replicates the *catalog* of streams and servers.
 
 use std::mem;
 
@@ -33,12 +34,13 @@ use crate::group::{DiskHealth, Event, Failure, Member};
 
 /// A batch of Raft output that waits until the WAL is durable up to `mark`.
 pub(super) struct Write {
+    /// Identifies the batch to the `raft` library.
     number: u64,
     mark: LogMark,
     /// The messages to send once the write is durable.
     messages: Vec<Message>,
-    /// The ticks for which this has been the oldest outstanding write, while the group had
-    /// committed entries that are not on the local disk yet.
+    /// The Raft timer ticks for which this has been the oldest outstanding write, while the group
+    /// had committed entries that are not on the local disk yet.
     outpaced_ticks: u32,
 }
 
@@ -78,6 +80,8 @@ impl Replica {
         }
     }
 
+    /// Keeps `messages` until all writes so far are durable, and then reports the batch `number` as
+    /// persisted.
     fn hold(&mut self, number: u64, mut messages: Vec<Message>) {
         let mark = self.log_mark();
         match self.writes.back_mut() {
@@ -150,9 +154,9 @@ impl Replica {
     /// Whether these entries may commit before their fsync, if the store has a sync interval.
     ///
     /// That is safe only while the group has one member, because no other replica may ever hold an
-    /// entry that this replica can lose. So it ends when a membership change is proposed, and that
-    /// entry's fsync covers all earlier entries. The catalog is a watched group, and is always
-    /// synced.
+    /// entry that this replica can lose. So early commits end when a membership change is proposed,
+    /// and that entry's fsync covers all earlier entries. The catalog is a watched group, and is
+    /// always synced.
     fn is_unreplicated(&self, entries: &[Entry]) -> bool {
         self.is_alone()
             && !self.is_watched
@@ -166,7 +170,7 @@ impl Replica {
     /// Raft does not need that knowledge, because a leader announces it again. But if other servers
     /// were restored from backups, they may elect a leader that lacks those entries. That leader
     /// would overwrite them here, and they may be the only copy of acknowledged writes. A replica
-    /// that knows them to be committed stops as divergent instead.
+    /// that knows them to be committed stops instead, and reports that its log has diverged.
     fn has_unsaved_commit(&self) -> bool {
         self.committed() > self.hard.commit
             && self.partition.is_durable()
@@ -232,7 +236,7 @@ impl Replica {
         shard.links.send_to(&to, priority, [head].into_iter().chain(data));
     }
 
-    /// Applies committed entries within the shard's budget.
+    /// Applies committed entries, up to the bytes that `shard.budget` has left for this poll.
     pub(super) fn apply(&mut self, shard: &mut Shard) {
         if !self.roll_back_lost_changes(shard) || self.needs_snapshot() {
             return;
@@ -264,6 +268,8 @@ impl Replica {
         }
         while self.applied < self.committed().min(self.consensus.persisted()) {
             let index = self.applied + 1;
+            // `speculative` names the last entry that this replica proposed as leader, until that
+            // entry commits.
             let is_own = self.speculative.is_some();
             if shard.budget == 0 && !is_own {
                 break;
@@ -369,6 +375,7 @@ impl Replica {
             || (self.leadership.is_cache_raised && total > limit);
         self.leadership.is_cache_raised = is_raised;
         let limit = if is_raised { limit * SNAPSHOT_CACHE_FACTOR } else { limit };
+        // When the shard's cache is over half full, keep nothing for followers that are down.
         let is_tight = total > limit / 2;
         let mut bytes_max = cached.saturating_sub(total.saturating_sub(limit));
         let index = if self.is_leader() {

@@ -18,8 +18,8 @@ use ringmesh_storage::Encryption;
 pub(super) fn at_startup(options: &JetStreamOptions, _: Option<&Encryption>) -> Result<(), String> {
     let directory = &*options.store_dir;
     let home = home(directory);
-    // The two differ if a store was imported: Ringmesh's files are then in a directory beside
-    // nats-server's, and its file `SOURCES` lists the original stores.
+    // `home` differs from `store_dir` if a store was imported: Ringmesh's files are then in a
+    // directory beside nats-server's, and its file `SOURCES` lists the original stores.
     if home != directory {
         // An operator who has removed this file has decided to ignore the originals.
         let sources = home.join(SOURCES);
@@ -56,7 +56,7 @@ fn find_foreign_file(directory: &Path) -> io::Result<Option<PathBuf>> {
                 return Ok(Some(path));
             }
         } else if !path.ends_with("lost+found")
-            // Ringmesh servers that share this store_dir have a lock file.
+            // Skip the directory of another Ringmesh server, which has a lock file.
             && !path.join(super::LOCK).is_file()
             && let Some(found) = find_foreign_file(&path)?
         {

@@ -1,11 +1,14 @@
-//! Parsing and dispatch of leaf node operations.
+//! Parsing and dispatch of a leaf node's protocol *operations*, such as `LMSG`, `LS+` and `PING`.
 //!
 //! Until the login is complete, every operation goes to the handshake's state machine. After that,
 //! only INFO, CONNECT and `-ERR` do.
 //!
-//! Leaf nodes share their parser with routes, so their operations are `RouteOp`s. Two are
-//! extensions between Ringmesh servers. `Session` starts a session that survives the failure of its
-//! TCP connection, and `Backlog` tells the sender how well the recipients of its messages keep up.
+//! Leaf nodes share their parser with routes, so their operations are `RouteOp`s. Three are
+//! extensions between Ringmesh servers. `Session` lets the link survive the failure of its TCP
+//! connection. `Backlog` tells the sender how well the recipients of its messages keep up. `Away`
+//! says that the subscribers of a subject are behind a link that has failed, or are back.
+//!
+//! In the code, `session` is the protocol state of any connection, unrelated to that extension.
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::work;
@@ -59,6 +62,7 @@ impl LeafDriver<'_> {
             Step::Failed(_) => self.feed_handshake(slot, None).map(|()| 0),
             Step::Op { op, line_len } => {
                 self.conns.tracer(self.cx).operation(slot, &op, &bytes[..line_len]);
+                // The CONNECT may ask for the `Session` extension.
                 if let (ConnectionKind::InboundLeaf, RouteOp::Connect(json)) = (kind, &op) {
                     self.keeper().on_connect(slot, json);
                 }
@@ -85,9 +89,9 @@ impl LeafDriver<'_> {
             }
             RouteOp::Ping => self.barriers().on_ping(slot),
             RouteOp::Pong => {
-                // After a stream's election we may send a hub an extra PING, to learn which of its
-                // messages were routed after the election. That PONG must not count as the answer
-                // to a keepalive.
+                // After a stream has elected a leader, we may send an extra PING to a *hub*, a
+                // server that we connect to as a leaf node. The hub's messages after the PONG were
+                // routed after the election. That PONG must not count as the answer to a keepalive.
                 let is_for_fences = self.conns.confirm_hub_fences(self.cx, slot);
                 if !is_for_fences {
                     self.responder().on_pong(slot);
