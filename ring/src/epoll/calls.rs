@@ -1,5 +1,5 @@
-//! System call wrappers for the epoll backend. All work on Linux 4.18, and only the wait blocks.
-//! The io_uring backend uses them for its listeners.
+//! System call wrappers for the epoll backend. All of the calls work on Linux 4.18, and only
+//! `Poller::wait` blocks. The io_uring backend uses them for its listeners.
 
 use std::io;
 use std::net::SocketAddr;
@@ -93,6 +93,7 @@ impl Poller {
             tv_sec: (millis / 1000).into(),
             tv_nsec: (millis % 1000 * 1_000_000).into(),
         };
+        // `Duration::MAX` means no timeout.
         let timeout = (timeout != Duration::MAX).then_some(&rounded);
         ignore_eintr(epoll::wait(&self.epoll, spare_capacity(&mut self.events), timeout))
     }

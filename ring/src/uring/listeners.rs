@@ -14,7 +14,8 @@ use io_uring::{opcode, squeue, types};
 use crate::epoll::calls::{self, Poller};
 use crate::{Completion, Errno, Outcome, Socket, Token};
 
-/// The accepts in progress.
+/// The listeners that are accepting. Each has one *accept*, which yields connections until it fails
+/// or is cancelled.
 pub(super) struct Listeners {
     poller: Poller,
     accepts: Vec<Accept>,
@@ -37,7 +38,8 @@ impl Listeners {
     pub(super) fn start(&mut self, token: Token, listener: Socket) -> Result<(), Errno> {
         calls::set_nonblocking(listener)?;
         match self.poller.add(listener.fd) {
-            // A listener stays registered between its accepts.
+            // Cancelling an accept does not remove its listener from epoll, so a listener that
+            // starts accepting again is registered already.
             Ok(()) | Err(Errno(libc::EEXIST)) => {}
             Err(error) => return Err(error),
         }
@@ -57,7 +59,8 @@ impl Listeners {
         }
     }
 
-    /// The poll that the ring must submit, if any. It references no memory.
+    /// The request with which the ring watches the epoll instance; `None` if one is active, or no
+    /// listener is accepting. The request points to no memory that must stay valid.
     pub(super) fn take_poll(&mut self) -> Option<squeue::Entry> {
         if self.is_polled || self.accepts.is_empty() {
             return None;
@@ -90,7 +93,8 @@ impl Listeners {
         });
     }
 
-    /// Whether the next turn has connections to accept, and so must not sleep.
+    /// Whether the next iteration of the event loop has connections to accept, and so must not
+    /// sleep.
     pub(super) fn has_backlog(&self) -> bool {
         self.accepts.iter().any(|accept| accept.is_readable)
     }

@@ -141,6 +141,8 @@ impl ConfigReader {
             timeout: TIMEOUT_DEFAULT,
             ..AccountDirectory::default()
         };
+        // A cache accepts neither `allow_delete` nor `hard_delete`, and behaves as if both were
+        // set.
         let mut may_delete = is_cache;
         let mut is_hard = is_cache;
         for (key, node) in block.entries() {

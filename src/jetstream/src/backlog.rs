@@ -4,7 +4,8 @@
 //! long [task](super::stream::tasks) such as a purge, while its next message waits for a disk read
 //! (a [prefetch](super::stream::prefetch)), or while too many of its changes are uncommitted.
 //! Whatever arrives for a busy stream goes into the stream's *backlog*, and other streams carry on.
-//! At the end of each turn, the busy streams share a budget of work.
+//! At the end of each *turn* (one iteration of the shard's event loop), the busy streams share a
+//! budget of work.
 //!
 //! For example, a purge of a million messages takes many turns. The purge request is suspended, and
 //! a publish and a `STREAM.INFO` that arrive meanwhile are queued. When the task has finished, the
@@ -67,10 +68,11 @@ enum Deferred {
     Update(Box<Definition>),
 }
 
-/// An API request up to this size does not wait for a checkpoint.
+/// While the storage engine's checkpoints lag behind its writes, publishes and large API requests
+/// wait. An API request up to this size does not.
 const SMALL_REQUEST_BYTES: usize = 1024;
-/// A backlog with more entries than this is charged less per entry, so that it drains faster than a
-/// route can add to it.
+/// In a backlog with more entries than this, each entry uses less of the turn's budget, so that the
+/// backlog drains faster than a route can add to it.
 const LONG_BACKLOG: usize = 32_768;
 /// After waiting for this many prefetches, a message proceeds anyway. A small cache could otherwise
 /// evict what the message needs for ever.
@@ -86,8 +88,10 @@ impl Backlogs {
         debug_assert!(before.is_none(), "a busy stream handles no second request");
     }
 
-    /// When to look at the backlogs again. Nothing signals that a full route has drained or that a
-    /// backlog has become stuck, so both need a deadline.
+    /// When to look at the backlogs again.
+    ///
+    /// Nothing signals that a full route has drained, or that a backlog has become *stuck* by
+    /// waiting 3 s for the disk or a quorum. So both need a deadline.
     pub(crate) fn next_deadline(&self, now: Time) -> Option<Time> {
         let mut all = self.streams.values().chain(self.orphans.iter().map(|(_, backlog)| backlog));
         let waits = all.any(|backlog| backlog.waits_for_route);
@@ -148,8 +152,9 @@ impl Streams {
         None
     }
 
-    /// Handles a request again after it was parked. Many requests may resume at once, so once the
-    /// turn's budget is spent, the remaining requests go to their stream's backlog.
+    /// Handles a request again after it has waited for a disk read or a commit. Many requests may
+    /// resume at once, so once the turn's budget is spent, the remaining requests go to their
+    /// stream's backlog.
     pub(super) fn retry(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
         if self.core.is_budget_spent()
             && let Some(slot) = self.stream_for(&message)
@@ -160,7 +165,7 @@ impl Streams {
     }
 
     /// Starts loading the data that handling `message` will read, and returns `Pending` if it is
-    /// not cached yet. Get requests are not prefetched: they park themselves as readers.
+    /// not cached yet. Get requests are not prefetched: their handler itself waits for the disk.
     fn prefetch(&mut self, slot: u32, message: &Delivered) -> Result<(), Pending> {
         let stream = &self.streams[slot as usize];
         if !stream.messages.is_durable() {
@@ -180,8 +185,12 @@ impl Streams {
         prefetch_publish(&mut self.core, &stream.log, &stream.intake, subject, block, size)
     }
 
-    /// Whether a message must wait before its stream handles it: for a checkpoint, for the renewal
-    /// of a storage allowance, or for a subject scan. It requests the renewal or starts the scan.
+    /// Whether a message must wait before its stream handles it.
+    ///
+    /// It may wait for the storage engine's checkpoints to catch up, for the shard to be granted
+    /// more of the account's storage limit (an *allowance*), or for a scan that finds the last
+    /// sequence of a wildcard which the publish expects. This call requests the allowance or starts
+    /// the scan.
     fn must_wait(&mut self, slot: u32, message: &Delivered) -> bool {
         let stream = &mut self.streams[slot as usize];
         if awaits_allowance(&mut self.core, &stream.log, message) {
@@ -284,6 +293,8 @@ impl Streams {
     /// Runs busy streams in round-robin order. They share a budget of their own, so that they
     /// cannot starve deliveries.
     pub(super) fn run_backlogs(&mut self, bus: &mut dyn MessageBus) {
+        // `visited` counts the work done in this turn. Start from 0, and restore the count at the
+        // end.
         let visited = self.core.visited.take();
         for _ in 0..self.core.busy.len() {
             if self.core.is_budget_spent() {
@@ -310,6 +321,8 @@ impl Streams {
         self.core.visited.set(visited);
     }
 
+    /// Runs a stream's tasks, then its suspended request, then its queue. If the stream cannot
+    /// finish in this turn, it goes to the back of `core.busy`.
     fn run_backlog(&mut self, slot: u32, bus: &mut dyn MessageBus) {
         let mut has_run_tasks = false;
         loop {
@@ -405,7 +418,7 @@ impl Streams {
     /// Disposes of the backlog of a stopped stream, before another stream can take its slot.
     ///
     /// If the stream was deleted, its queued requests become orphans and still get responses.
-    /// Direct gets go back to the node, which may find another replica. Other messages are
+    /// Direct gets go back to the cluster layer, which may find another replica. Other messages are
     /// discarded, and their clients retry with the next leader.
     pub(super) fn detach_backlog(&mut self, slot: u32, is_deleted: bool, bus: &mut dyn MessageBus) {
         self.core.busy.retain(|busy| *busy != slot);
@@ -418,6 +431,8 @@ impl Streams {
         // account already has.
         for deferred in backlog.queue.into_iter().rev() {
             match deferred {
+                // A message that is addressed by slot, such as a publish, cannot become an orphan,
+                // because another stream may take the slot.
                 Deferred::Message { ref message, .. }
                     if is_deleted && !Subscription::of(message).has_slot() =>
                 {
@@ -436,7 +451,10 @@ impl Streams {
         }
     }
 
-    /// Dispatches the orphans of the next account, with the same back-pressure as its inbox.
+    /// Handles the orphans of the next account.
+    ///
+    /// It stops early if the budget is spent, if the account is *rationed* (it may change nothing
+    /// because the disk is full), or if the account's responses have filled a route.
     fn run_orphans(&mut self, bus: &mut dyn MessageBus) {
         let Some((account, mut backlog)) = self.backlogs.orphans.pop_front() else { return };
         while !self.core.is_budget_spent() && !self.core.is_rationed(account) {

@@ -37,8 +37,10 @@ impl Mesh {
         self.remote_at(target).is_some_and(|remote| remote.is_away)
     }
 
-    /// Announces the peers that have gone away or are back. Also forgets a peer that has restarted;
-    /// if there are several, the following steps forget the others.
+    /// Announces the peers that have gone away or are back.
+    ///
+    /// Also closes the routes of an away peer that has restarted, which shows as a connected server
+    /// with the same name and a new id. Each call handles one such peer.
     pub(super) fn update_presence(&mut self, step: &mut Step<'_>) {
         let has_changed =
             |remote: &Remote| remote.is_away != self.present_conns(remote).next().is_none();
@@ -69,7 +71,8 @@ impl Mesh {
         if self.urls.remove(&std::mem::take(&mut remote.client_urls)) {
             step.out.push(Action::ClientUrls(self.urls.list()));
         }
-        // The sessions dial the addresses that they had, but the peer may return at another.
+        // The away routes keep redialling their old addresses, but the peer may return at a new
+        // address. So look up its hostnames again.
         let targets = self.targets.iter().filter(|(_, target)| target.remote.as_ref() == Some(&id));
         for target in targets.map(|(target, _)| target.clone()).collect::<Vec<_>>() {
             self.refresh_dns(&target, step.now);

@@ -130,9 +130,10 @@ pub(super) struct Target {
     pub(super) remote: Option<String>,
     /// The name of the server that disconnected from this address, or empty.
     pub(super) name: String,
-    /// Whether that server ran Ringmesh.
+    /// Whether the disconnected server ran Ringmesh.
     pub(super) is_ringmesh: bool,
-    /// Whether that server announced its shutdown. It is redialled but not reported as missing.
+    /// Whether the disconnected server announced its shutdown. It is redialled but not reported as
+    /// missing.
     pub(super) has_shut_down: bool,
     /// Whether the address belongs to this server.
     pub(super) is_self: bool,
@@ -156,7 +157,7 @@ pub(super) struct Target {
     pub(super) expires_at: Time,
     /// The time from which the disconnected server may have missed gossip.
     pub(super) lost_at: Option<Time>,
-    /// When that server first joined.
+    /// When the disconnected server first joined.
     pub(super) joined: Option<Time>,
 }
 
@@ -211,8 +212,8 @@ pub(super) struct Attempt {
     pub(super) stage: AttemptStage,
     /// Whether the target has never been reached. Selects the error reporting interval.
     pub(super) is_first: bool,
-    /// The name that the target had selected when this dial began. A parallel dial may have changed
-    /// the target's selection since.
+    /// The target's `tls_name` when this dial began. A parallel dial may have changed the target's
+    /// value since.
     pub(super) tls_name: TlsName,
 }
 
@@ -225,7 +226,8 @@ pub(super) enum AttemptStage {
     Handshake { conn: ConnId },
 }
 
-/// Identifies an attempt: a target and a pinned account, or `None` for the pool.
+/// Identifies an attempt by its target, and by the account that the route is dedicated to. The
+/// account is `None` for the pooled routes, which the other accounts share.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DialKey {
     pub(super) target: TargetId,
@@ -270,7 +272,8 @@ pub(super) const REPAIR_DELAY: Duration = Duration::from_secs(2);
 /// short enough that the address is unlikely to be reassigned.
 pub(super) const GOSSIP_TARGET_TTL: Duration = Duration::from_secs(3600);
 
-/// A shutdown event is ignored unless the server disconnects within this time.
+/// A server's announcement of its shutdown is ignored unless the server disconnects within this
+/// time.
 pub(super) const SHUTDOWN_WINDOW: Duration = Duration::from_secs(10);
 
 /// The DNS limit on hostname length.

@@ -32,6 +32,7 @@ pub(crate) fn can_reset(config: &Config) -> bool {
 /// Whether a replay can reproduce the consumer's state. Its deliveries must follow the stream's
 /// order, and the tool must be able to compute how many to receive, and to stop there.
 pub(crate) fn is_supported(config: &Config) -> bool {
+    // Nothing stops a push consumer without acknowledgements after a given number of deliveries.
     let is_unlimited = config.has("deliver_subject") && config.text("ack_policy") == "none";
     config.metadata("ringmesh.order_by").is_none()
         && (can_reset(config) || (counts_messages(config) && !is_unlimited))
@@ -42,7 +43,8 @@ pub(crate) fn counts_messages(config: &Config) -> bool {
     config.text("deliver_policy") != "last_per_subject"
 }
 
-/// The configuration while the copy is unfinished: the consumer lasts, and delivers quickly.
+/// The consumer's temporary configuration while the copy is unfinished. It keeps the consumer from
+/// expiring, and removes whatever would slow down or repeat deliveries.
 pub(crate) fn config(target: &Config) -> Config {
     let mut config = target.clone();
     config.remove(&["inactive_threshold", "pause_until", "backoff", "rate_limit_bps"]);
@@ -82,8 +84,11 @@ pub(crate) async fn establish(system: &System, stream: &str, consumer: &Consumer
     if !needs_replay {
         return Ok(());
     }
+    // The messages to receive are those that the consumer has yet to deliver here, less those that
+    // it has not delivered at the origin either.
     let later = count_after(system, stream, target, state.delivered.stream_seq).await?;
     let mut left = system.consumer(stream, name).await?.num_pending.saturating_sub(later);
+    // The deliveries that stay unacknowledged, because they are pending at the origin.
     let mut held = Vec::new();
     while left > 0 {
         let count = left.min(BATCH);
@@ -98,6 +103,7 @@ pub(crate) async fn establish(system: &System, stream: &str, consumer: &Consumer
         let (open, mut done): (Vec<_>, Vec<_>) =
             deliveries.into_iter().partition(|(seq, _)| state.pending.contains_key(seq));
         held.extend(open);
+        // Only the last acknowledgement of a batch waits for the server's confirmation.
         let Some((_, last)) = done.pop() else { continue };
         for (_, reply) in done {
             system.client.publish(reply, "+ACK".into()).await.map_err(Error::unavailable)?;
@@ -117,8 +123,8 @@ pub(crate) async fn establish(system: &System, stream: &str, consumer: &Consumer
     Ok(())
 }
 
-/// For each of the `held` deliveries that is postponed at the origin, sets the same deadline plus
-/// `margin` nanoseconds.
+/// Sends a delayed NAK for each unacknowledged (`held`) delivery that a NAK or `backoff` has
+/// postponed at the origin. The new deadline is the origin's plus `margin` nanoseconds.
 async fn postpone(
     system: &System,
     consumer: &Consumer,
@@ -150,8 +156,8 @@ async fn count_after(system: &System, stream: &str, target: &Config, seq: u64) -
     Ok(count)
 }
 
-/// Receives exactly `count` deliveries while `held` are pending. Returns their stream sequences
-/// and acknowledgement subjects.
+/// Receives exactly `count` deliveries while `held` earlier deliveries stay unacknowledged. Returns
+/// their stream sequences and acknowledgement subjects.
 async fn receive(
     system: &System,
     stream: &str,

@@ -46,7 +46,8 @@ pub fn of_line(error: ParseError, bytes: &[u8]) -> String {
     }
 }
 
-/// Describes a missing CRLF after a payload, at offset `at`.
+/// Describes a missing CRLF after a payload that ends at offset `at`. `behind` is the input from
+/// there on.
 #[must_use]
 pub fn of_end(at: usize, behind: &[u8]) -> String {
     let good = usize::from(behind.starts_with(b"\r"));
@@ -77,7 +78,7 @@ pub(crate) fn of_json(error: &serde_json::Error, json: &str) -> String {
     }
 }
 
-/// Describes an option of the wrong type; `None` for other errors.
+/// Describes a CONNECT option whose value has the wrong type; `None` for other errors.
 pub(super) fn of_option(error: &impl fmt::Display, key: &str) -> Option<String> {
     let found = found(&error.to_string())?;
     let wanted = match key {

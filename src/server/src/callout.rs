@@ -35,13 +35,14 @@ use super::logins::{LoginTasks, Registration};
 /// Maximum concurrent signing and verification tasks.
 const CRYPTO_TASKS_MAX: usize = 2;
 
-/// The length of the secret tokens of a reply subject.
+/// The length of each of the two random tokens in a reply subject: the inbox's name and the request
+/// id.
 const NAME_LEN: usize = 8;
 
 /// The reason for a rejection when the server could not make the callout at all.
 const FAILED: &str = "Authorization callout failed";
 
-/// A client's account and grant, or the reason for its rejection.
+/// A client's account and permissions, or the reason for its rejection.
 type Verdict = Result<(AccountId, Admission), String>;
 
 /// Pending callout requests.
@@ -49,9 +50,11 @@ pub(super) struct Callouts {
     /// The inbox prefix, to which the request id is appended.
     inbox: String,
     secrets: RefCell<Secrets>,
+    /// The requests that await a response, by request id.
     waiting: RefCell<BTreeMap<String, oneshot::Sender<Box<[u8]>>>>,
     /// Accounts in which the inbox is subscribed.
     subscribed: RefCell<BTreeSet<AccountId>>,
+    /// Limits the signing and verification tasks, and shares them among client addresses.
     work: Rc<FairSlots>,
 }
 
@@ -146,7 +149,7 @@ impl Control {
         });
     }
 
-    /// Returns the client's account and grant, or the reason for a denial or timeout.
+    /// Returns the client's account and permissions, or the reason for a denial or timeout.
     async fn authorize(self: &Rc<Self>, request: CalloutRequest) -> Verdict {
         let callout = self.service(request.account).ok_or(FAILED)?;
         let account = callout.account.clone();

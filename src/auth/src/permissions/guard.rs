@@ -45,8 +45,8 @@ pub enum Publishing {
 }
 
 impl Guard {
-    /// The guard of a connection that has just logged in; `seed` keeps a peer from choosing reply
-    /// subjects that collide.
+    /// The guard of a connection that has just logged in; `seed` seeds the hash table of reply
+    /// subjects, and so keeps a peer from choosing reply subjects that collide.
     #[must_use]
     pub fn new(permissions: Arc<Permissions>, enforcement: Enforcement, seed: u64) -> Self {
         let replies = permissions.rules().responses.map(|responses| Replies::new(responses, seed));
@@ -59,8 +59,8 @@ impl Guard {
         &self.permissions
     }
 
-    /// Whether the connection may publish to `subject`. A response uses up part of its request's
-    /// allowance.
+    /// Whether the connection may publish to `subject`. A response counts against the number of
+    /// responses that `allow_responses` permits for its request.
     pub fn publish(&mut self, subject: &[u8], now: Time) -> Publishing {
         if self.permissions.may_publish(subject) {
             return Publishing::Allowed;
@@ -126,6 +126,8 @@ impl Guard {
         let permissions = &*self.permissions;
         match (self.enforcement, &permissions.subscribe.allow) {
             (Enforcement::Compatible, Some(allow)) => {
+                // The allow entry `a.*` permits a subscription to `a.>`, which receives `a.b.c`. So
+                // the search treats a final `*` as `>`.
                 allow.find_widened(subject).allows() && !permissions.withholds(subject, None)
             }
             (Enforcement::Strict, _) | (_, None) => permissions.may_subscribe(subject, None),

@@ -4,10 +4,11 @@
 //! which serves `/connz` and the other endpoints on another thread, cannot read that state. It
 //! sends each shard a `ReportRequest`, and merges the `ShardReport`s that come back.
 //!
-//! A shard that listed 100,000 connections in one turn would delay all its clients, so large tables
-//! are read in pages. The monitor asks for one range of [`Slots`] after another, until it reaches
-//! the end that the shard reports, such as [`ShardReport::connection_slots`]. An entry never moves
-//! to another slot, so it is never reported twice.
+//! A shard that listed 100,000 connections in one *turn* (one iteration of its event loop) would
+//! delay all its clients, so large tables are read in pages. The monitor asks for one range of
+//! [`Slots`] after another, until it reaches the end that the shard reports, such as
+//! [`ShardReport::connection_slots`]. An entry never moves to another slot, so it is never reported
+//! twice.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -67,7 +68,7 @@ pub struct ReportRequest {
     pub latency: bool,
     /// Statistics of the services (queue groups that answer requests) in these slots, 4 KiB each.
     pub services: Option<Slots>,
-    /// The latest stalls and slow consumers.
+    /// The latest stalls (publishers paused by backpressure) and slow consumers.
     pub incidents: bool,
     /// Per-account statistics.
     pub accounts: bool,
@@ -304,9 +305,11 @@ impl AccountReport {
 pub enum Stage {
     /// From the end of the previous turn (the earliest possible arrival) to send completion.
     Delivery,
-    /// From the end of the previous turn to the end of the flush: time spent in the broker.
+    /// From the end of the previous turn to the end of the turn that handled the input: time spent
+    /// in the broker.
     Processing,
-    /// From the flush to send completion: time spent in the kernel.
+    /// From the end of the turn that handled the input to send completion: time spent in the
+    /// kernel.
     Send,
     /// The busy time of one turn of the event loop, excluding sleep and kernel work.
     Turn,

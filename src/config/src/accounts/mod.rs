@@ -165,6 +165,7 @@ impl ConfigReader {
                     limits.session.rate = self.rate_limit(value);
                     continue;
                 }
+                // The file uses this key as a variable (`$NAME`), so it is not an unknown field.
                 _ if value.used => continue,
                 _ => {
                     let text = format!("Unknown field {} parsing account limits", quote(key));
@@ -177,6 +178,8 @@ impl ConfigReader {
         limits
     }
 
+    /// Rejects an account's users if `authorization` has a single user or a token, or if a name is
+    /// already in `users`. Adds the names to `users`. Errors point at `users_at`.
     fn check_account(
         &self,
         account: &AccountOptions,

@@ -37,6 +37,7 @@ pub(super) fn is_switch(arg: &Arg) -> bool {
     arg.get_value_parser().type_id() == TypeId::of::<bool>()
 }
 
+/// Makes a boolean or integer flag accept the values that Go accepts, such as `T` and `0x1f`.
 fn with_go_values(arg: Arg) -> Arg {
     if is_switch(&arg) {
         // A field of type `bool`, unlike an `Option`, needs a value when its flag is absent.
@@ -72,6 +73,7 @@ fn normalise<'a>(
         None => rest.next().ok_or_else(|| format!("flag needs an argument: -{name}"))?,
     };
     let flag = format!("{spelling}={value}");
+    // A valid flag returns here. The rest of the function words the error as Go does.
     let Err(error) = command.try_get_matches_from_mut([&flag]) else { return Ok(flag) };
     let choices: Vec<_> = choices.iter().map(|choice| choice.get_name()).collect();
     let why = error

@@ -93,7 +93,8 @@ impl Extension {
         proofs.is_some_and(|(due, received)| due.as_bytes().ct_eq(received.as_bytes()).into())
     }
 
-    /// Sends the proof that is due. Returns whether the connection has just become active.
+    /// Checks the peer's proof, and sends this server's proof if it is new and may be revealed.
+    /// Returns whether the connection has just become active.
     fn advance(&mut self, view: &View<'_>, out: &mut Vec<Action>) -> Result<bool, Disconnect> {
         if self.end == End::Leaf && !view.extension_status.is_observer {
             return Ok(false);
@@ -144,7 +145,8 @@ pub(super) fn on_request(
     Some(verdict)
 }
 
-/// Handles a hub's verdict on this server's request. An acceptance is checked again here.
+/// Handles a hub's verdict on this server's request. The leaf node does not rely on the hub's
+/// acceptance, but checks the same conditions itself.
 pub(super) fn on_verdict(
     info: &LeafInfo,
     acts_as_hub: bool,
@@ -211,8 +213,8 @@ pub(super) fn on_proof(
     reconcile_extension(session, view, out)
 }
 
-/// Applies the current state of this server's JetStream to a connection: sends the proof that is
-/// due, and lets JetStream's subjects cross once the other end's proof is valid.
+/// Applies the current state of this server's JetStream to a connection: sends this server's proof
+/// if necessary, and lets JetStream's subjects cross once the other end's proof is valid.
 ///
 /// # Errors
 /// The other end's proof has ceased to be valid.

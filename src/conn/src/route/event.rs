@@ -1,7 +1,8 @@
 //! Route events for the control plane.
 //!
-//! A shard owns a route's socket, but the control plane, a separate thread, runs the handshake. The
-//! shard reports what happens on the socket with these events, and gets `RouteCommand`s back.
+//! A shard (an event loop thread) owns a route's socket, but the control plane, a separate thread,
+//! runs the handshake. The shard reports what happens on the socket with these events, and gets
+//! `RouteCommand`s back.
 //!
 //! A route between Ringmesh servers can resume on a new TCP connection. If a fault lasts, the route
 //! is *away*: the server treats it as closed, but keeps its messages in case the peer returns.

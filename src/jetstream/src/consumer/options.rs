@@ -40,7 +40,8 @@ pub(crate) enum OrderBy {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Options {
     pub(crate) order_by: Option<OrderBy>,
-    /// Failed messages are copied to the prefix that the stream names.
+    /// Messages that are terminated or reach `max_deliver` are republished under the subject prefix
+    /// in the stream's metadata.
     pub(crate) dead_letter: bool,
     /// The grace period after a worker's disconnect; at most `ack_wait`.
     pub(crate) redeliver_on_disconnect: Option<Duration>,
@@ -59,8 +60,9 @@ impl Options {
         Self::parse(config).map(drop)
     }
 
-    /// Refuses the dead letter option if the stream has no prefix to publish them under. An update
-    /// can remove the prefix later, so a consumer from a backup need not pass this check.
+    /// Refuses the dead letter option if the stream has no subject prefix for dead letters. A
+    /// stream update can remove the prefix later, so a consumer from a backup need not pass this
+    /// check.
     pub(crate) fn check_stream(
         config: &ConsumerConfig,
         stream: &StreamConfig,

@@ -4,7 +4,8 @@
 //! metadata group to learn which streams and consumers exist, and it compares log positions to find
 //! the most up-to-date replica of each.
 //!
-//! The log has the format of a stream, with one message for each index.
+//! The log is stored like a stream. Each log entry is one message, whose sequence is the entry's
+//! index.
 
 use std::path::{Path, PathBuf};
 
@@ -38,6 +39,7 @@ pub(super) type Peer = [u8; 8];
 const ENTRY_HEADER_LEN: usize = 42;
 /// The type of a command for the state machine. The other types concern Raft itself.
 const NORMAL: u8 = 0;
+// The first byte after `NORMAL` in a stream's log: the commands that store a message.
 const MESSAGE: u8 = 4;
 const COMPRESSED_MESSAGE: u8 = 14;
 const BATCH_COMMIT: u8 = 17;
@@ -71,7 +73,8 @@ impl RaftGroup {
         Ok(last)
     }
 
-    /// The latest timestamp of a message at the end of a stream's log; zero if there is none.
+    /// For a stream's group, the latest timestamp of the stream messages that the last log entries
+    /// store; zero if they store none.
     pub(super) fn last_message_time(&self) -> Result<u64> {
         let mut last = 0;
         self.log.visit_tail(&mut |record| {

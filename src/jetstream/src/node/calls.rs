@@ -6,9 +6,9 @@
 //! While an attempt on another server is outstanding, the caller asks every 250 ms whether that
 //! server still has it.
 //!
-//! Only the caller retries. It does so after a refusal, when nothing has happened. If the outcome
-//! of an attempt is unknown, it retries only a call that is idempotent. Every call ends with
-//! exactly one [`Finished`].
+//! Only the caller retries. It always may after a refusal, because the refusing server has done
+//! nothing. If the outcome of an attempt is unknown, it retries only a call that is idempotent.
+//! Every call ends with exactly one [`Finished`].
 //!
 //! The *catalog* lists all streams and the servers of their replicas. The *metadata leader* leads
 //! the Raft group that replicates it. Of a server's shards, only the first (shard 0) has the
@@ -103,6 +103,7 @@ struct Active {
     started_at: Time,
     /// Where and when the attempt in progress was sent.
     sent: Option<(Address, Time)>,
+    /// When the call's timer fires: for the next attempt, or to check on the attempt in progress.
     due: Time,
 }
 
@@ -184,6 +185,7 @@ impl Calls {
         active.attempts += 1;
         if let Target::Leader(group) = active.call.target {
             let is_listed = network.node.catalog().get(group).is_some();
+            // The stream has been deleted since the last attempt. `Retry` tells the owner so.
             if std::mem::replace(&mut active.was_listed, is_listed) && !is_listed {
                 return self.finish(&active, Outcome::Retry(None), Bytes::new());
             }
@@ -262,6 +264,8 @@ impl Calls {
         Some(active)
     }
 
+    /// Schedules the next attempt after a pause that doubles with each attempt. Once `hold_until`
+    /// has passed, it ends the call as `Unavailable` instead.
     fn back_off(&mut self, id: u64, mut active: Active, now: Time) {
         if active.call.hold_until <= now {
             return self.finish(&active, Outcome::Unavailable, Bytes::new());

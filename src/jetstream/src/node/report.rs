@@ -60,8 +60,8 @@ pub(super) fn report(
                 .insert("_meta_".into(), view::raft_group(&status, ctx));
         }
     }
-    // Copy only the assignments whose details are requested. Tenants choose their size, so health
-    // probes and `/varz` must not pay for them.
+    // Copy only the assignments whose details are requested. Users decide how large an assignment
+    // is, so health probes and `/varz` must not pay for copying all of them.
     let mut detailed = Vec::new();
     for assignment in ctx.node.hosted_groups() {
         add_totals(&mut report, assignment, replicas, ctx);
@@ -77,7 +77,8 @@ pub(super) fn report(
     report
 }
 
-/// Describes this shard's streams from its cursor on, until the turn's budget is spent.
+/// Describes this shard's streams from its cursor on, until the work budget for this iteration of
+/// the event loop is spent.
 ///
 /// `cursors` is empty for the first page. Later it has, for each shard, the group at which the
 /// shard continues, or `None` once the shard is done.
@@ -334,8 +335,8 @@ fn stream_problem(
     if let Some(record) = assignment.conflicts().next() {
         return Some(Unhealthy::TwoHistories(record.server.clone()).to_string());
     }
-    // A loss is permanent, so only a check that names an account reports it. Failing the server's
-    // own probes would get the server restarted forever.
+    // A loss is permanent, so only a health check that names an account reports it. Failing the
+    // server's own probes would get the server restarted forever.
     if request.account.is_empty() {
         return None;
     }

@@ -26,6 +26,7 @@ pub(crate) enum Reader {
     /// A consumer, by stream slot and consumer slot. If another consumer has taken the slot
     /// meanwhile, waking that consumer is harmless.
     Consumer(u32, u32, Wait),
+    /// A backup or restore of the stream.
     Job(Job),
     /// A request to retry, and the slot of its stream.
     Request(Box<Delivered>, u32),
@@ -37,7 +38,8 @@ pub(crate) enum Reader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wait {
     Disk(Pending),
-    /// A commit, or the confirmation of a read barrier.
+    /// A commit, or a quorum's confirmation that this server still leads the stream (a *read
+    /// barrier*).
     Commit,
 }
 
@@ -170,7 +172,8 @@ impl MessageLog {
         Ok(self.read_uncommitted_body(core, meta)?)
     }
 
-    /// Like [`read_body`](Self::read_body), for output that is held until the commit.
+    /// Like [`read_body`](Self::read_body), but also reads an uncommitted message. The caller must
+    /// not send its output before the commit.
     pub(crate) fn read_uncommitted_body(
         &self,
         core: &mut Core,
@@ -232,10 +235,12 @@ pub(crate) struct BatchedGet {
     pub(crate) reply: Box<[u8]>,
     /// The stream's slot and id.
     pub(crate) stream: (u32, u32),
+    /// The sequences of the messages that remain to be sent.
     pub(crate) seqs: VecDeque<u64>,
-    /// The rest of its response is held until this change id has committed.
+    /// The rest of the response is queued until the stream's changes up to this id have committed.
     pub(crate) change_id: ChangeId,
-    /// Some of its response has been held for a commit, and may not have been sent yet.
+    /// Part of the response has been queued to wait for a commit, and may not have been sent yet.
+    /// Later parts must not overtake it.
     pub(crate) has_held: bool,
     pub(crate) no_headers: bool,
     pub(crate) batch: Batch,

@@ -44,6 +44,7 @@ pub(crate) fn prefetch_publish(
             headers.as_ref().is_some_and(|headers| headers.rollup.or(headers.schedule).is_some());
         prefetch_subject(core, log, subject, rolls_up)?;
     }
+    // These headers name a second subject, whose state the publish looks up too.
     if let Some(other) = headers.and_then(|headers| headers.last_subject.or(headers.scheduler)) {
         log.messages.subject(other)?;
     }
@@ -53,6 +54,9 @@ pub(crate) fn prefetch_publish(
     Ok(())
 }
 
+/// Loads a subject's state, its oldest message if the publish will remove that message, and its
+/// last message if the stream has counters. With `rolls_up`, the publish replaces the subject's
+/// messages.
 fn prefetch_subject(
     core: &mut Core,
     log: &MessageLog,
@@ -74,6 +78,7 @@ fn prefetch_subject(
 impl Messages {
     /// Loads what the state in `STREAM.INFO` reports.
     pub(crate) fn prefetch_state(&self) -> Result<(), Pending> {
+        // No `?` here, so that both disk reads start before this returns `Pending`.
         let count = self.subject_count();
         self.first_time().and(count).map(drop)
     }

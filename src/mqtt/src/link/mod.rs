@@ -7,7 +7,8 @@
 //! A client recognizes a repeated QoS 2 message by its packet id, until it gets the PUBREL. Two
 //! rules therefore prevent duplicates, also if the client moves to another server. A persistent
 //! session saves the id before the packet is sent, and PUBREL waits until the consumer has
-//! confirmed the acknowledgement of the message:
+//! confirmed the acknowledgement of the message. The PUBREL is itself *stored* in a stream first,
+//! from where a consumer delivers it, so that it survives the connection:
 //!
 //! ```text
 //! Published ─ PUBREC ─▶ Received ─ PUBREL is stored ─▶ Acking ─ confirmed ─▶ Released ─ PUBCOMP
@@ -80,7 +81,7 @@ enum Step {
     /// An earlier connection gave the message this id. This connection waits for a redelivery or a
     /// stored PUBREL.
     Reserved,
-    /// PUBLISH has been sent, or is held.
+    /// PUBLISH has been sent, or waits until the packet ids are saved.
     Published,
     /// PUBREC has arrived, and the PUBREL is being stored.
     Received,
@@ -95,9 +96,9 @@ enum Step {
 pub(crate) enum OnPubrec {
     /// Store the PUBREL of the message with this ack subject.
     Store(Box<[u8]>),
-    /// Send PUBREL at once, because no message waits for it.
+    /// Send PUBREL at once, because there is no message to acknowledge first.
     Release,
-    /// Nothing, because PUBREL is being prepared, or follows a redelivery.
+    /// Do nothing yet. The PUBREL is being prepared, or must wait until the message is redelivered.
     Wait,
 }
 
@@ -115,9 +116,10 @@ pub(crate) enum OnRelease {
 }
 
 impl MqttLink {
-    /// Assigns a packet id to the delivery with ack subject `ack`. Returns the id and the DUP flag,
-    /// or `None` if all ids are in use, the client has confirmed the message with PUBREC, or the
-    /// delivery is stale.
+    /// Assigns a packet id to the delivery with ack subject `ack`.
+    ///
+    /// Returns the id and the DUP flag, or `None` if all ids are in use, the client has confirmed
+    /// the message with PUBREC, or the delivery is outdated (see `is_stale`).
     pub fn number(&mut self, ack: &[u8], qos: Qos) -> Option<(u16, bool)> {
         let Ack { message, is_redelivery } = Ack::parse(ack);
         let is_qos2 = qos == Qos::ExactlyOnce;
@@ -216,8 +218,8 @@ impl MqttLink {
         (pending.step == Step::Acking).then_some(&pending.ack)
     }
 
-    /// Notes that the consumer has confirmed the acknowledgement of a message. It reports its
-    /// `consumer_seq` if it may have redelivered the message meanwhile.
+    /// Notes that the consumer has confirmed the acknowledgement of a message. The consumer reports
+    /// its `consumer_seq` if it may have redelivered the message meanwhile.
     pub(crate) fn on_confirmed(&mut self, id: u16, consumer_seq: Option<u64>) {
         if let Some(pending) =
             self.in_flight.get(&id).filter(|pending| pending.step == Step::Acking)
@@ -349,7 +351,8 @@ impl MqttLink {
         }
     }
 
-    /// Takes a packet that must wait for a save. Returns false if the caller may send it now.
+    /// Keeps a packet if it must wait until the packet ids are saved. Returns false if the caller
+    /// may send it now.
     #[inline]
     #[must_use]
     pub fn hold(&mut self, head: &PublishHead<'_>, payload: &[u8]) -> bool {
@@ -368,7 +371,7 @@ impl MqttLink {
         }
     }
 
-    /// The current version of the QoS 2 ids, if they have to be saved.
+    /// The version number of the set of QoS 2 ids in use, if that set has to be saved.
     pub(crate) fn unsaved_ids(&self) -> Option<u64> {
         self.held.as_ref()?.unsaved()
     }

@@ -21,7 +21,8 @@ use super::RouteOp;
 pub enum Backlog<'a> {
     /// How the recipients of the whole connection are doing.
     Recipients(Recipients),
-    /// Whether the publishers of one account must wait, whomever else they feed.
+    /// Whether the publishers of one account must pause, even if other recipients of their messages
+    /// keep up.
     Hold {
         /// The account's name, not validated.
         account: &'a [u8],

@@ -20,9 +20,10 @@ use crate::protocol::{BATCH_MAX, Control, Kind, Report};
 pub(super) enum Topic {
     /// The replica that the shard runs for a group.
     Replica(GroupId),
-    /// The contents of the partition with this id, whose group has continued without it.
+    /// What an *abandoned* replica holds, by its partition id. Its group has continued without it,
+    /// but its data is kept, because it may be the only copy of acknowledged writes.
     Abandoned(u64),
-    /// An operator's decision about a partition.
+    /// An operator's decision about the replica with this partition id.
     Decision(u64),
 }
 

@@ -5,9 +5,9 @@
 //! stands for 128 KiB, which are attributed to the first few messages of the segment that the
 //! sample falls into.
 //!
-//! A queue is a list of byte ranges, its *segments*. Parsing can start at any of them, because a
-//! segment is one of two things. Either it starts with a control line, or it is a payload that
-//! several queues share, whose control line ends the previous segment.
+//! A queue is a list of byte ranges, its *segments*. A segment either starts with a control line,
+//! so that parsing can start there, or is a payload whose control line ends the previous segment. A
+//! *shared* segment is in several queues, and can be of either kind.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ pub struct Destination<'a> {
     pub subject: &'a [u8],
 }
 
-/// The destinations of a link's queued messages and their estimated bytes, the largest first.
+/// The destinations of a connection's queued messages and their estimated bytes, the largest first.
 /// Excludes the batch that is being sent.
 #[must_use]
 pub fn heaviest_subjects(link: &Link) -> Vec<(Destination<'_>, usize)> {

@@ -38,8 +38,8 @@ pub struct CachedPublish {
     pub(crate) groups: Vec<RecipientGroup>,
     /// The recipients on this shard, sorted so that each group is contiguous.
     pub members: Vec<Recipient>,
-    /// The hash of the subject. The messages may be responses to requests that a queue group has
-    /// got, and the balancer of queue groups looks those requests up by this hash.
+    /// The hash of the subject. The subject may be the reply subject of a request that a queue
+    /// group member has received. The balancer of queue groups finds that request by this hash.
     pub(crate) subject: ReplyKey,
     /// The other shards that have recipients.
     pub shards: ShardSet,
@@ -56,7 +56,7 @@ pub(crate) struct RecipientGroup {
 /// A subscription of a client or a route of this shard.
 #[derive(Clone, Copy)]
 pub struct Recipient {
-    /// The slot of the recipient's link.
+    /// The slot of the recipient's connection.
     pub(crate) slot: ConnSlot,
     /// The subscription.
     pub(crate) subscription: SubscriptionId,

@@ -20,10 +20,10 @@ use ringmesh_ring::Time;
 
 /// The time after which interest is assumed to have reached all clusters.
 const KNOWN_AFTER: Duration = Duration::from_secs(2);
-/// The most recent subscriptions that are remembered, since each request is compared with all of
-/// them. With more than that, every request gets the prefix.
+/// The limit on remembered subscriptions, since each request is compared with all of them. If more
+/// than this were made in the last 2 s, every request gets the prefix.
 const RECENT_MAX: usize = 64;
-/// Prefixed replies that are remembered per account. Further responses are routed by interest.
+/// The limit on mappings per account. A response without a mapping is routed by interest.
 const EXPECTED_MAX: usize = 1 << 16;
 
 /// Recent subscriptions and reply mappings.
@@ -34,7 +34,7 @@ pub struct Replies {
     recent: VecDeque<(Time, AccountId, Box<[u8]>)>,
     /// `recent` has overflowed, so all subjects count as recent until this time.
     all_until: Time,
-    /// Subjects with their prefix, by account and unprefixed subject.
+    /// The mappings: prefixed reply subjects, by account and unprefixed subject.
     expected: HashMap<Box<[u8]>, Expected, FixedState>,
     /// The keys of `expected`, in order of expiry.
     order: VecDeque<(Time, AccountId, Box<[u8]>)>,

@@ -40,14 +40,15 @@ pub struct Shared {
     pub leaf_nodes: AtomicUsize,
     /// Pending outbound bytes.
     pub pending_bytes: AtomicUsize,
-    /// The largest backlog of a connection on each shard. It is kept up to date only while
-    /// `pending_bytes` is near its limit.
+    /// For each shard, the most outbound bytes that one of its connections has pending. It is kept
+    /// up to date only while `pending_bytes` is near its limit.
     pub(crate) largest_backlogs: Mutex<Vec<usize>>,
     /// The TLS handshake rate limiter.
     pub handshakes: HandshakeRate,
     /// Bytes of the system account that are queued for the control plane.
     pub inbound_bytes: Arc<AtomicUsize>,
-    /// The reserved file descriptors that connections hold.
+    /// The file descriptors that inbound routes and gateways have borrowed from the reserve which
+    /// the server keeps for its own use.
     pub(crate) lent_descriptors: LentDescriptors,
     /// The leaf node connections.
     pub(crate) leafs: Mutex<ringmesh_conn::leaf::Registry>,
@@ -65,7 +66,7 @@ impl Shared {
         self.rate_debts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The counter of the open connections of a kind that is counted.
+    /// The counter for connections of this kind, which must be clients or leaf nodes.
     pub(crate) const fn open_connections(&self, kind: ConnectionKind) -> &AtomicUsize {
         if kind.is_leaf() { &self.leaf_nodes } else { &self.clients }
     }
@@ -94,7 +95,8 @@ pub enum ShardCommand {
     CloseExcess(AccountId),
     /// The outcome of a step of a client's TLS handshake.
     Handshake(Box<HandshakeStepDone>),
-    /// The response to a [`PeerCheckRequest`](crate::PeerCheckRequest).
+    /// The response to a [`PeerCheckRequest`](crate::PeerCheckRequest), which asks whether a peer's
+    /// certificate is revoked.
     PeerChecked {
         /// The connection that waits.
         token: Token,
@@ -112,7 +114,7 @@ pub enum ShardCommand {
     Options {
         /// The options.
         options: Arc<EngineOptions>,
-        /// Reauthenticate open sessions.
+        /// Reauthenticate the open connections.
         recheck: bool,
         /// Send the new INFO to the clients that support asynchronous INFO.
         announce: bool,
@@ -159,7 +161,7 @@ pub enum ShardCommand {
         /// server to replace the peer. `None` for an ordinary dial.
         resumes: Option<Token>,
     },
-    /// An operation of the internal client.
+    /// A request of the server's own internal client, such as a publish or a subscription.
     Internal(InternalCommand),
     /// Stops accepting, and calls back once the client listener is closed.
     StopAccepting(Box<dyn FnOnce() + Send>),
@@ -225,7 +227,8 @@ impl HashWaiter {
         self.address
     }
 
-    /// Records that the client has sent EOF.
+    /// Records that the client has sent EOF. Its check then waits behind the checks of other
+    /// clients.
     pub fn note_end(&self) {
         self.has_ended.store(true, Ordering::Relaxed);
     }

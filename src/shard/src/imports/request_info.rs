@@ -52,8 +52,10 @@ impl<'a> RequestInfo<'a> {
         headers::with(message.body, header_len, headers::REQUEST_INFO, &info)
     }
 
-    /// The header length and body of a request in the account of its service. A trace destination
-    /// was authorized in the requester's account only, so it is replaced by `trace_dest`.
+    /// The header length and body with which a request enters the service's account.
+    ///
+    /// If the request is traced, its trace destination is replaced by `trace_dest`, because the
+    /// original destination was authorized only in the requester's account.
     pub(super) fn export(
         &self,
         slot: Option<ConnSlot>,
@@ -75,6 +77,8 @@ impl<'a> RequestInfo<'a> {
         let acc = accounts.name(client.account);
         let rtt = u64::try_from(client.pings.rtt.as_nanos()).unwrap_or(u64::MAX);
         if let Disclosure::Account { by } = disclosure {
+            // `by` is the last account that imported the service. It is named only if it is not the
+            // client's own account.
             let svc = if by == client.account { "" } else { accounts.name(by) };
             return serde_json::to_vec(&AccountInfo { acc, svc, rtt }).unwrap_or_default();
         }

@@ -81,6 +81,8 @@ impl Authorizer<'_> {
             .permissions_of(sender)
             .is_some_and(|permissions| permissions.may_publish(checked))
         {
+            // The subject is permitted as written, so a check beyond the plain lists has refused
+            // it, for example on another spelling.
             Err(Denial::Rule(violation, Rule::Alias))
         } else if self.cx.is_strict() && namespace::has_mqtt_prefix(checked) {
             // With nats-server, a leaf node needs no allow entry for these subjects, so it cannot
@@ -142,6 +144,8 @@ impl Authorizer<'_> {
         }
         let broken_rule = match Namespace::of(sender.account, reply) {
             Namespace::Application => {
+                // `maps` and `imports` say that the account has mappings or service imports, and
+                // `is_restricted` that the user has permissions.
                 if (stages.maps || stages.imports) && self.is_api_alias(sender, reply) {
                     Some(Rule::ApiReply)
                 } else {
@@ -301,6 +305,7 @@ impl Authorizer<'_> {
             return true;
         }
         let Some(session) = self.conns.sessions.known(sender.slot) else { return false };
+        // Only a Ringmesh server sets `ringmesh_fences` in its CONNECT.
         let is_ringmesh = session.state.leaf().is_some_and(|leaf| leaf.connect.ringmesh_fences);
         session.permissions.as_deref().map_or(is_ringmesh, |permissions| {
             let lists = &permissions.rules().publish;
@@ -353,7 +358,8 @@ impl Authorizer<'_> {
         {
             return false;
         }
-        // The API reads the tail of a direct get or consumer request as a filter.
+        // The API reads the last tokens of a direct get or consumer request as a filter. If they
+        // have wildcards, the sender must be permitted every subject that they match.
         let has_filter = is_strict
             && matches!(Namespace::of(account, subject), Namespace::JetStreamApi(_))
             && subject::has_wildcard(&namespace::normalize(subject));
@@ -395,6 +401,7 @@ impl Authorizer<'_> {
         }
         let Some(permissions) = self.strict_permissions_of(sender) else { return false };
         let local = namespace::normalize(reply);
+        // A response to a subject of a key-value or object store bucket would write to that bucket.
         if namespace::bucket_filter(&local).is_some() {
             return !permissions.may_publish(&local);
         }

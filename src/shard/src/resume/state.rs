@@ -1,9 +1,10 @@
 //! What a shard knows about resumable sessions, besides the state in their links.
 //!
-//! A *resumable session* lets a link to another Ringmesh server outlive its TCP connection. After a
-//! fault, one side dials a new connection, an *attempt*. The attempt's CONNECT has a *claim*, which
-//! names the session and has its secret. Once the peer has admitted the claim, the new socket moves
-//! to the session's link, and passes through `leaving`, `detaching` and `arriving` on the way.
+//! A *resumable session* lets a *link*, the state and queued output of a connection to another
+//! Ringmesh server, outlive its TCP connection. After a fault, one side dials a new connection, an
+//! *attempt*. The attempt's CONNECT has a *claim*, which names the session and has its secret. Once
+//! the peer has admitted the claim, the new socket moves to the session's link, and passes through
+//! `leaving`, `detaching` and `arriving` on the way.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,12 +26,14 @@ pub(crate) struct Resumptions {
     pub(super) destinations: BTreeMap<ConnSlot, Destination>,
     /// The connections that were dialled for a session, and are in their handshake.
     pub(super) attempts: BTreeMap<ConnSlot, Attempt>,
-    /// The connections that have completed that handshake, until nothing is in flight on them.
+    /// The connections whose socket is to move to a session. Each waits here until no send or
+    /// receive is in flight on it.
     pub(super) leaving: Vec<Leaving>,
-    /// The connections that have left their links, until the ring has detached their sockets.
+    /// The sockets that no longer belong to a link, until the I/O ring has released them. `Wire` is
+    /// the socket's encoding state.
     pub(super) detaching: BTreeMap<Socket, (Leaving, Wire)>,
-    /// The new connection of each session, by the session's slot, until nothing is in flight on the
-    /// old connection.
+    /// The new connection of each session, by the session's slot. It waits here until no send or
+    /// receive is in flight on the session's old connection.
     pub(super) arriving: BTreeMap<ConnSlot, Arriving>,
 }
 
@@ -40,7 +43,7 @@ impl Resumptions {
         self.attempts.contains_key(&slot)
     }
 
-    /// Whether a connection is on its way to a session.
+    /// Whether any socket is being moved to a session.
     pub(crate) fn has_handovers(&self) -> bool {
         !self.leaving.is_empty() || !self.detaching.is_empty() || !self.arriving.is_empty()
     }

@@ -46,6 +46,7 @@ impl Subscriptions<'_> {
     /// Applies a change of this server's interest in a fence group. A new group is unconfirmed on
     /// each route or hub that cannot name it, until that peer has answered a PING.
     pub(super) fn on_fence_interest(&mut self, account: AccountId, group: &Name, change: i32) {
+        // The stream was empty when this leader was elected, so no copy can be a duplicate.
         if fence::is_first(group) {
             return;
         }
@@ -85,14 +86,17 @@ impl Subscriptions<'_> {
 }
 
 impl Connections {
-    /// Records a keepalive PING, whose PONG must not confirm the groups of a later PING.
+    /// Records that a keepalive PING was sent to a hub. PONGs arrive in the order of their PINGs,
+    /// so without the record its PONG would be taken for the answer to a later PING for fence
+    /// groups.
     pub(crate) fn note_keepalive(&mut self, slot: ConnSlot) {
         if let Some(pings) = self.hub_pings(slot) {
             pings.push_back(HubPing::KeepAlive);
         }
     }
 
-    /// Handles a leaf node connection's PONG. Returns false if it answers a keepalive.
+    /// Handles a PONG on a leaf node connection. Returns true if it answers a PING for fence
+    /// groups, and false if it answers a keepalive.
     pub(crate) fn confirm_hub_fences(&mut self, cx: &Context, slot: ConnSlot) -> bool {
         let Some(pings) = self.hub_pings(slot) else { return false };
         let (ping, was_last) = (pings.pop_front(), pings.is_empty());
@@ -100,7 +104,8 @@ impl Connections {
         if let Some(HubPing::Fences(sent_at)) = ping {
             link.unconfirmed_fences.confirm(sent_at);
         }
-        // These groups were added while the connection was at its limit of PINGs.
+        // If groups remain unconfirmed with no PING outstanding, they were added while the
+        // connection was at its limit of PINGs. Send their PING now.
         if was_last && !link.unconfirmed_fences.is_empty() {
             self.ping_hub_for_fences(cx, slot);
         }
@@ -110,7 +115,8 @@ impl Connections {
     fn ping_hub_for_fences(&mut self, cx: &Context, slot: ConnSlot) {
         let ping = HubPing::Fences(cx.now);
         let Some(pings) = self.hub_pings(slot) else { return };
-        // One PING covers all groups of this turn, because it is sent when the turn ends.
+        // One PING covers all groups that are added in this iteration of the event loop, because
+        // output is sent only when the iteration ends.
         if pings.len() < PINGS_MAX && pings.back() != Some(&ping) {
             pings.push_back(ping);
             self.send_static(slot, encode::PING);

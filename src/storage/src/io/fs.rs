@@ -168,7 +168,8 @@ impl Fs {
     }
 
     /// Repeats an operation while the system is short of memory, or of descriptors if this handle
-    /// [may wait](Self::for_worker) for those. Neither says anything about the disk.
+    /// [may wait](Self::for_worker) for those. Such an error does not mean that the disk has
+    /// failed.
     fn patiently<T>(&self, attempt: impl FnMut() -> Result<T>) -> Result<T> {
         retry(attempt, |error| error.is_out_of_memory() || self.waits_after(error))
     }
@@ -227,7 +228,8 @@ impl File {
         self.0.fs.run(self.path(), "truncate", || FileOp::Truncate { file: self.id(), size })
     }
 
-    /// `fdatasync`. Never retry it after an error.
+    /// `fdatasync`. Never retry it after an error: the kernel may have dropped the dirty pages, so
+    /// a second call would succeed without them.
     pub(crate) fn sync(&self) -> Result<()> {
         let outcome = self.0.fs.disk().run(FileOp::Flush { file: self.id() });
         outcome.error().map_or(Ok(()), |errno| Err(Error::fsync(self.path(), errno)))

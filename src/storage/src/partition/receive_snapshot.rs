@@ -9,11 +9,11 @@
 //! the key-value table, "1 to 60 are absent", and the messages 101 to 150. The receiver keeps its
 //! own 61 to 100.
 //!
-//! Records are installed directly in the live partition, so a transfer that is interrupted loses no
-//! progress. In exchange, the partition matches no log index while a snapshot is partly installed,
-//! and must not be used. The sender also reads from its live state, so it may report removals from
-//! entries after the snapshot's index. The receiver is *consistent* only once it has applied those
-//! entries too.
+//! Records are installed directly in the live *partition*, the replica's stored stream, so a
+//! transfer that is interrupted loses no progress. In exchange, the partition matches no log index
+//! while a snapshot is partly installed, and must not be used. The sender also reads from its live
+//! state, so it may report removals from entries after the snapshot's index. The receiver is
+//! *consistent* only once it has applied those entries too.
 
 use bytes::Bytes;
 
@@ -46,6 +46,7 @@ pub struct SnapshotReceiver {
     /// chunks.
     buffer: Vec<u8>,
     offset: usize,
+    /// The last parsed message's sequence and time, relative to which the next message is encoded.
     previous: Previous,
     header: Option<Header>,
     /// The hash of the snapshot's last entry.
@@ -61,10 +62,12 @@ pub enum InstallProgress {
     Chunk,
     /// The budget is spent. Call again with the same chunk.
     More,
-    /// Call again with the same chunk when the partition is ready.
+    /// The partition waits for the disk. Call again with the same chunk when it is ready.
     Pending,
-    /// The transfer is complete. After a snapshot, `applied()` and `annotation()` return the
-    /// snapshot's index and annotation, and the log is empty and continues from that index. The
+    /// The transfer is complete.
+    ///
+    /// After a snapshot, `applied()` and `annotation()` return the snapshot's index and annotation
+    /// (its Raft term and membership), and the log is empty and continues from that index. The
     /// snapshot is durable when `durable_mark()` reaches the current `log_mark()`.
     Complete,
 }
@@ -108,6 +111,7 @@ impl Partition {
 impl SnapshotReceiver {
     fn new(partition: &Partition, is_snapshot: bool, from: u64) -> Self {
         let state = partition.state();
+        // The index of a log entry (`cursor`) or a snapshot that is only partly applied.
         let partial = state.cursor.map(|cursor| cursor.index).max(state.partial_snapshot);
         let mut lost = state.messages.lost().into_iter().skip_while(|lost| lost.last < from);
         let request = Request {
@@ -309,6 +313,8 @@ impl SnapshotReceiver {
         Ok(InstallProgress::Chunk)
     }
 
+    /// Handles the last record. The transfer may have included removals from the log entries up to
+    /// `removals_index`.
     fn finish(
         &mut self,
         state: &mut PartitionData,
@@ -328,9 +334,9 @@ impl SnapshotReceiver {
         state.partial_snapshot = None;
         state.commit_all(header.index);
         if let Some(log) = state.messages.as_durable().map(|durable| durable.log.clone()) {
-            // A checkpoint may have captured the state from before the snapshot, with the same
-            // index. The log would take the end of that checkpoint as proof that the snapshot is
-            // durable.
+            // A checkpoint in progress may have copied (*captured*) the state from before the
+            // snapshot, with the same index. The log would take the end of that checkpoint as proof
+            // that the snapshot is durable, so drop the copy.
             if log.cancel_capture() {
                 state.end_capture(false);
             }
@@ -346,6 +352,7 @@ impl SnapshotReceiver {
 }
 
 impl PartitionData {
+    /// How many corrupt ranges the partition has dropped so far.
     pub(super) fn losses(&self) -> u64 {
         let durable = self.messages.as_durable().inspect(|durable| durable.absorb_losses());
         durable.map_or(0, |durable| durable.losses.get())

@@ -65,6 +65,8 @@ impl LiveSet {
     }
 }
 
+/// The lowest member at or above `seq`. A treemap has one bitmap for each value of the high 32
+/// bits.
 pub(super) fn next(bitmap: &RoaringTreemap, seq: u64) -> Option<u64> {
     let (high, low) = split(seq);
     bitmap.bitmaps().filter(|(key, _)| *key >= high).find_map(|(key, part)| {

@@ -31,14 +31,14 @@ use crate::wal::Log;
 const BACKOFF: Duration = Duration::from_millis(100);
 /// After this many idle timeouts, even a small change is checkpointed.
 const LONG_IDLE: u32 = 10;
-/// A checkpoint that only an erasure needs waits for the pause between two scrubs of the WAL,
-/// divided by this. One erasure takes several checkpoints, so they must be more frequent than
-/// scrubs.
+/// How many checkpoints for erasures may run in the pause between two scrubs of the WAL. One
+/// erasure takes several checkpoints, so they must be more frequent than scrubs.
 const CHECKPOINTS_PER_PAUSE: u32 = 5;
 /// On a full disk, the WAL may grow by the reserved space divided by this between two checkpoints.
 const MARGIN_FRACTION: u64 = 4;
-/// The steps of relocation in one turn, and the WAL queue at which it pauses.
+/// The most relocation steps in one iteration of the shard's event loop.
 const RELOCATIONS_PER_TURN: usize = 64;
+/// Relocation pauses while this many bytes wait to be written to the WAL.
 const RELOCATION_QUEUE_BYTES: u64 = 1 << 20;
 
 #[derive(Default)]
@@ -51,7 +51,9 @@ pub(super) struct Schedule {
     not_before: Option<Time>,
     /// When the last checkpoint ended.
     ended_at: Option<Time>,
+    /// How many bytes the partitions had appended to the WAL when we last looked.
     appended_bytes: u64,
+    /// When we last saw `appended_bytes` grow.
     appended_at: Option<Time>,
     idleness: Idleness,
     /// A burst of writes has ended, and its memory is to be freed after the next checkpoint.
@@ -70,8 +72,11 @@ pub(super) struct Schedule {
 
 #[derive(Clone, Copy, Default)]
 struct Counters {
+    /// The total size of the blocks written so far.
     sealed_bytes: u64,
+    /// The changes so far that a checkpoint would save.
     changes: u64,
+    /// The number of the next WAL record.
     record: u64,
     partitions: u64,
 }
@@ -153,12 +158,16 @@ impl Durable {
             .wal
             .bytes_since(self.checkpointer.shard.start)
             .saturating_sub(self.schedule.needed_bytes);
+        // The *debt* counts like WAL growth. It consists of direct writes to segment files, which
+        // recovery would replay too, and of changed bitmaps that stay in memory until a checkpoint.
         replayed + self.segments.checkpoint_debt() >= 3 * self.space.checkpoint_bytes()
     }
 
     /// Whether the disk is full, and the WAL must not grow further until a checkpoint has started.
-    /// A checkpoint needs space for the entries up to its capture. If the WAL used that space up,
-    /// no checkpoint could ever finish, and the WAL could never be recycled.
+    ///
+    /// A checkpoint needs space for the entries up to the moment at which it copies the state. If
+    /// the WAL used that space up, no checkpoint could ever finish, and the WAL could never be
+    /// recycled.
     pub(super) fn is_using_up_margin(&self) -> bool {
         let growth = self.wal.sealed_bytes() - self.schedule.began.sealed_bytes;
         self.is_full() && growth >= self.options.reserve_bytes / MARGIN_FRACTION
@@ -216,6 +225,8 @@ impl Durable {
             self.shrink();
         }
         if self.schedule.idleness != Idleness::Busy || self.schedule.is_closing {
+            // Write an empty block which says that the last records are durable. Recovery can then
+            // tell their corruption from a torn write.
             self.wal.confirm();
         }
     }
@@ -302,10 +313,13 @@ impl Durable {
         let limit =
             if self.is_full() { self.space.checkpoint_bytes() } else { self.checkpoint_growth() };
         self.schedule.ended_at = Some(now);
+        // *Published* means that the checkpoint has reached the manifest, or had nothing to write.
         if report.is_published {
             self.schedule.checkpoints += 1;
             self.schedule.needed_bytes = report.needed_bytes;
         }
+        // Of the files that recovery no longer needs, `retained` bytes stay readable for lagging
+        // followers. The last argument of `release` limits the bytes that are kept for recycling.
         let retained = if self.schedule.is_quiet || self.is_full() { 0 } else { limit / 2 };
         self.wal.release(start, retained, if self.is_full() { limit } else { 3 * retained });
         let logs: Vec<_> = self
@@ -363,6 +377,8 @@ impl Durable {
     /// if they keep a scrub or paused writers waiting.
     fn plan_relocation(&mut self, logs: Vec<Log>) {
         let start = self.checkpointer.shard.start;
+        // The WAL has moved to new files, to shrink or for a scrub, but recovery still needs an old
+        // file.
         let is_renewing = self.wal.is_before_renewal(start);
         let is_shrinking = std::mem::take(&mut self.schedule.is_shrinking) && is_renewing;
         let is_forced = (is_renewing && self.erasures.is_scrubbing()) || self.is_backlogged();

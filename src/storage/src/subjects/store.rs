@@ -10,9 +10,9 @@
 //! 4. `finish_checkpoint` switches reads to the new state of the database, and drops the frozen
 //!    changes from memory.
 //!
-//! The database has one *record* per partition, with a *stamp* that the partition's own checkpoint
-//! stores too. If the stamps differ, or the database is unreadable, the index is rebuilt from the
-//! partition's messages.
+//! The database has *rows*, which hold the indexes' contents, and one *record* per partition, with
+//! a *stamp* that the partition's own checkpoint stores too. If the stamps differ, or the database
+//! is unreadable, the index is rebuilt from the partition's messages.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -163,7 +163,7 @@ impl SubjectStore {
     }
 
     /// Whether the overlays exceed their budget, so that writers and rebuilds must pause. The end
-    /// of the next checkpoint then makes all partitions ready.
+    /// of the next checkpoint then wakes all partitions.
     pub(crate) fn is_congested(&self) -> bool {
         self.0.overlay_bytes.get() >= self.0.overlay_bytes_max
     }
@@ -183,7 +183,8 @@ impl SubjectStore {
         (self.0.overlay_bytes.get() + self.0.loader.cache.borrow().bytes()) as u64
     }
 
-    /// Prepares the job of a checkpoint. The previous one must have ended, finished or not.
+    /// Prepares the `Writer` of a checkpoint. The previous checkpoint must have ended, finished or
+    /// not.
     pub(crate) fn begin_checkpoint(&self, mut frozen: Vec<Frozen>) -> Writer {
         let unclaimed = self.0.unclaimed.borrow().clone();
         // If the previous checkpoint never finished, it has failed, and this checkpoint takes over
@@ -226,6 +227,8 @@ impl SubjectStore {
         let new = written.snapshot.as_ref().map(|snapshot| snapshot.root.file_number);
         let has_new_file = new == Some(self.0.next_file.get()) || written.corruption.is_some();
         self.0.next_file.update(|number| number + u64::from(has_new_file));
+        // If the database was discarded as unreadable meanwhile, this checkpoint has built on it,
+        // and so its result is closed instead of being used.
         let old = if epoch == loader.epoch.get() {
             loader.snapshot.replace(written.snapshot)
         } else {
@@ -237,6 +240,8 @@ impl SubjectStore {
             let mut state = state.borrow_mut();
             state.refresh();
             let record = self.record(state.source.partition, stamp);
+            // A rollback or another freeze changes `freezes`. The checkpoint has then written
+            // outdated changes, and `None` makes the index rebuild.
             let is_intact = state.freezes == freezes;
             state.set_base(if is_intact { record } else { None });
         }
@@ -265,7 +270,8 @@ impl SubjectStore {
         snapshot.as_ref()?.records.get(&partition.0).copied().filter(|record| record.stamp == stamp)
     }
 
-    /// Closes a replaced snapshot on a worker, and removes the files that are no longer in use.
+    /// Closes `old`, a replaced read-only view of the database, on a worker thread. Also removes
+    /// the files that are no longer in use.
     fn retire(&self, old: Option<Arc<Snapshot>>, has_new_file: bool) {
         let number = |snapshot: &Option<Arc<Snapshot>>| {
             snapshot.as_ref().map(|snapshot| snapshot.root.file_number)

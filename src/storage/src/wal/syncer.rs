@@ -82,8 +82,9 @@ impl Syncer {
         if blocks.files.last().is_none_or(|last| last.path() != written.file.path()) {
             blocks.files.push(written.file.clone());
         }
-        // An empty block is written to confirm the earlier blocks or to probe the disk. It does
-        // neither while it is in the page cache, so it is synced at once.
+        // An empty block is written to record that the earlier blocks are durable, or to test
+        // whether the disk works. It does neither while it is in the page cache, so it is synced at
+        // once.
         if written.partitions.is_empty() || blocks.bytes >= self.bytes_max / 4 {
             blocks.due_at = Time::ZERO;
         }

@@ -9,7 +9,7 @@
 //!
 //! An RDN is one component of a distinguished name, such as `CN=alice` in `CN=alice,O=Acme`. In the
 //! second step, nats-server knows only the attributes in `KNOWN`. Here a user name may list any
-//! attribute, to tell apart certificates that differ only in the others.
+//! attribute, to tell apart certificates whose `KNOWN` attributes are the same.
 
 use std::borrow::Cow;
 
@@ -237,7 +237,8 @@ fn split(text: &str, separator: char) -> Vec<&str> {
     parts
 }
 
-/// Unescapes a value and trims unescaped spaces.
+/// Unescapes a value and trims unescaped spaces. Returns `None` for an invalid escape, and for a
+/// value in the hexadecimal `#` form, which is not supported.
 fn unescaped(text: &str) -> Option<String> {
     let mut rest = text.trim_start_matches(' ').bytes().peekable();
     if rest.peek() == Some(&b'#') {

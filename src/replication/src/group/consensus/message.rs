@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::{Consensus, log};
 use crate::group::history::Position;
 
-/// A message between two replicas. The fields that serde skips travel in the envelope.
+/// A message between two replicas. The fields that serde skips are sent too, in the envelope that
+/// wraps the message on the wire.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(in crate::group) struct Message {
     pub(in crate::group) kind: Kind,
@@ -35,7 +36,8 @@ pub(in crate::group) struct Message {
     pub(in crate::group) commit_term: u64,
     pub(in crate::group) reject: bool,
     pub(in crate::group) reject_hint: u64,
-    /// The ReadIndex number of a heartbeat, or 1 for the vote request of a leadership transfer.
+    /// In a heartbeat and its response, the number of the ReadIndex request that they confirm. In a
+    /// vote request, 1 if a leadership transfer has caused the election. Otherwise 0.
     pub(in crate::group) context: u64,
     /// A point of the sender's history that the receiver compares with its own: at `index` for an
     /// append, its acknowledgement and a snapshot, and at the commit index for a heartbeat and a

@@ -17,7 +17,9 @@
 //! elect a leader. It acknowledges the snapshot only once a checkpoint has made it durable.
 //!
 //! Chunks go straight into the *partition*, the replica's stored stream, and a *checkpoint* writes
-//! the partition's state to disk. Timers count *ticks* of 50 ms.
+//! the partition's state to disk. Timers count *ticks* of 50 ms. `hard` is the replica's persistent
+//! Raft state. A *history* is one sequence of log entries, identified by a running hash; two
+//! replicas can have different histories, for example after a disk was rolled back.
 
 use std::collections::VecDeque;
 
@@ -50,7 +52,8 @@ enum Stage {
     /// The leader has offered a snapshot that this replica needs.
     Offered,
     Receiving(Box<SnapshotReceiver>),
-    /// The snapshot is complete, and durable at this mark.
+    /// The snapshot is complete, and waits to become durable. It is durable once the partition's
+    /// writes up to this mark are.
     Installing(LogMark),
     /// The transfer starts over at the next tick.
     Failed,
@@ -78,6 +81,7 @@ impl Replica {
     }
 
     pub(super) fn handle_snapshot_offer(&mut self, offer: &Message) -> Result<(), Failure> {
+        // The offer is declined, and answered, if the log already has the snapshot's last entry.
         if !self.consensus.decline_snapshot(offer)?
             && let Some(leader) = self.leader()
         {
@@ -101,6 +105,7 @@ impl Replica {
         }
     }
 
+    /// Persists that the replica accepts no snapshot older than `index`.
     fn raise_snapshot_index(&mut self, index: u64) {
         if index > self.hard.snapshot_index_min {
             self.hard.snapshot_index_min = index;
@@ -145,6 +150,7 @@ impl Replica {
                 }
             }
             Transfer::Sent { chunks } if chunks == received => {}
+            // A chunk is missing or invalid, or the sender has sent more than the window allows.
             _ => incoming.stage = Stage::Failed,
         }
     }
@@ -176,10 +182,12 @@ impl Replica {
     }
 
     fn request_snapshot(&mut self, shard: &mut Shard) {
+        // If this replica has led the group, the stream's code may still be using the partition.
         if !self.service.is_stopped() {
             return;
         }
         let Some(leader) = self.leader() else { return };
+        // Undo the changes that this replica made as leader, and that have not committed.
         if self.speculative.is_some() {
             self.roll_back();
         }

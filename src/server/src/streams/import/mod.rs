@@ -54,6 +54,7 @@ pub(super) fn run(
         let count = conversion.dry_run(&mut report).map_err(failed)?;
         return Ok(format!("{count} streams can be imported. Nothing was written"));
     }
+    // There is no `Owner` if the new files need not be given to another user.
     let Some(owner) = Owner::of(target) else {
         let count = conversion.run(&mut report).map_err(failed)?;
         return Ok(format!("Imported {count} streams into {}", home(target).display()));

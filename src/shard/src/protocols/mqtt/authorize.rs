@@ -80,8 +80,10 @@ impl MqttDriver<'_> {
     }
 }
 
-/// The configured user to record with a retained message, if that user may publish to `subject`.
-/// The message is no longer delivered if a reload takes that permission away.
+/// The user name to store with a retained message; `None` unless the client is a configured user
+/// who may publish to `subject`.
+///
+/// If a reload takes that permission away from the user, the message is no longer delivered.
 pub(super) fn retaining_user(
     cx: &Context,
     conns: &Connections,
