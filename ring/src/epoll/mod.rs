@@ -49,6 +49,7 @@ pub struct Epoll {
     poller: Poller,
     sockets: Sockets,
     memory: Rc<BufferPool>,
+    /// The large buffers, for `Op::ReceiveOnce`. `Op::Receive` uses the small buffers of `memory`.
     bulk_memory: Rc<BufferPool>,
     slices: Vec<libc::iovec>,
     /// Completions of operations that finished during `push`.
@@ -61,6 +62,7 @@ pub struct Epoll {
     send_buffers: SendBuffers,
     counters: Counters,
     doorbell: Doorbell,
+    /// The eventfd to which the doorbell writes.
     wake: File,
     /// Whether the doorbell ended this turn's wait.
     rung: bool,
@@ -144,8 +146,8 @@ impl Epoll {
         }
     }
 
-    /// Tries the send at once. A `Try` send completes with whatever the socket has taken. The other
-    /// modes wait for writability if the socket has taken nothing.
+    /// Sends at once. A `SendMode::Try` send completes even if the socket has taken nothing. In the
+    /// other modes, such a send waits until the socket is writable.
     fn push_send(&mut self, token: Token, socket: Socket, batch: Batch, mode: SendMode) {
         let (bytes, error) = self.send(socket, &batch);
         let is_complete = bytes == batch.remaining();
@@ -154,6 +156,7 @@ impl Epoll {
         let zero_copy = if wants_zero_copy { ZeroCopy::Unavailable } else { ZeroCopy::Unused };
         if mode == SendMode::Try && is_complete && error.is_none() {
             let outcome = Outcome::Sent { batch, bytes, error, zero_copy, timely: true };
+            // Bypass `finish`: a send that has succeeded is no reason to skip the next wait.
             return self.early.push(Completion { token, outcome });
         }
         if mode != SendMode::Try && bytes == 0 && !is_complete && error.is_none() {
@@ -410,6 +413,7 @@ impl Epoll {
     }
 
     fn sleep(&mut self, deadline: Time, done: &mut Vec<Completion>) -> io::Result<()> {
+        // The doorbell has rung already, so only collect what is ready.
         if !self.doorbell.sleep() {
             self.rung = self.doorbell.take();
             return self.poll_events(Duration::ZERO, done);
@@ -501,8 +505,8 @@ impl Ring for Epoll {
         let may_wait = !wait.is_zero() && !has_event && self.sockets.queued() == 0;
         done.append(&mut self.early);
         if may_wait && self.policy.poll_until(self.now).is_none() {
-            // The caller sees these sends only after the sleep, so their times say nothing about
-            // how long the sends took.
+            // The caller sees these completions only after the sleep. Tell it so, or it would count
+            // the sleep as time that the sends took.
             for completion in &mut done[before..] {
                 if let Outcome::Sent { timely, .. } = &mut completion.outcome {
                     *timely = false;

@@ -64,9 +64,11 @@ pub struct Uring {
     // Dropped in this order: the queues first, then what the kernel may read and write.
     queues: Queues,
     buffers: Buffers,
+    /// The large buffers, for `Op::ReceiveOnce`. `Op::Receive` uses the small `buffers`.
     bulk_buffers: Buffers,
     sends: Sends,
     files: Files,
+    /// The memory that is registered with the kernel, for zero-copy sends and file writes.
     registration: Registration,
     dials: Vec<Option<Dial>>,
     listeners: Listeners,
@@ -84,7 +86,7 @@ pub struct Uring {
     wake_armed: bool,
     /// Whether the doorbell ended this turn's wait.
     rung: bool,
-    /// The buffer of that read. Its value is never used.
+    /// The buffer into which the eventfd is read. Its value is never used.
     wake_count: Box<u64>,
     now: Time,
 }
@@ -251,8 +253,9 @@ impl Uring {
 
     fn shut_down(&self, socket: Socket, how: Direction) {
         socket::shutdown(socket, how);
-        // A shutdown keeps the send queue, so a peer that never reads again would withhold the
-        // notification, and with it the buffers, until the kernel gives up on the peer.
+        // The kernel uses the buffers of a zero-copy send until the peer acknowledges the data, and
+        // a shutdown does not change that. A peer that never reads again would tie up those buffers
+        // until the kernel gives up on it, so reset the connection.
         if how == Direction::Both && self.sends.is_unacknowledged(socket) {
             socket::reset(socket);
         }
@@ -326,7 +329,9 @@ impl Uring {
             Some(Kind::Listeners) => {
                 self.listeners.on_polled(cqueue::more(flags), done);
                 if !cqueue::more(flags) {
-                    // Only the next turn submits the poll again, so this one must not sleep.
+                    // The kernel has ended the poll of the listeners, and only the next turn
+                    // submits a new poll. This turn must not sleep, or it would miss new
+                    // connections.
                     self.doorbell.ring();
                 }
             }
@@ -354,8 +359,8 @@ impl Uring {
         while self.queues.has_work() {
             let before = done.len();
             self.submit_all(done)?;
-            // Do not loop on the task-run flag alone. A race with another thread can leave it set
-            // until new work arrives.
+            // `has_work` includes the kernel's flag `IORING_SQ_TASKRUN`. A race with another thread
+            // can leave that flag set until new work arrives, so do not loop on it alone.
             let made_progress = done.len() > before && done.len() < TURN_COMPLETIONS;
             if !made_progress {
                 break;
@@ -423,6 +428,7 @@ impl Uring {
             self.check_failure()?;
             self.wake_armed = true;
         }
+        // The doorbell has rung already, so only collect what is ready.
         if !self.doorbell.sleep() {
             self.rung = self.doorbell.take();
             return self.exchange(done);
@@ -432,7 +438,8 @@ impl Uring {
         self.doorbell.awake();
         self.rung = self.doorbell.take();
         slept?;
-        // Report sends from before the sleep first. Their results are known only after reaping.
+        // Report the silent sends from before the sleep first. Only the absence of a completion
+        // shows that such a send has succeeded, so we reap into a separate list beforehand.
         let mut reaped = std::mem::take(&mut self.early);
         self.reap(&mut reaped);
         if self.queues.sq.is_empty() && !self.queues.sq.cq_overflow() {

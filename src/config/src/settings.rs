@@ -145,8 +145,8 @@ impl Settings {
             max_pending_total: environment.memory_bytes / PENDING_SHARE,
             ..Options::default()
         };
-        // The blocks are taken out first, because `identity` consumes the settings. They are
-        // validated afterwards, against the top-level options.
+        // Take out the nested blocks, such as `cluster` and `mqtt`, because `identity` consumes
+        // `self`. They are validated afterwards, against the top-level options.
         let mut cluster = std::mem::take(&mut self.cluster);
         let gateway = self.gateway.take();
         if let Some(name) = gateway.as_ref().and_then(GatewaySettings::name)
@@ -180,6 +180,8 @@ impl Settings {
             system_account: system,
             as_nats_server: environment.as_nats_server,
         })?;
+        // A `cluster` block without a port gets the default port. If clients must log in but routes
+        // need not, that port would let anyone in, so the server runs standalone instead.
         if let Some(cluster) = &mut cluster
             && needs_default_port
             && exposure::bypasses_login(&options, cluster)
@@ -267,6 +269,7 @@ impl Settings {
         options.log_size_limit = positive(self.log_size_limit);
         options.log_max_num = positive(self.log_max_num);
         options.max_traced_msg_len = positive(self.max_traced_msg_len);
+        // Any value but 0, which keeps the default.
         if let Some(reports @ ..=-1 | reports @ 1..) = self.connect_error_reports {
             options.connect_error_reports = reports;
         }
@@ -331,6 +334,8 @@ impl Settings {
         authorization.password = non_empty(self.password.as_ref());
         authorization.token = non_empty(self.token.as_ref());
         authorization.users = self.users.unwrap_or_default();
+        // nats-server ignores `default_permissions` for clients that are not in a user list, so we
+        // apply them to those clients only with `strict_permissions`.
         if self.strict_permissions == Some(true) {
             options.enforcement = Enforcement::Strict;
             authorization.permissions = self.permissions;

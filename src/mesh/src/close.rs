@@ -145,6 +145,8 @@ impl Mesh {
         let Some(remote) = self.remotes.get_mut(&conn.remote_id) else { return };
         let has_conns = remote.conns().next().is_some();
         let was_pooled = !matches!(conn.lane, Some(Lane::Account(_)));
+        // Gossip that we have written to this route since its last input may not have arrived. Note
+        // from when on it must be sent again.
         if was_pooled {
             let since = remote
                 .unconfirmed_gossip
@@ -187,8 +189,9 @@ impl Mesh {
             }
             self.back_off(&key.target, now);
         }
-        // The peer dialled this route. If it is a Ringmesh server, it redials at once, so give it a
-        // head start. nats-server waits before it redials, so there is no need.
+        // We may have to redial a route that the peer has dialled, because we had dialled a
+        // duplicate of it. A Ringmesh peer redials such a route at once, so give it a head start.
+        // nats-server waits before it redials, so we need not wait for it.
         let is_ringmesh = self.remotes.get(&conn.remote_id).is_some_and(|peer| peer.is_ringmesh);
         if conn.is_acceptor() && is_ringmesh { self.head_start() } else { Duration::ZERO }
     }
@@ -204,6 +207,8 @@ impl Mesh {
     /// is the time until the first dial, or `None` if the peer should get the chance to dial first.
     fn remote_left(&mut self, id: &str, delay: Option<Duration>, step: &mut Step<'_>) {
         let Some(remote) = self.remotes.remove(id) else { return };
+        // A peer is *away* while all its routes have lost their connections and wait to be resumed.
+        // Such a peer counts as having left already.
         if !remote.is_away {
             step.out.push(Action::RemoteLeft { id: id.to_owned() });
         }
@@ -229,6 +234,7 @@ impl Mesh {
                 target.status = LinkStatus { state: LinkState::Disconnected, since: step.now };
             }
             if target_id.is_configured() {
+                // A configured address keeps the default mode, in which the peer may announce us.
                 target.gossip_mode = 0;
                 wanted.push((target_id.clone(), delay.unwrap_or(head_start)));
             } else if remote.is_lame_duck {
@@ -242,6 +248,7 @@ impl Mesh {
             self.drop_target(&target);
         }
         for (target, delay) in wanted {
+            // The peer may have several addresses. The most promising address is dialled first.
             let delay = if best.as_ref() == Some(&target) { delay } else { delay + head_start };
             self.refresh_dns(&target, step.now);
             self.schedule(DialKey::pooled(&target), step.now + delay);

@@ -198,7 +198,8 @@ struct Route {
 /// Route statistics that nats-server does not report.
 #[derive(Debug, Serialize)]
 struct RouteExtensions {
-    /// The pool index; `None` for a dedicated route.
+    /// The route's position among the pooled routes to its peer; `None` for a route that is
+    /// dedicated to one account.
     #[serde(skip_serializing_if = "Option::is_none")]
     pool_index: Option<u16>,
     /// The outbound compression ratio; 1 for an uncompressed connection.

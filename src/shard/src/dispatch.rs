@@ -10,9 +10,12 @@
 //! the decisions that a new kind of connection needs. Differences that are only data are in
 //! [`ConnectionKind::profile`].
 //!
-//! Routes are kept apart from the other sessions, so `protocol` returns `None` for a route. An
-//! *attempt* is a new connection that is trying to resume an interrupted session between two
-//! Ringmesh servers.
+//! A *session* is the protocol state of one connection. Routes are kept apart from the other
+//! sessions, so `protocol` returns `None` for a route.
+//!
+//! A link between two Ringmesh servers can outlive its TCP connection. An *attempt* is a new
+//! connection that is trying to resume such a link. The link is *away* once it has been reported as
+//! disconnected, while it can still be resumed.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -49,7 +52,8 @@ const GATEWAYS_MAX: usize = 1024;
 const LEAF_NODES_MAX: usize = 65_536;
 
 impl Reader<'_> {
-    /// Handles one operation. Returns its length, or 0 if it is incomplete or has to wait.
+    /// Handles one protocol operation, such as a PUB with its payload. Returns its length, or 0 if
+    /// it is incomplete or has to wait.
     #[inline]
     pub(super) fn read_operation(
         &mut self,
@@ -354,7 +358,8 @@ impl Engine {
         }
     }
 
-    /// Handles a shard's acknowledgement of a barrier.
+    /// Handles the acknowledgement of a *barrier*: shard `from` has processed everything that this
+    /// shard had posted to it before the barrier. A client's PONG, for example, waits for that.
     pub(super) fn on_barrier_done(&mut self, from: ShardId, token: Token) {
         let Some(slot) = self.barriers().acknowledge_barrier(from, token) else { return };
         match self.conns.protocol(slot) {
@@ -446,7 +451,7 @@ impl Closer<'_> {
         if end.reason.is_authentication_failure() {
             self.telemetry.counters.auth_errors += 1;
         }
-        // A fault is logged by its session, and not once for each attempt to end it.
+        // An outage is logged once, by the interrupted link, and not for each attempt to resume it.
         if !is_attempt {
             self.record_closed(slot, end.reason);
         }
@@ -499,6 +504,7 @@ impl Closer<'_> {
                 self.subscriptions().unsubscribe_shadows(id);
             }
         }
+        // End the pull requests to other accounts whose inbox has just lost its last subscriber.
         self.subscriptions().end_abandoned_pulls(key);
     }
 
@@ -506,6 +512,7 @@ impl Closer<'_> {
     pub(super) fn on_torn_down(&mut self, session: &Session) {
         match &session.state {
             ProtocolState::Leaf(leaf) if leaf.has_joined => {
+                // Drop the connection's reference to the id of the leaf node's cluster.
                 self.routing.router.origins.release(leaf.cluster);
             }
             ProtocolState::Leaf(_)

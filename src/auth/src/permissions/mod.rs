@@ -81,6 +81,7 @@ pub struct Permissions {
     subscribe: Side,
 }
 
+/// The compiled lists for either publishing or subscribing.
 #[derive(Clone, Debug)]
 struct Side {
     /// `None` allows everything.
@@ -172,7 +173,8 @@ impl Permissions {
         }
     }
 
-    /// Whether delivery to a subscription in `queue` is denied.
+    /// Whether the deny list forbids delivery to a subscription in `queue`. A deny entry without a
+    /// queue group (a *plain* entry) applies to all subscriptions.
     #[must_use]
     pub fn withholds(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
         let found = self.subscribe.deny.find(subject, queue);

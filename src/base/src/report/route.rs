@@ -46,13 +46,14 @@ pub struct RouteReport {
     pub out_bytes: u64,
     /// The number of remote subscriptions.
     pub subscriptions: u32,
-    /// The pinned account of a dedicated route.
+    /// The only account that the route carries, if the route is *dedicated* to one account.
     pub account: Option<String>,
-    /// The pool index; `None` for a dedicated route or without pooling.
+    /// The route's position among the pooled routes to its peer, which the accounts share. `None`
+    /// for a dedicated route or without pooling.
     pub pool_index: Option<u16>,
     /// The current outbound compression mode, as shown in `/routez`.
     pub compression: &'static str,
-    /// Byte counts before and after the transport layers.
+    /// Byte counts before and after compression and encryption.
     pub wire: WireCounts,
     /// The recent CPU cost of compression and encryption.
     pub sealing: TransportCost,

@@ -310,7 +310,8 @@ fn man_page(program: &'static str) -> String {
     page
 }
 
-/// A section with the help of each subcommand. The generator would refer to pages of their own.
+/// A section of the man page with the help of each subcommand. `clap_mangen` would instead refer to
+/// a separate page for each subcommand.
 fn man_section(title: &str, command: Command) -> String {
     let mut command = command.disable_help_subcommand(true);
     command.build();

@@ -57,8 +57,8 @@ enum Phase {
 }
 
 impl Inbound {
-    /// Handles any operation before admission, and INFO, CONNECT and `-ERR` after it. `None` is an
-    /// invalid line.
+    /// Handles any protocol operation until the phase is `Joined`, and from then on INFO, CONNECT
+    /// and `-ERR`. `op` is `None` for a line that could not be parsed.
     pub(super) fn on_operation(
         &mut self,
         op: Option<&RouteOp<'_>>,
@@ -91,7 +91,8 @@ impl Inbound {
     ) -> Result<(), Disconnect> {
         let offered = view.listener.map(|listener| listener.compression);
         let offered = offered.filter(|own| own.mode.negotiates() && !session.is_websocket_leaf());
-        // Unless compression was offered, INFO is like any other operation before CONNECT.
+        // If we have not offered compression, INFO fails the login, as any other operation before
+        // CONNECT does.
         let (Some(own), Some(info)) = (offered, LeafInfo::parse(json)) else {
             return Err(CloseReason::AuthenticationFailure.into());
         };
@@ -149,8 +150,9 @@ impl Inbound {
         Ok(())
     }
 
-    /// Admits a leaf node whose session has been opened: sends its account and permissions, and
-    /// starts to advertise interest. Does nothing unless credentials were being checked.
+    /// Admits a leaf node whose credentials the shard has accepted: sends its account and
+    /// permissions, and starts to advertise interest. Does nothing unless the phase is
+    /// `Authenticating`.
     ///
     /// # Errors
     /// The CONNECT is unacceptable, or the account is at its limit of leaf nodes.
@@ -178,6 +180,8 @@ impl Inbound {
             link: Box::new(LeafLink { supports_trace_only, ..link_rules(leaf, view) }),
         });
         let version = Version::parse(&leaf.connect.version);
+        // The leaf node may have asked to join our JetStream cluster. The INFO that names its
+        // account also carries our answer.
         let verdict = extension::on_request(session, view, out);
         send_binding(verdict, session, view, out);
         let min_version = view.listener.and_then(|listener| listener.min_version);
@@ -190,11 +194,12 @@ impl Inbound {
     }
 }
 
-/// The name under which a leaf node's interest is kept apart; empty if CONNECT gives none.
+/// The name that identifies where a leaf node's interest comes from, so that the interest is not
+/// sent back there. Normally the leaf node's cluster name; empty if CONNECT gives none.
 ///
-/// A nats-server without a `server_name` names no cluster, so its id and its account stand in. They
-/// stay the same when it reconnects while the hub still has its old connection. Under a new name it
-/// would be sent its own interest, and take that for a loop.
+/// A nats-server without a `server_name` names no cluster, so its id and its account stand in. Both
+/// stay the same if it reconnects while this server still has its old connection. Under a new name,
+/// it would be sent the interest of that old connection, and take that for a loop.
 fn origin_name(connect: &LeafConnect) -> String {
     let LeafConnect { cluster, name, remote_account, .. } = connect;
     if cluster.is_empty() && !name.is_empty() && !remote_account.is_empty() {
@@ -207,6 +212,7 @@ fn origin_name(connect: &LeafConnect) -> String {
 /// Why the CONNECT of an authenticated peer is unacceptable, with the text of the `-ERR`.
 fn objection(connect: &LeafConnect, view: &View<'_>) -> Option<(CloseReason, &'static str)> {
     let cluster = &connect.cluster;
+    // Only client libraries send `lang`, so this is a client on the wrong port.
     if !connect.lang.is_empty() {
         Some((CloseReason::IncorrectPort, ErrorText::LeafNodePort.as_str()))
     } else if cluster.contains(|c: char| c.is_whitespace() || c.is_control()) {
@@ -236,8 +242,8 @@ fn admit(connect: &LeafConnect, view: &View<'_>, out: &mut Vec<Action>) -> Resul
     Ok(())
 }
 
-/// Handles INFO after the handshake. It is only validated, unless it has a proof of JetStream
-/// membership.
+/// Handles INFO after the handshake. The INFO is only validated, unless the leaf node uses it to
+/// prove that it is a member of our JetStream cluster.
 fn on_later_info(
     json: &[u8],
     session: &mut Session,

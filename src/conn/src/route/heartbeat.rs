@@ -4,9 +4,10 @@
 //! its interest attracts messages. A suspected route stays open and carries everything for which it
 //! is the only way, but queue groups prefer their other members.
 //!
-//! Any input is a sign of life, so a route with traffic needs nothing more. A quiet one gets a PING
-//! each second, which nats-server answers too. Silence is counted in ticks, so that a pause of this
-//! server is a single tick and not held against its peers.
+//! Any input is a sign of life, so a route with traffic needs nothing more. A quiet route gets a
+//! PING each second, which nats-server answers too. Silence is counted in *ticks* of a 500 ms
+//! timer, not by the clock. If this server itself is paused for ten seconds, that counts as one
+//! tick, and does not make it suspect all its peers.
 
 use std::time::Duration;
 
@@ -71,8 +72,10 @@ impl Heartbeat {
         true
     }
 
-    /// Allows a PONG twice the round trip that has just been measured. The allowance at most
-    /// doubles, because a PING that has waited out a fault says nothing about the link.
+    /// Sets the time to wait for later PONGs to twice `rtt`, the round trip that was just measured.
+    ///
+    /// That time at most doubles per call, because a PING that an outage has delayed says nothing
+    /// about the usual round trip.
     pub fn on_pong(&mut self, rtt: Duration) {
         let ticks = (2 * rtt.as_nanos()).div_ceil(TICK_NANOS.into());
         let ticks = u32::try_from(ticks).unwrap_or(u32::MAX);

@@ -34,9 +34,12 @@ enum File {
     None,
     /// A PAX extended header.
     Attributes,
+    /// The stream's `meta.inf`, which has its configuration.
     Stream,
     Messages,
+    /// A consumer's `meta.inf`, which has its configuration.
     Consumer,
+    /// The `o.dat` of the consumer with this name, which has its delivery state.
     Progress(String),
     /// `errors.txt`, which nats-server adds to a failed backup.
     Errors,
@@ -56,8 +59,12 @@ struct Created {
 const FILE_MAX: u64 = 2 << 20;
 /// The size of an empty message record.
 const RECORD_MIN: usize = 30;
+/// A flag in a record's length field.
 const HAS_HEADERS: u32 = 1 << 31;
+/// A flag in a record's sequence field: the record's own message was erased.
 const ERASED: u64 = 1 << 63;
+/// A flag in a record's sequence field: the record is a *tombstone*, which says that the earlier
+/// message with this sequence was removed.
 const REMOVED: u64 = 1 << 62;
 
 impl LegacyArchive {
@@ -96,7 +103,8 @@ impl LegacyArchive {
         self.left = header.size;
         self.padding = header.padding();
         let name = self.long_name.take().unwrap_or(header.name);
-        // Nothing is extracted to a path, but no server writes such an archive.
+        // We never use the name as a path, so `..` could do no harm. But no server writes such an
+        // archive, so reject it.
         if name.split('/').any(|step| step == "..") {
             return Err("unexpected content".into());
         }

@@ -34,9 +34,10 @@ use crate::time::nanos;
 
 /// The fewest changes between two checkpoints.
 const CHANGES_MIN: usize = 256;
-/// The encoded bytes that count as one unit (a *subject visit*) of a turn's work budget.
+/// Encoding this many bytes costs one unit of the work budget, which limits an iteration of the
+/// event loop. A unit is the cost of visiting one subject.
 const BYTES_PER_VISIT: usize = 32;
-/// The backup in the catalog gives up after this many definitions that do not fit.
+/// `Consumers::encode` stops once it has omitted this many definitions for lack of space.
 const OMITTED_MAX: usize = 8;
 
 /// Where a consumer is persisted.
@@ -193,8 +194,10 @@ impl Consumers {
     }
 
     /// Recreates a consumer from one line of [`encode`](Self::encode), after the stream has lost
-    /// its state. Returns its slot, or `None` if it exists or the line is invalid. It has no
-    /// position yet.
+    /// its state.
+    ///
+    /// Returns the consumer's slot, or `None` if the consumer exists or the line is invalid. The
+    /// new consumer has no position in the stream yet.
     pub(crate) fn recreate(
         &mut self,
         core: &mut Core,
@@ -215,10 +218,10 @@ impl Consumers {
             config.deliver_policy = DeliverPolicy::All;
             config.opt_start_seq = 0;
             config.opt_start_time = None;
-            // Change the deliver subject. The mirror or source would mistake the new messages for
+            // A mirror or source reads through this consumer. It would mistake the new messages for
             // the messages with the same sequences that it has already copied, and acknowledge
-            // them. This makes it request the consumer again, and learn that the stream has a new
-            // identity.
+            // them. A new deliver subject makes it request the consumer again, and so learn that
+            // the stream has a new identity.
             config.deliver_subject = format!("$JS.S.{}", core.random_name(8));
         }
         let slot = self.insert(core, log, &name, config);
@@ -277,7 +280,7 @@ fn decode_definition(
     Ok((created, config.map_err(|error| InvalidState::Consumer(name.into(), error))?))
 }
 
-/// The stored form of a [`Progress`].
+/// The stored form of a [`Progress`], which documents the fields of the same names.
 ///
 /// The lists of numbers can be long, and neighbouring rows are similar. Each number is therefore
 /// stored as its wrapping difference from the row before, which mostly takes one byte.

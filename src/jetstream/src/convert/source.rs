@@ -66,8 +66,8 @@ pub(super) struct SourceStream {
     configured: u64,
     /// The timestamp of the last message in any replica's Raft log.
     last_logged: u64,
-    /// The keys of the sources that copy from memory streams. Those streams start empty after the
-    /// import and reuse their sequences, so these sources must start over.
+    /// The keys of the entries of `config.sources` that copy from memory streams. Those streams
+    /// start empty after the import and reuse their sequences, so the copying must start over.
     emptied_sources: Vec<String>,
     keyring: Keyring,
     /// The name of each consumer that has files, and the directory of its most advanced replica.
@@ -97,7 +97,7 @@ pub(super) struct SourceConsumer {
     pub(super) state: Option<ConsumerState>,
 }
 
-/// Where a stream ends, and its sources.
+/// A stream's last sequence, and how far it has copied from each of its `sources`.
 pub(super) struct End {
     pub(super) last_seq: u64,
     /// By [`Source::key`](crate::mirror::config::Source::key).
@@ -116,7 +116,8 @@ const TOO_OLD: &str = "this stream was written by a nats-server older than 2.10,
     cannot be imported. Start nats-server 2.10 or later on the store once, and stop it cleanly";
 
 impl Source {
-    /// Checks all configurations before any message is read, and reports each one that is rejected.
+    /// Finds the streams, and checks all configurations before any message is read. Of the rejected
+    /// configurations, the last becomes the error, and the others are reported as warnings.
     pub(super) fn scan(
         layouts: &[Layout],
         keyring: &Keyring,
@@ -238,7 +239,8 @@ impl Replica {
         Ok(standing.map(|standing| Self { server, directory, standing }))
     }
 
-    /// The replica with the highest rank. If there is only one replica, `rank` is not called.
+    /// The replica with the highest rank. Replicas whose server lists the asset in its metadata
+    /// come before all others. If there is only one replica, `rank` is not called.
     fn best<K: Ord>(replicas: &[Self], rank: impl Fn(&Self) -> Result<K>) -> Result<&Self> {
         if let [only] = replicas {
             return Ok(only);
@@ -442,6 +444,8 @@ impl SourceStream {
         // looking current: by expiry, after a limit was lowered, or when the block's only message
         // is removed.
         let limits = [config.max_msgs, config.max_bytes, config.max_msgs_per_subject];
+        // A limit may have been lowered, unless the index is current and newer than the
+        // configuration.
         let is_lowered = Some(self.configured) >= *indexed && limits.iter().any(|limit| *limit > 0);
         let may_have_expired = config.allow_msg_ttl || config.max_age > 0 || is_lowered;
         let text = format!("{missing} messages of its index are in no block");

@@ -42,6 +42,7 @@ pub(super) struct ConsumerBackups {
     /// `timers`.
     queues: BTreeMap<AccountId, VecDeque<GroupId>>,
     queued: BTreeSet<GroupId>,
+    /// When each account may run its next comparison.
     timers: BTreeSet<(Time, AccountId)>,
     /// When the delays of each account's updates so far will have passed.
     delayed_until: BTreeMap<AccountId, Time>,
@@ -51,7 +52,8 @@ pub(super) struct ConsumerBackups {
 }
 
 impl ConsumerBackups {
-    /// Queues a comparison, if this shard leads the group in a cluster.
+    /// Queues a comparison for the stream whose Raft group is `group`, if the stream is clustered
+    /// and this shard leads it.
     pub(super) fn schedule(&mut self, group: GroupId, ctx: &Context) {
         if let Some(stream) = ctx.streams.stream(group)
             && stream.backs_up_consumers(&ctx.streams.core)
@@ -65,7 +67,8 @@ impl ConsumerBackups {
         }
     }
 
-    /// Runs the comparisons that the rate limits and the turn's budget allow.
+    /// Runs the comparisons that are due, until this iteration of the event loop has spent its work
+    /// budget.
     pub(super) fn poll(&mut self, ctx: &mut Context) {
         while let Some(&(due, group)) = self.retries.front()
             && due <= ctx.now

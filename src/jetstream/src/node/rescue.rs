@@ -27,7 +27,7 @@ struct RescueRequest {
     quorum_needed: i64,
 }
 
-/// Handles a request on the server that has taken it.
+/// Handles a request on the one server that may apply it.
 pub(super) fn handle(message: &Delivered, ctx: &mut Context, bus: &mut dyn MessageBus) {
     let (mut fields, quorum) = (identity(ctx), quorum(ctx));
     if let Err(error) = check(message, ctx).and_then(|()| ctx.node.rescue().map_err(refused)) {

@@ -342,6 +342,7 @@ impl StreamConfig {
                 return Err(ApiError::config("capturing all subjects requires replicas of 1"));
             }
             let overlaps = |other: &&String| subject::overlap(other.as_bytes(), subject.as_bytes());
+            // Every subject overlaps with itself, so only a count above 1 is a conflict.
             if index.count(subject.as_bytes())? > 1
                 && let Some(other) = rest.iter().find(overlaps)
             {
@@ -370,7 +371,8 @@ impl StreamConfig {
             }
             republish.src = ">".into();
         }
-        // `>` to `>` stands for the transformed subjects, if all subjects are transformed.
+        // If the transform's source is the stream's only subject, republishing `>` to `>` is short
+        // for republishing the transform's destination to itself.
         if let Some(transform) = &self.subject_transform
             && (republish.src == ">" && republish.dest == ">")
             && self.subjects == std::slice::from_ref(&transform.src)

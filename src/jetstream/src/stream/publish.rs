@@ -77,8 +77,10 @@ pub(crate) fn invalid_subject(error: SubjectError) -> ApiError {
     Cause::InvalidSubject(error).into()
 }
 
-/// If MQTT is releasing this QoS 2 message from its staging stream, the parsed form of the
-/// message's id. See the module `released`.
+/// The parsed message id, if this is an MQTT QoS 2 message that is being *released*.
+///
+/// MQTT keeps such a message in a staging stream until the client's PUBREL, and then publishes it
+/// to this stream. See the module `released`.
 fn staged_id(headers: &PublishHeaders<'_>, privilege: Option<Privilege>) -> Option<StagedId> {
     if privilege == Some(Privilege::LastingMessageId) {
         StagedId::parse(headers.msg_id?)
@@ -209,7 +211,7 @@ impl Intake {
         }
     }
 
-    /// Takes the last message id from its value in the table.
+    /// Restores the last message id from the stream's table, the key-value map beside its messages.
     pub(super) fn load_last_msg_id(&mut self, value: &[u8]) {
         self.last_msg_id = value.into();
     }
@@ -323,7 +325,9 @@ impl Appender<'_> {
         Ok(Accepted { count, ..self.store_checked(core, bus, seq, message, effects, admission) })
     }
 
-    /// Stores a checked message and applies its effects. `admission` is `None` for a message that
+    /// Stores a checked message, and applies the `effects` of its headers, such as a roll-up.
+    ///
+    /// `admission` is the message's grant under the storage limits. It is `None` for a message that
     /// interest retention does not [want](Self::has_interest). Such a message only uses up its
     /// sequence.
     pub(crate) fn store_checked(

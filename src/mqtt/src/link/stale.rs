@@ -1,5 +1,5 @@
-//! Recognizes *stale* QoS 2 deliveries, which the consumer sent before a position that the
-//! connection already knows it to have passed.
+//! Recognizes *stale* QoS 2 deliveries: those that a JetStream consumer sent before it reached a
+//! position that the MQTT connection already knows of.
 //!
 //! For example, the delivery of message 7 is stuck on a route. The stream gets another leader,
 //! which delivers 7 again, and the client completes it. Then the route recovers and the first copy
@@ -40,8 +40,8 @@ pub(super) struct Positions {
 #[derive(Debug)]
 struct Known {
     position: ConsumerPosition,
-    /// The first delivery of any later message has a consumer sequence above this. If not, the
-    /// consumer has started over.
+    /// The first delivery of any message after `position` has a consumer sequence above this. A
+    /// first delivery that breaks this rule shows that the consumer has started over.
     first_deliveries_after: u64,
 }
 
@@ -54,8 +54,11 @@ impl Positions {
         self.by_consumer.insert(consumer.into(), known);
     }
 
-    /// Notes that the consumer has confirmed the acknowledgement of a delivery. With a `reported`
-    /// consumer sequence, later deliveries of the message up to there may be in transit.
+    /// Notes that the consumer has confirmed the acknowledgement of the delivery whose ack subject
+    /// is `ack`.
+    ///
+    /// If the consumer may have redelivered the message meanwhile, it has `reported` its own
+    /// consumer sequence. Redeliveries up to that sequence may still be in transit.
     pub(super) fn on_confirmed(&mut self, ack: &[u8], reported: Option<u64>) {
         let Some((consumer, deliveries, own)) = parse(ack) else { return };
         if !self.by_consumer.contains_key(consumer) {
@@ -71,6 +74,7 @@ impl Positions {
         if own.stream_seq > position.stream_seq || own.time > position.time {
             position.stream_seq = own.stream_seq;
             position.time = own.time;
+            // If the consumer has started over, its old consumer sequence no longer applies.
             if deliveries == 1
                 && own.consumer_seq <= std::mem::replace(first_deliveries_after, own.consumer_seq)
             {

@@ -7,7 +7,8 @@ use ringmesh_base::subject::{Bounds, Filter, Name, Subject};
 
 use crate::encode::{CRLF, U32_DIGITS_MAX, decimal};
 
-/// Bytes of a message line beside its subjects and names: verb, indicator, sizes and line end.
+/// The most bytes of a message line beside its subjects and names: the verb, the marker of queue
+/// groups (such as `++`), the sizes and the line end.
 const HEAD_FIXED: usize = "HMSG".len() + " ++".len() + 2 * (1 + U32_DIGITS_MAX) + CRLF.len();
 
 const _: () = assert!(
@@ -30,7 +31,8 @@ pub struct RoutedHead<'a, Q> {
     /// The queue groups of which the peer is to choose one member each.
     /// Names beyond the line limit are left out; see [`overflow`](Self::overflow).
     pub queues: Q,
-    /// Only these groups receive it. A Ringmesh extension; ignored if there are no groups.
+    /// Whether subscribers outside the groups in `queues` must not get the message. A Ringmesh
+    /// extension; ignored if there are no groups.
     pub queues_only: bool,
     /// How many of the `size` bytes are headers; `None` makes an RMSG.
     pub header_len: Option<u32>,
@@ -72,6 +74,8 @@ impl<'q, Q: Iterator<Item = &'q Name> + Clone> RoutedHead<'_, Q> {
         word(out, self.subject);
         let has_queues = self.queues.clone().next().is_some();
         if has_queues {
+            // `+` announces a reply subject and groups, and `|` only groups. For `queues_only`, the
+            // character is doubled.
             let indicator = if self.reply.is_some() { b"++" } else { b"||" };
             word(out, &indicator[..if self.queues_only { 2 } else { 1 }]);
         }

@@ -45,7 +45,8 @@ pub(super) struct Seat {
     /// the WAL with the metadata replica, so the identity is durable before anything that is done
     /// under it.
     record: Partition,
-    /// The log mark that covers the last change of the identity.
+    /// The position in the WAL that must be durable for the last change of the identity to be
+    /// durable.
     mark: LogMark,
     /// The term and index of the last entry that recovery found in a damaged metadata replica.
     last_seen: (u64, u64),
@@ -113,14 +114,16 @@ impl Seat {
         self.rng.u64(..)
     }
 
-    /// Records that the cluster has had a stream. From then on, the server never leaves it.
+    /// Records that the cluster has had a stream. The server is then *bound*: it never leaves that
+    /// cluster.
     pub(super) fn bind(&mut self) {
         self.identity.is_bound = true;
         // The catalog says the same, so nothing has to wait for this write.
         self.record.set_hard_state(protocol::encode(&self.identity));
     }
 
-    /// Records that the cluster uses `level`, so that a version without it refuses this store.
+    /// Records that the cluster uses the format level `level`, so that a version of Ringmesh that
+    /// does not support that level refuses this store.
     pub(super) fn raise_format_level(&mut self, level: u32) {
         if level > self.identity.format_level {
             self.identity.format_level = level;
@@ -129,7 +132,8 @@ impl Seat {
         }
     }
 
-    /// Whether this server is a leaf node that has a replica of its hub's catalog, but never votes.
+    /// Whether this server is an *observer*: a leaf node that has a replica of its hub's catalog,
+    /// but never votes.
     pub(super) fn is_observer(&self, shard: &Shard) -> bool {
         self.identity.is_observer && shard.options.may_observe
     }
@@ -211,6 +215,8 @@ impl Seat {
         };
         let stored = Groups::identity(&partition);
         self.last_seen = partition.last_seen().unwrap_or_default();
+        // If the identity has a later epoch than the replica, a restart has interrupted a rescue.
+        // `force` completes it, by making the replica the only voter.
         let has_started = if stored.is_some_and(|stored| stored.epoch < membership.epoch) {
             launch::force(shard, raft_identity(membership), &partition)
         } else if !partition.is_damaged()

@@ -133,7 +133,8 @@ impl LinkKind {
 /// What the two ends of a route have negotiated.
 #[derive(Clone, Copy, Debug)]
 pub struct RouteLink {
-    /// Whether control lines include the account's name. A route of a pinned account omits it.
+    /// Whether control lines include the account's name. A route that is dedicated to one account
+    /// omits it.
     pub names_accounts: bool,
     /// Whether the peer understands messages that are flagged for queue groups only.
     pub supports_queues_only: bool,
@@ -172,8 +173,8 @@ pub struct LeafLink {
     pub denied_imports: Option<super::DeniedImports>,
     /// The remote's `max_payload`, if it advertised one.
     pub max_payload: Option<u32>,
-    /// The prefix of the replication subjects that cross despite `denied` and `max_payload`. Set
-    /// only in the system account, while the connection extends JetStream.
+    /// The prefix of the replication subjects, which cross despite `denied` and `max_payload`. Set
+    /// only in the system account, while the leaf node is a member of its hub's JetStream cluster.
     pub replication: Option<Box<str>>,
     /// Whether the remote understands the fence groups of streams.
     pub supports_fences: bool,
@@ -195,7 +196,8 @@ pub enum HubPing {
 }
 
 impl LeafLink {
-    /// Whether the remote is a hub whose publishes can be fenced only by PING.
+    /// Whether the remote is a hub that does not understand fence groups, and so gets a PING
+    /// instead.
     #[must_use]
     pub const fn is_fenced_by_ping(&self) -> bool {
         self.is_hub && !self.supports_fences

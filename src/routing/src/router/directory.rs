@@ -49,7 +49,7 @@ struct RouteEntry {
 }
 
 struct GatewayEntry {
-    /// The owner of the gateway's interest on this shard.
+    /// Identifies the gateway, in the same way as in this shard's sublist.
     owner: Owner,
     hash: Box<str>,
     rtt: Duration,

@@ -100,7 +100,7 @@ impl Shadows {
 }
 
 impl Router {
-    /// Adds a shadow if a subscription overlaps an import. Returns the new interest in the
+    /// Adds a shadow if the subscription `of` overlaps `import`. Returns the new interest in the
     /// exporting account.
     pub fn subscribe_shadow(
         &mut self,
@@ -141,7 +141,8 @@ impl Router {
         self.shadows.by_id.get(&shadow).is_some_and(|shadow| shadow.import.allow_trace)
     }
 
-    /// Detaches a subscription's shadows. They match until they are [removed](Self::end_shadows).
+    /// Detaches the shadows of the subscription `of`, and returns their ids. They still match
+    /// messages until they are [removed](Self::end_shadows).
     pub fn take_shadows(&mut self, of: SubscriptionId) -> Vec<SubscriptionId> {
         self.shadows.of.remove(&of).unwrap_or_default()
     }

@@ -62,7 +62,8 @@ pub(super) struct PendingResponses {
 /// The pending requests from one account to another.
 #[derive(Default)]
 struct Quota {
-    /// The requests, oldest first. Some may already have their response.
+    /// The requests, oldest first. It may still list requests that have ended, which `count` and
+    /// `bytes` do not include.
     order: VecDeque<Name>,
     count: usize,
     bytes: usize,
@@ -127,8 +128,8 @@ impl PendingResponses {
         (!self.subscriptions.contains_key(&from)).then(|| [PREFIX, &shard, b".>"].concat())
     }
 
-    /// Drops the requests from and to the accounts that have left, and returns the wildcard
-    /// subscriptions in those accounts, which the caller must remove.
+    /// Drops the requests from and to the accounts that were removed from the server, and returns
+    /// the wildcard subscriptions in those accounts, which the caller must remove.
     ///
     /// A request that has timed out is removed only when a later request between the same accounts
     /// is registered. Without this, the last requests of a removed account would stay for ever.
@@ -307,8 +308,11 @@ pub(super) fn name_of(reply: &[u8]) -> Option<Name> {
 }
 
 /// The principal (the authority) with which a response is published on the requester's reply
-/// subject. A stream may store the forwarded response only if a stream could have stored the
-/// original response, and never as MQTT state.
+/// subject.
+///
+/// Streams may store a message from `Principal::Delivery`, but not from `Principal::Response`. A
+/// stream may store the forwarded response only if a stream could have stored the original
+/// response, and never as MQTT state.
 pub(super) fn principal_of(responder: Principal, account: AccountId, reply: &[u8]) -> Principal {
     if responder.may_be_stored() && !Namespace::of(account, reply).is_mqtt() {
         Principal::Delivery

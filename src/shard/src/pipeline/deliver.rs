@@ -40,12 +40,15 @@ use crate::owners::{Connections, Context};
 
 /// The longest control line that is cached.
 const LINE_COMPARED_MAX: usize = 512;
-/// The shortest run from another shard for which caching the recipients pays off.
+/// The fewest similar messages from another shard (see `deliver_run`) for which caching the
+/// recipients pays off.
 const RUN_MESSAGES_MIN: usize = 4;
 
 impl Pipeline<'_> {
-    /// Publishes the leading messages of `bytes` that repeat the cached control line, within the
-    /// budget. Returns the bytes consumed; 0 if the next message needs the full pipeline.
+    /// Publishes the leading messages of `bytes` that repeat the cached control line, as far as the
+    /// event loop's work budget allows.
+    ///
+    /// Returns the bytes consumed; 0 if the next message needs the full pipeline.
     pub(crate) fn publish_repeated(&mut self, slot: ConnSlot, bytes: &[u8]) -> usize {
         if !self.is_repeated(slot, bytes) {
             return 0;
@@ -225,7 +228,9 @@ impl Pipeline<'_> {
                     groups: &[],
                     is_redirected: false,
                     leaf_cluster,
-                    // The fast path declines every subject that has a fence group.
+                    // This value has no effect. It concerns only *fence groups*, the queue groups
+                    // in which the leaders of streams subscribe, and the fast path declines every
+                    // subject that has such a group.
                     fencing: Fencing::ByPing(slot),
                 };
                 Some(PublishTemplate { account, subject, reply, origin })
@@ -279,8 +284,9 @@ impl Pipeline<'_> {
         delivery
     }
 
-    /// Like [`deliver`](Self::deliver), for a caller that redirects what no queue member has taken.
-    /// It then recycles the outcome.
+    /// Like [`deliver`](Self::deliver), but returns the whole outcome, so that the caller can
+    /// redirect the message for queue groups without a member. The caller then passes the outcome
+    /// to `Router::recycle`.
     #[inline(always)]
     pub(crate) fn fan_out(
         &mut self,
@@ -356,11 +362,12 @@ impl Pipeline<'_> {
         }
     }
 
-    /// Whether a client's `request` must not be published as `message`, because only links that are
-    /// *away* would take it.
+    /// Whether to refuse a client's `request` because only links that are *away* would take it.
+    /// `message` is the form in which the request would be published.
     ///
-    /// Such a link has lost its connection to another server, and keeps messages until that server
-    /// returns. The request could then run long after the client has given up and tried again.
+    /// A link that is away has lost its connection to another server, and keeps messages until that
+    /// server returns. The request could then run long after the client has given up and tried
+    /// again.
     ///
     /// The client must have asked for status 503. A request is refused only if that status will
     /// reach the client, so it is kept if the client does not subscribe to the reply subject.

@@ -70,6 +70,7 @@ impl SessionKeeper<'_> {
     pub(crate) fn on_line(&mut self, slot: ConnSlot, line: SessionLine) -> Result<(), Disconnect> {
         let violation = Err(CloseReason::ProtocolViolation.into());
         let SessionLine::Start { window, ticket } = line else { return violation };
+        // Only the accepting side sends a ticket. If we have dialled, our output starts now.
         if let Some(ticket) = ticket
             && session_of(&mut self.conns.links, slot).is_none()
             && self.conns.resumptions.destinations.contains_key(&slot)
@@ -80,13 +81,14 @@ impl SessionKeeper<'_> {
         {
             return violation;
         }
-        // The rest of the input is framed. A pause gathers it in the input buffer, for
-        // `switch_input`.
+        // The rest of the input is framed, so the parser must not see it yet. Pausing the
+        // connection moves that input to its buffer, where `switch_input` removes the headers.
         self.flow_control().await_turn(slot);
         Ok(())
     }
 
-    /// Removes the frames from the buffered input, if that follows the peer's `+OK SESSION`.
+    /// Removes the frame headers from the buffered input, if the last line that was parsed is the
+    /// peer's `+OK SESSION`.
     pub(crate) fn switch_input(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
         if !session_of(&mut self.conns.links, slot).is_some_and(Resumable::switch_input) {
             return Ok(());

@@ -37,8 +37,8 @@ use crate::drivers::Subscriptions;
 const ROUTED_LEAF_WEIGHT_MAX: u32 = 1 << 20;
 
 impl Subscriptions<'_> {
-    /// Propagates an interest change of this shard's clients. Returns the shards that a barrier
-    /// must wait for.
+    /// Propagates an interest change of this shard's clients. Returns the shards that must have
+    /// caught up with their mailboxes before the client gets its next PONG.
     pub(crate) fn announce(&mut self, key: InterestKey<'_>, change: i32) -> ShardSet {
         let others = self.cx.mail.others();
         if others.is_empty() && !self.cx.options.routes.enabled {
@@ -65,13 +65,13 @@ impl Subscriptions<'_> {
         }
         let shared = key.share();
         self.update_total_interest(&shared, change, InterestSource::Routes(None));
-        // Other shards need the number of routes even for plain interest, to tell whether all of
-        // those routes are away.
+        // Other shards need the number of interested routes even outside queue groups, to tell
+        // whether all of those routes are *away* (disconnected, and waiting to be resumed).
         let (_, after) = self.routing.interest.routed.change(Part::Own, &shared, change);
         self.post_interest(Side::Routes, &shared, after.own);
     }
 
-    /// Sends an interest weight to the other shards.
+    /// Sends the other shards the new *weight* of an interest: this shard's total count for `key`.
     fn post_interest(&mut self, side: Side, key: &SharedKey, weight: u32) {
         self.flow.backpressure.note_interest();
         let message = || ShardMessage::Interest(side, key.share(), weight);
@@ -138,6 +138,8 @@ impl Subscriptions<'_> {
         } else {
             self.apply_leaf_interest(cluster, key, change);
         }
+        // Origin clusters are reference counted. The subscription keeps a reference while its
+        // weight is not 0, and the temporary reference from `acquire` ends here.
         self.routing.router.origins.track(cluster, before, after);
         self.routing.router.origins.release(cluster);
     }
@@ -291,6 +293,7 @@ impl Subscriptions<'_> {
         };
         let (before, after) = self.routing.interest.total.change(part, stored, change);
         match source {
+            // This interest is in the total for the sake of leaf nodes. Gateways must not see it.
             InterestSource::Gateways | InterestSource::Accounts => {
                 self.peers.gateways.hide(stored, change)
             }

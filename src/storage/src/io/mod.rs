@@ -41,7 +41,8 @@ struct Shared {
     queued: RefCell<Vec<(Token, FileOp)>>,
     in_flight: RefCell<Slab<InFlight>>,
     ready: RefCell<Vec<PartitionId>>,
-    /// Errors for the store's health.
+    /// The errors passed to `Io::report`, from which the store learns that it is full or has
+    /// failed.
     errors: RefCell<Vec<Error>>,
     blocking_reads: Cell<u64>,
     now: Cell<Time>,
@@ -56,6 +57,8 @@ struct InFlight {
 impl Io {
     pub(crate) fn new(disk: Arc<dyn Disk>) -> Self {
         let fs = Fs::new(disk);
+        // Closing an unlinked file is too slow for the shard. With this list in place, dropped
+        // files collect in it, and `take_ops` queues their closing.
         *fs.closing() = Some(Vec::new());
         let shared = Shared {
             fs,
@@ -116,12 +119,12 @@ impl Io {
         &self.shared.fs
     }
 
-    /// The time of the current turn.
+    /// The time of the current iteration of the event loop.
     pub(crate) fn now(&self) -> Time {
         self.shared.now.get()
     }
 
-    /// Makes the owner ready.
+    /// Makes this handle's partition ready, as a completion would.
     pub(crate) fn wake(&self) {
         self.shared.ready.borrow_mut().extend(self.owner);
     }

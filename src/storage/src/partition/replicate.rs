@@ -18,8 +18,8 @@ use super::state::PartitionData;
 use super::{Annotation, Applied, ChangeId, InvalidEntry, Partition};
 use crate::types::Pending;
 
-/// What each effect and each removed message costs from the budget of `apply`, in addition to the
-/// effect's bytes.
+/// What each *effect* (one encoded change in an entry, such as an append) and each removed message
+/// costs from the budget of `apply`, in addition to the effect's bytes.
 pub(super) const EFFECT_COST: u64 = 128;
 
 /// How far an entry is applied.
@@ -75,10 +75,11 @@ impl Partition {
         Some(entry)
     }
 
-    /// Says whether the partition has other replicas. The default is false, which allows two
-    /// shortcuts: a volatile partition commits every change at once and builds no entries, and the
-    /// entries of a durable partition may refer to its own files. A member that is added later
-    /// therefore needs a snapshot.
+    /// Says whether the partition has other replicas.
+    ///
+    /// The default is false, which allows two shortcuts. A *volatile* (in-memory) partition commits
+    /// every change at once and builds no entries. The entries of a *durable* (on-disk) partition
+    /// may refer to its own files. A member that is added later therefore needs a snapshot.
     pub fn set_replicated(&self, is_replicated: bool) {
         let state = &mut *self.state_mut();
         let was_recording = state.is_recording();
@@ -149,8 +150,11 @@ impl Partition {
         state.history.applied
     }
 
-    /// Sets the term and membership from `index` on. Call it in the turn that commits `index`, at
-    /// least whenever one of them changes. Index 0 sets the initial membership.
+    /// Sets the *annotation*, which is the term and the membership (`data`), from `index` on. Index
+    /// 0 sets the initial membership.
+    ///
+    /// Call it in the iteration of the event loop that commits `index`, at least whenever the term
+    /// or the membership changes.
     pub fn set_annotation(&self, index: u64, term: u64, data: Bytes) {
         let state = &mut *self.state_mut();
         state.history.annotate(Annotation { index, term, data });
@@ -192,6 +196,8 @@ impl PartitionData {
         data: &[u8],
         budget: &mut u64,
     ) -> Result<Applied, InvalidEntry> {
+        // Wait while a rollback waits for its checkpoint, or while a read that spans several
+        // iterations of the event loop has pinned the state.
         if self.is_reopening() || self.pins > 0 {
             return Ok(Applied::Pending);
         }
@@ -228,6 +234,8 @@ impl PartitionData {
         Ok(applied)
     }
 
+    /// Applies a `DIRECT` entry, which only says where its messages are in the partition's files.
+    /// It is first *expanded* to an ordinary entry, by reading those messages.
     fn apply_direct(
         &mut self,
         index: u64,
@@ -262,6 +270,7 @@ impl PartitionData {
         data: &[u8],
         budget: &mut u64,
     ) -> Result<Applied, InvalidEntry> {
+        // The effects follow the version byte.
         let start = Cursor { index, offset: 1, previous: Previous::default() };
         let mut cursor = *self.cursor.get_or_insert(start);
         let mut input = Reader(data.get(cursor.offset..).ok_or(InvalidEntry("the entry changed"))?);

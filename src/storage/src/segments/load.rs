@@ -60,6 +60,7 @@ pub(super) struct Run {
     ahead: u64,
 }
 
+/// What a load reads. A segment's *footer* has its directory.
 #[derive(Clone, Debug)]
 enum Request {
     Footer(Extent),
@@ -76,6 +77,7 @@ enum Response {
 
 struct Load {
     number: u64,
+    /// The segment's key in the caches.
     key: u64,
     request: Request,
     task: Task<Response>,
@@ -126,6 +128,7 @@ impl SegmentList {
     ) -> Result<CachedBatch, Miss> {
         let key = self.segments[index].key;
         let phase = self.segments[index].phase;
+        // The batch that is still being filled is in memory, and not yet in the directory.
         if phase == Phase::Active
             && self.open.records.all().first().is_some_and(|record| record.seq <= seq)
         {
@@ -226,6 +229,7 @@ impl SegmentList {
 
     /// Resolves a miss synchronously. An error means that the disk has failed.
     pub(super) fn resolve(&mut self, Miss { index, request }: Miss) -> Result<()> {
+        // This call only counts the blocking read.
         self.io.blocking();
         let Some(request) = request else { return self.salvage_now(index) };
         let key = self.segments[index].key;

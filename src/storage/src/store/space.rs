@@ -29,8 +29,9 @@ pub(super) struct Space {
     /// The bounds of [`Self::checkpoint_bytes`].
     checkpoint_bytes_min: u64,
     checkpoint_bytes_max: u64,
-    /// The free bytes at the last probe, and the store's appended bytes then.
+    /// The free bytes at the last probe.
     pub(super) free: u64,
+    /// The total bytes that had been appended to the WAL when the last probe began.
     appended: u64,
     probed_at: Time,
     /// The running probe, which yields the new `free` and `has_reserve`.
@@ -82,6 +83,9 @@ impl Space {
 
     /// An estimate of the bytes that may still be appended. Each byte is written twice: to the WAL
     /// and to a segment.
+    ///
+    /// `appended` is the total that has been appended to the WAL so far, and `unflushed` bytes are
+    /// still to be written.
     pub(super) const fn available(&self, appended: u64, unflushed: u64) -> u64 {
         (self.free.saturating_sub(self.margin() + unflushed) / 2)
             .saturating_sub(appended - self.appended)
@@ -155,6 +159,7 @@ impl Reserve {
         self.directory.join("reserve")
     }
 
+    /// Returns `Ok(false)` if the disk is too full for the file.
     fn create(&self, fs: &Fs) -> Result<bool> {
         fs.remove(&self.path())?;
         match fs.preallocate(&self.path(), self.bytes, Preallocation::Reserved, Access::Cached) {

@@ -55,7 +55,8 @@ impl View<'_> {
         if rank >= self.len() {
             return Ok(None);
         }
-        // Limits remove the oldest messages, so the result usually follows the last removal.
+        // A stream's limits remove its oldest messages, so the answer is usually the first sequence
+        // after the highest removed sequence. Try that before the binary search.
         let removed = self.changes.iter().filter_map(|(_, removed)| removed.last()).max();
         if let Some(guess) = self.next_candidate(removed.unwrap_or(candidate) + 1)?
             && self.count_below(guess)? == rank
@@ -141,6 +142,8 @@ impl View<'_> {
         self.read(page, |seqs| seqs.get(seqs.count_below(end) - 1))
     }
 
+    /// Reads a page of the base. The index after the last page stands for the base's *tail*, its
+    /// newest sequences, which need no read.
     fn read<T>(&self, page: usize, read: impl FnOnce(Packed<'_>) -> T) -> Result<T, Pending> {
         let Some(first) = self.base.firsts.get(page) else { return Ok(read(self.base.tail)) };
         Ok(read(Packed::parse(&mut &(self.page)(first)?[..])))

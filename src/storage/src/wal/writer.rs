@@ -33,9 +33,9 @@ use crate::io::{File, Io, Pages, Task};
 use crate::{Gather, Options, PartitionId};
 
 const WRITES_MAX: usize = 2;
-/// The most write latencies that are kept until the host collects them.
+/// The most write latencies that are kept until the store's caller collects them.
 const LATENCIES_MAX: usize = 16;
-/// The smallest block that is written from the registered pool.
+/// The smallest block that is written from memory that is registered with io_uring.
 const REGISTERED_BYTES_MIN: usize = 64 << 10;
 /// How long records of [`Urgency::Delay`] stay in the queue, unless they fill a quarter of a block
 /// first.
@@ -104,15 +104,16 @@ pub(super) struct Writer {
     sent: usize,
     pub(super) queued_bytes: u64,
     pub(super) next_record: u64,
-    /// The last record that must be written at once. `awaited_record` is the last record that must
-    /// also be synced at once.
+    /// The last record that must be written at once.
     urgent_record: u64,
+    /// The last record that must be synced at once.
     awaited_record: u64,
     /// When the delay of the queued records ends.
     delayed_until: Option<Time>,
     /// The last record that has reached the kernel.
     pub(super) written_record: u64,
     pub(super) durable_record: u64,
+    /// Runs the fsyncs separately from the writes, if the store has a sync interval.
     syncer: Option<Syncer>,
     /// Counts the completions that show a working disk.
     pub(super) progress: u64,
@@ -136,7 +137,7 @@ pub(super) struct Writer {
     stats: WriteStats,
     /// The submission times of writes that completed since the clock was last read.
     completed: Vec<Time>,
-    /// The latencies of completed writes, until the host takes them.
+    /// The latencies of completed writes, until the store's caller takes them.
     pub(super) latencies: Vec<Duration>,
 }
 
@@ -155,8 +156,10 @@ struct Write {
 
 enum WriteState {
     Submitted(Task<(Pages, Result<(), Errno>)>),
-    /// A copy-on-write file system had no space, or the kernel no memory. Writing the block again
-    /// dirties all its pages, so this is not the retry of an fsync.
+    /// The write has failed, and is to be repeated with these pages at this time.
+    ///
+    /// A copy-on-write file system had no space, or the kernel had no memory. Repeating only a
+    /// failed fsync would be unsafe, but writing the block again dirties all its pages.
     Refused(Pages, Time),
     Done,
 }
@@ -206,7 +209,8 @@ impl Writer {
         }
     }
 
-    /// Queues a record and returns its number.
+    /// Queues a record and returns its number. `previous` is the number of the same partition's
+    /// previous record, by which recovery can tell whether the partition has lost a record.
     pub(super) fn append(
         &mut self,
         partition: PartitionId,
@@ -263,6 +267,8 @@ impl Writer {
 
     pub(super) fn poll_files(&mut self) {
         self.files.poll(self.is_in_use);
+        // The store has asked to move on to files that never held a block. Switch as soon as such a
+        // file is ready, even though the active file is not full.
         if self.files.is_renewing() {
             self.rotate(0);
         }
@@ -444,6 +450,8 @@ impl Writer {
         self.cursor.checksum = self.sealer.seal_gathered(&mut frame, BLOCK, place);
         let mut pages = self.buffer(sectors::block_len(frame.len()));
         sectors::encode(&frame, &mut pages, place);
+        // No later block says that an empty block had no records, so its corruption would count as
+        // a loss for every partition. It therefore holds a second copy of its content.
         if partitions.is_empty() {
             pages.copy_within(..COPY_OFFSET, COPY_OFFSET);
         }
@@ -463,10 +471,13 @@ impl Writer {
         self.is_unconfirmed = !partitions.is_empty();
         self.previous_partitions = (partitions.len() <= LISTED_MAX).then(|| partitions.clone());
         let active = self.files.active();
-        // Consecutive blocks alternate between two descriptors; see `WalFile::twin`.
+        // Consecutive blocks alternate between two descriptors of the file. The kernel reports a
+        // writeback error once per descriptor, so on a shared descriptor the wrong fsync could
+        // fail.
         let file = if at.block.is_multiple_of(2) { &active.file } else { &active.twin }.clone();
-        // `Durable::Synced` would take less CPU time, but a direct write then completes on a kernel
-        // thread that is bound to one CPU, and waits for milliseconds if that CPU is busy.
+        // `Durable::Synced` would take less CPU time than `Durable::Flushed`, but a direct write
+        // then completes on a kernel thread that is bound to one CPU, and waits for milliseconds if
+        // that CPU is busy.
         let durable = if self.syncer.is_some() { Durable::No } else { Durable::Flushed };
         debug_assert!(self.in_flight.len() < WRITES_MAX, "at most two blocks are in flight");
         self.in_flight.push_back(Write {

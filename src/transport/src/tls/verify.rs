@@ -229,6 +229,8 @@ impl ClientPaths {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
+        // webpki refuses some certificates that nats-server accepts, such as X.509 version 1. For
+        // those we validate a *stand-in*, a copy that is rewritten into a form that webpki accepts.
         let stand_in = StandIn::parse(leaf);
         self.roots.verify(now, |roots| {
             if let Some(leaf) = &stand_in {
@@ -292,7 +294,7 @@ impl ClientVerifier {
             issuer = issuer_of(&next);
             path.push(next.to_vec());
         }
-        // Several CAs may have the same name.
+        // Several CAs may have the issuer's name, so find the CA under which the path verifies.
         let is_root = |ca: &CertificateDer<'_>| {
             let mut roots = Roots::empty();
             roots.add(ca.clone()).is_ok()

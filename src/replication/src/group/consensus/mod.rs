@@ -104,14 +104,16 @@ impl Consensus {
         shard: &Shard,
     ) -> Result<Self, Failure> {
         let last = log.last();
-        // Only a damaged log is shorter, and such a replica starts only to be forced.
+        // Only a damaged log ends before the commit index. Such a replica starts only so that it
+        // can be forced to continue as the group's sole voter.
         let commit = hard.commit.min(last.index).max(log.applied());
         log.shared_after = membership.shared_after;
         if last.index.max(last.term).max(hard.term) > INDEX_MAX || hard.term == 0 {
             return Err(Failure::InvalidState);
         }
         let id = hard.identity.replica.0;
-        // If the vote of the last entry's term is unknown, no other candidate may get it.
+        // If the stored term is older than the last entry's term, we do not know how we voted in
+        // that later term. Record a vote for ourselves, so that we cannot vote twice.
         let vote = if hard.term < last.term { id } else { hard.vote };
         let term = hard.term.max(last.term);
         let hard_state = eraftpb::HardState { term, vote, commit, ..Default::default() };
@@ -188,7 +190,8 @@ impl Consensus {
         self.node.raft.raft_log.match_term(index, term)
     }
 
-    /// The running hash at `index`, if the log still has that entry or begins right after it.
+    /// The hash over all entries up to `index`, if the log still has that entry or begins right
+    /// after it.
     pub(super) fn hash(&self, index: u64) -> Option<u64> {
         let unstable = self.node.raft.raft_log.unstable();
         match index.checked_sub(unstable.offset) {
@@ -338,7 +341,8 @@ impl Consensus {
         })
     }
 
-    /// Writes consecutive entries of a [`Ready`] to the log.
+    /// Writes consecutive entries of a [`Ready`] to the log. `is_unreplicated` lets the entries of
+    /// a group with one member commit before their fsync.
     pub(super) fn store(&mut self, entries: &[Entry], is_unreplicated: bool) {
         self.node.mut_store().append(entries, is_unreplicated);
     }
@@ -410,7 +414,8 @@ impl Consensus {
         self.check_invariants();
     }
 
-    /// Gives the followers a whole check-quorum period to respond, after a hibernation.
+    /// Gives the followers a whole check-quorum period to respond, after the group has hibernated
+    /// (sent no heartbeats because it was idle).
     ///
     /// Departure: resets the library's timer. Safety argument: as for
     /// [`tick_leader`](Self::tick_leader).
@@ -601,8 +606,8 @@ impl Consensus {
         }
     }
 
-    /// Answers the current leader's snapshot offer from the log, if that reaches the snapshot.
-    /// Returns false if the snapshot is needed.
+    /// Declines the current leader's snapshot offer, if this replica's log already reaches the
+    /// snapshot's index. Returns false if the snapshot is needed.
     ///
     /// Departure: an offer has no data and no membership, so the library must never install it,
     /// and it is answered here. Safety argument: the offered index is committed, and by Log
@@ -646,7 +651,7 @@ impl Consensus {
         eraftpb::Message { msg_type, from, to, term: self.term(), ..Default::default() }
     }
 
-    /// Records that the partition has applied the entry at `index`.
+    /// Records that the state machine (the *partition*) has applied the entry at `index`.
     ///
     /// Departure: the caller reads committed entries from the [`Log`], within its own budget, and
     /// the library hands out placeholders. Safety argument: the assertion admits exactly the

@@ -25,6 +25,7 @@ impl Replica {
             || !self.consensus.has_applied_current_term()
             || self.is_transferring_leadership()
             || self.partition.is_damaged()
+            // While lost messages await repair, a change could remove their last intact copy.
             || self.awaits_repair()
         {
             return;
@@ -118,8 +119,8 @@ impl Replica {
         self.append(KIND_MEMBERSHIP, next.encode(), shard);
     }
 
-    /// If this is the only member, lets its partition take the shortcuts of an unreplicated
-    /// partition. It first waits until all entries have committed.
+    /// If this replica is the only member and all its entries have committed, marks its partition
+    /// as unreplicated. Later entries may then refer to local files.
     pub(super) fn relax_if_alone(&self) {
         if self.is_alone() && self.applied == self.last_index() && !self.partition.has_uncommitted()
         {

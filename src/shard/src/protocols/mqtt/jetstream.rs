@@ -4,10 +4,11 @@
 //! a client would, by publishing requests, so the streams may be on any shard or server. A request
 //! belongs either to a connection's session or to a *job*. A job is a request that no connection
 //! waits for, such as storing the will of a client that has gone. The shard repeats a job until
-//! JetStream answers or the job is abandoned.
+//! JetStream answers, or gives up with a warning.
 //!
 //! Responses arrive on internal subscriptions, possibly in the middle of a publish. They are
-//! queued, and `process_responses` handles them at the end of the turn.
+//! queued, and `process_responses` handles them at the end of the *turn*, the current iteration of
+//! the event loop.
 
 use ringmesh_auth::account::imports::ResponsePolicy;
 use ringmesh_auth::permissions::Principal;
@@ -77,7 +78,7 @@ pub(super) fn submit(pipeline: &mut Pipeline<'_>, account: AccountId, job: Job) 
     run_jobs(pipeline);
 }
 
-/// Makes the attempts of jobs that are due.
+/// Sends or repeats the request of each job that is due.
 fn run_jobs(pipeline: &mut Pipeline<'_>) {
     // Only a server with an `mqtt` block has jobs, and a reload cannot remove that block.
     let Some(timeout) = pipeline.cx.options.mqtt.as_ref().map(|rules| rules.sessions.api_timeout)
@@ -146,8 +147,10 @@ fn call_api(
     );
 }
 
-/// Publishes a request after the mappings of its account, like a client's. They can lead it to the
-/// JetStream of another domain. Returns the new subject, if a mapping has applied.
+/// Applies the account's subject mappings to a request, as for a client, and publishes it. Returns
+/// the new subject, if a mapping has applied.
+///
+/// A mapping can lead the request to the JetStream of another domain.
 fn publish_mapped(pipeline: &mut Pipeline<'_>, message: &Message<'_>) -> Option<SubjectBuf> {
     let mapped = pipeline.cx.map_in(message.account, message.subject);
     let subject = mapped.as_deref().unwrap_or(message.subject);
@@ -227,6 +230,8 @@ impl MqttDriver<'_> {
             Some(Recipient::Requester { conn: token, tag }) => {
                 let slot = ConnSlot::of(token);
                 let reply = Reply::of(response);
+                // The connection may have left it to the shard to finish the release of a QoS 2
+                // message. The shard then needs this response, even if the connection has closed.
                 self.services.mqtt.node.on_late_reply(
                     self.cx.now,
                     response.account,
@@ -246,6 +251,8 @@ impl MqttDriver<'_> {
                 let reply = Reply::of(response);
                 self.services.mqtt.node.on_job_reply(self.cx.now, response.account, tag, &reply);
             }
+            // Another shard or server has saved a session, so its client has connected there. If a
+            // connection of this shard has the same session, it may have been taken over.
             Some(Recipient::Holder(key)) => {
                 self.services.mqtt.node.on_session_started(&key);
                 let holder = registry(&self.cx.shared).holder(&key);
