@@ -1,5 +1,5 @@
 //! The sends that the io_uring backend has in flight. Each has a *slot*, which keeps the memory of
-//! its batch alive while the kernel may read it.
+//! its `Batch` (the byte slices to send) alive while the kernel may read it.
 //!
 //! A send with `SendMode::Try` is *silent*: the kernel runs it during the submission, and posts a
 //! completion entry only if it fails or is short. After the submission, `conclude` therefore
@@ -23,11 +23,13 @@ const SLICES: usize = 8192;
 /// Maximum slices per send. The kernel's limit is 1,024.
 pub(super) const SLICES_PER_SEND: usize = 512;
 
+/// Set in the result of a notification if the kernel has copied the data after all.
 const NOTIFICATION_COPIED: u32 = 1 << 31;
 const FIXED_BUFFER: u16 = 1 << 2;
 const REPORT_USAGE: u16 = 1 << 3;
 const SEND_FLAGS: i32 = libc::MSG_NOSIGNAL;
-/// Executes inline. `MSG_WAITALL` makes a short write count as a failure, so it posts a completion.
+/// The flags of a silent send, which never waits for the socket. `MSG_WAITALL` makes a short write
+/// count as a failure, so it posts a completion.
 const TRY_FLAGS: i32 = SEND_FLAGS | libc::MSG_DONTWAIT | libc::MSG_WAITALL;
 
 /// Invariant: the memory that the kernel reads is in a slot from `prepare` until the send's last
@@ -225,7 +227,8 @@ impl Sends {
         done.push(Completion { token: slot.token, outcome });
     }
 
-    /// Completes the silent sends after a submission. `timely` is false if the call slept.
+    /// Completes the silent sends after a submission. `timely` is false if the system call that
+    /// submitted them also slept, so that the caller learns of these sends late.
     pub(super) fn conclude(&mut self, timely: bool, done: &mut Vec<Completion>) {
         self.headers.clear();
         self.slices.clear();
@@ -251,7 +254,8 @@ impl Sends {
             Ok(bytes) => (bytes, None),
             Err(_) => (0, Some(Errno(-result)).filter(|error| !error.is_retryable())),
         };
-        // The limit of locked memory is no failure of the connection. The caller copies instead.
+        // A zero-copy send fails with these errors at the limit of locked memory. The connection is
+        // intact, so report no error: the caller sends again, by copying.
         let (error, zero_copy) = match error {
             Some(Errno(libc::ENOMEM | libc::ENOBUFS)) if is_zero_copy => {
                 (None, ZeroCopy::Unavailable)

@@ -14,10 +14,10 @@ use crate::jwt::{Account, Jwt, Lists, User};
 
 /// Maximum subjects per expanded list. Repeated tags expand to a Cartesian product.
 const SUBJECTS_MAX: usize = 4096;
-/// The most bytes that expanding one pair of lists may scan or copy. The expansion runs on a shard
-/// at every login, so it must be short.
+/// The most bytes that expanding one allow list and its deny list may scan or copy. The expansion
+/// runs on a shard at every login, so it must be short.
 const WORK_MAX: usize = 256 << 10;
-/// The cost of one string beyond its length.
+/// The bytes that each string counts towards `WORK_MAX`, in addition to its length.
 const STRING_COST: usize = 16;
 /// Replaces a value that is not safe to use. It contains an empty token, which makes the whole
 /// subject invalid.
@@ -80,7 +80,8 @@ impl TemplateContext<'_> {
         Some(subjects)
     }
 
-    /// The values of a function; empty for a missing tag.
+    /// The values of a template function such as `tag(team)`; empty for a missing tag, and `None`
+    /// for an unknown function.
     fn values(&self, function: &str) -> Option<Vec<String>> {
         let function = function.trim().to_lowercase();
         let one = |text: &str| Some(vec![text.to_owned()]);

@@ -91,7 +91,8 @@ pub struct JetStreamConfig {
     /// `failure_timeout`: the silence after which another server counts as failed.
     pub failure_timeout: Duration,
     /// `sync_interval`: how long an acknowledged write to an unreplicated stream may go without an
-    /// fsync. `None`, the default and `always`, syncs it first.
+    /// fsync. With `None` (the option is unset or `always`), a write is synced before it is
+    /// acknowledged.
     pub sync_interval: Option<Duration>,
     /// `key`, `prev_key` and `cipher`: encryption at rest.
     pub encryption: Option<Encryption>,
@@ -213,8 +214,8 @@ impl Options {
         Err(format!("jetstream extension_hint \"will_extend\" {obstacle}"))
     }
 
-    /// The remotes that could carry replication messages: the unrestricted remotes of the system
-    /// account.
+    /// The remotes that could carry replication messages: the remotes of the system account that
+    /// have no deny lists, no isolation and no `hub: true`.
     fn system_remotes(&self) -> impl Iterator<Item = &LeafRemote> {
         self.leaf_remotes.iter().filter(|remote| {
             remote.account == self.system_account

@@ -7,8 +7,9 @@
 //!
 //! `Core` also meters work, so that JetStream cannot hold up the shard's other clients. The unit is
 //! the *subject visit*, the cost of looking at one subject in an index. Code calls `Core::charge`
-//! for what it does, and long loops stop for this turn once `Core::is_budget_spent`. Sending a
-//! message costs 4 visits, for example, and the default budget is 20,000.
+//! for what it does, and long loops stop for this *turn* (iteration of the event loop) once
+//! `Core::is_budget_spent`. Sending a message costs 4 visits, for example, and the default budget
+//! is 20,000.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -80,13 +81,13 @@ pub(crate) struct Core {
     pub(crate) options: Arc<JetStreamOptions>,
     /// The monotonic clock. It is for intervals, and is never stored or reported.
     pub(crate) now: Time,
-    /// The date of `now`.
+    /// The wall clock time at `now`.
     wall: WallTime,
     /// Not secret: use it only for choices that tenants may safely predict.
     pub(crate) random: fastrand::Rng,
     pub(crate) secrets: Secrets,
     pub(crate) timers: Timers,
-    /// The timers that wait for a date, by stream slot and consumer slot.
+    /// The timers that wait for a time on the wall clock, by stream slot and consumer slot.
     pub(crate) calendar: Calendar<(u32, Option<u32>), Timer>,
     /// Expired timers that did not fit into their turn.
     pub(crate) expired: VecDeque<Timer>,
@@ -94,7 +95,8 @@ pub(crate) struct Core {
     pub(crate) ready: Vec<(u32, u32)>,
     /// Push consumers whose deliver subject has no interest.
     pub(crate) unbound: Unbound,
-    /// Streams with unfinished tasks or a backlog, in round-robin order.
+    /// The slots of the streams that have work left for later turns (requests in progress, or
+    /// queued messages), in round-robin order.
     pub(crate) busy: VecDeque<u32>,
     /// All accounts, with their imports and exports.
     pub(crate) accounts: Arc<Accounts>,
@@ -114,8 +116,8 @@ pub(crate) struct Core {
     pub(crate) shortages: Shortages,
     /// The largest message that fits on that disk, in bytes.
     pub(crate) message_bytes_max: u64,
-    /// Some output waits for changes that are proposed only at the end of a turn, so the event loop
-    /// must not sleep yet.
+    /// Some output waits for changes that are proposed to Raft only at the end of a turn, so the
+    /// event loop must not sleep yet.
     pub(crate) needs_turn: bool,
     /// The number of the next read barrier, a request that a quorum confirm a stream's leader.
     pub(crate) read_barrier: u64,
@@ -137,7 +139,7 @@ pub(crate) struct Core {
     last_id: u32,
 }
 
-/// The work budget of a turn until the host sets one, in subject visits.
+/// The work budget of a turn until the shard's event loop sets another, in subject visits.
 const VISITS_PER_TURN: u64 = 20_000;
 /// A request that runs one search per message starts no further search after this many subject
 /// visits.
@@ -145,7 +147,7 @@ pub(crate) const VISITS_PER_REQUEST: u64 = 1_000_000;
 /// The cost of sending or removing a message, in subject visits.
 pub(crate) const MESSAGE_VISITS: usize = 4;
 
-/// A request from a stream to the replication layer. Streams are named by their group.
+/// A request from a stream to the replication layer. Streams are named by their Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     /// Responses wait for a quorum to confirm the leader (ReadIndex).
@@ -263,8 +265,10 @@ impl Core {
         len
     }
 
-    /// Publishes an advisory under `$JS.EVENT.` after the commit, if there is interest. `kind` is
-    /// the schema name after `io.nats.jetstream.`.
+    /// Publishes an advisory under `$JS.EVENT.`, if there is interest. `bus` holds it back until
+    /// the stream's changes have committed.
+    ///
+    /// `kind` is the schema name after `io.nats.jetstream.`.
     pub(crate) fn send_advisory(
         &mut self,
         bus: &mut GatedBus<'_>,
@@ -310,7 +314,7 @@ struct Advisory<'a, T> {
     domain: &'a str,
 }
 
-/// Identifies a job by its slot.
+/// A snapshot or restore of a stream that is in progress, identified by its slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Job {
     Snapshot(u32),

@@ -41,6 +41,7 @@ impl Mesh {
         if self.is_own(address) || self.targets.contains_key(&id) {
             return;
         }
+        // The configured target replaces a target that gossip has added for the same address.
         self.drop_target(&TargetId::gossiped(&id.endpoint));
         self.targets.insert(id.clone(), Target::new(now));
         self.schedule_all(&id, now);
@@ -53,6 +54,7 @@ impl Mesh {
             && self.options.interfaces.contains(&address.ip().to_canonical())
     }
 
+    /// Starts a lookup for each hostname whose wait has ended.
     pub(super) fn expire_names(&mut self, step: &mut Step<'_>) {
         let is_due = |stage: LookupStage| matches!(stage, LookupStage::Waiting { until } if until <= step.now);
         let due = self.names.iter().filter(|(_, name)| is_due(name.stage));
@@ -67,6 +69,8 @@ impl Mesh {
         }
     }
 
+    /// Handles the result of a lookup: of a seed's hostname, or else of a hostname that another
+    /// server has gossiped.
     pub(super) fn handle_resolved(
         &mut self,
         lookup: u64,
@@ -143,9 +147,9 @@ impl Mesh {
     /// for a `localhost` whose server listens only on IPv4. Such an address is not reported as a
     /// missing server.
     ///
-    /// We presume so if no server is missing from this address, and the same hostname has another
-    /// address that works: it leads to a connected peer or, in the other address family, to this
-    /// server.
+    /// We presume so if two things hold. First, no server is known at this address, or a server of
+    /// that name is known as a peer anyway. Second, the same hostname has another address that
+    /// works: it leads to a connected peer or, in the other address family, to this server.
     pub(super) fn is_spare_address(&self, id: &TargetId, target: &Target) -> bool {
         let Some(name) = id.seed.as_ref().and_then(|seed| self.names.get(seed)) else {
             return false;

@@ -1,4 +1,7 @@
-//! Connects to one system, with the contexts and credentials of the `nats` CLI.
+//! Connects to one of the two NATS deployments (*systems*) of a migration.
+//!
+//! The settings are those of the `nats` CLI, and can come from a *context*: a JSON file in which
+//! the CLI saves a URL and its credentials.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -36,7 +39,8 @@ pub(crate) struct Access {
     pub(crate) inbox_prefix: Option<String>,
 }
 
-/// Connects, and checks that the system can take part. `role` names it in errors.
+/// Connects, and checks that the system has JetStream and is no nats-server before 2.10. `role`
+/// names the system in errors.
 pub(crate) async fn connect(role: &'static str, access: &Access) -> Result<System> {
     let mut system = open(role, access).await.map_err(|error| error.about(role))?;
     system.read_level().await?;
@@ -117,6 +121,8 @@ impl Access {
         } else if let (Some(jwt), Some(seed)) = (&self.user_jwt, &self.user_seed) {
             let pair = nkeys::KeyPair::from_seed(&read_seed(seed)?).map_err(Error::failed)?;
             let pair = Arc::new(pair);
+            // Every JWT starts with `eyJ`, the Base64 of `{"`. Any other text says where to find
+            // it.
             let jwt = if jwt.starts_with("eyJ") { jwt.clone() } else { file_secret(jwt)? };
             options = options.jwt(jwt.trim().to_owned(), move |nonce| {
                 let signature = pair.sign(&nonce).map_err(AuthError::new);

@@ -5,13 +5,13 @@
 //! stream's info, with its lag and its last activity.
 //!
 //! A server reads a source's position from the `Nats-Stream-Source` header of the last message that
-//! it has stored from that source. If that message is gone, as a finished job is, the copy would
-//! take old messages from the upstream again. The tool then restores a *bookmark*, an empty message
-//! with just that header, and deletes it afterwards.
+//! it has stored from that source. If that message is gone, as after its acknowledgement in a work
+//! queue, the migrated stream would take old messages from the upstream again. The tool then
+//! restores a *bookmark*, an empty message with just that header, and deletes it afterwards.
 //!
 //! nats-server before 2.15 does not report positions, so the tool infers them. A source that has
-//! caught up has copied at least the last matching message of its upstream, and that is all that
-//! its copy must skip.
+//! caught up has copied at least the last matching message of its upstream, and the migrated stream
+//! need skip no more than that.
 
 use std::collections::BTreeMap;
 
@@ -62,7 +62,7 @@ pub(crate) fn positions(stream: &StreamInfo) -> BTreeMap<Key, u64> {
     all.filter(|(key, _)| own.contains(key)).collect()
 }
 
-/// The positions at which the sources of a copy must resume.
+/// The positions at which the sources of a migrated stream must resume.
 #[derive(Default)]
 pub(crate) struct Positions {
     pub(crate) seqs: BTreeMap<Key, u64>,

@@ -131,7 +131,7 @@ impl Inventory {
         }
     }
 
-    /// How many consumers and sources to request of each group.
+    /// How many consumers and sources to request for each stream, by the id of its Raft group.
     fn children_limits(&self) -> BTreeMap<u64, usize> {
         let mut taken = BTreeMap::<&str, usize>::new();
         let mut candidates = Vec::new();
@@ -178,6 +178,7 @@ impl Inventory {
 
 /// Keeps up to `max` streams: within each account, the oldest.
 fn select_oldest(streams: &mut Vec<StreamMetrics>, max: usize) {
+    // Older streams have lower group ids.
     streams.sort_unstable_by_key(|stream| stream.group);
     let costs = streams.iter().map(|stream| (stream.account.as_str(), cost([&stream.name])));
     let mut selected = share(costs, max).into_iter();

@@ -1,9 +1,10 @@
 //! A session's unanswered requests to JetStream.
 //!
 //! A leader change loses requests and responses without notice, so each request has its own
-//! deadline. When the deadline passes, most requests close the connection. The client has had no
-//! acknowledgement, so it reconnects and repeats its packet. The session itself repeats only the
-//! requests that no packet of the client would cause again; see [`Purpose::is_repeated`].
+//! deadline. For most requests, the session closes the connection when the deadline passes. The
+//! client has had no acknowledgement, so it reconnects and repeats its packet. The session itself
+//! repeats only the requests that no packet of the client would cause again; see
+//! [`Purpose::is_repeated`].
 //!
 //! A *session* is the state machine of one MQTT connection. Its *phase*, such as the handshake or a
 //! SUBSCRIBE, may wait for some requests, called *steps*. Its *record* is its stored form. A QoS 2
@@ -34,15 +35,17 @@ pub(crate) enum Purpose {
     DiscardStaged,
     /// Loading the staged message with this packet id, after PUBREL.
     LoadStaged(u16),
-    /// Storing a released message, whose `writes` must all succeed before it is unstaged.
+    /// Storing a released message. The requests with the ids in `writes` must all succeed before
+    /// the message is unstaged.
     StoreReleased { packet: u16, staged_seq: u64, writes: Range<u64> },
     /// Removing the message with this packet id from staging.
     Unstage(u16),
-    /// Deleting a retained message with QoS 0.
+    /// Deleting a retained message, for an empty PUBLISH with QoS 0.
     ClearRetained,
     /// Loading a retained message.
     ReadRetained,
-    /// Saving this version of the packet ids of outbound QoS 2 messages.
+    /// Saving the set of packet ids that outbound QoS 2 messages use. The number is the version of
+    /// that set.
     SaveIds(u64),
     /// Loading the saved ids, because they have changed unexpectedly.
     ReloadIds,

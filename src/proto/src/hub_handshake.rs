@@ -1,5 +1,5 @@
-//! The messages of an outbound leaf node connection, on which this server is the leaf node and the
-//! other server is its *hub*: the INFO that we read, and the CONNECT that we send.
+//! The CONNECT that we send on an outbound leaf node connection, on which this server is the leaf
+//! node and the other server is its *hub*.
 
 use serde::Serialize;
 
@@ -37,10 +37,10 @@ pub struct HubConnect {
     pub domain: String,
     /// The leaf node's name.
     pub name: String,
-    /// The soliciting server acts as the hub.
+    /// The roles are reversed (`hub: true`): this server acts as the hub, although it has dialled.
     #[serde(skip_serializing_if = "is_default")]
     pub is_hub: bool,
-    /// The leaf node's cluster; its name, if it has none.
+    /// The name of the leaf node's cluster, or the leaf node's own name if it is in no cluster.
     pub cluster: String,
     /// Whether messages may have headers.
     #[serde(skip_serializing_if = "is_default")]
@@ -56,7 +56,7 @@ pub struct HubConnect {
     pub isolate: bool,
     /// How the connection is compressed.
     pub compress_mode: &'static str,
-    /// The bound local account.
+    /// The account that the connection belongs to on this server, which is remote to the hub.
     pub remote_account: String,
     /// The server protocol version.
     pub protocol: i64,

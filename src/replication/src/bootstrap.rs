@@ -44,9 +44,11 @@ pub(crate) struct Identity {
     /// The most recently dissolved clusters that the server belonged to. Its heartbeats advertise
     /// them to members that missed the commit of the dissolution.
     pub(crate) dissolved: Vec<u64>,
-    /// What an operator has decided while the server was stopped, until the catalog shows it.
+    /// What an operator has decided about unserved replicas while the server was stopped, for
+    /// example to restore a replica. Kept until the catalog shows the decision.
     pub(crate) decisions: Vec<Decision>,
-    /// The highest format level that the server has seen committed. The store may use it.
+    /// The highest version of the disk and wire formats that the server has seen committed. The
+    /// store may write formats up to this level.
     pub(crate) format_level: u32,
     /// Whether the server has become an observer. An observer's membership, if it has any, is in
     /// the cluster of its hub.
@@ -88,6 +90,7 @@ pub(crate) fn next_step(peers: &Peers, identity: &Identity) -> Option<Step> {
     if !identity.is_bound && (own.phase == Some(Phase::Dissolved) || is_dissolved(cluster)) {
         return Some(Step::Leave { is_dissolved: true });
     }
+    // The best cluster that our peers offer is not ours, or they offer none.
     let is_stranded = best.is_none_or(|(_, theirs)| theirs.cluster != cluster);
     // If the voters of an unused cluster were wiped and have founded another, nobody can commit the
     // old cluster's dissolution. An observer then leaves it by itself.
@@ -175,9 +178,11 @@ pub(crate) fn is_alone(peers: &Peers) -> bool {
     peers.topology().peers.is_empty() && peers.electable().next().is_none()
 }
 
-/// Whether a cluster that has never had an assignment should dissolve in favour of another. A
-/// cluster's rank only rises, so two clusters cannot yield to each other, however stale their views
-/// are. A hub outranks every cluster.
+/// Whether a cluster that has never had an assignment should dissolve in favour of another.
+///
+/// A cluster's rank only rises, so two clusters cannot yield to each other, however stale their
+/// views are. On a leaf node that extends a hub, such a cluster always dissolves, so that its
+/// servers can become observers.
 pub(crate) fn should_dissolve(peers: &Peers, phase: Phase) -> bool {
     let Some(ClusterMembership { cluster, .. }) = peers.own().membership else { return false };
     let is_foreign =
@@ -244,7 +249,8 @@ pub(crate) fn has_met_all_peers(peers: &Peers, now: Time) -> bool {
     !is_alone(peers) && !misses_peers(peers) && peers.stable_for(now) >= RECOVERY_STABLE_TIME
 }
 
-/// The online server with the latest metadata, if that server has committed changes that we lack.
+/// The online server with the latest catalog, if that server has committed changes that we lack. A
+/// rescue on this server would discard those changes.
 pub(crate) fn better_survivor(peers: &Peers) -> Option<&Heartbeat> {
     let own = peers.own();
     let is_ahead = |peer: &&Heartbeat| {

@@ -134,6 +134,7 @@ struct Dialler {
     index: usize,
     remote: LeafRemote,
     extends: bool,
+    /// Whether `log_missing_hint` has logged its advice about `extension_hint`.
     has_logged_hint: bool,
     /// The number of dials so far, which is the id of the latest.
     dials: u64,
@@ -239,6 +240,8 @@ impl Dialler {
                 HubEvent::Ended { reason, reconnect_delay, urls } => {
                     self.tls_names.on_closed(url, &self.urls, reason);
                     self.learn(url, &urls);
+                    // Another hub may have answered while the link was away. If so, dial it at
+                    // once.
                     let is_found = |other: &RouteUrl| Some(&*other.address()) == failover.found();
                     if let Some(position) = self.urls.iter().position(is_found) {
                         self.urls.rotate_left(position);
@@ -384,7 +387,9 @@ impl Dialler {
                 isolate: self.remote.requests_isolation,
                 remote_account: self.remote.account.clone(),
                 ringmesh_extension: self.extends.then_some(ExtensionRequest { is_system }),
-                // A hub sends only one copy of a message to a leaf node without a cluster.
+                // Fence groups keep a stream from storing two copies of a message that reach
+                // different servers of its cluster. A leaf node without a cluster needs none,
+                // because its hub sends it only one copy.
                 ringmesh_fences: options.has_routes() || self.remote.is_hub,
                 ..HubConnect::default()
             },
@@ -405,7 +410,8 @@ impl Dialler {
         })
     }
 
-    /// Logs the first failure, and then one of each `connect_error_reports`.
+    /// Logs a failed attempt: as an error if `is_reported` selects it, and otherwise at debug
+    /// level.
     fn log_failure(&self, url: &RouteUrl, attempt: u32, is_first: bool, error: &str) {
         let at = url.address();
         let text = format!(
@@ -445,8 +451,10 @@ pub(super) async fn resolve(
     random.choice(found).ok_or_else(|| format!("lookup for host {host:?}: no addresses"))
 }
 
-/// Whether to log this attempt above debug level. `is_first` says that the connection has never
-/// been established, which selects `connect_error_reports` over `reconnect_error_reports`.
+/// Whether to log this attempt above debug level: the first attempt, and then every nth.
+///
+/// `is_first` says that the connection has never been established. Then n is
+/// `connect_error_reports`, and otherwise `reconnect_error_reports`.
 pub(super) fn is_reported(options: &Options, attempt: u32, is_first: bool) -> bool {
     let every =
         if is_first { options.connect_error_reports } else { options.reconnect_error_reports };

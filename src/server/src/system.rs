@@ -51,7 +51,7 @@ pub(super) enum QueryMessage {
     Claims(u64, ClaimsRequest),
 }
 
-/// The system events and their driver state.
+/// The `Events` state machine, and what the control thread needs to run it.
 pub(super) struct SystemEvents {
     events: RefCell<Events>,
     sender: mpsc::UnboundedSender<QueryMessage>,
@@ -60,7 +60,8 @@ pub(super) struct SystemEvents {
 }
 
 impl SystemEvents {
-    /// Returns the driver, if there is a system account, and the receiver for its task messages.
+    /// Returns `Self` if there is a system account, and the channel on which queries report to the
+    /// control loop.
     pub(super) fn new(
         options: &Options,
         details: &ServerDetails,

@@ -25,7 +25,8 @@ pub struct Options {
     /// The WAL's I/O mode. [`Access::Direct`] falls back to buffered I/O where it is unsupported.
     pub wal_access: Access,
     /// The longest time that an [unreplicated entry](crate::Partition::append_unreplicated) stays
-    /// in the page cache without an fsync. With `None` it is synced at once, like any other.
+    /// in the page cache without an fsync. With `None` it is synced at once, like a replicated
+    /// entry.
     pub sync_interval: Option<Duration>,
     /// The size of a WAL file under light load, a multiple of the page size.
     pub wal_file_bytes_min: u64,
@@ -33,7 +34,8 @@ pub struct Options {
     pub wal_file_bytes_max: u64,
     /// The largest WAL block: a multiple of the page size, up to 1 MiB.
     pub wal_block_bytes: usize,
-    /// The bytes of queued records at which writers pause. Half as many may await a deferred sync.
+    /// The bytes of queued records at which writers pause. With `sync_interval`, half as many bytes
+    /// may be written but not yet synced.
     pub wal_queue_bytes: u64,
     /// The bytes of durable log entries that stay in memory. This can be small, because replication
     /// has its own cache for followers. A large value would only keep memory from being reused
@@ -41,8 +43,9 @@ pub struct Options {
     pub entry_cache_bytes: u64,
     /// The WAL growth that starts a checkpoint. At three times as much, writers must pause.
     pub checkpoint_bytes: u64,
-    /// While the WAL's blocks are small, a checkpoint starts once the WAL has grown by this much
-    /// per changed stream, if that is less than `checkpoint_bytes`.
+    /// While the WAL's blocks are only a page or two long, as with a lone publisher, a checkpoint
+    /// starts once the WAL has grown by this much per changed stream, if that is less than
+    /// `checkpoint_bytes`.
     pub early_checkpoint_bytes: u64,
     /// The longest time that a change waits for a checkpoint.
     pub checkpoint_interval: Duration,
@@ -73,7 +76,8 @@ pub struct Options {
     pub scrub_interval: Duration,
     /// The scrubber's rate. It reads faster if a pass would otherwise exceed the interval.
     pub scrub_bytes_per_second: u64,
-    /// The size from which the bodies of an unreplicated entry bypass the WAL.
+    /// The size from which the message bodies of an unreplicated log entry are written straight to
+    /// a segment, and not also to the WAL.
     pub direct_write_bytes_min: usize,
 }
 

@@ -9,7 +9,8 @@ use std::rc::Rc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The highest sequence. It allows 2^62 appends after a skip to 2^63.
+/// The highest sequence. A stream that has skipped ahead to sequence 2^63 still has room for 2^62
+/// messages.
 pub const SEQ_MAX: u64 = 3 << 62;
 
 /// Identifies one replica of a partition on its server. The caller chooses it and never reuses it.
@@ -109,7 +110,7 @@ impl Message<'_> {
     }
 }
 
-/// The counters of a partition. They are always resident.
+/// The counters of a partition. They are always in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
     /// The number of messages.
@@ -154,7 +155,7 @@ pub enum Visit {
 pub enum Scan {
     /// The first match.
     Found(Meta),
-    /// The limit was reached. Nothing below this sequence matches.
+    /// The search has reached its limit of work. Nothing below this sequence matches.
     Paused(u64),
     /// Data is being loaded. Nothing below this sequence matches.
     Pending(u64),

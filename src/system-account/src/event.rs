@@ -58,7 +58,7 @@ pub enum Event {
     Changed(BTreeSet<AccountId>),
     /// Client connects and disconnects.
     Clients(Vec<ClientEvent>),
-    /// A revocation check has failed.
+    /// The OCSP revocation check of a certificate has failed.
     Ocsp(Box<OcspEvent>),
     /// Message traces to publish.
     Traces(Vec<MessageTrace>),

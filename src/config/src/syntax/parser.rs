@@ -66,6 +66,7 @@ fn parse_included(path: &str, budget: &mut Budget<'_>, depth: usize) -> Result<M
 /// The limits and the state that all files of one configuration share.
 struct Budget<'a> {
     nodes: usize,
+    /// How many files and environment variables are being parsed, one inside another.
     sources: usize,
     /// Environment variables that are being resolved, to find cycles.
     variables: Vec<String>,
@@ -89,6 +90,8 @@ impl Budget<'_> {
         result
     }
 
+    /// Counts new nodes against `NODES_MAX`. Returns the count before them, which serves as the
+    /// `order` of the new value.
     fn add_nodes(&mut self, nodes: usize) -> Result<usize, String> {
         let order = self.nodes;
         self.nodes = self.nodes.saturating_add(nodes);
@@ -115,9 +118,11 @@ struct Parser<'t, 'b, 'w> {
     lexer: Lexer<'t>,
     file: Arc<str>,
     contexts: Vec<Context>,
-    /// Keys that await a value. If a value is skipped, such as a number with an unknown suffix, its
-    /// key stays on the stack and ends up naming the enclosing map. nats-server has the same quirk,
-    /// and we keep it so that the digests of such a file match.
+    /// Keys that await a value.
+    ///
+    /// If a value is skipped, such as a number with an unknown suffix, its key stays on the stack
+    /// and ends up naming the enclosing map. nats-server has the same quirk, and we keep it so that
+    /// both servers compute the same configuration digest for such a file.
     keys: Vec<Key>,
     /// The nesting depth at which this source is included.
     depth: usize,

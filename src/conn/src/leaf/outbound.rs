@@ -10,10 +10,12 @@
 //! The last INFO carries this server's permissions at the hub. We enforce them here too, because
 //! the hub closes the connection on a violation.
 //!
-//! The control plane, a separate thread, decides when to dial which URL, and learns the outcome
-//! from `HubEvent`s. With a Ringmesh hub, the CONNECT may ask for a *resumable session*, which
-//! continues on a new TCP connection after a fault. If the fault lasts, the link is *away*: it
-//! keeps its messages in case the hub returns, but another connection may take its place.
+//! A *remote* is an entry of `leafnodes.remotes`. The control plane, a separate thread, decides
+//! when to dial which of its URLs, and learns the outcome from `HubEvent`s. With a Ringmesh hub,
+//! the CONNECT may ask for a *resumable session*, which continues on a new TCP connection after a
+//! fault. If the fault lasts, the link is *away*: it keeps its messages in case the hub returns,
+//! but another connection may take its place. The `Session` that many methods take is something
+//! else: the protocol state that every connection has.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,7 +91,7 @@ pub enum HubEvent {
     /// A resumable session needs another connection through the remote's proxy. The control plane
     /// responds with that connection, or reports that there is none.
     Redial {
-        /// The session's link.
+        /// Identifies the interrupted connection on its shard.
         session: Token,
     },
     /// The link has gone away or is back, or another hub has answered.
@@ -199,7 +201,7 @@ impl Outbound {
         }
     }
 
-    /// The index of the remote, and the message that tells its dialler of `event`.
+    /// The index of the remote, and the message that tells the control plane of `event`.
     pub fn report(&self, event: crate::peer::FailoverEvent) -> (usize, HubEvent) {
         (self.hub.index, HubEvent::Failover { event, urls: self.urls.clone() })
     }
@@ -244,8 +246,8 @@ impl Outbound {
         }
     }
 
-    /// Handles any operation during the handshake, and INFO, CONNECT and `-ERR` after it. `None` is
-    /// an invalid line.
+    /// Handles any protocol line from the hub during the handshake, and INFO, CONNECT and `-ERR`
+    /// after it. `None` is an invalid line.
     pub(super) fn on_operation(
         &mut self,
         op: Option<&RouteOp<'_>>,
@@ -475,7 +477,8 @@ impl Outbound {
         Ok(())
     }
 
-    /// Enters the connection in the registry, unless it forms a loop or is redundant.
+    /// Adds the connection to the server's registry of leaf node connections, unless it forms a
+    /// loop or is redundant.
     fn admit(
         &mut self,
         info: &LeafInfo,

@@ -156,8 +156,8 @@ impl Registration {
 pub struct PingSent {
     /// When the PING was sent.
     pub at: Time,
-    /// With `sub_barrier: cluster`, the group of clients (a *round*) that waits for the PONG as
-    /// proof that the peer knows their subscriptions. `None` for any other PING.
+    /// With `sub_barrier: cluster`, clients wait for the PONG as proof that the peer knows their
+    /// subscriptions. This identifies those clients; `None` for any other PING.
     pub round: Option<Token>,
     /// The PING is a heartbeat, or was sent for monitoring or for a fence group. It does not count
     /// towards `ping_max`.
@@ -178,18 +178,20 @@ pub struct Route {
     pub phase: RoutePhase,
     /// An inbound route has sent CONNECT, and neither INFO nor interest or a message since.
     pub awaits_info: bool,
-    /// Some input remains to be decoded in a later turn.
+    /// The transport has paused in decoding the input, and continues in a later iteration of the
+    /// event loop.
     pub undecoded: bool,
     /// The negotiated parameters, once registered.
     pub registration: Option<Box<Registration>>,
-    /// Which interest is sent and accepted, and the progress of the sync.
+    /// Which interest is sent and accepted, and the progress of the *interest sync*, which sends
+    /// our existing subscriptions to the peer.
     pub interest: RouteInterest,
     /// The pinned account of a dedicated route.
     pub account: Option<AccountId>,
     /// Outstanding PINGs, oldest first.
     pub pings: VecDeque<PingSent>,
     /// The PONGs that we owe the peer, oldest first, each with the shards that have yet to process
-    /// the peer's earlier operations. All of them also wait for the end of an interest sync.
+    /// what the peer sent before its PING. Every PONG also waits for the end of an interest sync.
     pub pongs: VecDeque<ShardSet>,
     /// PONGs queued since the outbound queue of protocol lines was last empty. A peer that keeps
     /// sending PINGs without reading the PONGs is closed as a slow consumer.

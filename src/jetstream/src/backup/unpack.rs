@@ -1,4 +1,7 @@
-//! Incremental decompression and parsing of a backup in either format.
+//! Incremental decompression and parsing of a stream's backup.
+//!
+//! A backup is an S2-compressed archive. The *current* format starts with `MAGIC`. Anything else is
+//! read as the *legacy* format, a copy of nats-server's storage blocks.
 //!
 //! A few compressed bytes can stand for gigabytes, so each step either parses one entry or
 //! decompresses at most 5 MiB, and the buffer holds one entry plus one such step.
@@ -12,7 +15,7 @@ use super::legacy_archive::LegacyArchive;
 /// Turns arbitrarily split chunks into archive entries.
 pub(crate) struct Unpacker {
     decoder: Decoder,
-    /// The decoder can produce more output without new input.
+    /// The decoder may have buffered input left, so it must run again before we ask for more.
     is_paused: bool,
     uncompressed: Vec<u8>,
     /// Bytes of `uncompressed` already consumed.
@@ -38,7 +41,8 @@ enum Format {
     Legacy(Box<LegacyArchive>),
 }
 
-/// Compressed bytes that must reveal the format: the longest S2 chunk, with room for its framing.
+/// The backup is rejected if its format is still unknown after this many compressed bytes. That is
+/// the longest S2 chunk, with room for its framing.
 const PREAMBLE_MAX: usize = 17 << 20;
 /// Consumed bytes after which the buffer is compacted.
 const COMPACT_AFTER: usize = 1 << 20;

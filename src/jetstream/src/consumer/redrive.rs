@@ -1,10 +1,10 @@
 //! `CONSUMER.REDRIVE`: makes one consumer deliver messages again, with a fresh delivery count.
 //!
-//! The request names stream sequences, or else takes all messages that have reached `max_deliver`.
-//! A message is taken only if the consumer has finished with it, and only while `max_ack_pending`
-//! has room. A message must also wait while its *dead letter*, its copy in another stream, is
-//! unconfirmed. With `ringmesh.order_by`, it must wait while its key is *busy*, which means that
-//! another message of the same subject or prefix is unacknowledged.
+//! The request names stream sequences, or else takes all messages that have reached `max_deliver`
+//! (are *exhausted*). A message is taken only if it has been delivered and is no longer pending,
+//! and only while `max_ack_pending` has room. A message must also wait while its *dead letter*, its
+//! copy in another stream, is unconfirmed. With `ringmesh.order_by`, it must wait while its key is
+//! *busy*, which means that another message of the same subject or prefix is unacknowledged.
 //!
 //! Nothing is republished. A republished message would reach every other consumer too, and its
 //! subject would have to come from the headers of a dead letter, which can be forged.
@@ -41,8 +41,8 @@ pub(crate) struct Redriven {
     remaining: usize,
 }
 
-/// A redrive in progress. It is a [task](crate::stream::tasks), because looking its messages up may
-/// take disk reads.
+/// A redrive in progress. It runs in steps, as a [task](crate::stream::tasks) of its stream,
+/// because looking its messages up may take disk reads.
 #[derive(Debug)]
 pub(crate) struct Redrive {
     /// The sequences of the request; `None` for the messages that have reached `max_deliver`.
@@ -73,7 +73,8 @@ impl Redrive {
         core.charge(MESSAGE_VISITS);
         match messages.get(seq)? {
             Some(stored) => self.take(core, consumer, &stored),
-            // After a filter update, the consumer is not notified of every removal.
+            // The stream has removed the message. After a filter update, the consumer is not
+            // notified of every removal, so drop any state that it still has for the message.
             None if consumer.state.mark_acked(seq) => consumer.log_removed(core, seq),
             None => {}
         }

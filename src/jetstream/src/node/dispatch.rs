@@ -8,6 +8,11 @@
 //! The *replication node* runs this shard's Raft groups. A *call* is a request to another shard or
 //! server, for example a client's API request that is *forwarded* to the leader of its stream. The
 //! *host* is the shard's event loop, and its *inbox* queues messages for JetStream per account.
+//!
+//! The *catalog* is the cluster's replicated list of streams. A *barrier* delays a response until
+//! other shards and servers have processed what this shard sent them earlier, such as new
+//! subscriptions. A *relay* is the publication of a response by the shard that forwarded the
+//! request. A new push consumer waits for the relay, so that its messages follow the response.
 
 use std::time::Duration;
 
@@ -53,10 +58,11 @@ pub(super) struct Handlers {
 }
 
 impl Handlers {
-    /// Runs until nothing is pending. Returns whether anything but commits was handled.
+    /// Runs until nothing is pending. Returns whether it handled anything other than commits and
+    /// read confirmations, in which case the event loop must not sleep yet.
     ///
-    /// The replication node's events come first. One of them may end this shard's leadership, after
-    /// which nothing may change that partition.
+    /// The replication node's events come first. Such an event may end this shard's leadership of a
+    /// stream, after which no other item may change that stream.
     pub(super) fn dispatch(&mut self, ctx: &mut Context, bus: &mut dyn MessageBus) -> bool {
         let mut has_acted = false;
         loop {
@@ -137,6 +143,7 @@ impl Handlers {
             Event::MetadataServing => announce_metadata_leader(ctx, bus),
             Event::MetadataStopped => self.metadata.on_stopped(ctx, bus),
             Event::MetadataLeaderChanged(leader) => log_metadata_leader(leader, ctx),
+            // 0 stands for no newly confirmed read.
             Event::CatalogCommitted(_) => self.metadata.release(0, ctx, bus),
             Event::CatalogReadConfirmed(number) => self.metadata.release(number, ctx, bus),
             Event::AssignmentChanged(group) => {
@@ -293,7 +300,7 @@ impl Handlers {
         Ok(())
     }
 
-    /// Handles a forwarded request whose turn has come.
+    /// Handles a forwarded request that has passed through the inbox.
     pub(super) fn handle_forwarded(
         &mut self,
         message: Delivered,
@@ -319,8 +326,12 @@ impl Handlers {
 }
 
 /// How long a response may wait until all shards and servers know of the subscriptions that its
-/// request has added. Otherwise the client's next message could find no responder. `None` if the
-/// response need not wait.
+/// request has added.
+///
+/// Otherwise the client's next message could find no responder. `None` if the response need not
+/// wait.
+///
+/// `is_here` says that this shard has forwarded the request to itself.
 fn barrier_timeout(op: JsOp, is_here: bool, ctx: &Context) -> Option<Duration> {
     let timeout = match op {
         JsOp::StreamCreate | JsOp::StreamUpdate | JsOp::StreamRestore => BARRIER_TIMEOUT,

@@ -72,6 +72,8 @@ impl Subscriptions {
                     _ => &tenant,
                 };
                 for (subject, tag) in subjects {
+                    // Every server must get a copy of a `META.RESCUE` request, so that it can
+                    // refuse an invalid request as nats-server does.
                     let queue = if *tag == Subscription::Rescue { None } else { queue };
                     held.extend(subscribe(bus, id, subject, queue, *tag));
                 }
@@ -97,8 +99,8 @@ fn tenant_subjects(ctx: &Context) -> Vec<(String, Subscription)> {
         .collect()
 }
 
-/// The administrative requests that the global account may send, unlike other tenants. A server
-/// without configured accounts has no system user who could send them.
+/// The administrative requests that the global account may send, unlike other ordinary accounts. A
+/// server without configured accounts has no system user who could send them.
 fn owner_subjects(ctx: &Context) -> Vec<(String, Subscription)> {
     if ctx.options().requires_domain_prefix {
         return Vec::new();

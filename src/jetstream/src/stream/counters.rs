@@ -126,8 +126,8 @@ impl Validator<'_> {
         count.ok_or(COUNTER_BROKEN)
     }
 
-    /// Applies an increment and returns the message to store. `before` overrides the stored state
-    /// within an atomic batch.
+    /// Applies an increment and returns the message to store. In an atomic batch, `before` is the
+    /// count after the batch's previous increment of this subject, which is not stored yet.
     pub(crate) fn count(
         &self,
         headers: &PublishHeaders<'_>,
@@ -168,7 +168,10 @@ impl Validator<'_> {
     }
 }
 
-/// Records a source's new total and returns its previous one.
+/// Records a source's new total and returns its previous total, or 0.
+///
+/// `header` is the value of `Nats-Stream-Source`: `<stream> <seq> <filter> <destination> <subject>
+/// ...`. If it names no subject, `subject` is used.
 fn update_source(sources: &mut Sources, header: &[u8], subject: &[u8], sum: &BigInt) -> BigInt {
     let header = String::from_utf8_lossy(header);
     let mut fields = header.split(' ');

@@ -15,9 +15,11 @@ use super::filters::any_matches;
 use super::matching::SubjectPage;
 use super::messages::Messages;
 
-/// Subject visits after which a scan pauses, so that its caller can check the turn's budget.
+/// How many subjects of the index a scan looks at before it pauses, so that its caller can yield to
+/// the event loop.
 const VISITS_PER_STEP: u64 = 512;
-/// The effort of one search for the next message; see [`Messages::search`].
+/// One search for the next message pauses after looking at a few times this many messages or
+/// subjects; see [`Messages::search`].
 pub(crate) const SEARCH_EFFORT_MAX: usize = 4096;
 
 /// The subjects that match any of a sorted list of filters, each once.

@@ -26,8 +26,9 @@ pub(super) struct HardState {
     /// must include everything that the log has committed. It must also be at least as new as the
     /// data that an interrupted snapshot has left in the partition.
     pub(super) snapshot_index_min: u64,
-    /// The index and hash of the history that a partly installed snapshot comes from. The log still
-    /// has the old history, and so cannot say.
+    /// The index of a partly installed snapshot, and the hash of its sender's log up to that index.
+    /// Our own log still has the old entries, so it cannot tell which log the snapshot's data is
+    /// from.
     pub(super) snapshot_position: Option<Position>,
     /// The membership with which the group was founded or forced. It is in force until the
     /// partition has applied a later membership.
@@ -41,7 +42,7 @@ impl HardState {
     pub(super) fn new(identity: Identity, membership: Membership) -> Self {
         Self {
             identity,
-            // The library panics when it rejects a pre-vote in term 0.
+            // The Raft library panics when it rejects a pre-vote in term 0.
             term: 1,
             vote: 0,
             commit: 0,

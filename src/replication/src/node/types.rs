@@ -7,6 +7,10 @@
 //! Each replica is stored in a *partition*. The *metadata group* replicates the catalog itself. A
 //! *change id* numbers the changes to a partition, so that a response can wait until its change has
 //! committed.
+//!
+//! A *frame* is a message between two nodes. A *hosted* group has a replica on this shard. A *read
+//! barrier* has a quorum confirm that a leader still leads, so that its reads are not stale. A
+//! *rescue* continues the catalog from one server after the metadata group has lost its quorum.
 
 use std::time::Duration;
 
@@ -85,8 +89,10 @@ pub struct Frame {
     pub to: Destination,
     /// The format version and the cluster id.
     pub header: [u8; FRAME_HEADER_BYTES],
-    /// The payload. For another server, its size follows that server's credit, and is about 512 KiB
-    /// at most. It shares the entries that it carries with the log and with other frames.
+    /// The payload. For another server, its size depends on how many bytes the host currently
+    /// allows for that server, and is about 512 KiB at most.
+    ///
+    /// It shares the entries that it carries with the log and with other frames.
     pub body: Gather,
 }
 
@@ -114,7 +120,7 @@ pub enum Event {
     Stopped(GroupId, StopReason),
     /// A hosted group has a new version of its definition.
     DefinitionChanged(GroupId),
-    /// The committed change id of a serving partition has advanced. An unreplicated volatile
+    /// The committed change id of a serving partition has advanced. An unreplicated in-memory
     /// partition commits every mutation at once, without this event.
     Committed(GroupId),
     /// [`Node::is_full`](super::Node::is_full) has changed for a serving group.
@@ -230,7 +236,8 @@ pub enum Error {
     Invalid(&'static str),
 }
 
-/// A [format level](super::Node::format_level) that this version does not support.
+/// A [format level](super::Node::format_level), the version of the disk and wire formats, that this
+/// release does not support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("format level {used}, and this version supports only {supported}: run a later version")]
 pub struct Levels {
@@ -318,8 +325,8 @@ pub enum Unhealthy {
          loss of messages by removing a lost peer or its server"
     )]
     ReplicasLost,
-    /// The group has a [conflict](crate::Assignment::has_conflict) with an abandoned replica on the
-    /// named server.
+    /// The named server has a replica that the group has continued without, and whose history
+    /// [conflicts](crate::Assignment::has_conflict) with the history that is served.
     #[error(
         "has two histories, and serves one. The other is in a store of server '{0}'. To keep the \
          one that is served, remove the peer '{0}' from the stream. To serve the other, start that \

@@ -18,8 +18,8 @@ use ringmesh_ring::{Batch, Block, Segment};
 use super::pool::{LARGE_BYTES, MEDIUM_BYTES, Pool, SMALL_BYTES};
 use super::registered::Eviction;
 
-/// Maximum batch size, excluding the last segment. At least what one turn receives; otherwise
-/// queues would grow while their sockets are writable.
+/// Maximum batch size, excluding the last segment. It must cover what one iteration of the event
+/// loop can receive; otherwise queues would grow while their sockets are writable.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Maximum segments per batch.
 pub(crate) const BATCH_SEGMENTS_MAX: usize = 256;
@@ -37,7 +37,8 @@ pub struct Queue {
     pending_bytes: usize,
     /// Bytes in shared segments, counted until their batch is fully sent.
     shared_bytes: usize,
-    /// The segments appended since the last eviction. Earlier ones are not in registered memory.
+    /// How many segments were appended since the last call of `evict`. Earlier segments no longer
+    /// refer to io_uring's registered buffers, so `evict` skips them.
     appended: u32,
     /// Whether the last append was a shared segment.
     ends_with_shared: bool,

@@ -106,7 +106,8 @@ impl OwnedKey {
     }
 }
 
-/// The subscription that stands for all interest of another shard's owner in one account.
+/// The subscription that stands for all interest that one owner on another shard has in one
+/// account.
 pub(super) struct Proxy {
     id: SubscriptionId,
     /// The number of entries in the sublist; never zero between updates.
@@ -183,9 +184,10 @@ impl Router {
         id
     }
 
-    /// Visits the account and subject of the subscriptions added since the last call. The first
-    /// call starts the recording; from then on, the caller must call it in every turn in which
-    /// [`has_new_interest`](Self::has_new_interest) holds.
+    /// Visits the account and subject of the subscriptions added since the last call.
+    ///
+    /// The first call starts the recording; from then on, the caller must call it in every
+    /// iteration of the event loop in which [`has_new_interest`](Self::has_new_interest) holds.
     pub fn take_new_interest(&mut self, mut visit: impl FnMut(AccountId, &[u8])) {
         let added = self.new_interest.get_or_insert_default();
         for key in added.shared.drain(..) {
@@ -226,8 +228,8 @@ impl Router {
         before
     }
 
-    /// Updates the weight of remote interest, given the current one; 0 means none. Returns the
-    /// weights before and after.
+    /// Updates the weight of remote interest, by passing the current weight to `update`; 0 means no
+    /// interest. Returns the weights before and after.
     pub fn update_interest(
         &mut self,
         owner: Owner,
@@ -243,6 +245,7 @@ impl Router {
         }
     }
 
+    /// Like `update_interest`, for interest that the sublist keeps as a compact entry with a proxy.
     fn update_shared(
         &mut self,
         owner: Owner,
@@ -345,8 +348,9 @@ impl Router {
         }
     }
 
-    /// Removes the interest of this shard's connections from the lookup index. Returns its
-    /// subscriptions, which the caller must [unsubscribe](Self::unsubscribe).
+    /// Removes the interest of the matching owners from the index that `find_interest` searches.
+    /// Returns the ids of its subscriptions, which the caller must
+    /// [unsubscribe](Self::unsubscribe).
     #[must_use]
     pub fn detach_interest(
         &mut self,

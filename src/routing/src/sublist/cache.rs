@@ -12,8 +12,8 @@
 //! **Growth.** Many subjects repeat only briefly, such as the API subjects of a short-lived
 //! consumer. If each took a new slot, a lightly loaded server would grow for hours. So the cache
 //! adds a slot only if no slot is *idle*, that is, unused since the previous
-//! [period](Cache::begin_period) began. Idle slots are reused but not freed, so the cache keeps the
-//! size that its busiest two periods needed.
+//! [period](Cache::begin_period) began. A period lasts about a minute. Idle slots are reused but
+//! not freed, so the cache keeps the size that its busiest two periods needed.
 //!
 //! **Invalidation.** A new subscription to `orders.new` invalidates only the slot of that subject.
 //! A subscription to `orders.*` invalidates a *class*: the subjects whose first token hashes like
@@ -38,7 +38,8 @@ pub(super) struct Cache {
     /// The generation of each class, from 1.
     generations: Box<[u64]>,
     heap_bytes: usize,
-    /// The clock hand for evictions that enforce [`BYTES_MAX`].
+    /// The last slot that `shrink` visited to enforce [`BYTES_MAX`]. Its next call continues from
+    /// there.
     hand: usize,
     /// Counts evictions, to spread them over the ways.
     evictions: usize,
@@ -72,7 +73,7 @@ struct Set {
 
 #[derive(Debug, Default)]
 struct Slot {
-    /// The generation of the result; 0 is older than all.
+    /// The generation of the slot's class when the result was stored. 0 marks an invalid result.
     generation: u64,
     class: Class,
     /// The way that points to this slot, counted over all sets.

@@ -27,11 +27,12 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 pub struct DescriptorReserve {
     /// The lowest reserved descriptor.
     pub first: usize,
-    /// How many of them inbound routes and gateways may hold.
+    /// How many reserved descriptors inbound routes and gateways may hold.
     pub servers_max: usize,
 }
 
-/// Computes the reserve. Both the options and the limit of the process can change.
+/// Computes the reserve. It runs for each accepted connection, because both the options and the
+/// process's limit of open files can change.
 pub type ReservePolicy = Box<dyn Fn(&EngineOptions) -> DescriptorReserve + Send>;
 
 /// The reserved descriptors that inbound routes and gateways hold, on all shards.
@@ -60,7 +61,7 @@ impl LentDescriptors {
     }
 }
 
-/// The state of the accepting shard.
+/// How the shard that accepts connections computes the reserve, and when it last logged a refusal.
 #[derive(Default)]
 pub(crate) struct DescriptorGuard {
     /// Without a policy, as in simulations, nothing is reserved.

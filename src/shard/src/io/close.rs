@@ -11,8 +11,9 @@
 //! never see our final `-ERR`. So we first flush the output (`Draining`). Then we shut down only
 //! the write side, and discard input until EOF or the linger timeout (`Lingering`).
 //!
-//! `Ending` waits for the operations that are still in flight on the socket. After that the socket
-//! is closed, and the slot is freed once the connection's subscriptions have been removed.
+//! `Ending` waits for the sends and receives that are still in flight on the socket. After that the
+//! socket is closed (`Gone`). The connection's *slot*, its index in the shard's tables, is freed
+//! once the connection's subscriptions have been removed.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -46,6 +47,7 @@ impl Closer<'_> {
         if link.closing != Closing::No {
             return;
         }
+        // Publishers may be paused for this slow connection, and need not wait for it any longer.
         if !link.lag.keeps_up(self.cx.now) {
             self.flow.backpressure.note_progress();
         }
@@ -168,6 +170,8 @@ impl Closer<'_> {
             link.discard(pool);
             self.conns.sends.count_pending(link);
             if let Some(socket) = link.take_socket() {
+                // Closing a socket is expensive, so a burst of closes is spread over several
+                // iterations of the event loop.
                 if self.flow.churn.admit() {
                     self.conns.close_socket(self.cx, socket);
                 } else {
@@ -215,9 +219,9 @@ impl Closer<'_> {
     /// Ends a closing connection whose peer has not closed its side in time.
     pub(crate) fn stop_lingering(&mut self, slot: ConnSlot) {
         match self.conns.links.at_mut(slot) {
-            // The socket has all output, and the kernel delivers it after the close. With
-            // unreleased sends an abort would reset the connection instead, and a slow reader would
-            // lose it.
+            // The socket has taken all output, and the kernel delivers it after the close. But
+            // while the kernel still holds the memory of zero-copy sends, an abort would reset the
+            // connection, and a slow reader would lose that output.
             Some(link)
                 if link.closing == Closing::Lingering && link.zero_copy.unreleased_bytes() > 0 =>
             {

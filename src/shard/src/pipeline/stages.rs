@@ -1,8 +1,9 @@
 //! The stages of the pipeline that apply to a connection.
 //!
 //! Most connections need few of the publish pipeline's stages: their account has no mappings or
-//! imports, and their user has no permissions. `Stages` collects those facts as flags, so that a
-//! read with 100 messages looks up the session and the account once instead of 100 times.
+//! imports, and their user has no permissions. `Stages` collects those facts as flags, so that 100
+//! messages from one socket read look up the connection's state (its *session*) and the account
+//! once instead of 100 times.
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::{HeaderSupport, Sender, Session};
@@ -58,7 +59,7 @@ impl Stages {
         self.is_verbose || self.is_pedantic
     }
 
-    /// Whether a header block has anything that the server acts on.
+    /// Whether a header block may have a header that needs authorization or starts a trace.
     #[inline]
     pub(super) fn has_directives(&self, block: &[u8]) -> bool {
         if self.samples_traces {

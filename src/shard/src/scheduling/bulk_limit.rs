@@ -22,9 +22,11 @@ use ringmesh_ring::Time;
 
 /// The limit while low-rate sources are active, in the unit of [`work`](ringmesh_base::work).
 pub(super) const SHORT_WORK: u64 = 100_000;
-/// The work allowed for each socket that bulk work uses, at several times its cost.
+/// What each socket that bulk work uses adds to the limit: several times the cost of its send or
+/// receive.
 const BULK_SOCKET_WORK: u64 = 50_000;
-/// The work allowed for each low-rate input, at about its cost with the resulting send.
+/// What each low-rate input adds to the limit: about the cost of receiving it and of the send that
+/// it causes.
 const LOW_RATE_INPUT_WORK: u64 = 10_000;
 /// An expensive message and its cooldown together take this many times as long as the message
 /// alone.
@@ -45,7 +47,7 @@ pub(super) struct BulkLimit {
     short_until: Time,
     /// Low-rate inputs since bulk work last ran.
     low_rate_inputs: u64,
-    /// The sockets that bulk work has used per turn: a decaying maximum.
+    /// The most sockets that bulk work has used in a recent turn. It decays by a quarter per turn.
     sockets: u64,
     /// The sockets that bulk work has used in this turn.
     sockets_now: u64,
@@ -111,7 +113,7 @@ impl BulkLimit {
         self.sockets_now += count as u64;
     }
 
-    /// Ends a turn that did not defer its bulk work.
+    /// Ends a turn. The caller skips this if the turn has put off its bulk work to a later turn.
     pub(super) fn end_turn(&mut self) {
         self.sockets = std::mem::take(&mut self.sockets_now).max(self.sockets * 3 / 4);
         self.low_rate_inputs = 0;

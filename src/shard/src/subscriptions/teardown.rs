@@ -1,12 +1,15 @@
 //! Incremental removal of the subscriptions of closed connections.
 //!
 //! Removing a million subscriptions at once would stall every other client of the shard. So a
-//! closed connection's subscriptions are removed a few per turn, within the turn's budget: its
-//! *teardown*. Teardowns run at least as fast as new subscriptions are added, so they cannot pile
-//! up.
+//! closed connection's subscriptions are removed a few per *turn* (iteration of the event loop),
+//! within the turn's work budget. We call this the connection's *teardown*. Teardowns run at least
+//! as fast as new subscriptions are added, so they cannot pile up.
 //!
-//! Invariant: a slot is not reused until its last subscription is removed, and its last
-//! [unacknowledged delivery](super::unacked) is reported.
+//! The teardown then *reports* the client's [unacknowledged deliveries](super::unacked) to their
+//! JetStream consumers, so that these can redeliver at once.
+//!
+//! Invariant: a connection's slot is not reused until its last subscription is removed, and its
+//! last unacknowledged delivery is reported.
 
 use std::collections::VecDeque;
 
@@ -28,7 +31,7 @@ struct Teardown {
     session: EndedSession,
 }
 
-/// The session of a closed connection.
+/// The protocol state of a closed connection.
 pub(crate) enum EndedSession {
     /// Any kind but a route.
     Client(Box<Session>),
@@ -60,8 +63,8 @@ impl Closer<'_> {
         {
             limit = limit.saturating_sub(self.remove_some(&mut teardown, limit));
             if let EndedSession::Client(client) = &teardown.session {
-                // Any `limit` is left only if all subscriptions have been removed. So no redelivery
-                // that the report causes can match this connection.
+                // `limit` is above 0 here only if all subscriptions have been removed. So a
+                // redelivery that the report causes cannot go to this closed connection.
                 limit -= self.pipeline().report_unacked(teardown.slot, client.account, limit);
             }
             if teardown.ids.is_empty() && !self.conns.has_unacked(teardown.slot) {

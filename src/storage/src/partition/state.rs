@@ -41,15 +41,18 @@ pub(super) struct PartitionData {
     pub(super) messages_change_id: ChangeId,
     /// The change id of the leader's last removal.
     pub(super) removal_change_id: ChangeId,
-    /// Changes when the state is replaced, which cancels transfers in both directions.
+    /// Changes when the state is replaced, which cancels the transfers of that state to and from
+    /// other replicas.
     pub(super) generation: u64,
     /// The index of a snapshot that is partly installed.
     pub(super) partial_snapshot: Option<u64>,
-    /// The state is consistent only once this index is applied. A snapshot or a repair has brought
-    /// in removals from the entries up to it, or a rollback has gone back to an earlier checkpoint.
+    /// The state is consistent only once this index is applied.
+    ///
+    /// Either a snapshot or a repair has already brought in removals from the entries up to this
+    /// index, or a rollback has gone back to an earlier checkpoint.
     pub(super) consistent_from: u64,
-    /// The number of [`Pin`](super::Pin)s, which are held by reads that span several turns. No
-    /// entry is applied while there is a pin.
+    /// The number of [`Pin`](super::Pin)s, which are held by reads that span several iterations of
+    /// the event loop. No entry is applied while there is a pin.
     pub(super) pins: u32,
     pub(super) signals: Signals,
 }

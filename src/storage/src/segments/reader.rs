@@ -67,7 +67,7 @@ impl Reader {
         self.parse(Kind::Footer, extent, parse_directory)
     }
 
-    /// Reads the first intact copy.
+    /// Reads the first intact copy of the bitmap.
     pub(super) fn bitmap(&self, extent: Extent) -> Result<RoaringTreemap> {
         let first = self.parse(Kind::Bitmap, extent, parse_bitmap);
         first.or_else(|error| match self.parse(Kind::Bitmap, extent.next(), parse_bitmap) {
@@ -91,7 +91,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Reads batches in order, with one system call for adjacent ones.
+    /// Reads batches in order, with one system call for adjacent batches.
     pub(super) fn batches(
         &self,
         mut entries: &[Entry],
@@ -101,7 +101,7 @@ impl Reader {
         let end = |entry: &Entry| entry.offset + entry.len(with_bodies);
         while let Some(first) = entries.first() {
             let is_close = |pair: &&[Entry]| {
-                // One read covers only batches that are directly adjacent. The bytes between other
+                // One read covers only batches that are directly adjacent. A gap between two
                 // batches may include a bad sector, which would fail the read.
                 pair[0].end() == pair[1].offset
                     && pair[1].offset - end(&pair[0]) <= GAP_BYTES_MAX

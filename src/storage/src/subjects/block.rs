@@ -45,7 +45,8 @@ pub(super) struct Cursor<'a> {
 #[derive(Debug)]
 pub(super) struct Builder {
     current: Encoder,
-    /// The block before `current`, held back so that the last two can be balanced.
+    /// The block before `current`, held back so that `finish` can even out the sizes of the last
+    /// two blocks.
     previous: Option<Encoder>,
     bytes_max: usize,
     /// Finished blocks, for the caller to drain.
@@ -100,6 +101,8 @@ impl Block {
         // before it.
         let mut matched = 0;
         while let Some((shared, suffix, value)) = parse_entry(&mut rest) {
+            // If this entry shares more with the previous entry than `subject` does, it also sorts
+            // before `subject`. If it shares less, it sorts after `subject`.
             match shared.cmp(&matched) {
                 Ordering::Greater => continue,
                 Ordering::Less => return None,
@@ -172,6 +175,8 @@ impl Builder {
         // as long.
         let size = self.current.size() + 2 * subject.len() + value.len();
         if size > self.bytes_max && self.current.count > 0 {
+            // The new block's lower bound is the shortest prefix of `subject` that sorts after the
+            // previous subject.
             let low = subject[..=common_prefix(&self.current.last, subject)].to_vec();
             let full = std::mem::replace(&mut self.current, Encoder { low, ..Encoder::default() });
             self.blocks.extend(self.previous.take().map(|encoder| encoder.finish(Some(&full.low))));

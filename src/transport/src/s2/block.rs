@@ -13,7 +13,8 @@ use ringmesh_base::varint::{self, VarintError};
 
 use super::S2Error;
 
-/// The width of fixed-size copies.
+/// Short literals and copies are moved in pieces of this many bytes, which is faster than moving
+/// their exact length.
 const WIDE: usize = 16;
 /// The uncompressed length is a varint of 32 bits.
 const LENGTH_BYTES_MAX: usize = 5;
@@ -83,7 +84,8 @@ fn literal_len(tag: u8, tags: &[u8], read: usize) -> Result<(usize, usize), S2Er
     Ok((read_le(tags, read, extra)? + 1, extra))
 }
 
-/// A repeat's length and how many bytes after the tag it takes, the empty offset included.
+/// A repeat's length and how many bytes after the tag it takes, including its offset byte, which is
+/// zero.
 fn repeat_len(tag: u8, tags: &[u8], read: usize) -> Result<(usize, usize), S2Error> {
     Ok(match tag >> 2 & 7 {
         5 => (read_le(tags, read + 1, 1)? + 8, 2),

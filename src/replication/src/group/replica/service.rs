@@ -44,7 +44,8 @@ impl Service {
     }
 }
 
-/// ReadIndex requests, numbered from 1. One number stands for all reads of a turn.
+/// ReadIndex requests, numbered from 1. One number stands for all reads in one iteration of the
+/// event loop.
 ///
 /// Each field is the highest number that has reached a stage: requested by the host, issued to
 /// Raft, confirmed by a quorum, and reported to the host.
@@ -75,12 +76,16 @@ impl Replica {
         matches!(self.service, Service::Serving | Service::Draining)
     }
 
+    /// Whether the host should hold back writes, because too many bytes await their commit: in this
+    /// partition, or in the whole shard while this partition has some.
     pub(in crate::group) fn is_congested(&self, shard: &Shard) -> bool {
         let bytes = self.partition.uncommitted_bytes();
         let limit = shard.limits.backlog_bytes;
         bytes > limit / 4 || (bytes > 0 && shard.backlog.total() > limit)
     }
 
+    /// Requests confirmation that this replica still leads, and returns the request's number. A
+    /// sole voter returns 0, which is confirmed already. `None` if the replica is not serving.
     pub(in crate::group) fn read_index(&mut self) -> Option<u64> {
         if !self.is_serving() {
             return None;
@@ -103,8 +108,9 @@ impl Replica {
             (Service::Idle, None) if self.can_serve(shard) => {
                 self.service = Service::Serving;
                 if self.partition.is_damaged() {
-                    // Only a forced replica serves with a damaged log. Clients may have seen
-                    // sequences that it has forgotten, so it skips those.
+                    // A replica serves with a damaged log only if it was forced to continue alone
+                    // after its group lost the quorum. Clients may have seen stream sequences that
+                    // the replica has forgotten, so it skips those sequences.
                     self.partition.accept_damage();
                     self.append_changes(shard);
                 }
@@ -113,6 +119,8 @@ impl Replica {
             (Service::Serving | Service::Draining, _) if self.repair.is_some() => {
                 self.stop_serving(shard);
             }
+            // The disk has failed, so the entries that this leader has proposed can never commit.
+            // Stop serving, so that they are rolled back.
             (Service::Serving, _) if self.speculative.is_some() && self.is_read_only(shard) => {
                 self.stop_serving(shard);
             }
@@ -177,8 +185,9 @@ impl Replica {
         }
     }
 
-    /// If the replica that this replica replaces has an [`Event::Stopped`] that the host has not
-    /// polled, this replica must not touch the partition before then either.
+    /// Takes over from an earlier replica of the same group. If the host has not polled the
+    /// predecessor's [`Event::Stopped`] yet, this replica must also leave the partition alone until
+    /// it has.
     pub(in crate::group) fn succeed(&mut self, predecessor: &Self) {
         if predecessor.service == Service::Stopping {
             self.service = Service::Stopping;
@@ -194,6 +203,8 @@ impl Replica {
     /// Rolls back changes that can no longer commit. Returns false while the host may still be
     /// using the partition, so that no entries may be applied.
     pub(super) fn roll_back_lost_changes(&mut self, shard: &Shard) -> bool {
+        // Whether the host has left changes that are in no log entry, and so cannot commit.
+        // `speculative` is the last uncommitted entry that this replica has proposed.
         let is_orphaned = match self.service {
             Service::Serving | Service::Draining => return true,
             Service::Stopping => return false,

@@ -8,6 +8,9 @@
 //!
 //! A *birth* and a *death* are the Sparkplug B messages with which a device announces that it is
 //! online or offline. A birth is also retained under another topic, as its *certificate*.
+//!
+//! A *session* is the state machine of one MQTT connection. A *job* is a write to JetStream for
+//! which no session waits, and which the shard repeats by itself if it gets no response.
 
 use std::rc::Rc;
 
@@ -37,7 +40,8 @@ struct Outgoing<'a> {
     /// The subject after mappings.
     subject: &'a str,
     packet: &'a Publish<'a>,
-    /// The configured user on whose permission the message depends once it is retained.
+    /// The publisher, if it is a configured user. A retained message is no longer delivered once
+    /// that user loses the permission to publish it.
     user: Option<&'a str>,
 }
 
@@ -125,8 +129,8 @@ impl MqttDriver<'_> {
             self.conns.log(self.cx).error(slot, "invalid subject in a stored MQTT message");
             return false;
         };
-        // A QoS 2 message is published after a response from JetStream, for which the client need
-        // not stay.
+        // A QoS 2 message is published only after a response from JetStream, and the client may
+        // have disconnected meanwhile.
         let Some(client) = self.conns.sessions.get(slot) else { return false };
         let account = client.account;
         let origin = Origin::Client { slot, echo: client.options.echo };
@@ -205,9 +209,9 @@ impl MqttDriver<'_> {
 
     /// Stores or deletes a topic's retained message.
     ///
-    /// With a `reply` subject, a session waits for the result. Without, the write becomes a job,
-    /// which the shard repeats by itself. `id` lets the stream recognize a QoS 2 message that is
-    /// released a second time, which would otherwise replace a newer retained message.
+    /// With a `reply` subject, a session waits for the result. Otherwise the write becomes a job.
+    /// `id` lets the stream recognize a QoS 2 message that is released a second time, which would
+    /// otherwise replace a newer retained message.
     fn retain(&mut self, message: Outgoing<'_>, reply: Option<&str>, id: Option<&str>) {
         let Outgoing { account, subject, packet, user } = message;
         let origin = Rc::clone(self.services.mqtt.node.origin());
@@ -281,6 +285,8 @@ impl MqttDriver<'_> {
             size,
         };
         link.count_out(1, size as u64);
+        // A persistent session must save the id of a QoS 2 packet before the client sees it. This
+        // packet may have to wait for such a save, or behind a packet that does.
         if MqttAdapter::link_of(link).is_some_and(|ids| ids.hold(&head, payload)) {
             self.drive(slot, Session::save_ids);
             return;
