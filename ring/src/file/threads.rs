@@ -4,8 +4,9 @@
 //! kinds of operation to these threads: single calls, such as a write to the write-ahead log, and
 //! *jobs*, which are closures that may make many calls, such as a checkpoint.
 //!
-//! Their number is fixed, and they start together, so a later shortage of threads cannot fail an
-//! operation. They do nothing but disk work: a hung disk may occupy them all.
+//! The number of threads is fixed, and all start together, so a later shortage of threads cannot
+//! fail an operation. The threads do nothing but disk work, because a hung disk may occupy them
+//! all.
 //!
 //! Each operation belongs to a [`Strand`]: a sequence of one ring's operations that run one at a
 //! time and in order, such as its log writes. Each strand belongs to a [`Class`], which limits how
@@ -78,6 +79,7 @@ enum Kind {
     Jobs(Queue),
 }
 
+/// One operation, ready to run: a single call or a job.
 pub(super) type Task = Box<dyn FnOnce() + Send>;
 
 #[derive(Default)]
@@ -280,8 +282,8 @@ fn serve(shared: &Mutex<State>) {
             state = lock(shared);
             continue;
         };
-        // The end of one task can make two runnable: the next of its strand, and one of a class
-        // that was at its limit.
+        // The end of one task can make two tasks runnable: the next task of its strand, and a task
+        // whose class was at its limit. This thread has taken one, so wake a helper for the other.
         let helper = state.next_class().and_then(|_| state.idle.pop());
         drop(state);
         if let Some(helper) = helper {

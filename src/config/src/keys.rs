@@ -32,7 +32,8 @@ use super::unsupported::{self, KeyStatus, Unsupported};
 pub(super) struct ConfigReader {
     pub(super) settings: Settings,
     pub(super) errors: Vec<ConfigError>,
-    /// The warnings that nats-server has too. They fail `-t`, as they do there.
+    /// The warnings that nats-server has too. They fail the configuration test (`-t`), as they do
+    /// in nats-server.
     pub(super) warnings: Vec<ConfigError>,
     /// Warnings about settings that have no effect here. They do not fail `-t`.
     pub(super) ignored: Vec<ConfigError>,
@@ -42,7 +43,8 @@ pub(super) struct ConfigReader {
     pub(super) cluster_position: Option<Position>,
     /// The operator mode keys, whose JWTs are decoded after all other keys are read.
     pub(super) operator: OperatorKeys,
-    /// Whether one of the errors is for a key that has no effect without an operator.
+    /// Whether one of `errors` is about a key of operator mode, such as `resolver_preload`, in a
+    /// file that names no operator.
     pub(super) lacks_operator: bool,
 }
 

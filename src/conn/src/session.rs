@@ -1,7 +1,8 @@
 //! The session state common to client, MQTT, leaf node and gateway connections.
 //!
-//! A session starts without an identity. Authentication either opens it at once, or pauses it until
-//! a password hash or an auth callout completes. Failure or a timeout closes it.
+//! A *session* is the state of one such connection, and starts without an identity. Authentication
+//! either opens the session at once, or pauses it until a password check or an auth callout
+//! completes. Failure or a timeout closes it.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use super::sids::Sids;
 pub enum Phase {
     /// Waiting for credentials.
     Unauthenticated,
-    /// A password hash is being verified off the shard.
+    /// A worker thread is verifying a password hash.
     Verifying,
     /// Waiting for the auth callout service or the account resolver.
     Callout,
@@ -165,7 +166,8 @@ pub struct Session {
     pub peer: SocketAddr,
     /// When the connection was established.
     pub start: Time,
-    /// The inbound side.
+    /// The state of reading from the connection, such as its buffered input and whether it is
+    /// paused.
     pub publisher: Publisher,
     /// The authentication state.
     pub phase: Phase,
@@ -188,12 +190,13 @@ pub struct Session {
     pub has_untrusted_certificate: bool,
     /// The TLS handshake has preceded INFO.
     pub is_tls_first: bool,
-    /// The permissions of its user, if it has any. Its link's guard enforces them.
+    /// The permissions of its user, if it has any. They are enforced by the connection's link in
+    /// the router, not here.
     pub permissions: Option<Arc<Permissions>>,
     /// User and account limits, which apply in addition to the server's.
     pub limits: SessionLimits,
-    /// The limits of the identity alone. After a reload they are combined with the account's limits
-    /// again.
+    /// The user's own limits, without the account's. They are kept so that `limits` can be computed
+    /// again when a reload changes the account's limits.
     pub identity_limits: SessionLimits,
     /// Enforces the publish rate in `limits`, if there is one.
     pub rate_limiter: Option<Box<RateLimiter>>,
@@ -214,7 +217,8 @@ pub struct Session {
     pub pings: Pings,
     /// How often backpressure has paused the session.
     pub stalls: u64,
-    /// The session's interest has changed since the last PING, so its PONG waits for the cluster.
+    /// The session's subscriptions have changed since its last PING. The next PONG therefore waits
+    /// until the other servers of the cluster know of the change.
     pub touched_cluster: bool,
 }
 
@@ -284,12 +288,13 @@ impl Session {
             return;
         }
         self.rate_limiter = RateLimiter::new(self.limits.rate, self.rate_limiter.take(), now);
-        // The fast path does not pause for a rate limit.
+        // A publish that hits the publish cache takes a fast path, which does not pause for a rate
+        // limit.
         self.publisher.invalidate_publish_cache();
     }
 
-    /// Takes over the rate limit debt that an earlier connection of the same user has left, if
-    /// there is any.
+    /// Takes over the *debt* of an earlier connection of the same user: what it had published
+    /// beyond its rate when it closed. A client could otherwise evade the limit by reconnecting.
     pub fn inherit_rate_debt(&mut self, debts: &mut RateDebts, now: Time) {
         let user = self.metadata.as_ref().map_or("", |metadata| &metadata.user);
         if let Some(earlier) = debts.take(self.account, user) {

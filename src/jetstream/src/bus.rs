@@ -52,8 +52,10 @@ pub trait MessageBus {
     fn subscribe(&mut self, key: InterestKey<'_>, id: InternalId) -> SubscriptionId;
     /// Removes a subscription.
     fn unsubscribe(&mut self, id: SubscriptionId);
-    /// Whether another shard or server will publish the response to `reply`. If so, the waiter is
-    /// woken once that has happened. Only JetStream's own wrapper of the bus implements this.
+    /// Whether another shard or server will publish the response to `reply`, because it has
+    /// forwarded the request here. If so, `waiter` is woken once the response is published.
+    ///
+    /// Only the wrapper that JetStream puts around the shard's bus overrides this method.
     fn await_relay(&mut self, _account: AccountId, _reply: &[u8], _waiter: Waiter) -> bool {
         false
     }
@@ -108,7 +110,8 @@ pub trait MessageBus {
     fn publish_gathered(&mut self, message: &Message<'_>, body: &Gather) -> PublishOutcome {
         self.publish(&Message { body: &body.to_vec(), ..*message })
     }
-    /// Completes JetStream's part of a message trace. `step` is `None` if no stream was involved.
+    /// Completes JetStream's part of the message trace (`Nats-Trace-Dest`) with the id `trace`.
+    /// `step` is `None` if no stream was involved.
     fn record_trace_event(&mut self, trace: u32, step: Option<Step>);
 }
 

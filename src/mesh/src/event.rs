@@ -117,7 +117,8 @@ pub enum Action {
         /// The connection.
         conn: ConnId,
     },
-    /// Resume reading.
+    /// Resume reading. During the handshake, and after every INFO, the shard pauses the connection
+    /// until the mesh has handled the line.
     Continue {
         /// The connection.
         conn: ConnId,
@@ -145,7 +146,7 @@ pub enum Action {
         /// The accounts.
         accounts: Vec<String>,
     },
-    /// Update the route's solicited and configured flags.
+    /// Update the `solicited` and `configured` flags of the route's `Registration`.
     SetSolicited {
         /// The connection.
         conn: ConnId,
@@ -201,7 +202,8 @@ pub struct Registration {
     pub domain: String,
     /// Whether the peer runs Ringmesh.
     pub ringmesh: bool,
-    /// Whether the peer supports messages flagged for queue groups only.
+    /// Whether the peer understands the flag that restricts a message to queue groups, so that
+    /// plain subscribers do not get it.
     pub supports_queues_only: bool,
     /// Whether the peer supports fence groups: the queue groups, new for each leader of a stream,
     /// that keep the leader from storing a publish that was routed to its predecessor.

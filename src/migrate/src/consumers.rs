@@ -9,10 +9,13 @@
 //! from a snapshot of the stream. Where the snapshot omits them, as in a nats-server cluster, the
 //! cutover *probes* the consumer instead, which needs the operator's consent.
 //!
-//! A mirror or source of an interest stream or a work queue has a durable consumer there, which is
-//! restored like any other. At the destination, the mirror or source either *claims* that consumer
-//! by using it, or creates a consumer with another name. The restored consumer must then be
-//! deleted, or it would retain messages for ever.
+//! When a stream mirrors or sources an interest stream or a work queue, it has a durable *sourcing
+//! consumer* on that upstream, which is restored like any other consumer. At the destination, the
+//! mirror or source either *claims* that consumer by using it, or creates a consumer with another
+//! name. In the second case the restored consumer must be deleted, or it would retain messages for
+//! ever.
+//!
+//! A *legacy* origin is a nats-server before 2.15. A `step` is the move of one stream.
 
 use std::collections::BTreeMap;
 
@@ -76,8 +79,8 @@ impl Consumer {
         self
     }
 
-    /// The nanoseconds until a pending message is due again, if a NAK or `backoff` has made that
-    /// longer than the `ack_wait` of a new delivery.
+    /// The nanoseconds until a pending message is redelivered. `None` unless a NAK or `backoff` has
+    /// made that wait longer than the `ack_wait` of a new delivery.
     pub(crate) fn postponed_for(&self, seq: u64) -> Option<u64> {
         let ack_wait = self.config.number("ack_wait");
         let redeliveries = self.state.redelivered.get(&seq).copied().unwrap_or(0);
@@ -169,7 +172,7 @@ pub(crate) fn report_counts(migration: &Migration, step: &Move, consumer: &str) 
     migration.report.loss(step.name(), text);
 }
 
-/// The consumers of a stream that stands still, configured for the destination.
+/// The consumers of a stream that applications have stopped using, configured for the destination.
 pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consumer>> {
     let (origin, name) = (&migration.origin, step.name());
     if step.origin.consumers.is_empty() {
@@ -198,9 +201,10 @@ pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consu
         if info.is_sourcing() {
             consumer.config.set("deliver_subject", UNCLAIMED);
         }
-        // Move the consumer of a mirror or source back to its ack floor. That stream skips whatever
-        // its consumer reports as delivered, and nats-server reports the restored state. But if the
-        // stream was full, it has not stored everything that was delivered.
+        // Move the consumer of a mirror or source back to its ack floor. A mirror or source skips
+        // whatever its consumer reports as delivered, and nats-server reports the restored state.
+        // But a mirror or source that was full has not stored everything that was delivered, and
+        // would lose those messages.
         if info.config.is_flow_controlled() {
             let ack_floor = consumer.state.ack_floor;
             let delivered = ack_floor.clone();
@@ -264,10 +268,10 @@ pub(crate) fn is_passed_over(step: &Move, job: &Message) -> bool {
 /// Removes the jobs of a work queue that a mirror or source has already copied, but that no
 /// consumer will ever acknowledge.
 ///
-/// Such jobs are left when the restored consumer of that mirror or source is replaced. A stream
-/// that is full does not acknowledge what it has copied, and its new consumer starts behind those
-/// jobs. nats-server also keeps the jobs that the new consumer acknowledged while both consumers
-/// existed. A job that another consumer's filter accepts is left for that consumer.
+/// Such jobs are left when the restored consumer of that mirror or source is replaced. A mirror or
+/// source that is full does not acknowledge what it has copied, and its new consumer starts after
+/// those jobs. nats-server also keeps the jobs that the new consumer acknowledged while both
+/// consumers existed. A job that another consumer's filter accepts is left for that consumer.
 pub(crate) async fn remove_copied_jobs(migration: &Migration, step: &Move) -> Result<()> {
     if step.target.text("retention") != "workqueue" {
         return Ok(());
@@ -281,6 +285,8 @@ pub(crate) async fn remove_copied_jobs(migration: &Migration, step: &Move) -> Re
     Ok(())
 }
 
+/// Removes the jobs that `old` had not acknowledged, up to the first job that its successor has not
+/// acknowledged. The successor is a consumer in `created` with the same filters.
 async fn remove_jobs_copied_by(
     migration: &Migration,
     step: &Move,

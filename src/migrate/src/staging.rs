@@ -16,7 +16,8 @@ use crate::error::{Error, Result};
 use crate::info::{Config, StreamInfo};
 use crate::transfer::Restore;
 
-/// The metadata key that marks an unfinished copy. Its value is the origin's creation time.
+/// The metadata key that marks an unfinished copy. Its value is the creation time of the stream at
+/// the origin.
 pub(crate) const MARK: &str = "migration.unfinished";
 /// The metadata key for the sequence up to which a live copy has been verified.
 pub(crate) const VERIFIED: &str = "migration.verified";
@@ -52,7 +53,8 @@ pub(crate) fn config(target: &Config, created: &str) -> Config {
 /// Deletes an unfinished copy, and refuses to delete any other stream.
 pub(crate) async fn remove(destination: &System, name: &str) -> Result<()> {
     match destination.find_stream(name).await? {
-        // A nats-server cluster keeps the name of a failed restore, but reports no such stream.
+        // After a failed restore, a nats-server cluster keeps the name taken, but reports no such
+        // stream. The name of a feed can only be ours, so delete it without seeing a mark.
         None if name.starts_with(FEED_PREFIX) => destination.delete_stream(name).await,
         None => Ok(()),
         Some(stream) if is_marked(&stream) => destination.delete_stream(name).await,
@@ -74,11 +76,13 @@ pub(crate) async fn replace<'a>(destination: &'a System, config: &Config) -> Res
                  delete the stream at the destination",
             ));
         }
-        // The name of a failed restore stays taken in a nats-server cluster. Creating the stream
-        // succeeds only if that restore had this configuration, and makes the mark visible.
+        // The name of a failed restore stays taken in a nats-server cluster, but `remove` finds no
+        // stream to delete. So try to create the stream, which succeeds only if the failed restore
+        // had this configuration. The next `remove` then sees the mark, and deletes the stream.
         if destination.is_nats_server() && start.elapsed() >= PATIENCE / 10 {
             let call = format!("STREAM.CREATE.{}", config.name());
-            // Version 2.15.1 drops the duplicate window of a mirror that it restores.
+            // nats-server 2.15.1 drops the duplicate window of a mirror that it restores, so try
+            // the configuration without the window too.
             let mut without_window = config.clone();
             without_window.remove(&["duplicate_window"]);
             for config in [config, &without_window] {

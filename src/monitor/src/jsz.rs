@@ -26,7 +26,7 @@ pub(super) struct Params {
     /// Whether only the JetStream leader responds.
     leader_only: bool,
     stream_leader_only: bool,
-    /// The page of accounts.
+    /// The number of accounts to skip. `limit` is the most accounts to list after those.
     offset: i64,
     limit: i64,
 }
@@ -93,7 +93,9 @@ pub(super) async fn jsz(source: &dyn Source, params: Params) -> Jsz {
         account,
         ..Default::default()
     };
+    // Get the totals and the accounts first. `add_streams` then fetches the streams in pages.
     let report = report(source, JetStreamRequest { streams: false, ..request.clone() }).await;
+    // Whether JetStream is enabled, even if no stream exists.
     let has_streams = report.is_some();
     let mut report = report.unwrap_or_default();
     if streams {
@@ -133,7 +135,8 @@ async fn add_streams(report: &mut JetStreamReport, source: &dyn Source, request:
         let page = ReportRequest { jetstream: Some(page), ..ReportRequest::default() };
         for ShardReport { shard, jetstream, .. } in source.reports(page).await {
             let Some(page) = jetstream else { continue };
-            // Cursors are indexed by shard, and a shard may have returned no page.
+            // `cursors[n]` is where the next page of shard `n` begins, or `None` if that shard is
+            // done. Fill in `None` for the shards that have returned no page.
             cursors.resize(shard.index(), None);
             cursors.push(page.next_page);
             for (name, found) in page.details {
@@ -208,7 +211,8 @@ impl AccountDetail {
         let stats = Stats {
             memory: account.memory,
             storage: account.storage,
-            // nats-server reports the limits here, and an unlimited -1 as `u64::MAX`.
+            // nats-server reports the account's limits in the `reserved` fields, and shows -1
+            // (unlimited) as `u64::MAX`.
             reserved_memory: account.max_memory.cast_unsigned(),
             reserved_storage: account.max_storage.cast_unsigned(),
             accounts: 0,

@@ -16,6 +16,9 @@
 //! stuck on a route. The client repeats A and completes it, and then the first copy is staged. When
 //! the client sends message B with id 7, the staging stream reports a duplicate. The session
 //! therefore compares the contents, and counts a message as staged twice only if they are equal.
+//!
+//! The session numbers its requests to JetStream consecutively. Whatever waits for responses keeps
+//! the range of their request ids, which `next_ids` predicts before the requests are sent.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Display;
@@ -82,6 +85,8 @@ fn digest(subject: &[u8], is_retained: bool, payload: &[u8]) -> u64 {
 }
 
 impl Inbound {
+    /// Whether the connection's input must wait: too many packets are unacknowledged, or a retained
+    /// message is being purged.
     #[inline]
     pub(crate) fn is_blocked(&self) -> bool {
         self.acks.len().max(self.loading.len()) >= IN_FLIGHT_MAX || !self.clearing.is_empty()
@@ -146,10 +151,14 @@ impl Session {
     ) -> Replies {
         let clears = packet.is_retained && packet.payload.is_empty();
         let is_stored = packet.qos > Qos::AtMostOnce;
+        // Whether we wait for a write to `$MQTT_rmsgs`. We do not for a QoS 0 message, unless its
+        // empty payload clears the retained message.
         let is_retained = clears || (packet.is_retained && is_stored);
         // The acknowledgement waits for both writes, because the two streams commit independently.
         let writes = self.requests.next_ids(u64::from(is_retained) + u64::from(is_stored));
         if is_retained {
+            // A *job* is a write that the shard repeats until JetStream responds, such as a will.
+            // Cancel any job for this subject, which could overwrite the newer message.
             env.node.jobs.cancel(env.account, || Target::Retained(subject.into()));
         }
         if clears {
@@ -172,7 +181,8 @@ impl Session {
         }
     }
 
-    /// Stores the tombstones of the retained messages that have been purged.
+    /// Stores a *tombstone* for each retained message whose purge has ended: a short-lived marker
+    /// that says that the subject was cleared.
     pub(crate) fn finish_clearing(&mut self, env: &mut Env<'_>) {
         let is_purged = |(_, purge): &mut (_, Range<u64>)| !self.requests.waits_for(purge);
         for (subject, _) in self.inbound.clearing.extract_if(.., is_purged) {
@@ -210,6 +220,8 @@ impl Session {
         if !is_new {
             return None;
         }
+        // The first digit is the QoS. The second is the flags of the PUBLISH packet: 4 for QoS 2,
+        // plus 1 if the message is retained.
         let flags = if packet.is_retained { "25" } else { "24" };
         let request = Request::Store {
             subject: self.staging_subject(packet.id),
@@ -232,7 +244,8 @@ impl Session {
         self.inbound.acks.pop_front().map(|ack| (ack.kind, ack.id))
     }
 
-    /// Handles the staging stream's response to a QoS 2 message.
+    /// Handles the staging stream's response to a QoS 2 message. Success needs no action here,
+    /// because `next_ack` releases the PUBREC once its request is answered.
     pub(crate) fn on_staged(&mut self, env: &mut Env<'_>, staging: Staging, reply: &Reply) {
         let Some(error) = &reply.error else { return };
         if error.description != DUPLICATE_QOS2 {
@@ -295,8 +308,9 @@ impl Session {
             return self.fail(env, &error.description);
         }
         // Messages must be published in the order of their PUBRELs, but nats-server answers loads
-        // in any order. Drop a message that has overtaken an earlier message, and load it again in
-        // its turn. Keeping it would take as much memory as the client likes.
+        // in any order. Drop a message that has overtaken an earlier message, and load it again
+        // when it is first in line. Keeping such messages would let the client use any amount of
+        // memory.
         if self.inbound.loading.front().is_some_and(|(_, load)| self.requests.waits_for(load)) {
             return;
         }
@@ -326,7 +340,8 @@ impl Session {
         }));
     }
 
-    /// Removes a released message that the shard could not publish from the staging stream.
+    /// Removes a released message from the staging stream, after the shard has failed to publish
+    /// it.
     pub fn unstage(&mut self, env: &mut Env<'_>, released: &Released) {
         self.unstage_up_to(env, released.id, released.seq);
     }

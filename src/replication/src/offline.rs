@@ -6,11 +6,12 @@
 //!
 //! The *catalog*, the cluster's replicated list of streams, records the abandoned replicas in each
 //! stream's *assignment*. Only the metadata leader can change an assignment, and this tool cannot
-//! reach the leader. It therefore stores the operator's *decision* with the server's identity, and
-//! the server submits the decision after its next start.
+//! reach the leader. It therefore stores the operator's *decision* in the record that holds the
+//! server's identity, and the server submits the decision after its next start.
 //!
-//! The tool also lists *unknown* replicas: stored partitions that the catalog does not know at all.
-//! Restoring such a replica creates its stream again if necessary.
+//! A *partition* is the stored data of one replica. The tool also lists *unknown* replicas:
+//! partitions that the catalog does not know at all. Restoring such a replica creates its stream
+//! again if necessary.
 
 use ringmesh_ring::Time;
 use ringmesh_storage::{Directory, Partition, PartitionId, Store, Totals};
@@ -26,9 +27,9 @@ use crate::protocol::{self, Action, Decision};
 pub struct Item {
     /// The id by which [`restore`] and [`discard`] select the replica.
     pub id: u64,
-    /// The namespace of the replica's group.
+    /// The account of the replica's stream.
     pub namespace: String,
-    /// The name of the replica's group.
+    /// The name of the replica's stream.
     pub name: String,
     /// Why the replica is kept, and the name of its server. `None` if the catalog does not know it.
     pub record: Option<(Standing, String)>,
@@ -89,6 +90,8 @@ pub fn list(directory: &Directory, describe: Describe) -> Result<Vec<Item>, Erro
             let standing = Some((record.standing, record.server.clone()));
             let item =
                 item(record.member.partition, &assignment.namespace, &assignment.name, standing);
+            // A `Blank` replica has no known message, and the group has all committed entries of a
+            // `Copied` replica. List those only if they are in this store.
             let is_dispensable = matches!(record.standing, Standing::Blank | Standing::Copied);
             items.extend((item.totals.is_some() || !is_dispensable).then_some(item));
         }
@@ -124,6 +127,8 @@ pub fn restore(directory: &Directory, id: u64, describe: Describe) -> Result<(),
     if partition.is_some_and(|partition| partition.has_partial_snapshot()) {
         return Err(Error::Incomplete);
     } else if !decision.is_pending(&contents.catalog) {
+        // The decision cannot be carried out. That happens only for an unknown replica, whose
+        // stream's name another stream has taken.
         return Err(Error::NameTaken);
     }
     contents.submit(directory, decision)
@@ -145,8 +150,8 @@ pub fn discard(directory: &Directory, id: u64) -> Result<(), Error> {
     change(directory, partition.shard(directory.shards()), |store| store.remove(partition))
 }
 
-/// The stores of all shards. Their partitions are changed in memory only: no file operation is ever
-/// submitted.
+/// The stores of all shards, opened for reading. `partition` applies log entries to them in memory,
+/// but nothing is written to disk through them.
 struct Contents {
     stores: Vec<Store>,
     identity: Identity,

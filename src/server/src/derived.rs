@@ -41,7 +41,8 @@ use super::mqtt;
 use super::tls::Certificates;
 use super::websocket;
 
-/// The work budget of an event loop turn: about 1 ms, plus about as much for its I/O.
+/// The work that one iteration of a shard's event loop may do: about 1 ms. Its I/O takes about as
+/// long again.
 const TURN_BUDGET: u64 = 1_000_000;
 
 /// The identity of this server, for as long as it runs.
@@ -82,7 +83,8 @@ impl Identity {
     ) -> ServerInfo {
         let (host, port) =
             advertised(options.client_advertise.as_ref(), &options.host, options.port);
-        // A server in lame duck mode does not advertise itself.
+        // The URLs to leave out of `connect_urls`: a server in lame duck mode does not advertise
+        // its own.
         let own = if lame_duck { client_urls(options) } else { ClientUrls::default() };
         ServerInfo {
             host,
@@ -216,6 +218,8 @@ fn exceeded_server_limit(options: &Options, account: &AccountOptions) -> Option<
 fn set_mappings(accounts: &mut Accounts, options: &Options, id: AccountId, own: &[Mapping]) {
     let domain = options.default_js_domain.get(accounts.name(id)).map(String::as_str);
     let has_own = id != AccountId::GLOBAL && accounts.get(id).jetstream;
+    // An empty domain adds no mappings. It lets the JetStream API cross the account's leaf node
+    // connections, and applies even if the account has JetStream.
     let domain = domain.filter(|domain| domain.is_empty() || !has_own);
     let implied =
         domain.filter(|domain| !domain.is_empty()).map(domain_mappings).unwrap_or_default();

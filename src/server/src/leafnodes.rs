@@ -31,6 +31,7 @@ pub(super) fn rules(
     };
     let advertise = leafnodes.advertise.as_ref();
     let (host, port) = advertised(advertise, &leafnodes.host, leafnodes.port);
+    // Advertise the URLs of the whole cluster, or this server's own if there are none.
     let of_cluster = &derived.cluster.urls.leafnodes;
     let urls =
         if of_cluster.is_empty() { client_urls(options).leafnodes } else { of_cluster.clone() };
@@ -44,6 +45,7 @@ pub(super) fn rules(
         host,
         port,
         headers: info.headers,
+        // Always set, because a leaf node must send CONNECT even without credentials.
         auth_required: true,
         tls_required: tls.is_some(),
         tls_verify: leafnodes.tls.as_ref().is_some_and(|tls| tls.verify),

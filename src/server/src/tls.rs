@@ -46,7 +46,8 @@ pub(super) struct Certificates {
     pub(super) resolver: Option<TlsConnector>,
     /// HTTPS monitoring.
     pub(super) monitor: Option<TlsAcceptor>,
-    /// The files that were read; `None` if there are none.
+    /// Identifies the state of the files when they were read, so that a change is noticed. `None`
+    /// if there are no files.
     pub(super) fingerprint: Option<Fingerprint>,
     /// The content of each `cert_file`.
     chains: BTreeMap<String, Chain>,
@@ -122,7 +123,8 @@ impl Certificates {
 fn chains(options: &Options) -> BTreeMap<String, Chain> {
     let files =
         blocks(options).flat_map(|tls| &tls.certificates).map(|pair| Path::new(&pair.cert_file));
-    // A pipe can be read only once.
+    // Skip anything but regular files. A pipe can be read only once, and the acceptor or connector
+    // needs that read.
     let files = files.filter(|file| file.is_file());
     files.filter_map(|file| Some((file.display().to_string(), Chain::read(file).ok()?))).collect()
 }

@@ -119,8 +119,8 @@ pub fn to_exporter(
 /// Takes an exporter's message to a stream of the importer, which has asked for the subjects that
 /// `is_imported` accepts. `body` starts with `header_len` bytes of headers.
 ///
-/// A roll-up that is not limited to the message's subject is removed. It would purge the importer's
-/// own messages, and the messages of other exporters.
+/// A `Nats-Rollup` header with any value but `sub` is removed from the message. Such a roll-up
+/// would purge the importer's own messages, and the messages of other exporters.
 pub fn to_importer(
     subject: &[u8],
     header_len: u32,

@@ -42,7 +42,7 @@ pub fn is_local_only(leaf: &Leaf, account: AccountId, subject: &[u8]) -> bool {
         || (leaf.has_local_mqtt_sessions && is_mqtt_session_subject(subject))
 }
 
-/// The delivery restrictions of a leaf node, which apply whatever it subscribes to.
+/// The restrictions on what this server sends to the peer, whatever the peer subscribes to.
 pub(super) fn link_rules(leaf: &Leaf, view: &View<'_>) -> LeafLink {
     LeafLink {
         is_hub: leaf.connect.is_hub,
@@ -71,7 +71,8 @@ pub(super) fn denied_subjects(leaf: &Leaf, view: &View<'_>) -> Vec<String> {
     denied
 }
 
-/// Whether an entry with a queue group matches a subject.
+/// Whether a permission entry that names a queue group, such as `orders.* workers`, matches
+/// `subject`.
 pub(super) fn has_queue_rule(lists: &Lists, subject: &[u8]) -> bool {
     let mut entries = lists.allow.iter().chain(&lists.deny).map(|entry| Entry::parse(entry));
     entries.any(|entry| entry.has_queue && subject::matches(entry.filter.as_bytes(), subject))
@@ -91,14 +92,15 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Whether the leaf node may publish to any subject that the interest matches.
+/// Whether the peer may publish to at least one subject that the subscription `key` matches.
 pub(super) fn may_publish_to(
     leaf: &Leaf,
     permissions: Option<&Permissions>,
     key: &InterestKey<'_>,
 ) -> bool {
-    // A loop must be found whatever the permissions. Gateway replies are authorized one by one,
-    // without their prefix.
+    // The subscription that detects loops of leaf nodes must cross whatever the permissions. So
+    // must the subscription to gateway replies: each reply is authorized by itself, without its
+    // `_GR_.` prefix.
     if key.subject.starts_with(LOOP_PREFIX) || key.subject.as_bytes() == GATEWAY_REPLIES.as_bytes()
     {
         return true;
@@ -107,6 +109,8 @@ pub(super) fn may_publish_to(
         let queue = fence::for_permissions(key.queue.map(Name::as_bytes));
         subject::has_wildcard(key.subject) || granted.may_subscribe_as_leaf(key.subject, queue)
     };
+    // `replicates` exempts the JetStream replication traffic that crosses this connection.
+    // `leaf.granted` is set if the peer is a hub whose permissions name queue groups.
     (!is_local_only(leaf, key.account, key.subject) || leaf.replicates(key.subject))
         && permissions.is_none_or(|permissions| permissions.may_publish_to_some(key.subject))
         && leaf.granted.as_deref().is_none_or(is_granted)
@@ -166,7 +170,8 @@ fn without_queues(lists: &Lists) -> Lists {
     }
 }
 
-/// This server's subscribe permissions at a hub, if they depend on queue groups.
+/// The subscribe permissions that a hub has granted this server; `None` unless one of their entries
+/// names a queue group.
 pub(super) fn granted_subscriptions(info: &LeafInfo) -> Option<Box<Permissions>> {
     let subscribe = Lists { allow: info.import.allow.clone(), deny: info.import.deny.clone() };
     let has_queues =

@@ -1,10 +1,11 @@
 //! Finds a consumer's start position and counts its pending messages, in bounded steps.
 //!
 //! With filters, both need a scan of the stream's subjects, and a stream can have millions. A
-//! `Seek` therefore runs as a task over several turns. The stream must not change between the
-//! steps; see [`tasks`](crate::stream::tasks).
+//! `Seek` therefore runs as a task over several iterations of the event loop. The stream must not
+//! change between the steps; see [`tasks`](crate::stream::tasks).
 //!
-//! A `last_per_subject` consumer begins with a *start list*: the last sequence of each subject.
+//! The consumer's *cursor* is the next sequence to consider for delivery. A `last_per_subject`
+//! consumer first delivers a *start list*: the last sequence of each subject.
 
 use std::ops::ControlFlow;
 
@@ -32,16 +33,18 @@ pub(crate) struct Seek {
 enum Goal {
     /// Position the cursor according to the deliver policy.
     Start,
-    /// Drop the state of removed messages from this sequence on, and then count.
+    /// Forget the consumer's unacknowledged and listed messages that the stream no longer has, from
+    /// this sequence on. Then count.
     Reconcile(u64),
     /// Count the matching messages from the cursor on. This is the count so far.
     Count(u64),
     /// Find the last matching message. This is the highest sequence so far.
     Last(Option<u64>),
+    /// Build the start list.
     LastPerSubject,
 }
 
-/// The cost of an insertion into a start list, in subject visits.
+/// An insertion into a start list is charged as much work as visiting this many subjects.
 const LIST_VISITS: usize = 4;
 
 impl Seek {
@@ -61,13 +64,17 @@ impl Seek {
         Self { goal: Goal::Reconcile(0), ..Self::recount(consumer) }
     }
 
-    /// Does a bounded amount of work. Breaks once the consumer is updated.
+    /// Does a bounded amount of work. Returns `Break` once the consumer is updated, and
+    /// `Err(Pending)` if the step must be repeated after data has been loaded from disk.
     pub(crate) fn step(
         &mut self,
         core: &mut Core,
         consumer: &mut Consumer,
         messages: &Messages,
     ) -> Result<ControlFlow<()>, Pending> {
+        // The stream's own count is right if the consumer has no filters, or if no message follows
+        // the cursor. But a consumer that orders by key may have skipped messages below its cursor,
+        // and only a scan counts those.
         let needs_no_scan = consumer.state.first_skipped().is_none()
             && (consumer.filters.is_empty() || consumer.state.cursor.next > messages.last_seq());
         match self.goal {

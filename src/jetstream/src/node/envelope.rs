@@ -4,8 +4,9 @@
 //! head that cannot be parsed is dropped, and its call times out.
 //!
 //! Most envelopes are *calls* and their replies. A call goes to the leader of a stream, to a given
-//! shard, or to the *metadata leader*, which changes the *catalog* of all streams. A stream is
-//! named by the id of its Raft group, and is *hidden* while it is being restored.
+//! shard, or to the *metadata leader*, which changes the *catalog* of all streams. Of a server's
+//! shards, only the *first shard* has the catalog. A stream is named by the id of its Raft group,
+//! and is *hidden* while it is being restored.
 
 use bytes::Bytes;
 use ringmesh_auth::account::Accounts;
@@ -29,15 +30,16 @@ pub(super) struct Envelope {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Head {
     Call(Caller, Method),
+    /// The reply to the call with this id.
     Reply(u64, Outcome),
     /// The call with this id has taken effect in its stream's order, so the caller may send later
     /// requests. The reply will be small, but may take long.
     Accepted(u64),
-    /// Asks whether this attempt of a call is still in progress. It travels on the same path as the
-    /// call, and cannot overtake it.
+    /// Asks whether the call's attempt with this number is still in progress. An inquiry travels on
+    /// the same path as the call, and cannot overtake it.
     Inquiry(Caller, u32),
-    /// The answer to an inquiry about an attempt that is not in progress: the call or its reply was
-    /// lost.
+    /// Answers an inquiry, with the call's id and the attempt's number: the attempt is not in
+    /// progress, so the call or its reply was lost.
     Lost(u64, u32),
     /// For flow control: the shard at this address has sent this many bytes of Raft frames, calls
     /// and replies so far, and asks the receiver to echo the count.
@@ -75,8 +77,9 @@ pub(super) enum Method {
     Usage(String),
     /// Replies once a shard has removed a stream, and all servers have dropped its interest.
     AwaitRemoval(GroupId),
-    /// Sent behind the response to the creation of a push consumer of this stream. The reply comes
-    /// once that response is queued for its client.
+    /// Follows the response to the creation of a push consumer of this stream, to the shard that
+    /// passes that response on to the client. The shard replies once the response is queued for the
+    /// client.
     AwaitRelay(GroupId),
     /// Asks a server's first shard how many bytes the whole cluster stores towards one storage
     /// limit of an account.

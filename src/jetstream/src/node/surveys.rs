@@ -28,8 +28,8 @@ use crate::ledger::replicas;
 use crate::stream::config::StreamConfig;
 use crate::stream::messages::stored_bytes;
 
-/// How long a survey waits for a shard before it fails. Only the streams of offline servers are
-/// left out.
+/// How long a survey waits for a shard. The survey then fails, rather than leave out that shard's
+/// streams. Only servers that are known to be offline are left out.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a shard waits for the first shard.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -40,6 +40,7 @@ pub(super) struct PoolName {
     account: String,
     /// The replica count of the pool's streams, or 0 if the account's limits do not depend on it.
     tier: usize,
+    /// Whether the pool's streams are on disk rather than in memory.
     is_durable: bool,
 }
 
@@ -49,7 +50,8 @@ struct Holdings {
     /// The bytes that the shard has announced for a large message that it is about to store. The
     /// surveys of other shards count them as stored.
     claim: u64,
-    /// Whether the shard leads each stream, and the bytes of its replica.
+    /// For each stream: its Raft group, whether the shard leads it, and the bytes of the shard's
+    /// replica.
     replicas: Vec<(GroupId, bool, u64)>,
 }
 
@@ -58,15 +60,19 @@ struct Holdings {
 #[derive(Default)]
 struct Sizes(BTreeMap<GroupId, (bool, u64)>);
 
+/// A survey that waits for replies.
 struct Active {
     caller: Caller,
     pool: Pool,
     sizes: Sizes,
+    /// The sum of the claims of all shards but the caller.
     claimed: u64,
+    /// The number of shards that have yet to reply.
     outstanding: usize,
 }
 
-/// The surveys that the first shard is taking. Each shard asks for one per pool at a time.
+/// The surveys that the first shard is taking. Each shard asks for at most one survey per pool at a
+/// time.
 #[derive(Default)]
 pub(super) struct Surveys {
     active: BTreeMap<u64, Active>,
@@ -91,6 +97,7 @@ impl Sizes {
         let holdings: Holdings = serde_json::from_slice(reply).unwrap_or_default();
         for (group, is_leader, bytes) in holdings.replicas {
             let size = self.0.entry(group).or_default();
+            // `true` sorts above `false`, so a leader's size wins over any follower's.
             *size = (is_leader, bytes).max(*size);
         }
         holdings.claim
@@ -107,6 +114,8 @@ impl Sizes {
 }
 
 impl Surveys {
+    /// Starts a survey, whose result `on_reply` sends to `caller`. An `Err` is the reply to send at
+    /// once: the account is unknown, or there is no shard to ask.
     pub(super) fn start(
         &mut self,
         caller: Caller,
@@ -181,6 +190,8 @@ pub(super) fn holdings(name: &PoolName, groups: &[GroupId], ctx: &Context) -> By
     let core = &ctx.streams.core;
     core.charge(groups.len());
     let replica = |&group: &GroupId| {
+        // A reader only serves direct gets from a follower's replica. Any other stream here is led
+        // by this shard.
         if let Some(stream) = ctx.streams.stream(group).filter(|stream| !stream.is_reader) {
             return Some((group, true, stream.charged_bytes));
         }
@@ -213,8 +224,8 @@ pub(super) fn renew(pool: Pool, reply: &[u8], ctx: &mut Context) {
     ctx.streams.on_allowance_renewed(pool.account);
 }
 
-/// If an update makes a stream's messages count more towards a limited pool, as a higher replica
-/// count does: that pool and its limit.
+/// The stream's pool and that pool's limit, if the configuration `new` makes the stream's messages
+/// count more towards the pool, as a higher replica count does.
 pub(super) fn growing_pool(
     account: AccountId,
     group: GroupId,

@@ -1,10 +1,12 @@
 //! Message schedules: stored messages that the server publishes to a target subject in the same
 //! stream, once or repeatedly.
 //!
-//! Only the last message of a subject can be a schedule. The stream's table stores the next firing
-//! time of each schedule, and the message is read only when the schedule fires.
+//! Only the last message of a subject can be a schedule, so that subject is the schedule's *name*.
+//! The stream's *table*, its replicated key-value state, stores the next firing time of each
+//! schedule. The message is read only when the schedule fires.
 //!
-//! The stream's limits bound the number of schedules, and at most 256 of them fire per turn.
+//! The stream's limits bound the number of schedules, and at most 256 of them fire per *turn*
+//! (iteration of the event loop).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -45,7 +47,8 @@ pub(crate) struct Schedules {
     by_subject: BTreeMap<Box<[u8]>, Schedule>,
     /// Subjects ordered by their next firing time.
     due: BTreeSet<(WallTime, Box<[u8]>)>,
-    /// Nothing fires before then, because a message is being read.
+    /// No schedule fires before this time, because a message that a firing needs is being read from
+    /// disk.
     retry_at: Time,
 }
 
@@ -210,7 +213,8 @@ impl Schedules {
         let config = &log.config;
         log.messages.charge(config.subjects.len());
         let is_ours = |name: &[u8]| {
-            // A schedule in a backup may be older than the stream's current subjects.
+            // Accept any subject during a restore (`!is_complete`), because a schedule in a backup
+            // may be older than the stream's current subjects.
             !log.is_complete
                 || config.subjects.iter().any(|filter| subject::overlap(filter.as_bytes(), name))
         };
@@ -304,7 +308,8 @@ impl Schedules {
         }
     }
 
-    /// Builds the message that a due schedule publishes; `None` if it has ended.
+    /// Builds the message that a due schedule publishes; `None` if the schedule has ended.
+    /// `Err(Pending)` means that a message must first be read from disk.
     fn firing(
         &self,
         core: &mut Core,
@@ -321,6 +326,7 @@ impl Schedules {
         let next = pattern
             .filter(Pattern::is_repeated)
             .map(|pattern| pattern.next(schedule.at, core.date()));
+        // The schedule repeats, but its pattern matches no further time.
         if next == Some(None) {
             return Ok(None);
         }
@@ -329,6 +335,8 @@ impl Schedules {
         let source = source.map(|name| log.messages.subject(name)).transpose()?.flatten();
         let source =
             source.map(|state| load_message(log, state.last, &mut core.body)).transpose()?;
+        // Publish the last message of the `Nats-Schedule-Source` subject if there is one, and
+        // otherwise the schedule's own content.
         let (len, content) = source.flatten().map_or((own_len, &own), |len| (len, &core.body));
         let (block, payload) = content.split_at(len as usize);
         let mut body = Vec::with_capacity(content.len() + 128);
@@ -395,6 +403,7 @@ pub(super) fn fire(core: &mut Core, bus: &mut GatedBus<'_>, target: &mut Appende
         let Contents { log, schedules, .. } = &mut target.contents;
         match (accepted, next) {
             (Ok(_), Some(next)) => schedules.postpone(log, &name, next),
+            // A one-shot schedule has fired, so remove its message.
             (Ok(_), None) => target.runner().purge(core, &name, 0, 0),
             // Retry: the stream may have capacity later.
             (Err(_), _) => schedules.postpone(log, &name, core.date() + Duration::from_secs(1)),

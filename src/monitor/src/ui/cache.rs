@@ -35,9 +35,10 @@ const FRESH_FACTOR: u32 = 3;
 const RETENTION: Duration = Duration::from_secs(30);
 /// Maximum entries.
 const ENTRIES_MAX: usize = 2048;
-/// Maximum size of all answers when a question is added.
+/// Before a question is asked, the oldest answers are evicted until the rest fit in this many
+/// bytes.
 const BYTES_MAX: usize = 32 << 20;
-/// Maximum questions in flight to one server, so that a silent one does not block the others.
+/// Maximum questions in flight to one server, so that a silent server cannot take up all entries.
 const IN_FLIGHT_MAX: usize = 32;
 
 /// A question to one server.

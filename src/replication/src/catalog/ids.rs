@@ -11,8 +11,9 @@
 //! allocated ids thus replaces a tombstone for every deleted stream.
 //!
 //! One counter would not be enough. If the catalog is rolled back from 20 to 15, it issues 16 to 20
-//! again, and would then take the old partitions with those ids for removed. A catalog cannot tell
-//! that it was rolled back, so every metadata leader starts a new *series* with a random tag:
+//! again. It would then conclude that the old partitions with those ids belong to deleted streams.
+//! A catalog cannot tell that it was rolled back, so every metadata leader starts a new *series*
+//! with a random tag:
 //!
 //! ```text
 //! id = tag of the series (32 bits) | counter (16 bits) | slot (16 bits), which selects the shard
@@ -73,8 +74,8 @@ impl Ids {
         }
     }
 
-    /// Records that the catalog was rescued from one replica. It may have lost later changes to the
-    /// assignments with the ids so far.
+    /// Records that the catalog was rescued from one replica. For any id allocated so far, the
+    /// catalog may have lost the latest changes to the assignment.
     pub(crate) fn on_rescue(&mut self) {
         self.series.iter_mut().for_each(|series| series.predates_rescue = true);
     }
@@ -83,7 +84,7 @@ impl Ids {
         self.series_of(id).is_some() || self.adopted.contains(&id)
     }
 
-    /// Whether the catalog has not been rescued since it allocated `id`.
+    /// Whether the catalog has allocated `id`, and has not been rescued since.
     pub(crate) fn is_current(&self, id: u64) -> bool {
         self.series_of(id).is_some_and(|series| !series.predates_rescue)
     }

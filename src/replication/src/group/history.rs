@@ -11,7 +11,8 @@
 //!   replica's time as leader. The id is drawn for the empty entry that begins a term, so two
 //!   leaderships differ even if they share their term.
 //!
-//! The log keeps the hash with each entry. Of compacted entries, a [`Lineage`] keeps the high half.
+//! The log keeps the hash with each entry. Once entries are compacted, only the high half of their
+//! hashes remains, in a [`Lineage`].
 //!
 //! The lineage is stored in the *annotation*: the few bytes that replication keeps with the applied
 //! state of a *partition*, which is a replica's stored stream.
@@ -64,8 +65,9 @@ impl Lineage {
         }
     }
 
-    /// Whether, in our history, a different leadership appended the entry at `position`, whose
-    /// index must be applied. False if the lineage does not reach back that far.
+    /// Whether our entry at `position.index` was appended by another leadership than
+    /// `position.hash` names. That index must be applied. False if the lineage does not reach back
+    /// that far.
     pub(super) fn contradicts(&self, position: Position) -> bool {
         let own = self.0.iter().rfind(|(first, _)| *first <= position.index);
         own.is_some_and(|(_, id)| *id != leadership(position.hash))
@@ -102,7 +104,7 @@ pub(super) fn of_leadership(id: u32) -> u64 {
     u64::from(id) << 32
 }
 
-/// The hash of an empty log, and of a state in memory whose log is gone.
+/// The hash of an empty log. It also stands in for the hash of a state in memory whose log is gone.
 pub(super) const UNKNOWN: u64 = 0;
 /// The most leaderships in a lineage. If a replica has missed more than this and needs a snapshot,
 /// its history cannot be compared with the leader's. It then counts as divergent, so that its data

@@ -1,5 +1,5 @@
-//! Blocks for large payloads in the *registered pool*: a fixed amount of memory that is registered
-//! with the shard's io_uring, and from which zero-copy sends are cheapest.
+//! Blocks (buffers) for large payloads in the *registered pool*: a fixed amount of memory that is
+//! registered with the shard's io_uring, and from which zero-copy sends are cheapest.
 //!
 //! A payload's block is chosen before its recipients are known, so the pool is used whenever the
 //! shard has a connection that uses zero-copy sends. Other recipients treat such a block like any
@@ -29,8 +29,8 @@ pub struct RegisteredBlocks {
     pool: RegisteredPool,
     /// The number of links that use zero-copy sends.
     pub(super) zero_copy_links: usize,
-    /// Empty blocks, kept for the allocations of their reference counts. There are never more than
-    /// the pool has had payloads at once.
+    /// Emptied `Arc`s, which are reused so that a payload does not allocate a new `Arc`. Their
+    /// number never exceeds the most payloads that the pool has held at once.
     spare: Vec<Arc<Block>>,
     /// Whether a payload has found the pool exhausted since the last eviction.
     is_exhausted: bool,
@@ -110,7 +110,8 @@ pub struct Eviction {
 }
 
 impl Eviction {
-    /// Replaces `block` with its copy, if it is registered.
+    /// Replaces `block` with its copy on the heap, if it is registered. `pool` is the shard's
+    /// general buffer pool, not the registered pool.
     pub(crate) fn evict(&mut self, pool: &mut Pool, block: &mut Arc<Block>) {
         if !block.is_registered() {
             return;

@@ -5,7 +5,9 @@
 //! [`InternalId`] of the subscription, by which the shard finds the handler.
 //!
 //! The ids carry no logic, and the handlers are in other crates. A *slot* is an index into one of
-//! JetStream's tables on this shard, and is reused after its stream or job has ended.
+//! JetStream's tables on this shard: of streams, of *jobs* (snapshots and restores in progress), or
+//! of the links from mirrors and sources to their upstreams. A slot is reused after its entry has
+//! ended.
 
 use ringmesh_base::jetstream::AckFormat;
 
@@ -26,7 +28,8 @@ pub enum InternalId {
     Dashboard,
     /// JetStream's responses to the MQTT sessions of this shard.
     MqttResponses,
-    /// The acknowledgements of MQTT session records, from any shard or server.
+    /// The PubAcks for stored MQTT session records, from any shard or server. They reveal that
+    /// another connection has taken over a session.
     MqttTakeovers,
     /// Messages for JetStream. Only these keep the CRLF at the end of their body.
     JetStream(JetStreamSubscription),
@@ -49,8 +52,8 @@ pub enum JetStreamSubscription {
     DirectGet,
     /// Replication messages from other servers.
     Replication,
-    /// Nothing. It replaces the id of a queued message whose stream was deleted, so that only the
-    /// trace of that message is completed.
+    /// No subscription has this id. It replaces the id of a queued message whose stream was
+    /// deleted. JetStream then only completes the message's trace, if it has one.
     Discarded,
     /// API requests that another shard or server has forwarded.
     Forwarded,
@@ -70,9 +73,9 @@ pub enum JetStreamSubscription {
     MirrorGet(u32),
     /// Deliveries to the mirror or source link with this number.
     Upstream(u32),
-    /// Nothing. A stream's leader may receive its messages through a [fence](super::fence) group, a
-    /// queue group that not every server is told of. This subscription shows those servers the
-    /// stream's subjects.
+    /// Receives nothing. A stream's leader may get its messages through a [fence](super::fence)
+    /// group, a queue group that not every server is told of. This subscription shows those servers
+    /// that there is interest in the stream's subjects.
     InterestOnly,
 }
 

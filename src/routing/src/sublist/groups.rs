@@ -24,15 +24,15 @@ use super::shared::SharedInterest;
 use super::weighted::WeightedMembers;
 use super::{Matches, Member, QueueMatch, QueueMembership, SharedMember};
 
-/// All queue groups of a table.
+/// All queue groups of a sublist.
 #[derive(Debug, Default)]
 pub struct Groups {
     groups: Slab<Group>,
     by_filter: SlotIndex<u32>,
     names: Slab<Name>,
     by_name: SlotIndex<u32>,
-    /// The interest of other shards, while there is any. It is here because the balancer needs the
-    /// filter of a member while a match is borrowed.
+    /// The subscriptions of other shards, while there are any. They are stored here because the
+    /// code that picks a member needs that member's filter while it still borrows the match.
     pub(super) shared: Option<Box<SharedInterest>>,
 }
 
@@ -65,7 +65,7 @@ pub struct Eligible<F> {
     pub clients: bool,
     /// A client to exclude.
     pub except: Option<ConnSlot>,
-    /// A predicate for the non-client members.
+    /// A predicate for the members that are not local clients, such as other shards and servers.
     pub others: F,
 }
 
@@ -138,7 +138,8 @@ impl Groups {
         self.name(hashing, name).is_some_and(|name| self.group(node, name).is_some())
     }
 
-    /// The total weight of the group with this name at a node. Its clients count as 1 together.
+    /// The total weight of the group with this name at a trie node. All its local clients together
+    /// count as 1. Every other member counts with its weight: the subscribers that it represents.
     pub(super) fn weight_at(&self, hashing: &Hashing, node: u32, name: &[u8]) -> u64 {
         let group = self.name(hashing, name).and_then(|name| self.group(node, name));
         group.map_or(0, |group| {
@@ -275,7 +276,8 @@ impl Groups {
         }
     }
 
-    /// Excludes the chosen member's client from selection in its group, or includes it again.
+    /// Excludes the chosen member's client from selection in its group if `is_counted` is false,
+    /// and otherwise includes it again.
     pub fn set_selectable(&mut self, chosen: &Chosen, is_counted: bool) {
         if let (Some(client), Place::Group(group)) = (chosen.client, chosen.place)
             && let Some(group) = self.groups.get_mut(group as usize)
@@ -381,7 +383,7 @@ impl Groups {
             let was_there = self.by_name.remove(name_hash(hashing, &name.text), slot);
             debug_assert!(was_there, "the index holds every name");
         }
-        // Every group has a name, so there is no group either.
+        // Without names there are no groups either, so the memory of both slabs can be released.
         if self.names.is_empty() && self.groups.capacity().max(self.names.capacity()) > GROUPS_KEPT
         {
             *self = Self { shared: self.shared.take(), ..Self::default() };
@@ -415,5 +417,5 @@ fn name_hash(hashing: &Hashing, text: &[u8]) -> u32 {
     hashing::owned(NIL, hashing.bytes(text))
 }
 
-/// An empty table releases its storage only above this capacity.
+/// An empty `Groups` releases its memory only if a slab has more capacity than this.
 const GROUPS_KEPT: usize = 1024;

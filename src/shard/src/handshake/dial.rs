@@ -8,7 +8,8 @@
 //! connection. Such a session dials by itself, and gets the failure of a dial directly. If it
 //! cannot reconnect soon, its link is *away*: the rest of the server treats it as closed.
 //!
-//! A dial has no connection slot yet, so its token has an index from `DIALS` upwards.
+//! A `Token` names the owner of an I/O operation or a timer, normally by its connection slot. A
+//! dial has no slot yet, so its token has an index from `DIALS` upwards.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -44,7 +45,7 @@ pub(crate) struct Dials(slab::Slab<Dial>);
 
 /// One connection attempt.
 struct Dial {
-    /// The id that the control plane assigned.
+    /// The id that the control plane has assigned, or a random id if a session dials by itself.
     id: u64,
     address: SocketAddr,
     /// The TLS server name to verify.
@@ -89,8 +90,8 @@ impl Dial {
 }
 
 impl Dialer<'_> {
-    /// Dials for the control plane. `session` is a link that is away, if the purpose of the dial is
-    /// to find its peer at another URL, or else a replacement.
+    /// Starts a dial. The control plane passes a `session` whose link is away when it looks for
+    /// that link's peer at another URL, or for a server to replace the peer.
     pub(crate) fn dial(&mut self, id: u64, destination: Destination, session: Option<Token>) {
         let Destination { address, tls_name, target } = destination;
         self.begin_dial(Dial { id, address, tls_name, target, timed_out: false, session });
@@ -101,6 +102,8 @@ impl Dialer<'_> {
         if let Target::Hub(hub) = &destination.target
             && hub.is_proxied
         {
+            // Only the control plane can connect through a proxy. It hands the socket to
+            // `adopt_hub`.
             let event = HubEvent::Redial { session };
             return self.cx.emit(ShardEvent::Hub { index: hub.index, event });
         }
@@ -153,6 +156,7 @@ impl Closer<'_> {
 }
 
 impl Handshaker<'_> {
+    /// Handles the completion of a dial's connect operation.
     pub(crate) fn connected(&mut self, token: Token, outcome: Result<OwnedSocket, Errno>) {
         let Some(dial) = self.conns.dials.0.try_remove((token.index - DIALS) as usize) else {
             return;
@@ -218,7 +222,7 @@ impl Connections {
         !self.links.is_live(token) || !self.links.is_open(ConnSlot::of(token))
     }
 
-    /// Closes a socket that has no session.
+    /// Closes a socket that belongs to no connection.
     pub(crate) fn close_socket(&mut self, cx: &Context, socket: OwnedSocket) {
         cx.shared.lent_descriptors.release(socket.id());
         self.ops.push((NO_CONNECTION, Op::Close { socket }));

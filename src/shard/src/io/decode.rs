@@ -1,12 +1,12 @@
-//! Decoding of TLS, WebSocket and compressed input, before it is split into operations.
+//! Decoding of TLS, WebSocket and compressed input, before the protocol parser sees it.
 //!
 //! Input passes through the connection's *transport*, which decrypts, unframes and decompresses it,
 //! and then goes to `read` like plaintext. A few compressed bytes can expand to megabytes, so the
 //! transport decodes a bounded chunk at a time, and returns `Progress::Paused` if it has more.
 //!
-//! For most connections we go on decoding until the connection is paused. A route decodes one chunk
-//! per turn, and is marked `undecoded` in between, so that its recipients' queues are flushed
-//! before the next chunk.
+//! For most connections we decode chunk after chunk, unless the connection itself is paused, for
+//! example by backpressure. A route decodes one chunk per iteration of the event loop, and is
+//! marked `undecoded` in between, so that its recipients' queues are flushed before the next chunk.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ const DECODE_CAPACITY: usize = 1 << 20;
 const BUFFERED_INPUT_MAX: usize = 256 << 10;
 
 impl Reader<'_> {
-    /// Handles input that needs transport decoding.
+    /// Handles input of a connection that has a transport, or is in its TLS handshake.
     pub(crate) fn received_wrapped(&mut self, token: Token, bytes: &[u8]) {
         let slot = ConnSlot::of(token);
         if self.conns.sessions.is_route(slot) {
@@ -51,7 +51,8 @@ impl Reader<'_> {
             TlsProgress::Unpaused => self.receive_next(slot),
             TlsProgress::Complete { plaintext, undecoded } => {
                 self.on_decoded(token, &plaintext);
-                // Even without further records, the last step may have included `close_notify`.
+                // Call the transport even if `undecoded` is empty, because the handshake's last
+                // input may have included the peer's `close_notify`.
                 if !self.conns.has_closed(token) {
                     self.received_encoded(token, &undecoded);
                 }
@@ -146,13 +147,13 @@ impl Reader<'_> {
         }
         let Some((link, pool)) = self.conns.links.known_with_pool(slot) else { return };
         let Some(transport) = link.wire.transport_mut() else { return };
+        // Earlier input still waits for `decode_deferred`, so only buffer these bytes behind it.
         let kept = transport.keep(&mut pool.scratch, wire);
         let kept = kept.map_err(|error| transport_failure(route, &error));
         self.finish_read(slot, kept);
     }
 
-    /// Continues decoding deferred input. A few compressed bytes can expand to many messages, whose
-    /// recipients must be flushed in between.
+    /// Decodes one more chunk for each route that is marked `undecoded`.
     pub(crate) fn decode_deferred(&mut self) {
         for _ in 0..self.peers.routes.undecoded.len() {
             let Some(token) = self.peers.routes.undecoded.pop_front() else { break };

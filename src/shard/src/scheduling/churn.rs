@@ -1,8 +1,9 @@
 //! Paces the opening and closing of connections.
 //!
 //! Greeting a connection, handling its CONNECT and closing its socket each cost as much as about a
-//! hundred messages, mostly in the kernel. When a thousand clients come or go at once, these steps
-//! are spread over many turns, so that established connections are served in between.
+//! hundred messages, mostly in the kernel. When a thousand clients come or go at once, these
+//! *steps* are spread over many *turns* (iterations of the event loop), so that established
+//! connections are served in between.
 //!
 //! A waiting CONNECT overtakes the sockets that wait to be greeted or closed. A client's
 //! authentication timeout starts when we greet it with INFO. If its CONNECT then had to queue
@@ -21,7 +22,7 @@ use ringmesh_routing::mailbox::ListenerKind;
 
 /// A step in the life of a connection.
 pub(crate) enum Step {
-    /// Starts the session of an accepted socket.
+    /// Greets an accepted socket, which starts its session.
     Adopt { socket: OwnedSocket, peer: SocketAddr, kind: ListenerKind },
     /// Reads the buffered input of a session that has not sent CONNECT before.
     Connect(Token),

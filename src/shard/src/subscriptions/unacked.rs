@@ -2,11 +2,11 @@
 //! unacknowledged, so that they can redeliver at once instead of after the ack wait.
 //!
 //! A consumer that wants this marks its deliveries with a header. The router stores the ack subject
-//! of each marked delivery in the link of the client that asked for it, and `note_ack` removes the
-//! subject when the client acknowledges. When the client has closed, the shard first removes its
-//! subscriptions, so that no redelivery can go to it. Then the shard publishes `-GONE` to each
-//! remaining ack subject. That message travels like the client's own acknowledgements, so it
-//! reaches a consumer on any shard, server or account.
+//! of each marked delivery in the *link* (the outbound state) of the client that asked for it, and
+//! `note_ack` removes the subject when the client acknowledges. When the client has closed, the
+//! shard first removes its subscriptions, so that no redelivery can go to it. Then the shard
+//! publishes `-GONE` to each remaining ack subject. That message travels like the client's own
+//! acknowledgements, so it reaches a consumer on any shard, server or account.
 
 use ringmesh_auth::permissions::Publishing;
 use ringmesh_auth::permissions::namespace::Namespace;
@@ -40,7 +40,8 @@ impl Pipeline<'_> {
 
     fn publish_gone(&mut self, slot: ConnSlot, account: AccountId, subject: &[u8]) {
         let Ok(subject) = Subject::new(subject) else { return };
-        // The session is gone, but the link still has the user's permissions.
+        // Publish only what the client itself could have published. The connection is closed, but
+        // its link still has the user's permissions.
         if self.routing.router.may_publish(&mut self.conns.links, slot, account, subject)
             == Publishing::Denied
         {
@@ -95,8 +96,8 @@ impl Connections {
 
     /// Whether a closed connection has deliveries left to report.
     pub(super) fn has_unacked(&self, slot: ConnSlot) -> bool {
-        // Report nothing in lame duck mode or at shutdown. The worker is still alive, and will
-        // acknowledge through another server.
+        // Report nothing in lame duck mode or at shutdown. The client application is still alive,
+        // and will acknowledge through another server.
         !self.accepting.has_stopped(ListenerKind::Clients)
             && self
                 .links

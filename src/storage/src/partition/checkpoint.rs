@@ -31,7 +31,8 @@ use crate::segments::{self, SegmentStore};
 use crate::subjects::SubjectStore;
 use crate::wal::Log;
 
-/// Keys of the manifest. The table has its own prefix.
+/// Keys of the image. The table's entries have their own prefix. The *annotation* is the few bytes
+/// that replication keeps with the applied state.
 const ANNOTATION: &[u8] = b"a";
 const SCALARS: &[u8] = b"p";
 const SEGMENTS: &[u8] = b"s";
@@ -53,8 +54,8 @@ struct Scalars {
     partial_snapshot: Option<u64>,
     /// The state is consistent only once this log index has been applied.
     consistent_from: u64,
-    /// Identifies the state of the subject index, which is rebuilt if its database has another
-    /// stamp.
+    /// Identifies the state of the subject index at this checkpoint. If the index's database holds
+    /// another stamp, the index is rebuilt.
     subjects_stamp: u64,
 }
 
@@ -94,6 +95,8 @@ impl Participant for Partition {
     fn capture(&self) -> Option<Capture> {
         let state = &mut *self.state_mut();
         let durable = state.messages.durable_mut();
+        // The state must match one log index exactly. It does not while the leader has changes that
+        // are in no entry yet, an entry is partly applied (`cursor`), or a rollback is waiting.
         if !state.changes.is_empty() || state.cursor.is_some() || durable.is_reopening {
             return None;
         }
@@ -164,9 +167,9 @@ impl PartitionData {
     /// Rolls a durable partition back, after the table's undo log has been applied.
     pub(super) fn roll_back_durable(&mut self) {
         let committed = self.history.committed;
-        // If only the table has uncommitted changes, its undo log has already reverted them. We
-        // avoid the return to the checkpoint, during which watchers of the table would see older
-        // values.
+        // If only the table had uncommitted changes, its undo log has already reverted them, and
+        // `commit_all` just declares the current state committed. We avoid the return to the
+        // checkpoint, during which watchers of the table would see older values.
         let is_undone = self.messages_change_id <= committed.change_id;
         let durable = self.messages.durable();
         let captured = durable.captured.as_ref().map(|captured| captured.index);
@@ -174,8 +177,8 @@ impl PartitionData {
             return self.commit_all(committed.index);
         }
         if !durable.log.cancel_capture() {
-            // The capture is already being written, so the return to a checkpoint must wait for
-            // that job. `end_checkpoint` completes the rollback.
+            // The capture is already being written to the manifest, so the return to a checkpoint
+            // must wait for that write. `end_checkpoint` completes the rollback.
             self.messages.durable_mut().is_reopening = true;
             self.consistent_from = self.consistent_from.max(committed.index);
             self.commit_all(captured.expect("a capture is being written"));

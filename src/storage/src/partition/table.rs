@@ -1,12 +1,13 @@
-//! A partition's key-value table, which is kept in memory. It holds what a stream replicates
-//! besides its messages, such as the state of its consumers.
+//! The key-value table of a *partition* (one replica of a stream), which is kept in memory. It
+//! holds what a stream replicates besides its messages, such as the state of its consumers.
 //!
 //! Besides the current values, the table can reproduce two kinds of earlier state:
 //!
 //! - The *undo log* has the previous value for each uncommitted change, so that a deposed leader
 //!   can roll back.
 //! - A *view* shows the table as it was committed at one moment, so that a snapshot can be sent
-//!   over many turns. Before a key changes, the table saves the old value in every view.
+//!   over many iterations of the event loop. Before a key changes, the table saves the old value in
+//!   every view.
 //!
 //! Many values only grow, through `extend`. For those, an earlier state is just a length: if 20
 //! bytes are appended to a value of 10,000 bytes, the undo log stores `Prefix(10000)` and copies
@@ -33,7 +34,8 @@ pub(super) struct Table {
     watched: Vec<Box<[u8]>>,
     /// The watched keys that have changed since the last `take_changed_keys`.
     changed: BTreeSet<Box<[u8]>>,
-    /// The keys that the next checkpoint must write. `None` in a volatile partition.
+    /// The keys that the next checkpoint must write. `None` if the partition is stored only in
+    /// memory.
     pub(super) delta: Option<Delta>,
 }
 
@@ -123,6 +125,7 @@ impl Table {
                 return true;
             };
             let before = view.entry(Rc::clone(&key)).or_insert(Before::Prefix(value.len()));
+            // The value is about to be replaced or deleted, so a length no longer describes it.
             if let (Before::Prefix(len), false) = (&*before, is_extension) {
                 *before = Before::Value(value[..*len].to_vec());
             }
@@ -179,6 +182,8 @@ impl Table {
 
     /// A view of the committed state.
     pub(super) fn view(&mut self) -> View {
+        // Go from the newest uncommitted change to the oldest, so that each key ends up in the
+        // state before its oldest change.
         let mut differences = Differences::new();
         for (_, key, before) in self.undo.iter().rev() {
             match (differences.get_mut(key), before) {

@@ -1,9 +1,9 @@
 //! The record of lost ranges, and the insertion of their messages from another replica.
 //!
-//! When a batch of a segment turns out to be corrupt, its messages are dropped, and their sequences
-//! are recorded as [`Lost`]. That tells them from messages that were deleted on purpose. The
-//! replica later gets the messages from another replica, and has to put them back in the middle of
-//! its segments.
+//! A replica stores its messages in *segment* files, in *batches* of consecutive messages. When a
+//! batch turns out to be corrupt, its messages are dropped, and their sequences are recorded as
+//! [`Lost`]. That tells them from messages that were deleted on purpose. The replica later gets the
+//! messages from another replica, and has to put them back in the middle of its segments.
 //!
 //! Segment files are only ever appended to, so that a crash cannot harm what they hold. The
 //! restored messages go to the end of the file as new batches. Readers find batches through the
@@ -14,8 +14,10 @@
 //! directory   1-40,  41-80 (the restored batch),  81-120
 //! ```
 //!
-//! The entries of a directory must not overlap. If a message falls within the range of a batch,
-//! the live messages of that batch are written again together with it.
+//! The entries of a directory must not overlap. If a message falls within the range of a batch, the
+//! *live* (not deleted) messages of that batch are written again together with it.
+//!
+//! A function that returns `Err(Miss)` needs a part of a segment that must first be read from disk.
 
 use std::sync::Arc;
 
@@ -69,6 +71,7 @@ impl SegmentList {
         let seq = messages[0].seq;
         assert!(seq <= self.last_seq, "only appends extend a partition");
         if self.locate(seq)?.is_some() {
+            // The message is already there.
             return Ok(1);
         }
         let (index, is_new) = self.insertion_point(seq);
@@ -88,6 +91,8 @@ impl SegmentList {
     pub(super) fn finish_insert(&mut self) {
         (0..self.segments.len()).for_each(|index| self.write_footer(index));
         self.compaction.invalidate();
+        // Batches have moved, so a log entry may no longer point to a message that is stored so
+        // far.
         self.retired_seq = self.last_seq;
         self.needs_checkpoint = true;
     }
@@ -95,8 +100,8 @@ impl SegmentList {
     /// The index of the segment for `seq`, and whether it must be created there.
     ///
     /// Segments must not overlap, so a segment whose range covers `seq` takes it, however full that
-    /// segment is. A sequence between two segments joins the earlier segment if that has room and
-    /// the current key.
+    /// segment is. A sequence between two segments joins the earlier segment if that segment has
+    /// room and uses the current encryption key.
     fn insertion_point(&mut self, seq: u64) -> (usize, bool) {
         let next = self.segments.partition_point(|segment| segment.summary.first <= seq);
         let Some(index) = next.checked_sub(1) else { return (0, true) };
@@ -132,7 +137,9 @@ impl SegmentList {
         Ok(messages.len())
     }
 
-    /// Makes a recovered segment writable, without touching what log entries may refer to.
+    /// Makes a *recovered* segment writable, without touching what log entries may refer to. That
+    /// is the segment that was taking appends at the checkpoint from which the partition was
+    /// opened.
     ///
     /// After a restart, the file can be longer than the checkpoint says, and entries of the log may
     /// point to messages in that excess. Appending at the recorded length would overwrite them, so
@@ -188,5 +195,6 @@ impl SegmentList {
     }
 }
 
-/// The batches of a segment end within one message of its size limit.
+/// How far a segment's batches can extend beyond its size limit: by one message of the largest
+/// size.
 const OVERSHOOT_BYTES_MAX: u64 = 65 << 20;

@@ -1,8 +1,9 @@
 //! The shard's cache of rows from the subject database.
 //!
-//! A row is either a *block* of subjects, or a *page* with sequences of one large subject. Rows are
-//! cached under the *version* of their partition. A checkpoint that changes a partition gives it a
-//! new version, which invalidates all its cached rows at once.
+//! The database indexes the subjects of each *partition* (replica of a stream) on disk. A row is
+//! either a *block* of neighbouring subjects, or a *page* with sequences of one subject that has
+//! many messages. Rows are cached under the *version* of their partition. A checkpoint that changes
+//! a partition gives it a new version, which invalidates all its cached rows at once.
 //!
 //! Eviction uses the CLOCK algorithm: the oldest row is evicted, unless it was used since it was
 //! last considered, in which case it goes to the back of the queue.
@@ -46,7 +47,7 @@ pub(super) struct Cache {
 
 #[derive(Debug, Default)]
 pub(super) struct Rows {
-    /// By lower bound.
+    /// By the lower bound of the range of subjects that each block covers.
     blocks: BTreeMap<Key, Slot<Block>>,
     pages: BTreeMap<u64, Slot<[u8]>>,
     bytes: usize,

@@ -43,7 +43,8 @@ pub struct Decoder {
     budget: usize,
 }
 
-/// The format of the last stream identifier.
+/// The format that the latest *stream identifier* has announced. That is the chunk with which a
+/// stream must begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Format {
     Unknown,
@@ -57,7 +58,7 @@ enum Header {
     Incomplete,
     /// A chunk of this many bytes, its header included.
     Chunk(usize),
-    /// A skippable chunk of this many bytes.
+    /// A chunk of this many bytes, its header included, whose type tells decoders to ignore it.
     Skip(usize),
 }
 

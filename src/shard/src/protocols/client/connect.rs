@@ -28,6 +28,8 @@ impl ClientDriver<'_> {
             };
         // The report of a closed connection names the client even if its CONNECT is rejected.
         client.describe(&mut connect);
+        // `refusal` closes the connection only after the credentials have proved valid. A client
+        // with invalid credentials gets an authentication error instead.
         let refusal = match verdict {
             Verdict::Valid => None,
             Verdict::RejectAfterLogin(reason) => Some(reason),
@@ -52,9 +54,11 @@ impl ClientDriver<'_> {
         Ok(())
     }
 
-    /// Whether a CONNECT can be handled now. A client may send CONNECT again, and that first
-    /// removes all its subscriptions. If the turn's budget does not cover them all, returns false,
-    /// and the CONNECT is read again in a later turn.
+    /// Whether a CONNECT can be handled now.
+    ///
+    /// A client may send CONNECT again, and this function first removes all its subscriptions. If
+    /// the work budget of this iteration of the event loop does not cover them all, it returns
+    /// false, and the CONNECT is read again in a later iteration.
     pub(super) fn may_connect(&mut self, slot: ConnSlot) -> bool {
         let Some(client) = self.conns.sessions.known(slot) else { return false };
         if !client.has_connected() {

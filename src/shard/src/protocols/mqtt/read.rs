@@ -1,4 +1,4 @@
-//! Packet dispatch and protocol errors.
+//! Reads the packets of an MQTT client, and passes each to its handler or rejects it.
 //!
 //! Most packets become an event for the connection's `Session`, a state machine without I/O.
 //! `drive` calls the session, and then carries out its actions, such as sending a packet. Sessions
@@ -32,8 +32,9 @@ impl MqttDriver<'_> {
         slot: ConnSlot,
         bytes: &[u8],
     ) -> Result<usize, Disconnect> {
-        // A connection has only one pause reason, so another reason may have replaced the wait for
-        // JetStream, and then ended. Pause again if the session is still waiting.
+        // A connection records only one reason for a pause. Another reason may have replaced the
+        // wait for JetStream, and resumed the connection when it ended. Pause again if the session
+        // is still waiting.
         self.pause_if_blocked(slot);
         let client = self.conns.sessions.known(slot).filter(|client| !client.is_paused());
         let Some(client) = client else { return Ok(0) };
@@ -45,6 +46,8 @@ impl MqttDriver<'_> {
                 self.flow.budget.spend(work::OPERATION);
                 ringmesh_mqtt::check_packet(&packet, is_first)
                     .map_err(|rejection| self.reject(slot, &rejection))?;
+                // Whatever is published while the packet is handled applies backpressure to this
+                // client.
                 self.services.mqtt.publisher = Some(slot);
                 let outcome = self.on_packet(slot, &packet);
                 self.services.mqtt.publisher = None;
