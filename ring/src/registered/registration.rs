@@ -1,5 +1,5 @@
-//! Decides when a ring registers its buffer pool with the kernel, and which operations use the
-//! pool.
+//! Decides when a ring registers its buffer pool with the kernel, and which sends and file writes
+//! use the pool.
 //!
 //! The pool is one mapping, which io_uring knows as a *fixed buffer* while it is registered.
 //! Callers keep large payloads in pieces of the pool, called *extents*. A send can use the fixed
@@ -7,8 +7,9 @@
 //! *staged*. For example, a send of a 40-byte `MSG` line and a 64 KiB payload in an extent stages
 //! the 40 bytes.
 //!
-//! Registration faults in and pins the whole pool, so it happens when an operation first needs it
-//! and is undone when the pool is idle. io_uring and the simulator share this logic.
+//! Registration faults in and pins the whole pool, so it happens when a send or write first needs
+//! it, and is undone when the pool has gone unused for 10 to 20 s. io_uring and the simulator share
+//! this logic.
 //!
 //! Invariant: the pool's pages are discarded only while it is unregistered and has no extents.
 //! Otherwise the kernel would keep sending from pages that the process no longer maps.
@@ -47,7 +48,8 @@ pub(crate) struct Registration {
     is_resident: bool,
 }
 
-/// A send whose slices all lie in the registered pool. Keep it until the kernel's notification.
+/// A send whose slices all lie in the registered pool. Keep it until the kernel notifies the ring
+/// that it no longer reads the slices.
 pub(crate) struct FixedSend {
     arena: Arc<Arena>,
     /// Copies of the slices that are in ordinary memory, such as control lines, back to back.
@@ -91,7 +93,8 @@ impl Registration {
         is_inside && !bytes.is_empty() && self.register(table)
     }
 
-    /// Registers the pool if it is idle. Returns whether it is registered.
+    /// Registers the pool, unless it is registered already or the kernel has refused it since the
+    /// last idle check. Returns whether it is registered.
     fn register(&mut self, table: &mut impl BufferTable) -> bool {
         let Ok(arena) = &self.pool.0 else { return false };
         let mut allocator = arena.lock();
@@ -144,7 +147,8 @@ fn check_idle(arena: &Arena, table: &mut impl BufferTable) -> bool {
     match allocator.activity {
         Activity::Released => return false,
         Activity::Recent => allocator.activity = Activity::Earlier,
-        // Operations own their extents, so none is in flight either.
+        // No extent is allocated. A send or write owns its extents until it completes, so the
+        // kernel is not reading the pool either.
         Activity::Earlier if allocator.used == 0 => {
             if allocator.state == PoolState::Registered && table.unregister().is_err() {
                 return true;

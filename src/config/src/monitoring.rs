@@ -60,6 +60,7 @@ fn user(node: &Node) -> Result<HttpUser, ConfigError> {
         match key.to_lowercase().as_str() {
             "user" | "username" => user.name = decode(value)?,
             "pass" | "password" => user.password = decode(value)?,
+            // The key defines a variable that the configuration refers to.
             _ if value.used => {}
             _ => {
                 let text = format!("unknown field {}: use user and password", quote(key));
@@ -76,8 +77,8 @@ fn user(node: &Node) -> Result<HttpUser, ConfigError> {
     Ok(user)
 }
 
-/// Parses `metrics_prefix`. Like the exporter's `-prefix`, it is followed by an underscore, which
-/// may be written or not.
+/// Parses `metrics_prefix`. As with `-prefix` of the NATS Prometheus exporter, an underscore
+/// follows the prefix in metric names. `nats` and `nats_` mean the same.
 pub(crate) fn metrics_prefix(node: &Node) -> Result<String, ConfigError> {
     let text: String = decode(node)?;
     let prefix = text.strip_suffix('_').unwrap_or(&text);

@@ -11,7 +11,8 @@
 //! far, and is sent once
 //!
 //! - those changes have committed, and
-//! - a quorum has confirmed the leader, by that commit or else by a read barrier.
+//! - a quorum has confirmed the leader, by that commit or else by a *read barrier*: a round trip to
+//!   the followers that writes nothing.
 //!
 //! A handler therefore need not declare whether it reads or writes, and cannot forget to wait.
 //!
@@ -67,7 +68,7 @@ pub(crate) struct GatedBus<'a> {
 
 impl Streams {
     /// Runs an operation on the stream in `slot`, if there is one, and holds the output until it is
-    /// safe.
+    /// *safe*: the stream's changes have committed, and a quorum has confirmed the leader.
     pub(crate) fn apply(
         &mut self,
         slot: u32,
@@ -126,8 +127,9 @@ impl GatedBus<'_> {
         message.publish(self.bus)
     }
 
-    /// Sends a consumer's message, or stages it if `tag` says that it is held. A staged message
-    /// counts as `Queued`, and its consumer learns the real outcome when it is released.
+    /// Sends a consumer's message, or stages it if `tag` says that it must wait. A staged message
+    /// counts as `Queued`, and its consumer learns the real outcome when the message is finally
+    /// sent.
     pub(crate) fn deliver(&mut self, message: Outgoing<'_>, tag: Tag) -> PublishOutcome {
         if !tag.is_held() {
             return message.publish(self.bus);
@@ -166,7 +168,8 @@ impl GatedBus<'_> {
         api.request(accounts, self.bus, reply, header_len, body)
     }
 
-    /// Moves the responses so far to an outbox that waits for the catalog instead of the stream.
+    /// Moves the responses so far to an outbox that waits for a commit of the *catalog*, the
+    /// replicated list of all streams, instead of a commit of the stream.
     pub(crate) fn await_catalog(&mut self, outbox: &mut Outbox) {
         outbox.append(&mut self.staged.responses, Gate::default());
     }

@@ -2,8 +2,8 @@
 //!
 //! Each stream has a Raft *group*, which replicates its storage *partition*. The stream exists here
 //! only while this shard leads the group, or serves direct gets from a follower's replica (as a
-//! *reader*). [`Streams::start`] loads the stream from its partition into a *slot* of the table,
-//! and [`Streams::stop`] drops it.
+//! *reader*, `Role::Reader`). [`Streams::start`] loads the stream from its partition into a *slot*
+//! of the table, and [`Streams::stop`] drops it.
 //!
 //! A publish passes through this module twice. `Streams::handle` finds the stream, and either
 //! queues the message in the stream's backlog or lets the stream store it. The PubAck is held. When
@@ -11,6 +11,10 @@
 //!
 //! Every call into a stream that can produce output runs as an [operation](super::operation), which
 //! holds that output until it is safe to send.
+//!
+//! A *turn* is one iteration of the shard's event loop. A *parked read* (the enum `Reader`, which
+//! is unrelated to the role) is a consumer, request or job that waits for a disk read or a commit.
+//! A *job* is a stream's backup or restore, which runs in steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -151,7 +155,8 @@ impl Streams {
         self.core.ledger.consumers = options.consumer_limits;
     }
 
-    /// Serves requests only under the domain prefix, or without it again.
+    /// Sets whether streams serve API requests only under `$JS.<domain>.API`, or under `$JS.API`
+    /// too.
     pub(crate) fn require_domain_prefix(&mut self, is_required: bool, bus: &mut dyn MessageBus) {
         if self.core.options.requires_domain_prefix != is_required {
             Arc::make_mut(&mut self.core.options).requires_domain_prefix = is_required;
@@ -175,7 +180,8 @@ impl Streams {
         if matches!(self.core.health, Health::Failed(_)) {
             self.apply_to_all(bus, |stream, core, _| {
                 stream.consumers.unpersist_ordered_if_failed(core, &stream.log);
-                // A consumer may wait for a response that will never be sent.
+                // Wake the parked reads. A consumer may be waiting for the response to its
+                // creation, which needs a commit that will never come.
                 stream.log.readers.on_commit(core);
             });
         }
@@ -197,7 +203,8 @@ impl Streams {
             .then(|| stream.consumers.encode(&self.core, &stream.log, bytes_max))
     }
 
-    /// Starts serving a stream. The newer of `definition` and the one in the partition applies.
+    /// Starts serving a stream. The newer of `definition` and the definition in the partition
+    /// applies.
     ///
     /// # Errors
     /// If the partition's table is invalid, or if a reader would see uncommitted changes.
@@ -220,8 +227,9 @@ impl Streams {
         }
         let stored = Definition::load(&partition)?;
         let (is_new, current) = (stored.is_none(), stored.unwrap_or_else(|| definition.clone()));
-        // The catalog has given the name to this stream, so an earlier stream of that name has been
-        // deleted, even if this shard has not heard of the deletion yet.
+        // The catalog, the replicated list of all streams, has given the name to this stream, so an
+        // earlier stream of that name has been deleted, even if this shard has not heard of the
+        // deletion yet.
         if let Some(former) = self.accounts[account.index()].streams.get(&*current.config.name) {
             self.stop(self.streams[*former as usize].group, Stop::Deleted, bus);
         }
@@ -348,8 +356,8 @@ impl Streams {
         self.detach_backlog(slot, reason == Stop::Deleted, bus);
     }
 
-    /// Handles a commit in a group: wakes the readers that waited for it. The end of the operation
-    /// then sends the PubAcks and other output that the commit has made safe.
+    /// Handles a commit in a group: wakes the parked reads that waited for it. The end of the
+    /// operation then sends the PubAcks and other output that the commit has made safe.
     pub(crate) fn on_commit(&mut self, group: GroupId, bus: &mut dyn MessageBus) {
         self.apply_to_group(group, bus, |stream, core, _| {
             stream.log.commits.held_get_bytes = 0;
@@ -569,7 +577,7 @@ impl Streams {
         }
     }
 
-    /// Runs readers, timers, tasks and deliveries.
+    /// Runs the parked reads that are ready, then timers, backlogs, jobs and deliveries.
     pub(crate) fn end_turn(&mut self, bus: &mut dyn MessageBus) {
         self.rebind_push_consumers(bus);
         self.wake_readers(bus);
@@ -683,7 +691,8 @@ impl Streams {
         }
     }
 
-    /// Resumes readers. They have their own budget, so that they cannot starve deliveries.
+    /// Resumes the parked reads that are ready. They have their own budget, so that they cannot
+    /// starve deliveries.
     fn wake_readers(&mut self, bus: &mut dyn MessageBus) {
         let visited = self.core.visited.take();
         while !self.core.is_budget_spent()

@@ -25,8 +25,8 @@ pub struct MeshOptions {
     pub host: String,
     /// The port that was bound.
     pub port: u16,
-    /// The addresses at which the route listener accepts, which are never dialled at `port`. Other
-    /// addresses of the host may belong to other servers.
+    /// The IP addresses at which the route listener accepts. The server never dials them at `port`,
+    /// because it would reach itself. Other addresses of the host may belong to other servers.
     pub interfaces: Vec<IpAddr>,
     /// The address advertised to peers instead of `host` and `port`.
     pub advertise: Option<(String, u16)>,
@@ -36,7 +36,8 @@ pub struct MeshOptions {
     pub routes: Vec<RouteUrl>,
     /// The credentials required of inbound routes.
     pub auth: Option<RouteAuth>,
-    /// Retries of a gossiped peer, a second apart, before their delay grows.
+    /// How often a peer that was learned from another server is redialled at intervals of a second,
+    /// before the interval grows.
     pub connect_retries: u32,
     /// Whether retries back off exponentially, up to 30 seconds.
     pub connect_backoff: bool,

@@ -78,6 +78,8 @@ pub(crate) async fn start(migration: &Migration, step: &Move) -> Result<()> {
     }
     let mut consumers = Vec::new();
     for info in step.origin.consumers.iter().filter(|info| !info.is_transient()) {
+        // The cutover positions consumers with `CONSUMER.RESET`. A consumer whose deliver policy
+        // forbids that must be restored with the stream.
         if !replay::can_reset(&info.config) {
             let mut config = replay::config(&migration.adapt(&info.config));
             config.set("name", &*info.name);
@@ -133,7 +135,7 @@ async fn feed(migration: &Migration, step: &Move, messages: &[Message]) -> Resul
     await_sequence(destination, step, last_seq, PATIENCE / 2).await
 }
 
-/// Waits until the copy has reached `last_seq`, or has made no progress for `limit`.
+/// Waits until the copy has reached `last_seq`. Fails if the copy makes no progress for `limit`.
 async fn await_sequence(
     destination: &System,
     step: &Move,
@@ -263,7 +265,8 @@ pub(crate) async fn reconcile(migration: &Migration, step: &Move) -> Result<()> 
     if extra.remove_range(..start) > 0 {
         destination.apply(&format!("STREAM.PURGE.{name}"), &json!({"seq": start})).await?;
     }
-    // A deletion costs about as much as copying ten messages, so beyond this a new copy is faster.
+    // A deletion costs about as much as copying ten messages, so with this many deletions it is
+    // faster to copy the stream anew.
     if extra.len() > 10_000 + theirs.messages / 10 {
         return Err(Error::diverged("the origin has deleted much of it"));
     }
@@ -271,7 +274,7 @@ pub(crate) async fn reconcile(migration: &Migration, step: &Move) -> Result<()> 
     deletions.buffer_unordered(PIPELINE).try_collect().await
 }
 
-/// Completes the live copy of a stream that stands still.
+/// Completes the live copy of a stream that no longer changes.
 pub(crate) async fn finish(migration: &Migration, step: &Move) -> Result<verify::Copied> {
     let (destination, name, info) = (&migration.destination, step.name(), &step.origin.info);
     let messages = async {
@@ -300,7 +303,8 @@ pub(crate) async fn finish(migration: &Migration, step: &Move) -> Result<verify:
         }
     }
     let replays = stream::iter(&consumers).map(|consumer| {
-        // An election interrupts a replay, which is no reason to copy the whole stream again.
+        // A replay recreates a consumer's state at the destination. An election can interrupt it,
+        // so `persist` retries the replay instead of copying the whole stream again.
         persist(migration, name, async || replay::establish(destination, name, consumer).await)
     });
     replays.buffer_unordered(8).try_collect::<()>().await?;

@@ -18,7 +18,8 @@ pub struct AccountStats {
     pub(super) sent: ByKind,
     pub(super) received: ByKind,
     pub(super) slow_consumers: u64,
-    /// Only `/metrics` reports this.
+    /// How long the account's connections have waited for their rate limits. Only `/metrics`
+    /// reports this.
     #[serde(skip)]
     pub(super) throttled: Duration,
 }
@@ -74,6 +75,7 @@ impl AccountStats {
                 routes,
                 leafs,
                 ..kinds(
+                    // `in_msgs` and `in_bytes` already include leaf nodes.
                     report.in_msgs + routes.msgs + gateways.msgs,
                     report.in_bytes + routes.bytes + gateways.bytes,
                 )

@@ -16,12 +16,14 @@ pub(super) struct ConnectionLimiter {
     max: usize,
     /// Eviction signals in eviction order: idle connections before busy ones, oldest first.
     active: RefCell<BTreeMap<(ConnectionState, u64), Rc<Notify>>>,
+    /// A logical clock, which advances at each admission and state change.
     clock: Cell<u64>,
 }
 
 /// One connection's permit, released on drop.
 pub(super) struct Permit {
     limiter: Rc<ConnectionLimiter>,
+    /// The connection's key in the limiter's `active` map.
     since: Cell<(ConnectionState, u64)>,
     eviction: Rc<Notify>,
 }

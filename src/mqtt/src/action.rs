@@ -35,7 +35,7 @@ pub struct Env<'a> {
     pub node: &'a mut Node,
     /// The packet ids of the connection; `None` before CONNACK.
     pub link: Option<&'a mut MqttLink>,
-    /// The source of the names of consumers.
+    /// The randomness from which consumers get their names.
     pub secrets: &'a mut Secrets,
     /// The other shards to which the connection has sent something since its last barrier.
     pub touched_shards: &'a mut ShardSet,
@@ -84,7 +84,7 @@ pub enum Action {
     },
     /// Remove the connection's subscription with this sid, if it exists.
     Unsubscribe(Vec<u8>),
-    /// Close the connection that held the session before, on any shard.
+    /// Close the connection that had this client id before, on any shard.
     Evict(ConnId),
     /// Call [`Session::on_barrier`](crate::Session::on_barrier) for each of these shards, once it
     /// has processed everything that was posted to it.
@@ -111,7 +111,7 @@ pub enum Action {
         /// The QoS that was granted.
         qos: Qos,
     },
-    /// Publish a QoS 2 message that the client has released.
+    /// Publish a QoS 2 message for which the client has sent PUBREL.
     Publish(Released),
     /// Send a retained message to the client, if permissions allow it.
     Deliver(Retained),
@@ -138,6 +138,6 @@ pub enum Close {
     Failed(String),
     /// The will is larger than the connection's maximum payload.
     OversizedWill,
-    /// A later connection with the same client id has persisted the session.
+    /// A later connection with the same client id has overwritten the session's stored state.
     Replaced,
 }

@@ -20,7 +20,7 @@ use crate::scans::RetainedScan;
 use crate::session::Phase;
 use crate::{Action, Env, Reply, Request, Session, Timer, subjects};
 
-/// The delay before the next read for a slow consumer.
+/// The delay before the next read while the client is slow.
 const BACKOFF: Duration = Duration::from_millis(5);
 /// The configured user that published a retained message.
 const SOURCE_HEADER: &str = "Nmqtt-RSource";
@@ -67,8 +67,10 @@ impl Retained {
         })
     }
 
-    /// Whether the publisher has since lost its permission for the topic. The permission for a
-    /// Sparkplug birth covers its certificate.
+    /// Whether the publisher has since lost its permission for the topic.
+    ///
+    /// The server retains a copy of each Sparkplug birth message under `$sparkplug/certificates/`.
+    /// For that copy, permission for the original topic is enough.
     #[must_use]
     pub fn is_revoked(&self, auth: &Authenticator, account: AccountId) -> bool {
         let Some(user) = &self.user else { return false };
@@ -102,6 +104,7 @@ impl<'a> Request<'a> {
         let _ = topic::write(subject.as_bytes(), &mut name);
         let name = String::from_utf8(name)
             .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned());
+        // The flags of an MQTT PUBLISH: the QoS in bits 1 and 2, and RETAIN in bit 0.
         let flags = (packet.qos.bits() << 1 | 1).to_string();
         let mut headers = vec![
             ("Nmqtt-RTopic", name.into()),
@@ -148,8 +151,8 @@ impl Session {
         }
     }
 
-    /// Requests the next retained message, or waits if the client `is_slow`. A pending SUBACK goes
-    /// first, and then resumes the scans.
+    /// Requests the next retained message, or waits if the client `is_slow`. Does nothing while a
+    /// SUBACK is pending: the scans resume when the SUBACK has been sent.
     pub fn read_retained(&mut self, env: &mut Env<'_>, is_slow: bool) {
         if self.reads_retained || !matches!(self.phase, Phase::Open) {
             return;
@@ -160,6 +163,8 @@ impl Session {
         self.request_retained(env, 0);
     }
 
+    /// Asks JetStream for the current scan's next message. `repeats` counts the earlier attempts
+    /// that have timed out.
     pub(crate) fn request_retained(&mut self, env: &mut Env<'_>, repeats: u8) {
         let Some(RetainedScan { subject, next, .. }) = self.scans.current() else { return };
         let body = json!({ "seq": next, "next_by_subj": format!("{RETAINED}{subject}") });

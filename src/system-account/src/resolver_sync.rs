@@ -2,9 +2,9 @@
 //!
 //! `nsc push` reaches all running servers directly, but a server that was down misses it. So each
 //! server publishes a *digest* of its JWTs, periodically and whenever it discovers a peer. The
-//! request goes to a queue group of all such servers, and one of them responds. If its digest
-//! differs, it sends all its JWTs, which are called a *pack*, one per message. An empty message
-//! ends the response.
+//! request goes to a queue group of all such servers, and one of them responds. If the responder's
+//! digest differs, the responder sends all its JWTs, which are called a *pack*, one per message. An
+//! empty message ends the response.
 //!
 //! The requester is a member of that queue group too, and may get its own request. It then tries
 //! again after a short backoff.
@@ -60,7 +60,7 @@ pub(super) struct ResolverSync {
     options: ResolverSyncOptions,
     pub(super) due: Time,
     backoff: Duration,
-    /// Received entries that await merging.
+    /// The JWTs that have arrived and are not stored yet.
     arrived: Vec<String>,
 }
 

@@ -274,7 +274,8 @@ fn checked_host(host: &str) -> Result<String, String> {
     } else {
         host.find(':').map_or("", |colon| &host[colon..])
     };
-    // Anything but a colon after the host is invalid, so "x" stands in for it.
+    // Text after the host must begin with a colon. If it does not, as in `[::1]80`, the non-digit
+    // "x" makes the check below fail.
     let digits = port.strip_prefix(':').unwrap_or(if port.is_empty() { "" } else { "x" });
     if !digits.bytes().all(|digit| digit.is_ascii_digit()) {
         return Err(format!("invalid port {} after host", quote(port)));

@@ -10,7 +10,8 @@
 //! *gossip*: they announce the URLs of clusters.
 //!
 //! The machine does no I/O. It returns `Action`s for the shard to carry out, or a `Rejection` that
-//! closes the connection.
+//! closes the connection. The *control plane* is the part of the server that dials gateways and
+//! keeps track of the remote clusters.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -304,7 +305,8 @@ impl Handshake {
                 shares_jetstream: boundary.is_none(),
                 headers: info.headers,
                 supports_trace_only: info.proto >= MESSAGE_TRACES,
-                // Every Ringmesh server states its role, and no nats-server does.
+                // Every Ringmesh server states its JetStream role in its INFO, and no nats-server
+                // does.
                 supports_queues_only: info.ringmesh_jetstream.is_some(),
             },
             Action::Log(format!("Outbound gateway connection to {name:?} ({id}) registered")),
@@ -316,6 +318,7 @@ impl Handshake {
                 "JetStream is not shared with gateway {name:?}: {reason}"
             )));
         }
+        // Here a member is a server that shares its JetStream with this server.
         let is_member = boundary.is_none()
             && matches!(info.ringmesh_jetstream, Some(JetStreamRole::Member { .. }));
         actions.push(Action::Report(GatewayEvent::OutboundRegistered {
@@ -349,7 +352,8 @@ impl Handshake {
         }
     }
 
-    /// The router's directory entry, which only a registered outbound gateway has.
+    /// This gateway's entry in the router's directory of peers. Only a registered outbound gateway
+    /// has an entry.
     pub fn directory_entry(&self, rtt: Duration) -> Option<Peer> {
         self.accepts_interest()
             .then(|| Peer::Gateway { hash: name_hash(&self.cluster).into(), rtt })

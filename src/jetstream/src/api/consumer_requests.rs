@@ -95,7 +95,7 @@ pub(super) fn reset_response(
     json_response(&Reset { info: ConsumerInfo::new(stream, core, bus, slot), reset_seq })
 }
 
-/// Pull requests that may wait at a consumer, whatever its `max_waiting`.
+/// The most pull requests that may wait at a consumer, whatever its `max_waiting`.
 const WAITING_MAX: usize = 65_536;
 
 /// Why a pull request is refused. It displays as the status line of the response.
@@ -137,9 +137,9 @@ impl Consumer {
                 let has_heartbeat = request.idle_heartbeat > 0;
                 let mut checked = self.check_pull(core, &request);
                 if matches!(checked, Err(PullError::MaxWaiting | PullError::RequestsPending)) {
-                    // The queue may be full of requests whose clients have gone. Nothing else
-                    // notices them while there is no message to deliver, so drop them and check
-                    // again.
+                    // The queue may be full of requests whose clients have gone. Only a delivery
+                    // would otherwise notice that, and there may be nothing to deliver. So drop
+                    // those requests and check again.
                     core.charge(self.pulls.waiting.len());
                     self.pulls.waiting.retain(|pull| pull.has_interest(bus, account, core.now));
                     checked = self.check_pull(core, &request);
@@ -216,6 +216,7 @@ impl Consumer {
             if available == 0 && request.expires == 0 {
                 return Err(PullError::NoMessages);
             }
+            // The requests that already wait will take all available messages.
             if available > 0 && available < requested {
                 return Err(PullError::RequestsPending);
             }

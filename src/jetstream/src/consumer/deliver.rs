@@ -1,17 +1,17 @@
 //! Message delivery for push and pull consumers, and consumer timers.
 //!
-//! `Consumer::deliver` runs a loop. Each round finds a recipient (a waiting pull request or the
+//! `Consumer::deliver` runs a loop. Each iteration finds a recipient (a waiting pull request or the
 //! push subscriber), picks the next message, reads its body, sends it and records the delivery. The
-//! loop ends when recipients or messages run out, after 256 rounds, when the turn's budget is
-//! spent, or when the subscriber falls behind.
+//! loop ends when recipients or messages run out, after 256 iterations, when the work budget of
+//! this *turn* of the event loop is spent, or when the subscriber falls behind.
 //!
 //! If the next message is not in the cache or has not committed, the consumer *parks*: it registers
 //! with its stream, which wakes it after the disk read or the commit.
 //!
-//! A delivery may also be *held*: decided now, but sent only once its record has committed or a
-//! quorum has confirmed the leader. `Needs` says what a delivery waits for, and `Needs::Order`
-//! means only the consumer's earlier messages. The consumer's `window` counts its held messages.
-//! [`held`](super::held) explains why each wait is needed.
+//! A delivery may also be *held*: decided now, but sent only once the record of the delivery has
+//! committed or a quorum has confirmed the leader. `Needs` says what a delivery waits for, and
+//! `Needs::Order` means only the consumer's earlier messages. The consumer's `window` counts its
+//! held messages. [`held`](super::held) explains why each wait is needed.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -138,7 +138,8 @@ impl Consumer {
         Some(acked)
     }
 
-    /// Ends a round of deliveries, once retention has been applied to them, and arms the timer.
+    /// Follows a call of `deliver`, once the stream has applied its retention policy to the
+    /// delivered messages. Arms the timer.
     pub(crate) fn end_round(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, log: &MessageLog) {
         if log.config.num_replicas > 1 {
             self.record_skipped(core);
@@ -173,8 +174,9 @@ impl Consumer {
         let is_confirmed =
             log.commits.confirmed_at == Some(core.now) && self.sends_before_recording();
         let needs_record = self.is_counted() && self.persistence.is_some();
-        // If a crash undid the removal, the message would be back, but the client would have passed
-        // its sequence and would never ask for it.
+        // The consumer has skipped a removed message, and the removal has not committed. If a crash
+        // undid the removal, the message would be back, but the client would have passed its
+        // sequence and would never ask for it.
         let reveals_removal = self.state.cursor.has_passed_removal
             && self.is_resumed_by_client()
             && log.commits.removed_at > log.visible_change_id();
@@ -256,6 +258,8 @@ impl Consumer {
             self.pace.delay_until(at);
             return Err(Flow::Stop);
         }
+        // A held delivery need not wait here for its message to commit: the message and the record
+        // of the delivery can commit in the same log entry.
         let shares_entry = is_held && !self.sends_before_recording();
         let (found, needs) = if shares_entry && !log.is_visible(seq) && !log.has_failed(core) {
             (log.read_uncommitted_body(core, &stored).map_err(Wait::from), Needs::Commit)
@@ -327,7 +331,7 @@ impl Consumer {
         // Sending normally reveals that a pull request's client has gone. Check beforehand where
         // that is too late or does not work: for a held delivery (once per turn), before pinning a
         // group to the client, and for a reply subject that is routed through a gateway or a link
-        // that is away.
+        // that is away (interrupted, and waiting to resume).
         let is_held = needs != Needs::Order || !self.window.is_empty();
         if let Some(pull_index) = pull_index
             && let pull = &self.pulls.waiting[pull_index]
@@ -339,7 +343,8 @@ impl Consumer {
         {
             return self.on_no_interest(core, account, log.slot, Some(pull_index));
         }
-        // A redriven message also has a delivery count of 1, but it is pending, and is not new.
+        // A message that `CONSUMER.REDRIVE` delivers again also has a delivery count of 1, but it
+        // is pending, and is not new.
         let is_new = deliveries == 1 && !self.state.is_pending(seq);
         let left = self.state.cursor.num_pending.saturating_sub(u64::from(is_new && !is_evicted));
         let (reply, size) = self.encode_reply(core, &stored, deliveries, left);
@@ -383,8 +388,8 @@ impl Consumer {
         };
         self.state.apply(change, core.clocks());
         self.state.cursor.num_pending = left;
-        // Later deliveries stay behind this delivery, so they need not wait for the removal
-        // themselves.
+        // Later deliveries stay behind this delivery, so they need not wait themselves for the
+        // removal of a skipped message to commit.
         self.state.cursor.has_passed_removal = false;
         self.pace.on_delivered(&self.config, core.now, stored_at(&stored), size);
         if self.config.ack_policy == AckPolicy::None {
@@ -409,8 +414,8 @@ impl Consumer {
     }
 }
 
-/// The header length and the body of a delivery, with `headers_only`, the pin id and the holder
-/// header applied.
+/// The header length and the body of a delivery, with `headers_only` and the pin id applied.
+/// `holder` is the header that asks the recipient's server to report a disconnect.
 fn encode_body<'a>(
     found: LoadedMessage<'a>,
     headers_only: bool,
@@ -501,7 +506,8 @@ impl Consumer {
     }
 
     /// Whether an evicted message may be delivered now: `max_ack_pending` and the pacing allow it,
-    /// and the consumer has neither a start list nor ordering keys.
+    /// no initial messages of `last_per_subject` are left to deliver, and the consumer does not
+    /// order by key.
     fn may_deliver(&self, now: Time, meta: &Meta) -> bool {
         !self.state.is_full()
             && self.state.cursor.listed().is_empty()

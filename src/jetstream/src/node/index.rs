@@ -37,9 +37,9 @@ pub(super) struct AccountIndex {
     mirrors: BTreeSet<(String, GroupId)>,
     /// Indexed by replica count.
     pub(super) tiers: [Tier; REPLICAS_MAX + 1],
-    /// The estimated memory of their definitions, which the account's quota limits.
+    /// The estimated memory of the streams' definitions, which the account's quota limits.
     pub(super) metadata_bytes: usize,
-    /// The sum of their [`Index::info_bytes`].
+    /// The sum of the streams' [`Index::info_bytes`].
     pub(super) info_bytes: usize,
     /// Streams that are being restored.
     pub(super) restores: usize,
@@ -95,7 +95,8 @@ impl Index {
         self.accounts.get(name)
     }
 
-    /// Brings one group in line with the catalog.
+    /// Updates the index from the catalog's entry for one stream, which is identified by its Raft
+    /// group.
     pub(super) fn refresh(&mut self, group: GroupId, catalog: &Catalog) {
         let definition = catalog.get(group).and_then(|assignment| decode(assignment));
         if let Some(old) = self.entries.remove(&group) {
@@ -156,8 +157,9 @@ impl AccountIndex {
 
     /// The streams with a subject that overlaps `filter`.
     ///
-    /// The sorted subjects serve as a trie. The search follows the filter's literal tokens and `*`,
-    /// and scans only below its first wildcard.
+    /// The sorted subjects serve as a trie. For the filter `a.*.c`, the search looks up `>`, and
+    /// follows the branches `a.` and `*.`. The filter's next token is a wildcard, so the search
+    /// then compares the filter with every subject in those two branches.
     pub(super) fn overlapping(
         &self,
         filter: &[u8],

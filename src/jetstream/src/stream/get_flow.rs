@@ -1,7 +1,8 @@
 //! Flow control of a batched direct get.
 //!
 //! A batch can be as large as its recipient's `max_pending`, and the protocol has no
-//! acknowledgements. It is therefore sent in bursts, and ends early rather than overflow a queue.
+//! acknowledgements. The batch is therefore sent in bursts, and ends early rather than overflow a
+//! queue.
 
 use std::time::Duration;
 

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
-    /// The node hash of the server that wrote the record.
+    /// The hash of the name of the server that wrote the record.
     pub origin: String,
     /// The client identifier.
     pub id: String,

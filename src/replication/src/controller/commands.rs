@@ -33,10 +33,12 @@ impl Controller<'_> {
         self.table.put_header(header);
         let group = GroupId(self.allocate(0));
         let mut assignment = Assignment { cluster, ..Assignment::new(group, request) };
+        // Found the group: give it an empty replica on each of `nodes`.
         self.found(&mut assignment, &nodes);
         if self.state.defers_volatile && !assignment.spec.durable {
-            // The replicas get the permit of an offline server, so they start only after the
-            // server's next boot.
+            // A tool is preparing the store, and a replica in memory would be lost when the tool
+            // exits. Defer the replicas as if their server were offline, so that they start only
+            // after its next boot.
             assignment
                 .replicas
                 .iter_mut()
@@ -150,8 +152,11 @@ impl Controller<'_> {
         Ok(())
     }
 
-    /// Evacuates the replica on `node` if that server is online and has lost no replica. Otherwise
-    /// gives the replica up, and records the operator's consent to force the group.
+    /// Removes the group's replica on `node`.
+    ///
+    /// If that server is online and has lost no replica of this group, this is `evacuate_peer`.
+    /// Otherwise the replica counts as lost, and the assignment records the operator's consent to
+    /// force the group.
     pub(crate) fn remove_peer(&mut self, group: GroupId, node: NodeId) -> Result<(), Error> {
         let mut assignment = self.assignment(group)?;
         let name = |node| self.catalog().server(node).map(|server| &server.profile.name);
@@ -181,8 +186,8 @@ impl Controller<'_> {
         Ok(())
     }
 
-    /// Gives up the replicas on offline servers, and records the operator's consent to force the
-    /// group, which may lose acknowledged writes.
+    /// Marks the replicas on offline servers as lost, and records the operator's consent to force
+    /// the group, which may lose acknowledged writes.
     pub(crate) fn force(&mut self, group: GroupId) -> Result<(), Error> {
         let mut assignment = self.assignment(group)?;
         give_up(&mut assignment, |node| !self.peers.is_online(node));

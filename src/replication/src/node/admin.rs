@@ -23,9 +23,11 @@ use crate::controller::Controller;
 use crate::group::{GroupId, NodeId};
 
 impl Node {
-    /// Requests confirmation that this replica still leads. Returns `None` if it does not serve.
+    /// Requests confirmation that this replica still leads. Returns `None` unless the replica is
+    /// the leader and has begun to serve the host.
     pub fn read_barrier(&mut self, group: GroupId) -> Option<Barrier> {
         let number = self.shard.groups.read_index(group)?;
+        // A sole voter needs no confirmation, and gets the number 0.
         Some(if number == 0 { Barrier::Passed } else { Barrier::Pending(number) })
     }
 
@@ -134,8 +136,10 @@ impl Node {
         self.mutate(|controller| controller.force(group))
     }
 
-    /// Resolves a [conflict](Assignment::has_conflict) in favour of the history that is being
-    /// served. The replica with the other history stays abandoned.
+    /// Resolves a [conflict](Assignment::has_conflict) between two diverged logs of a group, in
+    /// favour of the log that is being served.
+    ///
+    /// The replica with the other log stays on its disk, outside the group.
     pub fn keep_current(&mut self, group: GroupId) -> Result<ChangeId, Error> {
         self.mutate(|controller| controller.keep_current(group))
     }
@@ -150,8 +154,8 @@ impl Node {
         self.mutate(|controller| controller.remove_server(node))
     }
 
-    /// Raises the [format level](Self::format_level) to the highest that a member supports. All
-    /// members must be online and support it. That cannot be undone.
+    /// Raises the [format level](Self::format_level) to the highest that any server supports. All
+    /// servers must be online and support that level. The level cannot be lowered again.
     pub fn finalize_upgrade(&mut self) -> Result<ChangeId, Error> {
         self.mutate(|controller| controller.finalize_upgrade())
     }

@@ -78,6 +78,7 @@ pub(crate) struct Request {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ReplyKey {
     hash: u64,
+    /// Two bits that stand for the subject's length and first byte. See `may_await`.
     shape: u64,
 }
 
@@ -124,11 +125,11 @@ struct Slots {
 /// A member that has been drawn for a request.
 struct Tracked {
     load: Load,
-    /// The slot of the member's group.
+    /// The slot of the member's queue group in `Services`, which calls a group a *service*.
     service: usize,
     /// Whether the member is a client, whose responses count in the group's statistics.
     is_measured: bool,
-    /// The number of records that refer to the member.
+    /// The number of remembered requests (`Record`s) that were given to the member.
     records: u32,
     /// The subscription has ended, and only records keep this state alive.
     has_left: bool,
@@ -233,6 +234,8 @@ impl Balancer {
         }
         let load = |id| Some(&members[slots.get(id)?].load);
         let group = group().map(|(id, weight)| (weight, load(id)));
+        // `skip` returns false now and then, so that a stuck member gets a request with which to
+        // show that it has recovered.
         if health.may_skip(group, now) && members[slot].load.skip(now) {
             Verdict::Compare
         } else {
@@ -355,7 +358,7 @@ impl Balancer {
     }
 
     /// Counts overdue requests as unanswered, and drops old records. One call sweeps at most one
-    /// account, so that turns stay short.
+    /// account, so that it does not delay the event loop.
     ///
     /// Also drops the statistics of groups that no longer have members. To find those groups it
     /// calls `has_members` with an account, a filter and a queue name.
@@ -488,7 +491,8 @@ impl<T> Comparison<'_, T> {
 }
 
 impl MemberKey {
-    /// The key of a member of a match, given its entry if it is on another shard.
+    /// The key of a member that a subject has matched. `entry` is `None` for a subscription of this
+    /// shard, and otherwise as in `Shared`.
     pub(crate) fn of(account: AccountId, id: SubscriptionId, entry: Option<u32>) -> Self {
         entry.map_or(Self::Subscription(id), |entry| Self::Shared(account, entry))
     }

@@ -9,8 +9,8 @@
 //! No sign tells a dead peer from a faulty network, because proxies turn resets into orderly closes
 //! and accept connections for servers that are gone. So the session waits for its peer, unless the
 //! peer rejects it or another server answers in the peer's place. When nats-server would have
-//! closed the link, it goes *away*: the rest of the server treats it as closed, so that nobody else
-//! waits.
+//! closed the link, the link goes *away*: the rest of the server treats it as closed, so that
+//! nobody else waits. An *attempt* is one dial of the peer.
 //!
 //! ```text
 //!               the socket fails,                  2 s after the failure, a refused dial,
@@ -56,7 +56,8 @@ pub enum Role {
     /// This side has dialled the connection, and dials again.
     Dials,
     /// This side waits for the peer. Meanwhile it connects to the peer's listener, only to learn of
-    /// a refusal or of a new process there. Streams fail over as soon as it does.
+    /// a refusal or of a new process there. JetStream's streams fail over as soon as this side
+    /// learns of either.
     Probes,
     /// This side waits, and has no address at which to look for the peer.
     Waits,
@@ -151,7 +152,7 @@ impl Recovery {
         }
     }
 
-    /// The link's state. It becomes or ceases to be away only together with a [`Due`].
+    /// The link's state. It changes to or from away only when `poll` returns the matching [`Due`].
     #[must_use]
     pub const fn health(&self) -> LinkHealth {
         match (self.is_away, &self.fault) {
@@ -271,8 +272,8 @@ impl Recovery {
     }
 
     /// Records that another server has answered a dial. The peer gets a last chance, because the
-    /// network may just have recovered, and only the peer can take the backlog. Returns whether the
-    /// session ends unless the peer uses that chance.
+    /// network may just have recovered, and only the peer can take the data that the session has
+    /// kept for it. Returns whether the session ends unless the peer uses that chance.
     pub fn on_other_server(&mut self, now: Time) -> bool {
         let is_replaceable = self.is_away || self.is_down();
         let Some(fault) = self.fault.as_mut().filter(|_| is_replaceable) else { return false };
@@ -378,5 +379,6 @@ pub(super) struct Evidence {
     pub(super) is_complete: bool,
     /// The peer has acknowledged new output, or has none left to acknowledge and sends data.
     pub(super) has_progress: bool,
+    /// The peer has waited in vain for a reply from this side.
     pub(super) is_deaf: bool,
 }

@@ -20,7 +20,7 @@ use slab::Slab;
 use super::LocalInterest;
 
 /// The origin under which a nats-server route announces leaf nodes that are in no cluster. No leaf
-/// node of this server has it, so that interest is withheld from nobody.
+/// node of this server has this origin, so their interest is passed to all leaf nodes.
 pub const UNNAMED: &Name = Name::from_static("_");
 
 /// The id of the origin cluster that stands for all hubs. Because the hubs share it, this server
@@ -47,8 +47,9 @@ pub enum Provenance<'a> {
     Leaf(&'a Name),
     /// The message came from a hub, which sends it to each member of this server's cluster.
     Hub,
-    /// The message came from a hub, through a service import. Each member imports it for its own
-    /// subscribers. The value is the name of the hub's cluster, if that is known.
+    /// The message came from a hub, through a service import. Each member of this server's cluster
+    /// imports it for its own subscribers. The value is the name of the hub's cluster, if that is
+    /// known.
     HubRequest(Option<&'a Name>),
     /// The message came over a gateway.
     Gateway,
@@ -72,7 +73,8 @@ impl<'a> Provenance<'a> {
         matches!(self, Self::Route(_) | Self::Gateway)
     }
 
-    /// A tag and a cluster name, possibly empty, for a mailbox.
+    /// A tag and a cluster name, possibly empty, with which to send the provenance to another
+    /// shard.
     #[must_use]
     pub fn encode(self) -> (u8, &'a [u8]) {
         let (tag, cluster) = match self {
@@ -221,7 +223,7 @@ impl OriginClusters {
         }
     }
 
-    /// Drops a reference to an origin cluster, and removes the cluster with the last one.
+    /// Drops a reference to an origin cluster, and removes the cluster with the last reference.
     ///
     /// # Panics
     /// If the hubs are released more often than they were acquired.

@@ -4,9 +4,10 @@
 //! which it may have to forward a message: other servers, and other shards. The `Owner` says which
 //! of these a subscription belongs to.
 //!
-//! An *origin cluster* is the cluster that a leaf node belongs to. Interest records it so that a
-//! message never returns to the cluster that it came from. A *shadow* is the copy of a subscription
-//! in an account from which the subscriber imports.
+//! An *origin cluster* is the cluster that a leaf node belongs to. A leaf node's subscriptions
+//! record its origin cluster, so that a message never returns to the cluster that it came from. A
+//! *shadow* is the copy of a subscription in an account from which the subscriber imports. A *link*
+//! is a connection's socket and outbound queue.
 
 use std::sync::Arc;
 
@@ -56,7 +57,7 @@ pub enum Importer {
 }
 
 impl Owner {
-    /// Whether the owner is another shard, or a connection of one.
+    /// Whether the owner is another shard, or a connection of another shard.
     #[must_use]
     pub const fn is_on_other_shard(self) -> bool {
         matches!(

@@ -1,4 +1,5 @@
-//! The JetStream host of a build without the `jetstream` feature.
+//! A stub of `JetStreamHost`, which runs a shard's JetStream, for a build without the `jetstream`
+//! feature.
 //!
 //! It behaves like the real host while JetStream is disabled. Such a server still routes the
 //! requests of its clients to the members of its cluster that have JetStream.
@@ -49,10 +50,12 @@ impl JetStreamHost {
         Vec::new()
     }
 
+    /// There are no streams to load, so startup need not wait.
     pub(crate) const fn has_started(&self) -> bool {
         true
     }
 
+    /// There is nothing to persist, so shutdown need not wait.
     pub(crate) fn has_ended(&self) -> bool {
         true
     }

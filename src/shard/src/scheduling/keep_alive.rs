@@ -1,4 +1,4 @@
-//! When a session gets a keep-alive PING, and when it counts as stale.
+//! When a connection gets a keep-alive PING, and when it counts as stale.
 //!
 //! Each connection has a timer that fires once per `ping_interval`. If the peer was silent for that
 //! interval, it gets a PING. With `ping_max` PINGs unanswered, the connection is closed as *stale*,
@@ -52,6 +52,8 @@ pub(super) fn on_timer(
     now: Time,
 ) -> KeepAlive {
     let is_first = pings.sent_at == Time::ZERO;
+    // Two timers may be running before the first PING, if CONNECT has scheduled its own. Only the
+    // timer from CONNECT counts then.
     if is_first && pings.first_scheduled != after_connect {
         return KeepAlive::Superseded;
     }

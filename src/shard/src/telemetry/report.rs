@@ -166,6 +166,7 @@ impl<'a> Reporter<'a> {
             };
             (session.cid, protocol, name, account, session.peer)
         };
+        // From here on, `session` is the byte stream that can resume on a new TCP connection.
         let session = link.resumable.as_deref();
         let faults = [
             session.and_then(|session| session.recovery.fault_since()),
@@ -186,8 +187,8 @@ impl<'a> Reporter<'a> {
     }
 
     /// The report of the router's subscription `id`, if it belongs to a client, a leaf node or a
-    /// stream. A stream has the connection id 0, and its internal queue group (*fence*) is not
-    /// shown.
+    /// stream. A stream has the connection id 0, and its subscription in the internal queue group
+    /// that identifies its leader (a *fence*) is omitted.
     pub(super) fn subscription_at(&self, id: usize) -> Option<SubscriptionReport> {
         let subscription = self.router.subscriptions.get(id)?;
         if subscription.key().is_fence() {

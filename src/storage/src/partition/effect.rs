@@ -196,7 +196,7 @@ pub(super) fn parse_range(input: &mut Reader<'_>) -> Result<(u64, u64), ParseErr
 pub(super) struct Changes {
     encoded: Vec<u8>,
     previous: Previous,
-    /// A range of consecutive removals that is not encoded yet. Moving a removal behind later
+    /// A range of consecutive removals that is not encoded yet. Encoding a removal after later
     /// effects does not change the result, so the range can keep growing between them. A stream at
     /// its limit, which alternates appends and removals, thus logs one range per turn.
     removed: Option<(u64, u64)>,

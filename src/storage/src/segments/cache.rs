@@ -66,6 +66,7 @@ pub(super) struct Cache<T> {
 struct Slot<T> {
     value: Arc<T>,
     bytes: u64,
+    /// The turn in which the entry was last used.
     used: u64,
 }
 
@@ -85,6 +86,7 @@ impl Caches {
         }
     }
 
+    /// Marks the start of a load. The caller keeps the pin until the load has completed.
     pub(super) fn pin(&mut self) -> CachePin {
         let pin = Rc::new(());
         self.pins.push_back((self.records.turn, Rc::downgrade(&pin)));
@@ -105,8 +107,8 @@ impl Caches {
         Some((records, bodies))
     }
 
-    /// Caches a batch unless that would exceed the hard limit. No reader may depend on finding it
-    /// there.
+    /// Caches a batch unless that would exceed the hard limit, twice the budget. No reader may
+    /// depend on finding it there.
     pub(super) fn offer_batch(&mut self, key: Key, (records, bodies): CachedBatch) {
         self.records.offer(key, records);
         if let Some(bodies) = bodies {
@@ -150,7 +152,8 @@ impl Caches {
         self.bodies.end_turn(floor);
     }
 
-    /// Enforces the hard limits within a turn, which may be long during recovery.
+    /// Evicts down to the hard limit, twice the budget, even entries that were used in this turn. A
+    /// single turn can read a great deal during recovery.
     pub(super) fn shrink(&mut self) {
         self.directories.shrink(u64::MAX);
         self.bitmaps.shrink(u64::MAX);

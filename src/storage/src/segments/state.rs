@@ -9,7 +9,8 @@
 //! A removal never changes a batch. Removing a segment's oldest message just raises the segment's
 //! first sequence. Removing any other message clears a bit in the segment's bitmap of live
 //! sequences. When the last live message is gone, the segment leaves the list, and its file is
-//! deleted as soon as no checkpoint refers to it.
+//! deleted as soon as no checkpoint refers to it. A *checkpoint* saves the list in the *manifest*,
+//! the file from which recovery starts.
 //!
 //! A secure *erasure* is a removal that also destroys the message's bytes, which takes a rewrite
 //! and a checkpoint. Erasures are numbered, and each file knows the first erasure whose message it
@@ -52,7 +53,7 @@ pub(super) struct SegmentList {
     pub(super) last_time: u64,
     /// The ranges of messages that were dropped as corrupt. They are disjoint and ascending.
     pub(super) lost: Vec<Lost>,
-    /// Losses that the owner has not taken yet.
+    /// Lost ranges that have not yet been reported to the partition.
     pub(super) new_losses: Vec<Lost>,
     /// The highest sequence in any segment that was dropped or rewritten. A log entry can refer to
     /// messages in segment files only above this sequence.
@@ -146,6 +147,8 @@ impl SegmentList {
         }
     }
 
+    /// Removes a message, and returns its metadata, or `None` if it does not exist. A `Miss` means
+    /// that a part of the segment must first be loaded from disk or repaired.
     pub(super) fn remove(&mut self, seq: u64, is_erasure: bool) -> Result<Option<Meta>, Miss> {
         let Some((index, live)) = self.locate(seq)? else { return Ok(None) };
         let records = self.records(index, seq)?;
@@ -198,7 +201,8 @@ impl SegmentList {
         }
     }
 
-    /// Handles completions and starts jobs. Returns whether work remains.
+    /// Advances the background work: disk reads, checks of damaged files (salvage), compactions,
+    /// erasures in place (excision) and writes. Returns whether work remains.
     pub(super) fn poll(&mut self) -> bool {
         self.poll_loads();
         let is_salvaging = self.poll_salvage();
@@ -230,8 +234,9 @@ impl SegmentList {
             let batch = (batch.records, Some(Arc::new(batch.bodies)));
             self.shared.caches.borrow_mut().offer_batch(key, batch);
         } else if !self.settings.has_random_reads {
-            // A removal must read the message's record, so we cache the records at least. With
-            // random reads, the subject index has what a removal needs.
+            // A removal must read the message's record, so we cache the records at least. A
+            // partition with `has_random_reads` skips this, because its subject index has the sizes
+            // that a removal needs.
             self.shared.caches.borrow_mut().offer_batch(key, (batch.records, None));
         }
         segment.directory_mut().push(entry);
@@ -240,7 +245,7 @@ impl SegmentList {
         }
     }
 
-    /// Ends the appends to a segment, if it is the active one.
+    /// Ends the appends to a segment, if it is the active segment.
     pub(super) fn seal(&mut self, index: usize) {
         if self.segments[index].phase == Phase::Active {
             self.close_batch(Batch::default());
@@ -249,7 +254,7 @@ impl SegmentList {
         }
     }
 
-    /// Moves the directory of a sealed segment to its file, if it is resident.
+    /// Moves the directory of a sealed segment to its file, if the directory is still in memory.
     pub(super) fn write_footer(&mut self, index: usize) {
         let segment = &mut self.segments[index];
         let (Phase::Sealed, Part::Resident(directory)) = (segment.phase, &segment.directory) else {
@@ -314,8 +319,8 @@ impl SegmentList {
 
     /// The size at which a batch is closed. Compression works better on larger batches, and they
     /// are still short to read. Random reads are faster with smaller batches, but those make the
-    /// directories larger. That pays only while the directories fit into the cache, because loading
-    /// a directory costs more than loading a large batch.
+    /// directories larger. Small batches pay only while the directories fit into the cache, because
+    /// loading a directory costs more than loading a large batch.
     pub(super) fn batch_limit(&self) -> usize {
         let options = &self.shared.options;
         let is_small = self.settings.has_random_reads
@@ -412,7 +417,8 @@ impl SegmentList {
     }
 }
 
-/// Bounds the directory, which is resident while the segment is active.
+/// The most batches in a segment. This bounds the directory, which stays in memory while the
+/// segment is active.
 const BATCHES_MAX: usize = 4096;
 /// Batches are small in a partition of up to this many times the cache's budget. Their directories
 /// then take a third of the cache for directories.

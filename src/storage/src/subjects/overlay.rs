@@ -25,9 +25,9 @@ use crate::types::Footprint;
 /// The changes to one subject.
 #[derive(Debug, Default)]
 pub(super) struct Delta {
-    /// Sequences that the lower layers lack.
+    /// Sequences that this layer adds. The lower layers lack them.
     pub(super) added: Sequences,
-    /// Sequences that the lower layers have.
+    /// Sequences that this layer removes. The lower layers or the database have them.
     pub(super) removed: Sequences,
     /// The number of the subject's sequences in the lower layers and the database. `None` if the
     /// change was blind and nobody has looked the number up since.
@@ -137,8 +137,8 @@ impl Layer<Deltas> {
         self.deltas.is_empty() && !self.clears
     }
 
-    /// Records the first change to a subject, and returns its slot. `below` counts the subject's
-    /// sequences in the lower layers, if that is known.
+    /// Records the first change to a subject, and returns the slot of its delta in `deltas`.
+    /// `below` counts the subject's sequences in the lower layers, if that is known.
     pub(super) fn start(
         &mut self,
         change: Change,

@@ -7,7 +7,7 @@
 //! - The link to the leader's shard goes down, or that server restarts.
 //! - The leader says that it no longer leads.
 //! - The link works, but the leader of this group has been silent for seconds while the group is
-//!   awake.
+//!   awake. An idle group *hibernates*: its replicas stop their timers, and expect no messages.
 //!
 //! The voters then campaign one after another, in an order that they all compute alike. For
 //! example, leader A fails, and the order is C, B. C campaigns at once, and B would follow 150 ms
@@ -31,6 +31,7 @@ pub(super) struct Election {
     /// The term and leader that `observe_role` has last seen.
     observed_term: u64,
     observed_leader: u64,
+    /// Identifies the leader's process. The id changes when the leader's server restarts.
     leader_boot_id: u64,
     /// The leader of this term, if we have given it up only because its link went down.
     suspect: Option<u64>,
@@ -59,6 +60,7 @@ impl Election {
         self.recent_commit.get_or_insert(self.leader_commit);
     }
 
+    /// Records the commit index that the leader has announced as the group begins to hibernate.
     pub(super) fn on_final_commit(&mut self, commit: u64) {
         self.leader_commit = self.leader_commit.max(commit);
         self.recent_commit = Some(self.leader_commit);
@@ -68,16 +70,18 @@ impl Election {
         self.has_timeout_now = true;
     }
 
-    /// In a new group, campaigns again at once when a peer starts. The first founder usually
-    /// campaigns before the other replicas exist, and need not wait for its timer to try again.
+    /// In a new group, campaigns again at once when a peer starts. The group's first replica
+    /// usually campaigns before the other replicas exist, and need not wait for its timer to try
+    /// again.
     pub(super) fn on_peer_started(&mut self, role: RaftRole, term: u64) {
         if role == RaftRole::PreCandidate && term == 1 {
             self.countdown = 0;
         }
     }
 
-    /// Records a vote from a replica with another history. Returns true only for the first such
-    /// vote since the group last had a leader, so that we warn once.
+    /// Records a vote from a replica with another history, whose log does not continue ours.
+    /// Returns true only for the first such vote since the group last had a leader, so that we warn
+    /// once.
     pub(super) const fn note_foreign_vote(&mut self) -> bool {
         !std::mem::replace(&mut self.has_reported_foreign_vote, true)
     }
@@ -130,7 +134,7 @@ impl Replica {
         election.recent_commit = None;
         election.silent_ticks = 0;
         // A vote takes two disk writes, first the candidate's and then the voter's. If elections
-        // keep failing, those may be slow, so we allow more time.
+        // keep failing, the disks may be slow, so we allow more time.
         let backoff = (election.leaderless_ticks / 4).min(2 * VOTE_TICKS);
         election.countdown = VOTE_TICKS + shard.rng.u32(0..=VOTE_TICKS + backoff);
         if leader != NO_LEADER {
@@ -200,8 +204,8 @@ impl Replica {
             election.countdown = election.countdown.saturating_sub(1);
         }
         let ticks = election.leaderless_ticks;
-        // We wait until a deposed leader has rolled back its uncommitted changes, because the host
-        // may read the partition after `QuorumLost`.
+        // We wait until a deposed leader has rolled back its uncommitted changes, because this
+        // crate's caller may read the partition after `QuorumLost`.
         let is_cut_off = ticks > VOTE_TICKS + 1 && !self.reaches_quorum(shard);
         if (is_cut_off || ticks >= QUORUM_LOST_TICKS)
             && self.hard.has_joined
@@ -269,6 +273,7 @@ impl Replica {
         let from = message.from;
         let is_from_leader =
             from == self.consensus.leader() && message.term > self.consensus.term();
+        // A replica that joins an existing group does not vote until it has a durable snapshot.
         if !self.hard.has_joined {
             return;
         }
@@ -283,7 +288,7 @@ impl Replica {
             return;
         }
         // If two pre-candidates supported each other, both would campaign and split the vote. The
-        // one that comes later in the order yields.
+        // pre-candidate that comes later in the order yields.
         if self.consensus.role() == RaftRole::PreCandidate {
             if self.rank(self.id(), NO_LEADER) < self.rank(from, NO_LEADER) {
                 return;

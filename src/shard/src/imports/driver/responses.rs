@@ -41,7 +41,8 @@ impl Pipeline<'_> {
             return self.expect_response(exporter, responses, request);
         };
         // Most messages of a fast batch publish get no response, so their entries are eventually
-        // evicted. Do not name the client, or it would get "no responders" for each.
+        // evicted. Do not record the client, or it would get "no responders" for each eviction. The
+        // tokens that describe the batch are copied to the end of the new reply subject.
         let request = ImportedRequest { client: None, ..request };
         let reply = self.expect_response(exporter, responses, request);
         SubjectBuf::new([reply.as_bytes(), &batch].concat()).unwrap_or(reply)
@@ -49,8 +50,8 @@ impl Pipeline<'_> {
 
     /// Registers a pull request, and returns its reply subject in the exporting account.
     ///
-    /// A client repeats its pulls on the same inbox. Those pulls share one entry, or each would add
-    /// another subscription to the exporter's whole cluster.
+    /// A client repeats its pulls on the same inbox. Those pulls share one pending request, or each
+    /// pull would add another subscription to the exporter's whole cluster.
     fn expect_pulled_messages(
         &mut self,
         exporter: AccountId,
@@ -141,6 +142,8 @@ impl Pipeline<'_> {
 
     /// Forwards a response to the requester's account.
     pub(crate) fn forward_response(&mut self, response: &Delivered) {
+        // Forwarding one response can trigger another forwarding. Drop the response if they nest so
+        // deeply that the stack could overflow.
         if !self.routing.imports.responses.begin_forwarding() {
             return;
         }
@@ -231,7 +234,7 @@ impl Subscriptions<'_> {
         self.unsubscribe_ended_pulls();
     }
 
-    /// Examines the next batch of pulls.
+    /// Runs `check_pulls` on the next batch of pulls, and schedules the following batch.
     pub(crate) fn sweep_pulls(&mut self) {
         let (batch, next) = self.routing.imports.responses.pulls.begin_sweep();
         self.check_pulls(batch);
@@ -240,6 +243,8 @@ impl Subscriptions<'_> {
         }
     }
 
+    /// Ends each of these pulls that is no longer pending, or whose inbox has no reachable
+    /// subscriber. A subscriber behind an interrupted link (`is_only_away`) is not reachable.
     fn check_pulls(&mut self, keys: Vec<pulls::Key>) {
         for pulls::Key { account, reply, name } in keys {
             if !self.routing.imports.responses.is_pending(name, self.cx.now)

@@ -1,8 +1,9 @@
-//! Parsing and dispatch of gateway operations.
+//! Parsing and dispatch of a gateway's protocol operations, such as `RMSG`, `RS+` and `PING`.
 //!
-//! Gateways use the wire format of routes, so their operations are `RouteOp`s. Two are extensions
+//! Gateways use the wire format of routes, so their operations are `RouteOp`s. Three are extensions
 //! between Ringmesh servers. `Session` starts a session that survives the failure of its TCP
-//! connection, and `Backlog` tells the sender how well the recipients of its messages keep up.
+//! connection. `Backlog` tells the sender how well the recipients of its messages keep up. `Away`
+//! says that the peer's subscribers to a subject are behind an interrupted link, or are back.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
@@ -15,8 +16,9 @@ use super::gateway_mut;
 use crate::drivers::GatewayDriver;
 
 impl GatewayDriver<'_> {
-    /// Handles one gateway operation. Returns the bytes consumed, or 0 if it is incomplete or waits
-    /// for its account to get an id.
+    /// Handles one gateway operation. Returns the bytes consumed, or 0 if the operation is
+    /// incomplete, or is an interest update that must wait until this server has an id for its
+    /// account.
     pub(crate) fn read_operation(
         &mut self,
         slot: ConnSlot,

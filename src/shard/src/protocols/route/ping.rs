@@ -9,7 +9,8 @@
 //! - A *barrier round* is a set of clients that wait until every route has their subscriptions. The
 //!   PING follows that interest, so its PONG proves that the peer has the interest.
 //! - A stream's new leader subscribes in a new queue group, its *fence group*. A PONG *confirms*
-//!   the group: whatever the peer sends after that PONG was routed after the election.
+//!   the group: whatever the peer sends after that PONG was routed after the election, so the
+//!   former leader cannot have stored it too.
 //!
 //! Only keepalives count towards `ping_max`. A *probe* is a heartbeat, a PING for a fence group, or
 //! a PING with which monitoring refreshes the round-trip time.
@@ -40,8 +41,8 @@ const FIRST_PING: Duration = Duration::from_secs(1);
 impl RouteDriver<'_> {
     /// Handles PING. The PONG waits until all shards have processed the preceding operations.
     ///
-    /// It also waits until the route has been sent all existing interest, as with nats-server. A
-    /// starting peer takes it as the sign that it may greet its clients.
+    /// The PONG also waits until the route has been sent all existing interest, as with
+    /// nats-server. A starting peer takes the PONG as the sign that it may greet its clients.
     pub(super) fn on_ping(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
         let Some(route) = self.conns.sessions.route_mut(slot) else { return Ok(()) };
         let concerned = std::mem::take(&mut route.publisher.touched_shards);
@@ -49,7 +50,8 @@ impl RouteDriver<'_> {
             return self.send_pong(slot);
         }
         if route.pongs.len() >= PINGS_MAX {
-            // PINGs arrive faster than barriers complete; the pending PONGs suffice.
+            // PINGs arrive faster than the other shards confirm them. This PING gets no PONG of its
+            // own, and the next PING waits for its shards instead.
             route.publisher.touched_shards = concerned;
             return Ok(());
         }
@@ -59,7 +61,8 @@ impl RouteDriver<'_> {
         Ok(())
     }
 
-    /// Sends PONG. Pending bytes do not close a route, so unread PONGs need their own bound.
+    /// Sends PONG. A route has no `max_pending` that closes it, so the PONGs that the peer has not
+    /// read need their own bound.
     fn send_pong(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
         let Some(route) = self.conns.sessions.route_mut(slot) else { return Ok(()) };
         let link = self.conns.links.at_mut(slot);
@@ -74,7 +77,8 @@ impl RouteDriver<'_> {
         Ok(())
     }
 
-    /// Records that a shard has passed a PING's barrier, and sends the PONGs that are due.
+    /// Records that the shard `from` has processed everything that the peer sent before a PING, and
+    /// sends the PONGs that are due.
     pub(crate) fn on_barrier_done(&mut self, slot: ConnSlot, from: ShardId) {
         let Some(route) = self.conns.sessions.route_mut(slot) else { return };
         if let Some(waiting) = route.pongs.iter_mut().find(|waiting| waiting.contains(from)) {
@@ -104,7 +108,8 @@ impl RouteDriver<'_> {
         let (rtt, was_last) = (route.rtt, route.pings.is_empty());
         if let Some(link) = self.conns.links.at_mut(slot) {
             link.unconfirmed_fences.confirm(ping.at);
-            // These groups were added while the route was at its limit of PINGs.
+            // The remaining fence groups were added while the route was at its limit of PINGs, so
+            // no PING has been sent for them.
             if was_last && !link.unconfirmed_fences.is_empty() {
                 ping_for_fences(self.cx, self.conns, slot);
             }

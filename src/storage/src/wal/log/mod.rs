@@ -5,6 +5,10 @@
 //! becomes record 1,204. When the WAL has synced record 1,204, the log's durable mark reaches 7,
 //! and Raft may acknowledge the entry.
 //!
+//! A *checkpoint* first *captures* the partition's state, and then *publishes* it in the
+//! *manifest*, the file from which recovery starts. The entries that it covers are then no longer
+//! needed.
+//!
 //! A write usually goes to the WAL at once. In two cases it is *deferred* in memory, and so are all
 //! writes after it, to keep their order:
 //!
@@ -42,6 +46,7 @@ pub(crate) struct Log(Rc<Shared>);
 struct Shared {
     id: PartitionId,
     wal: Wal,
+    /// The partition's checkpointed state.
     image: SharedImage,
     state: RefCell<LogTail>,
 }
@@ -52,6 +57,7 @@ struct LogTail {
     /// The entry before the first slot. Its index is at most the checkpoint's, unless a reset is
     /// pending.
     base: Base,
+    /// One slot for each retained entry, in order of index.
     slots: VecDeque<Slot>,
     hard_state: Bytes,
     last_record: u64,
@@ -69,9 +75,12 @@ struct LogTail {
     gates: VecDeque<Gate>,
     reset: Option<Reset>,
     pin: Option<Pin>,
+    /// The disk read in progress, for entries that are no longer in memory.
     read: Option<Read>,
     capture: CaptureState,
+    /// The progress of destroying the WAL's copies of securely erased messages.
     erasure: Erasure,
+    /// The progress of clearing the flag that says that this log has lost records.
     repair: Repair,
     /// The partition has changed since its last capture.
     is_changed: bool,
@@ -90,14 +99,15 @@ struct Base {
 }
 
 /// Holds back the entry at `index`, and so all later writes, until the segments are synced up to
-/// `mark`.
+/// `mark`, which is a handle for their fsync and not a mark of the log.
 struct Gate {
     index: u64,
     mark: SyncMark,
 }
 
-/// Keeps `record` in the WAL until record `until` is durable. `until` replaces it, so a crash
-/// before then must still find the old record.
+/// Keeps `record` in the WAL until record `until` is durable. `until` replaces `record`, so
+/// recovery from a crash before then must still find `record`. `until` is `UNWRITTEN` until the
+/// replacement has been passed to the WAL.
 #[derive(Clone, Copy)]
 struct Pin {
     record: u64,
@@ -212,7 +222,7 @@ impl Log {
         self.0.state.borrow().hash(index)
     }
 
-    /// Covers all writes so far.
+    /// The mark of the latest write.
     pub(crate) fn mark(&self) -> LogMark {
         LogMark(self.0.state.borrow().mark)
     }
@@ -233,7 +243,7 @@ impl Log {
         if state.durable_mark >= state.sync_mark {
             let written =
                 state.unsynced.partition_point(|write| write.record <= writer.written_record);
-            // Relocated entries have no mark.
+            // An entry that was only copied forward, to release an old WAL file, has the mark 0.
             let last = state.unsynced.range(..written).rfind(|write| write.mark > 0);
             state.persisted_mark = last.map_or(state.persisted_mark, |write| write.mark);
         }
@@ -374,7 +384,8 @@ impl LogTail {
         self.slots.range(self.position(index + 1).unwrap_or(0).min(self.slots.len())..)
     }
 
-    /// Drops the entries from `index` on. Recovery needs them until the next write is durable.
+    /// Drops the entries from `index` on. Their records stay in the WAL until the next write is
+    /// durable, because recovery needs them until then.
     fn truncate(&mut self, index: u64) {
         if let Some(oldest) = self.slots_after(index - 1).map(|slot| slot.record).min() {
             self.pin(oldest);
