@@ -30,7 +30,8 @@ pub(crate) const HEADROOM_BYTES: usize = 1 << 20;
 /// of the control lines between its payloads, which must be in the fixed buffer too.
 const STAGING_DIVISOR: usize = 16;
 
-/// A handle to a ring's pool. The default is an [unsupported](PoolState::Unsupported) one.
+/// A handle to a ring's pool, or the reason why the ring has no pool. The default reason is
+/// [unsupported](PoolState::Unsupported).
 #[derive(Clone)]
 pub struct RegisteredPool(Result<Arc<Arena>, PoolState>);
 
@@ -98,7 +99,8 @@ impl RegisteredPool {
         // Huge pages would inflate resident memory, and are charged to the limit differently.
         // SAFETY: the range is the mapping, and this advice does not change its contents.
         unsafe { libc::madvise(mapping.start.as_ptr().cast(), capacity, libc::MADV_NOHUGEPAGE) };
-        // Free and used ranges alternate, so the list never grows.
+        // Free and used ranges alternate, so at most every second page starts a free range. With
+        // this capacity, freeing an extent never has to allocate.
         let mut free = Vec::with_capacity(capacity / PAGE / 2 + 1);
         free.push(0..capacity);
         let state = PoolState::Idle;
@@ -280,9 +282,9 @@ struct Allocator {
 /// When a pool was last used.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Activity {
-    /// Since the last idle check.
+    /// Since the ring last checked whether the pool is idle.
     Recent,
-    /// Before the last idle check.
+    /// Before that check.
     Earlier,
     /// The pool has not been used since its pages were returned to the kernel.
     Released,

@@ -33,7 +33,8 @@ use super::{ConnectionTypes, Expiry, Login, RateLimit, SessionLimits};
 use crate::jwt::{self, AuthorizationResponse, Jwt, JwtError, User};
 use crate::permissions::{Permissions, Rules};
 
-/// The request subject. Clients of the service's account may not publish to it.
+/// The subject on which the server sends its requests. Clients of the service's account may not
+/// publish to it, or they could forge requests.
 pub const SUBJECT: &str = "$SYS.REQ.USER.AUTH";
 /// The header with the server's public xkey.
 const KEY_HEADER: &str = "Nats-Server-Xkey";
@@ -79,7 +80,7 @@ pub struct ServerDetails {
 pub struct Callout {
     /// The name of the service's account.
     pub account: String,
-    /// The service's public signing keys. The first is the subject of requests.
+    /// The service's public signing keys. The first is the `sub` claim of each request's JWT.
     pub signers: Vec<String>,
     /// In operator mode, the accounts that the service may assign, where `*` stands for all. `None`
     /// outside operator mode.
@@ -168,7 +169,7 @@ pub enum Denial {
     Jwt(JwtError),
     /// The response claims are invalid.
     Claims(&'static str),
-    /// The response is for another client, or another server.
+    /// The response is for another client, or another server. The text says which, for the log.
     Misdirected(&'static str),
     /// The signing key is unknown.
     Signer,

@@ -109,7 +109,8 @@ impl Decimal<'_> {
 /// Digits after the point that can matter.
 const FRACTION_DIGITS_MAX: usize = 18;
 
-/// Splits off the first number and its unit; `None` when there is no number.
+/// Splits `text` into its first number, that number's unit and the rest: `1m30s` into `1`, `m` and
+/// `30s`. `None` if `text` does not begin with a number.
 fn split_first(text: &str) -> Option<(Decimal<'_>, &str, &str)> {
     let is_digit = |c: char| c.is_ascii_digit();
     let (whole, rest) = text.split_at(text.find(|c| !is_digit(c)).unwrap_or(text.len()));

@@ -161,12 +161,16 @@ pub struct Loaded {
     /// The file, as named on the command line.
     pub config_file: Option<PathBuf>,
     environment: Environment,
-    /// `None` if the route listener is off or has its port from the configuration.
+    /// Whether a `cluster` block that has a host or routes, but no port, got the default port.
+    /// `None` if there is no such block.
     default_port: Option<DefaultPort>,
 }
 
 impl Loaded {
     /// The warning to log if the server runs standalone in spite of its `cluster` block.
+    ///
+    /// That happens if the block has no port, and routes would need no credentials although clients
+    /// do. The default port is then withheld.
     #[must_use]
     pub fn standalone_warning(&self) -> Option<&'static str> {
         (self.default_port == Some(DefaultPort::Withheld)).then_some(exposure::WITHHELD)
@@ -243,6 +247,7 @@ fn store(program: &str, args: &[String]) -> Invocation {
         Err(error) if error.use_stderr() => {
             return Invocation::Exit { stdout: String::new(), stderr: error.to_string(), code: 2 };
         }
+        // clap reports `--help` as an error too.
         Err(help) => {
             return Invocation::Exit { stdout: help.to_string(), stderr: String::new(), code: 0 };
         }
@@ -261,6 +266,7 @@ fn store(program: &str, args: &[String]) -> Invocation {
     Invocation::Store(command, loaded.options.jetstream.and_then(|jetstream| jetstream.encryption))
 }
 
+/// Loads the options for a server run. With `check` (`-t`), only checks the file.
 fn run(program: &str, flags: Flags, config: Option<String>, check: bool) -> Invocation {
     if check {
         return match config {
@@ -408,6 +414,8 @@ fn read_file(path: &str, before: Settings) -> Result<File, String> {
     read(path, &inputs, before)
 }
 
+/// Parses a file, and reads its keys on top of the settings in `before`. Those are the credentials
+/// from the flags, so that a conflict between them and the file's accounts is detected.
 fn read(path: &str, inputs: &Inputs<'_>, before: Settings) -> Result<File, String> {
     let tree = syntax::parser::parse_file(path, inputs)?;
     let empty = tree.is_empty().then(|| format!("{path}: config has no values or is empty"));

@@ -42,7 +42,8 @@ pub struct ClientLimits {
 pub struct WriteLimit {
     /// A connection is closed after this long without write progress.
     pub deadline: Duration,
-    /// Also close it if a single batch exceeds the deadline.
+    /// Count the deadline from when a batch of output is submitted, even if the socket keeps
+    /// accepting parts of the batch (`write_timeout: close`).
     pub closes_on_deadline: bool,
 }
 
@@ -79,8 +80,8 @@ pub struct EngineOptions {
     pub max_closed: usize,
     /// Protocol tracing, if enabled.
     pub trace: Option<TraceOptions>,
-    /// Close a client if one batch exceeds the write deadline despite progress
-    /// (`write_timeout: close`).
+    /// Close a client if writing one batch of output takes longer than the write deadline, even if
+    /// the socket keeps accepting parts of the batch (`write_timeout: close`).
     pub closes_on_deadline: bool,
     /// Whether subscriptions' match results are cached.
     pub sublist_cache: bool,
@@ -260,7 +261,8 @@ impl EngineOptions {
         }
     }
 
-    /// The authenticator for a client's listener and protocol.
+    /// The authenticator for the listener and the protocol of a connection. A `Session` is the
+    /// state of any connection other than a route.
     #[must_use]
     pub fn auth_of(&self, session: &Session) -> &Authenticator {
         let websocket = self.websocket.as_ref();
@@ -330,7 +332,7 @@ pub struct MqttRules {
     pub tls: Option<Arc<ClientTls>>,
     /// The JetStream domain for accounts without a `default_js_domain`; empty for the local domain.
     pub js_domain: String,
-    /// The options of the listener's sessions.
+    /// The options for MQTT sessions.
     pub sessions: ringmesh_base::mqtt::Options,
 }
 

@@ -34,7 +34,7 @@ use super::stream::messages::message_size;
 use super::streams::Streams;
 use super::time::nanos;
 
-/// The limit divided by the sum of all shares.
+/// All shares together are the limit divided by this number.
 const LIMIT_PER_SHARES: u64 = 6;
 /// How long the result of a survey is trusted to reject messages, and how long a granted claim
 /// lasts.
@@ -112,7 +112,8 @@ impl Pool {
 }
 
 impl StorageAllowance {
-    /// The claim of the survey in progress.
+    /// The claim of the survey in progress; 0 if there is no survey, or its amount is too small to
+    /// need a claim.
     const fn pending_claim(&self) -> u64 {
         match self.phase {
             Phase::Surveying { wanted, .. } if wanted > self.share / 2 => wanted,
@@ -173,7 +174,8 @@ impl StorageAllowances {
         allowance.left = allowance.left.saturating_sub(bytes);
         allowance.growth = allowance.growth.saturating_add(bytes);
         allowance.free = allowance.free.map(|free| free.saturating_sub(bytes));
-        // Renew when half of the share is spent, so that a steady publisher never has to wait.
+        // Renew when half of the share is spent, so that a steady publisher never has to wait. No
+        // message waits for this renewal, so ask for the least amount: 0 would mean no request.
         if is_overdrawn || allowance.growth > allowance.share / 2 {
             self.request(terms, 1);
         }
@@ -195,7 +197,8 @@ impl StorageAllowances {
         }
     }
 
-    /// What the shard may add beyond its share, or is asking for.
+    /// The bytes that the surveys of other shards must count as stored: the claim that this shard
+    /// is asking for, plus what is left of a granted claim.
     pub(crate) fn claim(&self, pool: Pool) -> u64 {
         let claim = |allowance: &StorageAllowance| {
             allowance.pending_claim() + allowance.left.saturating_sub(allowance.share)
@@ -244,6 +247,7 @@ impl StorageAllowances {
         };
         let free = allowance.max.saturating_sub(survey.stored);
         let unclaimed = free.saturating_sub(survey.claimed);
+        // The limit has room for the amount, but not together with the claims of other shards.
         let is_contended = wanted <= free && wanted > unclaimed;
         let claim = if wanted <= unclaimed { allowance.pending_claim() } else { 0 };
         allowance.left = (allowance.share + claim).min(unclaimed).saturating_sub(allowance.growth);
@@ -278,12 +282,14 @@ pub(crate) fn awaits_allowance(core: &mut Core, log: &MessageLog, message: &Deli
     }
     let Some(terms) = core.ledger.allowance_terms(log.account, &log.config) else { return false };
     let block = &message.body[..message.header_len as usize];
+    // The body ends with CR LF, which is not stored.
     let len = message.body.len().saturating_sub(2);
     let mut bytes = message_size(log.config.storage, message.subject.len(), block.len(), len);
     let staged = core.quotas.used(log.account, Resource::StagedBytes);
     if staged > 0 && memchr::memmem::find(block, b"Nats-Batch-Commit").is_some() {
-        // This message commits a batch, which then needs room too. The account's staged bytes are
-        // an upper bound on the size of that batch.
+        // This message commits an atomic batch, whose earlier messages are *staged*: received but
+        // not stored yet. They need room too. All of the account's staged bytes are an upper bound
+        // on their size.
         bytes += staged as u64;
     }
     core.ledger.awaits_allowance(terms, &log.config, bytes)

@@ -1,8 +1,9 @@
 //! The storage ledger: each account's configured limits, and its usage.
 //!
-//! A shard counts the bytes of the streams that it leads. Once per turn, before the turn's PubAcks
-//! leave, it adds its changes to sums that all shards of the server share. Concurrent publishers
-//! can therefore exceed a standalone server's limit by one turn's messages per shard.
+//! A shard counts the bytes of the streams that it leads. Once per *turn* of its event loop, before
+//! the turn's PubAcks leave, it *publishes* its changes: it adds them to sums that all shards of
+//! the server share. Concurrent clients can therefore exceed a standalone server's limit by one
+//! turn's messages per shard.
 //!
 //! The servers of a cluster report their usage to each other twice a second, and the reports may
 //! leave a stream out for 3 seconds after its leader has changed. That is too coarse to enforce a
@@ -130,7 +131,8 @@ impl Share {
 }
 
 impl AccountUsage {
-    /// The bytes of one replica of each stream in a tier, over the whole cluster.
+    /// The bytes of one replica of each stream that has this replica count and storage type, over
+    /// the whole cluster.
     fn used(&self, replicas: usize, storage: Storage) -> u64 {
         let (shared, storage) = (&self.shared, storage as usize);
         let local = self.used[replicas][storage].total(&shared.local[replicas][storage]);
@@ -277,7 +279,8 @@ impl Ledger {
         self.inheritances.push_back(Inheritance { ends_at, account, replicas, storage, bytes });
     }
 
-    /// Counts in full the streams that no former leader reports any more.
+    /// Ends the inheritances whose time is over. Their former leaders no longer report those
+    /// streams, so nothing needs to be subtracted for them any more.
     pub(crate) fn end_inheritances(&mut self, now: Time) {
         while self.inheritances.front().is_some_and(|inheritance| inheritance.ends_at <= now)
             && let Some(inheritance) = self.inheritances.pop_front()
@@ -354,7 +357,8 @@ impl Ledger {
         self.shared.cluster_shards.store(shards, Ordering::Relaxed);
     }
 
-    /// The pool that a stream counts towards and its limit in bytes, if it has one.
+    /// The pool that a stream counts towards, and the pool's limit in bytes; `None` without a
+    /// limit. A *pool* is the set of streams that share one storage limit.
     pub(crate) fn pool_of(&self, account: AccountId, stream: &StreamConfig) -> Option<(Pool, u64)> {
         let limits = self.limits_of(account, stream).ok()?;
         let max = u64::try_from(bytes_max(&limits, stream.storage)).ok()?;
@@ -362,7 +366,8 @@ impl Ledger {
         Some((Pool { account, tier, is_durable: stream.storage == Storage::File }, max))
     }
 
-    /// The terms of the allowance that a stream needs: none without a limit or a cluster.
+    /// The limit and the number of shards from which a stream's allowance is computed. `None` if
+    /// the stream needs no allowance, because it has no limit or the server is standalone.
     pub(crate) fn allowance_terms(
         &self,
         account: AccountId,
@@ -459,7 +464,8 @@ impl Ledger {
         self.check_up_to(Ceiling::Limit, account, stream, more)
     }
 
-    /// Like [`check`](Self::check), up to a ceiling that may be above the limit.
+    /// Like [`check`](Self::check), up to `ceiling`. That is either the limit, or the limit plus a
+    /// reserve for writes that let a full store drain, such as the state of an MQTT session.
     pub(super) fn check_up_to(
         &self,
         ceiling: Ceiling,
@@ -483,6 +489,8 @@ impl Ledger {
             usage.used(copies, storage).saturating_add(more)
         };
         let max = ceiling.of(max, if usage.tiers.is_empty() { copies as u64 } else { 1 });
+        // The reports of other servers lag behind, so also reject what did not fit when this shard
+        // last asked all shards for their usage.
         let is_denied = ceiling == Ceiling::Limit
             && self
                 .pool_of(account, stream)

@@ -203,8 +203,9 @@ impl Mesh {
         }
     }
 
-    /// How well a peer is connected; `None` until it has accepted one of our routes. Otherwise a
-    /// wrong password would look like a peer that comes and goes every second.
+    /// How well a peer is connected; `None` until it has accepted one of our routes. If routes
+    /// counted before that, a wrong password would look like a peer that comes and goes every
+    /// second.
     fn state_of(&self, remote: &Remote) -> Option<LinkState> {
         let mut conns = remote.conns().filter_map(|id| self.conns.get(&id));
         if remote.status.is_none() && !conns.any(Conn::is_confirmed) {
@@ -244,6 +245,7 @@ impl Mesh {
             .collect();
         let any =
             |pick: fn(&Conn) -> bool| remote.conns().filter_map(|id| self.conns.get(&id)).any(pick);
+        // Until the peer has accepted a route, keep showing the status of its address.
         let before = || Some(self.targets.get(&self.target_of(id)?)?.status);
         let unreached = LinkStatus { state: LinkState::Unreached, since: remote.joined };
         ServerLink {

@@ -15,8 +15,9 @@
 //! subjects or sources, so it holds nothing but copied data and may be replaced. The last step
 //! *opens* each copy: one update removes the mark and applies the origin's configuration.
 //!
-//! There are two exceptions. A stream with schedules has its subjects from the start. A mirror, and
-//! on nats-server a whole copy with sources, reads its upstreams at once; see `whole::is_idle`.
+//! Two kinds of unfinished copy are exceptions. The copy of a stream with message schedules has its
+//! subjects from the start. The copy of a mirror, and on nats-server a whole copy with sources,
+//! reads its upstream streams even before it is opened; see `whole::is_idle`.
 //!
 //! | module | responsibility |
 //! |---|---|

@@ -71,6 +71,8 @@ impl Definition {
     }
 }
 
+/// A problem with the account's JWT. `time_check` marks a JWT that is outside its validity period,
+/// and `blocking` any other problem.
 #[derive(Debug, Serialize)]
 struct Issue {
     description: String,
@@ -177,6 +179,8 @@ fn imports(account: &AccountOptions) -> Vec<Import> {
 
 #[derive(Debug, Serialize)]
 struct Latency {
+    /// The percentage of requests that are measured, or `"headers"` if each request's tracing
+    /// headers decide.
     sampling: Value,
     results: String,
 }

@@ -117,7 +117,7 @@ pub trait Source: 'static {
     /// The cluster topology, or `None` outside a cluster.
     fn mesh(&self) -> Option<MeshView>;
 
-    /// The current users of the port, and the prefix of its metrics.
+    /// The users who may log in to the monitoring port, and the prefix of the metrics' names.
     fn monitoring_options(&self) -> MonitoringOptions;
 
     /// Verifies the hashed password of a peer at `address`, without blocking this thread.

@@ -102,20 +102,28 @@ impl OcspCache {
     }
 }
 
-/// The registered buffer pools and zero-copy sends of all shards. Our own addition.
+/// The zero-copy sends of all shards, and their pools of memory that is registered with io_uring.
+/// nats-server has no such section.
 #[derive(Debug, Serialize)]
 struct RegisteredBuffers {
-    /// The state of the pool that is most in use.
+    /// The highest `PoolState` among the shards, so `registered` if any shard's pool is registered.
     state: &'static str,
     size: usize,
     used: usize,
+    /// Registrations that the kernel has refused.
     refusals: u64,
     zero_copy_sends: u64,
+    /// Zero-copy sends from a pool.
     fixed_buffer_sends: u64,
+    /// Zero-copy sends from ordinary memory.
     fallback_sends: u64,
+    /// Zero-copy sends that the kernel copied after all.
     copied_sends: u64,
+    /// Writes to the write-ahead log from a pool.
     fixed_buffer_writes: u64,
+    /// Payloads that went to ordinary memory because the pool was exhausted.
     misses: u64,
+    /// Payloads of slow connections that were moved out of an exhausted pool.
     evictions: u64,
 }
 

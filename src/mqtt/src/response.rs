@@ -1,13 +1,12 @@
-//! JetStream's responses.
+//! Finds the requester of each JetStream response, and parses the response's JSON.
 //!
-//! Reply subjects start with `$MQTT.JSA.<node>` and name the connection and its request, or the
-//! job, in their last token.
+//! MQTT keeps its state in JetStream. The reply subjects of its requests start with
+//! `$MQTT.JSA.<node>`, where `<node>` is a hash that identifies the server and the shard. The last
+//! token names either a connection and its request, or a *job*: a request that no connection waits
+//! for, such as storing a will.
 //!
-//! MQTT keeps its state in JetStream, and this module finds the requester of each response and
-//! parses its JSON. `<node>` is a hash that identifies the server and the shard. A *job* is a
-//! request that no connection waits for, such as storing a will. A session's *record* is its stored
-//! form. Every shard sees the PubAck of a saved record, and so learns that the client has connected
-//! elsewhere.
+//! A session's *record* is its stored form. Every shard sees the PubAck of a saved record, and so
+//! learns that the client has connected elsewhere.
 
 use data_encoding::BASE64;
 use ringmesh_proto::headers;
@@ -55,7 +54,8 @@ impl Tag {
 pub enum JobTag {
     /// The job's own request.
     Write(u64),
-    /// The read that precedes the repetition of a retained message.
+    /// Reads the stored retained message before the job repeats its write, so that the write does
+    /// not replace a newer message.
     Read(u64),
 }
 
@@ -88,7 +88,8 @@ pub enum Recipient {
         /// The request.
         tag: Tag,
     },
-    /// Whichever connection holds this session, whose record another shard or server has persisted.
+    /// Whichever connection of this shard has this session. Another shard or server has saved the
+    /// session's record, so the client has connected there.
     Holder(SessionKey),
     /// A job of this shard.
     Job(JobTag),
@@ -102,6 +103,8 @@ impl Recipient {
         let mut tokens = subject.split('.').skip(2);
         let from = tokens.next().unwrap_or_default();
         if response.subscription == InternalId::MqttTakeovers && from != node.name() {
+            // The subject is `$MQTT.JSA.<node>.SP.<hash>.<last token>`, and the hash identifies the
+            // session.
             let hash = tokens.nth(1).unwrap_or_default();
             return Some(Self::Holder(SessionKey { account: response.account, hash: hash.into() }));
         }

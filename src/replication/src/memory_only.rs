@@ -63,7 +63,8 @@ pub(crate) fn absent_member<'a>(peers: &Peers, catalog: &'a Catalog) -> Option<&
 /// The takeover that this server, which knows no leader, has to carry out. `None` if none is needed
 /// or safe yet, or if another server ranks higher.
 ///
-/// `voters` are both halves of the joint configuration of this server's metadata replica.
+/// `voters` is the Raft configuration of this server's metadata replica. During a change of members
+/// it has two halves, the old and the new voters, and a quorum needs a majority of each.
 pub(crate) fn takeover(
     peers: &Peers,
     catalog: &Catalog,
@@ -71,8 +72,9 @@ pub(crate) fn takeover(
     now: Time,
 ) -> Option<Takeover> {
     let own = peers.own();
-    // A server sends a heartbeat as soon as it loses its leader. Before that its log may still be
-    // growing, and its last heartbeat would not show how long the log is.
+    // Wait until no server reports that it knows a leader (`is_current`). While a server has a
+    // leader, its log may still be growing, and its last heartbeat would not show how long the log
+    // is. A server sends a heartbeat as soon as it loses its leader.
     let is_leaderless = servers(peers).all(|server| !server.is_current);
     let is_lost = if own.has_catalog {
         voters.iter().any(|half| !half.is_empty() && 2 * intact(peers, half) <= half.len())

@@ -21,7 +21,9 @@ use super::control::Control;
 use super::fair_queue::FairSlots;
 
 /// Verifies the hashed passwords of the monitoring port, one at a time on a worker thread.
-/// Addresses take turns, and the workers that serve the logins of clients are not involved.
+///
+/// The waiting IP addresses take turns, so that one address cannot keep the others out. The workers
+/// that serve the logins of clients are not involved.
 pub(super) struct HttpHasher(Rc<FairSlots>);
 
 impl HttpHasher {

@@ -82,6 +82,8 @@ impl Events {
             self.remove_peer(id);
             out.push(Action::PeerShutdown { id: id.to_owned() });
         } else if self.peers.record_heartbeat(id, now) {
+            // The peer is new. Send our heartbeat and connection counts early, because it needs the
+            // counts to enforce account limits.
             if let Some(resolver_sync) = &mut self.resolver_sync {
                 resolver_sync.on_new_peer(now);
             }
@@ -216,6 +218,8 @@ impl Events {
         }
     }
 
+    /// Starts the query that answers a request, or answers at once if no query is needed. An `Err`
+    /// is the text of a "bad request" response.
     fn start_query(
         &mut self,
         now: Time,
@@ -484,7 +488,7 @@ impl Events {
         }
     }
 
-    /// Handles per-account statistics.
+    /// Publishes connection counts from the per-account statistics that a query has returned.
     fn on_accounts(
         &mut self,
         now: Time,

@@ -59,8 +59,11 @@ impl Changes {
         self.count() > before
     }
 
-    /// Records changes to options inherited from the top level. nats-server logs them only if the
-    /// cluster block itself changed.
+    /// Records changes to the cluster options that default to a top-level option. Returns whether
+    /// the changes call for the log line.
+    ///
+    /// nats-server logs the line only if the `cluster` block itself has changed. A new top-level
+    /// `ping_interval` that the cluster merely inherits is therefore recorded, but returns false.
     fn cluster_inherited(
         &mut self,
         old: &Options,

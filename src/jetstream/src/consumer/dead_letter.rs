@@ -118,6 +118,7 @@ pub(super) struct DeadLetters {
     blocked: Warning,
     /// Why a message was set aside.
     oversized: Warning,
+    /// Charges the memory of the failures to the account's quota.
     permit: Permit,
 }
 
@@ -464,8 +465,8 @@ impl Consumer {
         }
     }
 
-    /// Sends the copies that are due, within the turn's budget. Returns the messages that turn out
-    /// to need no copy, and now count as acknowledged.
+    /// Sends the copies that are due, until the work budget of this event loop iteration is spent.
+    /// Returns the messages that turn out to need no copy, and now count as acknowledged.
     pub(crate) fn send_dead_letters(
         &mut self,
         core: &mut Core,
@@ -517,7 +518,8 @@ impl Consumer {
         }
     }
 
-    /// Makes one attempt. A message that turns out to need no copy may be added to `acked`.
+    /// Makes one attempt to copy message `seq`. A message that turns out to need no copy may be
+    /// added to `acked`. An `Err` is no failure: it says what the consumer must wait for first.
     fn send_dead_letter(
         &mut self,
         core: &mut Core,
@@ -526,11 +528,13 @@ impl Consumer {
         seq: u64,
         acked: &mut Vec<u64>,
     ) -> Result<(), Wait> {
-        // Wait while the outbox is full. If nothing commits, the retries of all consumers would
-        // otherwise pile up in it.
+        // The outbox keeps the stream's output until the changes before it have committed. Wait
+        // while it is full: if nothing commits, the retries of all consumers would otherwise pile
+        // up there.
         if log.commits.outbox.memory_size() >= IN_FLIGHT_BYTES_MAX {
             return Err(Wait::Commit);
         }
+        // If the stream has removed the original meanwhile, there is nothing left to copy.
         let Some(stored) = log.messages.get(seq)? else {
             self.state.mark_acked(seq);
             self.log_removed(core, seq);
@@ -568,6 +572,7 @@ impl Consumer {
         };
         if let Some(problem) = problem {
             let dead = self.state.dead_letters_mut();
+            // Send nothing, but count a failed attempt, so that the next attempt is delayed.
             dead.start(seq, 0, core.now);
             dead.fail(seq, problem, core.now);
             return Ok(());
@@ -602,8 +607,10 @@ impl Consumers {
         }
     }
 
-    /// Handles the reply to a copy. Clients of a nats-server can publish to the reply subject, so
-    /// anything but a PubAck is ignored. Returns the message that now counts as acknowledged.
+    /// Handles the reply to a copy. Returns the message that now counts as acknowledged.
+    ///
+    /// Anything but a PubAck is ignored. Ringmesh keeps its own clients from publishing to the
+    /// reply subject, but a connected nats-server does not.
     pub(crate) fn on_dead_letter_reply(
         &mut self,
         core: &mut Core,

@@ -51,11 +51,12 @@ pub(super) struct Blocks {
 /// One step of a stream's history.
 pub(super) enum Event {
     Message(StoredMessage),
+    /// A tombstone for the message with this sequence.
     Removed(u64),
     /// The preceding message replaces the earlier messages of this subject, or with `None` all
     /// earlier messages.
     RolledUp(Option<Vec<u8>>),
-    /// The files are read up to this many bytes.
+    /// A progress report: the total size of the blocks that have been read so far.
     Read(u64),
 }
 
@@ -297,7 +298,8 @@ impl Blocks {
         Err(Error::corrupt(&path, format!("the record at offset {offset} fails its checksum")))
     }
 
-    /// Whether the invalid end of the last block was once written completely.
+    /// Whether the invalid end of the last block was once written completely, and so is corrupt
+    /// rather than torn. Either a valid record follows it, or the index was written after it.
     fn was_complete(&self, tail: &[u8], hasher: &HighwayHasher) -> Result<bool> {
         Ok(may_have_record(tail, hasher) || self.is_current(&self.index()?)?)
     }

@@ -46,7 +46,8 @@ const UNCONFIRMED: Currency = Currency::Leader { lease_end: Time::ZERO };
 #[derive(Default)]
 pub(super) struct Gets {
     gates: BTreeMap<GroupId, Gate>,
-    /// When to check a follower's oldest round, at most once per gate.
+    /// When to check whether a follower's oldest round has timed out. Each gate has at most one
+    /// entry here.
     timers: BTreeSet<(Time, GroupId)>,
     /// The account and the reply subject of each get that is on its way to its stream's leader.
     forwarded: Slab<(AccountId, Box<[u8]>)>,
@@ -61,8 +62,8 @@ enum Admission {
     PassOn,
 }
 
-/// The confirmations of one replica. They are dropped when the replica gains or loses the
-/// leadership.
+/// What decides whether one replica may serve gets: its state and its open rounds. The gate is
+/// dropped when the replica gains or loses the leadership.
 struct Gate {
     currency: Currency,
     /// The outstanding confirmations, oldest first.
@@ -85,6 +86,7 @@ enum Currency {
 struct Round {
     number: u64,
     requested_at: Time,
+    /// Each permit charges its get to the account's quota for as long as the get waits.
     gets: Vec<(Delivered, Permit)>,
 }
 
@@ -150,7 +152,8 @@ fn admit_to_follower(group: GroupId, ctx: &mut Context, bus: &mut dyn MessageBus
     if ctx.gets.gates.get(&group).is_some_and(|gate| gate.currency == Currency::Current) {
         return ctx.node.follower_read(group).map_or(Admission::PassOn, Admission::Hold);
     }
-    // An update or a reload may have made the reader subscribe again.
+    // This follower is not current, but a stream update or a reload may have made its reader
+    // subscribe again. `drain` unsubscribes the reader.
     ctx.with_streams(bus, |streams, bus| streams.drain(group, bus));
     Admission::PassOn
 }
@@ -173,6 +176,8 @@ fn admit_to_leader(group: GroupId, ctx: &mut Context) -> Admission {
     Admission::Serve
 }
 
+/// Asks a quorum to confirm that this replica still leads. The Raft layer calls such a confirmation
+/// a *read barrier*.
 fn confirm_leader(group: GroupId, ctx: &mut Context) -> Admission {
     match ctx.node.read_barrier(group) {
         Some(Barrier::Passed) => Admission::Serve,
@@ -183,7 +188,8 @@ fn confirm_leader(group: GroupId, ctx: &mut Context) -> Admission {
 
 /// Leaves a get to the other replicas, because this shard cannot serve it.
 fn pass_on(message: Delivered, ctx: &mut Context, bus: &mut dyn MessageBus) {
-    // Unless it is a follower's, a get with a domain prefix has already been sent to the leader.
+    // A confined get that is not at a follower has already been forwarded to the leader, so no
+    // replica is left to try.
     let is_at_follower = ctx.streams.target_of(&message).is_some_and(|stream| stream.is_reader);
     if is_confined(&message, ctx) && !is_at_follower {
         return refuse(message.account, message.reply.as_deref(), ctx, bus);
@@ -191,8 +197,11 @@ fn pass_on(message: Delivered, ctx: &mut Context, bus: &mut dyn MessageBus) {
     route(message, ctx, bus);
 }
 
-/// Whether a get has named this domain, and could reach the streams of another if it were published
-/// again without that prefix.
+/// Whether a get is *confined*: it must be forwarded to its stream's leader instead of being
+/// published again.
+///
+/// Such a get came with the prefix of this JetStream domain, which has been removed since. Without
+/// the prefix, it could reach the streams of another domain.
 fn is_confined(message: &Delivered, ctx: &Context) -> bool {
     Subscription::of(message) == Subscription::Api && ctx.options().requires_domain_prefix
 }
@@ -204,7 +213,9 @@ pub(super) fn route(message: Delivered, ctx: &mut Context, bus: &mut dyn Message
     let Some(reply) = message.reply.clone() else { return };
     let account = message.account;
     if !is_confined(&message, ctx) {
-        // In the account the get cannot overtake the interest in its reply subject.
+        // Publish the get in the client's account, where it cannot overtake the interest in its
+        // reply subject. Refuse it if there is no other replica, or if all replicas are behind
+        // links that are *away*: disconnected, and waiting to resume.
         let to = Destination::new(message.principal, account, &message.subject);
         if bus.is_only_away(account, &message.subject)
             || bus::publish(bus, to, Some(&reply), message.header_len, &message.body)
@@ -228,7 +239,8 @@ pub(super) fn route(message: Delivered, ctx: &mut Context, bus: &mut dyn Message
     }
 }
 
-/// Handles the end of the call that has forwarded a get.
+/// Handles the outcome of forwarding a confined get to its stream's leader. If the forwarding has
+/// failed, the client gets "no responders".
 pub(super) fn on_forwarded(
     key: usize,
     outcome: Outcome,
@@ -337,7 +349,7 @@ fn open_reader(group: GroupId, ctx: &mut Context, bus: &mut dyn MessageBus) {
     }
 }
 
-/// Withdraws the followers whose confirmations are overdue.
+/// Unsubscribes the followers whose oldest round has timed out, and leaves their gets to `readmit`.
 pub(super) fn expire(ctx: &mut Context, bus: &mut dyn MessageBus) {
     while let Some(&(at, group)) = ctx.gets.timers.first()
         && at <= ctx.now

@@ -21,7 +21,7 @@ pub(super) struct Window {
     acknowledged: u64,
     /// What the last probe has reported as sent.
     probed: Option<u64>,
-    /// The probe whose round trip is being measured.
+    /// The byte count and the send time of the probe whose round trip is being measured.
     timed: Option<(u64, Time)>,
     /// The round-trip time without queueing.
     rtt_min: Duration,
@@ -54,7 +54,7 @@ impl Default for Window {
 }
 
 impl Window {
-    /// The bytes that one turn may send: none if the window is full.
+    /// The bytes that one *turn* of the shard's event loop may send: none if the window is full.
     pub(super) fn credit(&self) -> usize {
         let bytes = if self.retry_at.is_some() { 0 } else { self.current_limit() / 4 };
         usize::try_from(bytes).expect("the limit is small")
@@ -120,6 +120,8 @@ impl Window {
             return;
         }
         if delay > DELAY_HIGH {
+            // Shrink in proportion: a round trip of three times the tolerated time leaves a third
+            // of the limit.
             let excess = rtt.as_micros().div_ceil((self.rtt_min + DELAY_HIGH).as_micros());
             self.limit = (self.limit / u64::try_from(excess).unwrap_or(u64::MAX)).max(LIMIT_MIN);
         }

@@ -11,7 +11,7 @@ use ringmesh_base::subject;
 
 use crate::error::ApiError;
 
-/// Wildcard filters in one request that may scan the same stored subject.
+/// The most wildcard filters of one request that may have to visit the same stored subject.
 const SCANS_MAX: usize = 32;
 /// Lists up to this length are faster to search linearly.
 const LINEAR_MAX: usize = 8;
@@ -47,7 +47,8 @@ impl Budget {
         Ok(subject::overlap(one, other))
     }
 
-    /// The work so far, in the unit of [`Core::charge`](crate::core::Core::charge).
+    /// The work so far, in the unit of [`Core::charge`](crate::core::Core::charge), which limits
+    /// how long JetStream runs in one iteration of the event loop.
     pub(crate) fn visits(&self) -> usize {
         self.spent.get() / Self::OVERHEAD
     }
@@ -108,8 +109,11 @@ pub(crate) fn any_matches(sorted: &[Box<[u8]>], subject: &[u8]) -> bool {
     candidates(sorted, subject, false).any(|filter| subject::matches(filter, subject))
 }
 
-/// Rejects filters that would scan a stream's subject index too often. A wildcard filter visits
-/// every stored subject under its literal prefix, so what counts is how deeply the prefixes nest.
+/// Rejects filters that would scan a stream's subject index too often.
+///
+/// A wildcard filter visits every stored subject under its literal prefix, so what counts is how
+/// deeply the prefixes nest. `*.x`, `a.*.x` and `a.b.*` all visit `a.b.c`, whereas `a.*` and `b.*`
+/// visit no subject in common.
 pub(crate) fn check_scans<T: AsRef<[u8]>>(filters: &[T]) -> Result<(), ApiError> {
     let mut prefixes: Vec<_> =
         filters.iter().filter_map(|filter| wildcard_prefix(filter.as_ref())).collect();

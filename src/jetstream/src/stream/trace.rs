@@ -36,6 +36,7 @@ pub(super) fn dry_run(
         is_trace_only: true,
     };
     let accepted = target.accept(core, bus, arrival);
+    // A message is *unwanted* if it passes the checks, but interest retention would drop it.
     let (subject, is_unwanted, error) = match &accepted {
         Ok(accepted) if accepted.is_duplicate => {
             (String::new(), false, "msgid is duplicate".to_owned())
@@ -78,6 +79,9 @@ fn rejection(
             format!("last msgid mismatch: {:?} vs {found:?}", text(headers.last_msg_id))
         }
         Some(Cause::WrongLastSequence(found)) => {
+            // The error does not say whether the expected sequence of the stream or of the subject
+            // was wrong. Repeat the check without the stream's: if it passes now, that was the
+            // wrong expectation.
             let of_stream = text(headers.last_seq);
             let rest = PublishHeaders { last_seq: None, source: None, ..headers };
             if validator.check_sequences(&rest, subject, 0, false).is_ok() {

@@ -18,7 +18,7 @@ use std::fmt;
 
 use ringmesh_base::varint::{self, VarintError};
 
-/// The largest packet id, and how many a session has.
+/// The largest packet id. Ids start at 1, so this is also the number of ids that a session has.
 pub const IDS: u16 = u16::MAX;
 /// The maximum size of the Remaining Length field.
 const LENGTH_BYTES: usize = 4;
@@ -146,6 +146,7 @@ pub struct Publish<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Filters<'a> {
     bytes: &'a [u8],
+    /// Whether a QoS byte follows each filter, as in SUBSCRIBE but not in UNSUBSCRIBE.
     has_levels: bool,
 }
 

@@ -15,7 +15,13 @@
 //! from the old replica, and nothing is lost. Otherwise S has two histories that use the same
 //! sequences. That is a *conflict*: both are kept, and an operator chooses.
 //!
-//! An abandoned replica's `Standing` says why it is kept, and so what happens when it returns.
+//! An abandoned replica's `Standing` says why it is kept, and so what happens when it returns:
+//!
+//! - `Blank`: no message was reported for the replica. It is deleted if it proves to be empty.
+//! - `Copied`: the group has all its committed entries. It is deleted once the group is rebuilt.
+//! - `Awaited`: the group has continued without the replica, and no operator has agreed to that.
+//! - `Conflicting`: the replica and the group each have messages that the other lacks.
+//! - `GivenUp`: an operator has let the group continue without it, or it has diverged.
 
 use super::Controller;
 use crate::catalog::{
@@ -77,8 +83,8 @@ impl Controller<'_> {
             data_loss: assignment.data_loss,
         });
         assignment.data_loss = Some(DataLoss::Diverged);
-        // If an operator has agreed to force the group, that consent covered only the losses known
-        // at the time.
+        // If an operator has agreed that the group may continue without its majority, that consent
+        // covered only the losses known at the time.
         assignment.may_force = false;
         true
     }
@@ -93,7 +99,8 @@ impl Controller<'_> {
             && self.catalog().server(member.node).is_some_and(|server| !server.is_gone)
     }
 
-    /// Whether [`review_abandoned`](Self::review_abandoned) would change an intact assignment.
+    /// Whether an abandoned replica is back, so that [`review_abandoned`](Self::review_abandoned)
+    /// would change the assignment even with `would_restart_empty` false.
     pub(super) fn has_returned(&self, assignment: &Assignment) -> bool {
         assignment.abandoned.iter().any(|record| {
             let is_undecided = record.standing == Standing::Awaited
@@ -191,6 +198,8 @@ impl Controller<'_> {
         };
         if is_restored {
             let mut header = self.catalog().header().clone();
+            // The catalog may never have known this partition. Its id must count as allocated, so
+            // that the partition is deleted with its group.
             header.ids.adopt(member.partition);
             header.phase = Phase::Used;
             self.table.put_header(header);
@@ -220,7 +229,11 @@ pub(super) fn on_written(assignment: &mut Assignment, epoch: u64) {
     }
 }
 
-/// Applies what a server has found in a partition that was abandoned in `epoch`.
+/// Applies a server's report on a partition that was abandoned in `epoch`, and drops the
+/// partition's record if it need not be kept any more.
+///
+/// The report says that the partition has never had a message (`Nothing`), that it has `Messages`,
+/// or that it has continued in a `LaterEpoch`, which the catalog has lost.
 pub(super) fn on_finding(
     assignment: &mut Assignment,
     partition: u64,

@@ -3,7 +3,8 @@
 //!
 //! For example, a member's fastest response took 5 ms. It has answered requests 1 to 7, and
 //! requests 8 and 9 have waited for 300 ms. The member has two outstanding requests, and a *delay*
-//! of 295 ms. `policy` decides from the delay whether the member is stuck.
+//! of 295 ms. `policy` decides from the delay whether the member is stuck, and should be *skipped*
+//! in favour of another member.
 
 use std::time::Duration;
 
@@ -26,8 +27,9 @@ pub(super) struct Load {
     /// Since when the requests after `answered` have waited; `None` if there are no such requests.
     ///
     /// If request 9 is answered while request 8 is not, request 8 no longer counts. It may need no
-    /// response, or be a long job of a member that works on several jobs at once. So another shard
-    /// or server accumulates a delay only while none of the members behind it responds.
+    /// response, or be slow work for a member that handles several requests at once. A member can
+    /// also stand for all the subscribers on another shard or server. It then accumulates a delay
+    /// only while none of those subscribers responds.
     waiting_since: Option<Time>,
     /// The requests that are neither answered nor overdue.
     outstanding: u32,
@@ -100,9 +102,9 @@ impl Load {
     pub(super) fn advance(&mut self, number: u64, sent_at: Time) {
         if number > self.answered {
             self.answered = number;
-            // We do not know when the next request was sent: that would take a queue per member. It
-            // was sent while this request was pending, so this request's time is too early by less
-            // than one latency.
+            // The wait now counts from the next request, but remembering when each request was sent
+            // would take a queue per member. So we use this request's time. The next request was
+            // sent while this request was pending, so the error is less than one latency.
             self.waiting_since = (number < self.sent).then_some(sent_at);
         }
     }

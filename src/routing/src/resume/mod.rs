@@ -62,7 +62,8 @@ pub struct Resumable {
     /// The state of the link, and what to do about a fault. After changing it, the shard must
     /// [set the timer](Self::take_timer).
     pub recovery: Recovery,
-    /// The accepting side issues it, and the dialling side has it from the start.
+    /// Identifies the session in a claim. The accepting side has issued it, and both sides know it
+    /// from the start.
     ticket: Ticket,
     /// The latest attempt that the dialling side has made, or that the accepting side has admitted.
     attempt: u64,
@@ -75,20 +76,22 @@ pub struct Resumable {
     reported: u64,
     /// A header must be sent even if there is no data.
     is_header_due: bool,
-    /// The peer may be waiting for an acknowledgement. Any bytes count, because on a slow link the
-    /// rest of a TLS record or of a compressed block can take longer than the peer's patience.
+    /// The peer may be waiting for an acknowledgement. Any input sets this, even bytes that cannot
+    /// be decoded yet: on a slow link, the rest of a TLS record or of a compressed block can take
+    /// so long that the peer would assume a fault.
     owes_reply: bool,
     /// When that acknowledgement is sent.
     reply_at: Option<Time>,
-    /// The next header is a heartbeat.
+    /// The next header is a heartbeat: it asks the peer to reply at once.
     wants_reply: bool,
-    /// Headers say that this side hears nothing.
+    /// This side expects a reply, but has received nothing for too long. Its headers say so,
+    /// because they may still arrive, and the peer would then take the connection for healthy.
     is_deaf: bool,
     /// One side is closing the session, so it ends with its connection.
     is_ending: bool,
-    /// The length of a fault that a new connection has ended, until the shard takes it.
+    /// How long the fault lasted that a new connection has just ended. `take_resumption` clears it.
     resumed_after: Option<Duration>,
-    /// When the earliest timer fires that the shard has been asked for.
+    /// The earliest time that `take_timer` has returned, until that timer has fired.
     timer_at: Option<Time>,
 }
 
@@ -392,7 +395,8 @@ impl Resumable {
     /// `is_reading` is false while back-pressure pauses this side's input. It then cannot hear the
     /// peer, and must keep sending frames, or the peer would take the pause for a fault.
     pub fn on_timer(&mut self, now: Time, is_reading: bool) -> Option<Due> {
-        // Timers cannot be cancelled, so one that was superseded must not start a chain of its own.
+        // Timers cannot be cancelled, so ignore a timer that an earlier timer has replaced.
+        // Otherwise each such timer would go on to set a successor, and timers would pile up.
         self.timer_at.take_if(|at| *at <= now)?;
         if self.reply_at.take_if(|at| *at <= now).is_some() {
             self.is_header_due |= self.owes_reply || !is_reading;
@@ -425,7 +429,8 @@ impl Resumable {
         Some(Claim { ticket: self.ticket, attempt: self.attempt })
     }
 
-    /// Checks the claim of a peer that has authenticated as the session's.
+    /// Checks a claim. The caller has already verified that the new connection has authenticated as
+    /// the session's peer.
     ///
     /// # Errors
     /// The new connection must be closed. The session is unaffected.
@@ -440,8 +445,8 @@ impl Resumable {
         Ok(())
     }
 
-    /// Continues on a new connection. No more input of the [lost](Recovery::on_loss) one may
-    /// follow.
+    /// Continues on a new connection. The caller must pass no more input from the
+    /// [lost](Recovery::on_loss) connection.
     ///
     /// The dialling side passes the offset of `+OK RESUMED`. The accepting side passes `None`, and
     /// gets that line to send.
@@ -481,7 +486,8 @@ pub struct Connection {
     pub wire: Wire,
 }
 
-/// As whom a peer has authenticated. A session continues only for the same.
+/// The identity with which a peer has authenticated. A new connection may continue a session only
+/// if it has the same identity as the session's peer.
 #[derive(PartialEq)]
 pub struct PeerIdentity {
     /// The listener that has accepted the peer.
@@ -502,6 +508,6 @@ pub struct Handover {
     pub connection: Connection,
     /// The session that the peer wants to continue.
     pub claim: Claim,
-    /// As whom it has authenticated.
+    /// The identity with which the peer has authenticated on the new connection.
     pub identity: PeerIdentity,
 }

@@ -99,7 +99,7 @@ pub struct Message<'a> {
     pub block: Option<&'a Arc<Block>>,
     /// Where the message came from.
     pub origin: Origin<'a>,
-    /// On whose authority the message is published.
+    /// Who publishes the message: a client, a leaf node, or a part of the server.
     pub principal: Principal,
     /// The message's trace, if it is traced.
     pub traced: Option<Traced>,
@@ -158,7 +158,8 @@ pub enum Origin<'a> {
         is_redirected: bool,
         /// The origin cluster, if the message came from a leaf node.
         leaf_cluster: Option<&'a Name>,
-        /// The [`fence`] groups that take the message.
+        /// The [`fence`] groups that take the message. These are the queue groups in which stream
+        /// leaders subscribe, so that a new leader gets no message from before its election.
         fencing: fence::Fencing,
     },
     /// A leaf node of this shard.
@@ -171,7 +172,8 @@ pub enum Origin<'a> {
         groups: Option<&'a [u8]>,
         /// Whether the message was redirected, in which case only the named groups receive it.
         is_redirected: bool,
-        /// The [`fence`] groups that take the message.
+        /// The [`fence`] groups that take the message. These are the queue groups in which stream
+        /// leaders subscribe, so that a new leader gets no message from before its election.
         fencing: fence::Fencing,
     },
     /// A hub connected to this shard sent a request, and a service import has republished the
@@ -198,7 +200,7 @@ pub enum Origin<'a> {
         route_groups: &'a [u8],
         /// Whether the message was redirected, in which case only the named groups receive it.
         is_redirected: bool,
-        /// Whether the message was redirected, and no other server had done that before.
+        /// Whether this server is the first server to redirect the message.
         is_first_redirect: bool,
         /// How many shards have redirected the message.
         hops: u8,
@@ -361,11 +363,11 @@ pub struct Delivered {
     pub reply: Option<Box<[u8]>>,
     /// The length of the header block in `body`.
     pub header_len: u32,
-    /// Headers and payload.
+    /// Headers and payload. The final CRLF is included only for JetStream's subscriptions.
     pub body: Box<[u8]>,
     /// The publisher, if it is a client of this shard.
     pub requester: Option<Box<Requester>>,
-    /// On whose authority the message was published.
+    /// Who published the message: a client, a leaf node, or a part of the server.
     pub principal: Principal,
     /// The message's trace, if it is traced.
     pub traced: Option<Traced>,
@@ -432,7 +434,8 @@ pub struct Router {
     away: away::AwayInterest,
     /// What this shard has told other servers about that interest.
     away_notices: Vec<Notice>,
-    /// Shadow subscriptions for stream imports.
+    /// The subscriptions that stand, in an exporting account, for the subscribers of the accounts
+    /// that import its streams.
     shadows: shadows::Shadows,
     /// The queue sizes at which a client counts as slow, or is closed.
     pub marks: PendingWatermarks,
@@ -447,7 +450,7 @@ pub struct Router {
     pub overflowed: Vec<ConnSlot>,
     /// The `Outcome` of an earlier message, kept so that the next message can reuse its buffers.
     spare: Option<Box<Outcome>>,
-    /// When this turn began.
+    /// When the current *turn*, or iteration, of the shard's event loop began.
     pub now: ringmesh_ring::Time,
     /// Whether to record deliveries for protocol tracing.
     pub trace: bool,

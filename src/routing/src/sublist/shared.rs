@@ -46,7 +46,8 @@ pub(super) struct SharedInterest {
     /// by filter, queue group and proxy.
     further: SlotIndex<u32>,
     branches: SlotIndex<Branch>,
-    /// The branches that a search has yet to visit, with their lengths. Kept for its capacity.
+    /// The branches that a search has yet to visit, each with its prefix and that prefix's number
+    /// of tokens. It is a field only so that searches can reuse its allocation.
     stack: Vec<(Prefix, Branch, usize)>,
 }
 
@@ -54,7 +55,7 @@ pub(super) struct SharedInterest {
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) key: SharedKey,
-    /// The owner's proxy, and the weight of this interest.
+    /// The owner's proxy, and the *weight*: how many members of the queue group the owner has.
     pub(super) member: Member,
     /// The entries of one filter form a list, so that a search compares that filter once.
     next: u32,

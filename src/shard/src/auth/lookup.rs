@@ -22,7 +22,8 @@ use crate::auth::login::LoginProgress;
 use crate::drivers::LoginDriver;
 use crate::owners::{Connections, Context};
 
-/// A request for an account, which gets exactly one response unless its login is abandoned.
+/// A request to fetch an account. It gets exactly one response, unless the connection closes while
+/// it waits.
 #[derive(Debug)]
 pub struct AccountRequest {
     /// The requesting shard.
@@ -59,6 +60,7 @@ impl LoginDriver<'_> {
             .and_then(|(auth, credentials)| auth.account_to_look_up(&credentials, &verdict));
         let Some(account) = account else { return self.apply_verdict(slot, verdict) };
         if let Some(client) = self.conns.sessions.known_mut(slot) {
+            // This phase covers the wait for the resolver, as well as for an auth callout.
             client.phase = Phase::Callout;
             client.publisher.pause(PauseReason::Login);
         }
@@ -70,7 +72,11 @@ impl LoginDriver<'_> {
         Ok(LoginProgress::Pending)
     }
 
-    /// Continues a connection after its request.
+    /// Continues a connection once the control plane has answered its `AccountRequest` or
+    /// `AccountReservation`.
+    ///
+    /// `Pending` only says that no login was completed here. It is also the result for a connection
+    /// that has closed meanwhile, and for a route or gateway that now resumes reading.
     pub(crate) fn on_account_resolved(
         &mut self,
         token: Token,

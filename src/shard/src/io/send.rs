@@ -57,14 +57,15 @@ impl Responder<'_> {
         self.conns.send_error(slot, text);
     }
 
-    /// Logs and reports a permissions violation. `sid` applies to subscriptions.
+    /// Logs a permissions violation, and sends its `-ERR`. `sid` is used only for a denied
+    /// subscription.
     pub(crate) fn deny(&mut self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]) {
         self.conns.log(self.cx).violation(slot, violation, sid);
         self.conns.tracer(self.cx).violation(slot, violation);
         self.conns.send_violation(slot, violation);
     }
 
-    /// Sends status 503 for a request without responders.
+    /// Sends status 503 for a request without responders, if the client subscribes to `reply`.
     pub(crate) fn send_no_responders(
         &mut self,
         slot: ConnSlot,
@@ -89,7 +90,8 @@ impl BarrierDriver<'_> {
         let Some(client) = self.conns.sessions.known_mut(slot) else { return };
         let mut concerned = std::mem::take(&mut client.publisher.touched_shards);
         if std::mem::take(&mut client.touched_cluster) {
-            // Wait for this shard too, because its own routes must answer a PING.
+            // The client's subscriptions have changed under `sub_barrier: cluster`, so the routes
+            // of every shard must answer a PING first. That includes this shard's own routes.
             concerned = self.cx.mail.others() | ShardSet::of(self.cx.mail.shard);
             client.publisher.pause(PauseReason::Barrier(concerned));
             self.cx.mail.post_all(self.cx.mail.others(), || ShardMessage::RoutesBarrier(token));

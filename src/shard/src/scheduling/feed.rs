@@ -42,7 +42,7 @@ impl Fed {
 /// The recent recipients of one publisher on this shard.
 #[derive(Default)]
 pub(super) struct Feed {
-    /// The generation of the publisher's token.
+    /// Tells the publisher from earlier connections that have had the same slot.
     generation: u32,
     recipients: [Option<Fed>; REMEMBERED_MAX],
     /// Until this time a stream counts as a recipient that keeps up.
@@ -52,9 +52,12 @@ pub(super) struct Feed {
     shards_until: Vec<Time>,
     /// The shards that have reported that no recipient of theirs keeps up.
     lagging_shards: ShardSet,
-    /// The last report to the publisher's shard, or to the publisher if it is a server.
+    /// What this shard has last reported about its recipients of this publisher: whether any of
+    /// them keeps up. The report goes to the publisher's shard, or to the publisher if that is a
+    /// server.
     pub(super) told: Recipients,
-    /// When a hold last paused the publisher.
+    /// When the publisher was last paused by a *hold*: a shard's request that it wait for a full
+    /// queue.
     pub(super) held_at: Option<Time>,
 }
 

@@ -25,10 +25,11 @@ use ringmesh_routing::sublist::Owner;
 
 use crate::owners::{Connections, Context};
 
-/// The log prefix of the internal client.
+/// The log prefix of the *internal client*, which stands for the server's own subscriptions and
+/// messages.
 const SYSTEM: &str = "SYSTEM";
 
-/// The direction of an operation.
+/// The direction of a protocol operation, such as `PUB` or `PING`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Direction {
     /// From a peer.
@@ -122,12 +123,12 @@ impl<'a> Tracer<'a> {
         }
     }
 
-    /// Logs the control line of a client that `bytes` begin with.
+    /// Logs the first control line in `bytes`, which a client has sent.
     pub(crate) fn line(self, slot: ConnSlot, bytes: &[u8]) {
         if self.options.trace.is_none() {
             return;
         }
-        // Only sessions are traced, not routes.
+        // Routes have no `Session`, unlike all other connections, and are not traced here.
         let Some(client) = self.sessions.get(slot) else { return };
         let Some((verb, args)) = client::verb_and_args(bytes) else { return };
         let name = Unquoted(verb);
@@ -240,14 +241,15 @@ impl<'a> Tracer<'a> {
             let subscription = router.subscriptions.get(offer.subscription.index());
             let Some(subscription) = subscription else { continue };
             let Owner::Client(slot) = subscription.owner else { continue };
-            // The subscriptions of a closed client outlive its session until their teardown.
+            // The client may have closed, because its subscriptions are removed only later.
             let Some(client) = self.sessions.get(slot) else { continue };
             let headers = links.at(slot).is_some_and(|link: &Link| link.headers);
             self.delivery(client, message, &subscription.sid, headers);
         }
     }
 
-    /// Logs a delivery as its recipient gets it.
+    /// Logs a delivery as its recipient gets it. `headers` says whether the recipient supports
+    /// headers.
     fn delivery(self, client: &Session, message: &Message<'_>, sid: &[u8], headers: bool) {
         let header_len = message.header_len.unwrap_or(0);
         let shown_len = if headers { header_len } else { 0 };
@@ -286,7 +288,8 @@ impl<'a> Tracer<'a> {
     }
 }
 
-/// Logs the operations of one connection between servers: its log prefix, if tracing is enabled.
+/// Logs the operations of one connection between servers. It holds the connection's log prefix and
+/// the trace options, or `None` if tracing is off.
 pub(crate) struct LinkTracer(Option<(String, TraceOptions)>);
 
 impl LinkTracer {

@@ -30,11 +30,13 @@ pub(super) struct Durable {
     pub(super) subject_store: SubjectStore,
     /// The number of corrupt ranges dropped since the partition was opened.
     pub(super) losses: Cell<u64>,
-    /// No log entry after this index refers to segments.
+    /// No log entry after this index is a *direct write*: an entry that has only a reference to its
+    /// messages, because they were written straight to a segment.
     pub(super) last_reference: Cell<u64>,
     /// The checkpoint in progress.
     pub(super) captured: Option<Captured>,
-    /// A rollback waits for the checkpoint in progress to end.
+    /// Set while a rollback of uncommitted changes waits for the checkpoint in progress to end. The
+    /// partition's state must not be used until then.
     pub(super) is_reopening: bool,
 }
 
@@ -91,8 +93,11 @@ impl Durable {
         self.segments.remove(seq).inspect(|meta| self.subjects.remove(&meta.subject, seq))
     }
 
-    /// Stores the messages of a repair, which must ascend. A message that is no longer in a lost
-    /// range was removed while the repair ran, and is dropped.
+    /// Stores messages that were dropped as corrupt and have been fetched again. Their sequences
+    /// must ascend.
+    ///
+    /// A message that is no longer in a lost range was removed while it was being fetched, and is
+    /// skipped.
     pub(super) fn restore(&self, mut messages: Vec<Message<'_>>) {
         self.absorb_losses();
         let lost = self.segments.lost();
@@ -124,8 +129,10 @@ impl Durable {
         }
     }
 
-    /// Reads the subject index. Inside `blocking`, this first completes any rebuild, including a
-    /// rebuild that the read itself has started by finding corruption.
+    /// Reads the subject index. `Pending` means that the caller must try again later.
+    ///
+    /// Inside `blocking`, reads wait for the disk instead. This then first completes any rebuild,
+    /// including a rebuild that the read itself has started by finding corruption.
     pub(super) fn read_subjects<T>(
         &self,
         mut read: impl FnMut(&DurableIndex) -> Result<T, Pending>,
@@ -166,6 +173,7 @@ impl Durable {
     /// Does a bounded amount of background work. Returns whether more can be done at once.
     pub(super) fn poll(&self) -> bool {
         self.absorb_losses();
+        // The log entry of a direct write goes to the WAL only once its segment is synced.
         self.log.open_gates();
         self.subjects.poll();
         let has_more = !self.subject_store.is_congested() && self.rebuild_some();
@@ -194,6 +202,7 @@ impl Durable {
             if keeps_footprints {
                 self.subjects.note_footprint(seq, known);
             }
+            // The scan would stop at the first message for which this returns true.
             false
         });
         if scan == Scan::End {

@@ -171,7 +171,7 @@ impl Records {
         self.list.capacity() * size_of::<Record>() + self.subjects.capacity()
     }
 
-    /// The count, the records, and then all subjects.
+    /// Encodes the frame of records: their count, the records, and then all subjects.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.list.len() * 2 * RECORD_BYTES + self.subjects.len());
         out = encode(&self.list.len(), out);
@@ -276,6 +276,6 @@ pub(super) fn to_u32(len: usize) -> u32 {
 
 /// The typical size of a stored record.
 const RECORD_BYTES: usize = 8;
-/// With the limit on a segment's batches, this bounds the size of the segment's bitmap of live
-/// sequences.
+/// The most messages in a batch. Together with the limit on a segment's batches, this bounds the
+/// size of the segment's bitmap of live sequences.
 const MESSAGES_MAX: usize = 512;

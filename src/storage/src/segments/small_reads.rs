@@ -6,7 +6,7 @@
 //! 1. An *inline read* takes the batch from the page cache at once, so the caller does not have to
 //!    wait and start over.
 //! 2. If the page cache does not have the batch, the shard submits a read to the ring. The ring
-//!    passes all reads of a turn to the disk together.
+//!    passes all reads of one *turn* of the event loop to the disk together.
 //!
 //! Either way, the shard itself verifies and parses the batch. Large batches would make its turn
 //! too long, and are left to worker threads.
@@ -31,7 +31,8 @@ const DEPTH_MAX: usize = 64;
 #[derive(Default)]
 pub(super) struct SmallReads {
     in_flight: Cell<usize>,
-    /// Buffers of completed reads on the ring, which need no zeroing.
+    /// Buffers of completed reads on the ring. Unlike a new buffer, a reused buffer need not be
+    /// zeroed.
     spare: RefCell<Vec<Pages>>,
     /// The buffer of all inline reads, which thus stays in the CPU's cache.
     inline: RefCell<Vec<u8>>,
@@ -67,8 +68,8 @@ impl SegmentList {
         self.decoder(summary).batch(&entry, with_bodies, bytes).ok()
     }
 
-    /// Starts to read a batch of the segment at `index`, unless that needs a job. The task's result
-    /// is what `finish` makes of the batch.
+    /// Starts to read a batch of the segment at `index`. The task's result is what `finish` makes
+    /// of the batch. Returns `None` if a worker thread must do the read instead.
     pub(super) fn read_on_ring<T: 'static>(
         &self,
         index: usize,

@@ -43,7 +43,8 @@ struct List {
 const TAIL_MAX: usize = 64;
 /// A page with fewer sequences is merged with a changed neighbour.
 const PAGE_LEN_MIN: usize = 256;
-/// The last page is extended while it has fewer sequences.
+/// When the tail overflows, its sequences join the last page if that has fewer than this many.
+/// Otherwise they start a new page.
 const PAGE_LEN_OPEN: u64 = 1024;
 
 impl Rows<'_, '_> {
@@ -56,6 +57,8 @@ impl Rows<'_, '_> {
         let mut list = List::default();
         loop {
             self.merge_block(&block, &mut changes, &deltas.footprints, &mut out, &mut list)?;
+            // If the output is too small for a block of its own, continue with the following block
+            // even if it has no changes. Otherwise skip to the block of the next change.
             let wanted = match block.high() {
                 Some(high) if out.is_underfull() => Some(high),
                 _ => changes.peek().map(|(subject, _)| *subject),
@@ -125,6 +128,8 @@ impl Rows<'_, '_> {
         for (page, first) in old.firsts.iter().enumerate() {
             let end = old.first_of(page + 1).unwrap_or(u64::MAX);
             let is_changed = added.peek().into_iter().chain(removed.peek()).any(|seq| *seq < end);
+            // Rewrite a page if it has changes, or if the preceding page has left too few sequences
+            // for a page of their own.
             if is_changed || (1..PAGE_LEN_MIN).contains(&list.seqs.len()) {
                 let bytes = self.take_page(first)?;
                 let seqs = Packed::parse(&mut &bytes[..]);
@@ -138,6 +143,8 @@ impl Rows<'_, '_> {
         let is_last_page_stored = list.seqs.is_empty();
         merge_seqs(old.tail, u64::MAX, &mut added, &mut removed, &mut list.seqs);
         let is_overflowing = is_last_page_stored && list.seqs.len() > TAIL_MAX;
+        // Read the last page back if the tail has become empty and must be refilled, or if the tail
+        // overflows and that page has room.
         let is_needed = |(_, len): &mut (u64, u64)| {
             list.seqs.is_empty() || (is_overflowing && *len < PAGE_LEN_OPEN)
         };

@@ -65,6 +65,8 @@ impl Pipeline<'_> {
             return self.forward_to_jetstream(slot, message);
         }
         let leaf = self.conns.sessions.get(slot).and_then(|session| session.state.leaf());
+        // A leaf node that shares our JetStream has already applied the imports to its JetStream
+        // requests. Applying them again would execute such a request twice.
         if leaf.is_some_and(|leaf| is_imported_by_peer(leaf, message.account, message.subject)) {
             return Delivery::default();
         }
@@ -84,8 +86,9 @@ impl Pipeline<'_> {
             return Delivery::default();
         }
         let reply = message.reply.map(|reply| {
-            // Do not name the client, so that it gets no "no responders" if this entry is evicted.
-            // JetStream may already have responded directly in the client's account.
+            // We remember the reply subject until the response arrives. Do not remember the client
+            // with it, or the client would get "no responders" if the entry is evicted. JetStream
+            // may already have responded directly in the client's account.
             let forwarded = ImportedRequest { client: None, ..ImportedRequest::of(message, reply) };
             self.expect_response(AccountId::SYSTEM, ResponsePolicy::default(), forwarded)
         });
@@ -142,6 +145,9 @@ impl Pipeline<'_> {
     }
 
     /// Schedules a retry for a JetStream request without responders. Returns whether it did.
+    ///
+    /// The interest of a new consumer travels on another route than the response to its creation,
+    /// so a client's first pull can arrive before that interest.
     pub(crate) fn defer(&mut self, slot: ConnSlot, message: &Message<'_>) -> bool {
         if !ImportRules::of(&self.cx.options)
             .may_overtake_interest(message.account, message.subject)
@@ -161,6 +167,7 @@ impl Pipeline<'_> {
         while let Some(request) = self.routing.imports.deferred.pop_due(self.cx.now) {
             let client = request.client();
             let message = request.message();
+            // The request is finished if its client has closed, or if it reaches a recipient now.
             if !self.conns.links.is_live(client)
                 || !(self.is_refused(ConnSlot::of(client), &message, &message)
                     || self.deliver(client, false, &message).has_no_recipient())
@@ -250,9 +257,9 @@ impl Pipeline<'_> {
 
     /// Forwards a JetStream advisory to the services that its account imports.
     ///
-    /// Deliveries and republished messages have the same principal, and must not be forwarded,
-    /// because tenants choose their subjects. They always have a reply subject or headers, and an
-    /// advisory has neither.
+    /// An advisory has `Principal::Delivery`, but so do push deliveries and republished messages.
+    /// Those must not be forwarded, because tenants choose their subjects. They always have a reply
+    /// subject or headers, and an advisory has neither.
     #[cold]
     pub(crate) fn export_advisory(&mut self, message: &Message<'_>) -> Delivery {
         let is_advisory = message.principal == Principal::Delivery
@@ -320,6 +327,9 @@ impl Pipeline<'_> {
             traced,
         };
         let publisher = slot.map_or(NO_PUBLISHER, |slot| self.conns.links.token(slot));
+        // Do not send the request if only links that are *away* would take it. Such a link has lost
+        // its connection and keeps messages until its peer returns, so the request could run long
+        // after the client has given up.
         let is_refused = needs_responder
             && slot.is_some_and(|slot| self.is_refused(slot, message, &forwarded))
             && ImportRules::of(&self.cx.options).is_only_service(message, hop, &forwarded);

@@ -2,8 +2,8 @@
 //!
 //! On an outbound gateway we receive the other cluster's interest (`RS+`, `RS-`), and store it in
 //! the router. On an inbound gateway we send this cluster's interest. A new inbound gateway first
-//! gets a *sync*: all existing interest, one batch per turn, so that a million subjects do not
-//! stall the shard. After that it gets each change.
+//! gets a *sync*: all existing interest, one batch per *turn* of the event loop, so that a million
+//! subjects do not stall the shard. After that it gets each change.
 
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::ConnSlot;
@@ -49,6 +49,7 @@ impl GatewayDriver<'_> {
                     gateway.interest.count(&key, change);
                     self.subscriptions().propagate_gateway_interest(slot, key, change);
                 }
+                // The gateway's next PONG waits until the other shards have the change.
                 self.conns.touch_shards(slot, self.cx.mail.others());
             }
         }
@@ -114,6 +115,8 @@ pub(crate) fn send_interest(
         return;
     };
     if is_subscribed {
+        // Other clusters may not know this interest yet. For 2 s, a request with a matching reply
+        // subject therefore names this server in a prefix, so that the response finds its way back.
         subscriptions.routing.router.replies.note_interest(
             key.account,
             key.subject,

@@ -55,6 +55,8 @@ impl RouteDriver<'_> {
         self.conns.touch_shards(slot, self.cx.mail.others());
     }
 
+    /// Updates the route's count of subscriptions, after the weight of one subject has changed from
+    /// `before` to `weight`. A weight of 0 means no interest.
     pub(super) fn count_subscription(&mut self, slot: ConnSlot, before: u32, weight: u32) {
         if let Some(route) = self.conns.sessions.known_route_mut(slot) {
             note_interest(&mut route.subscriptions, before, weight);
@@ -62,7 +64,8 @@ impl RouteDriver<'_> {
     }
 }
 
-/// The account of a route operation, or `None` if it is unknown.
+/// The account of a protocol line from a route, or `None` if it is unknown. `named` is the account
+/// in the line. A route that is dedicated to one account leaves the name out.
 pub(super) fn account_of(
     cx: &Context,
     conns: &Connections,
@@ -75,8 +78,8 @@ pub(super) fn account_of(
     }
 }
 
-/// Sends an interest change of clients, or of a leaf node cluster, to the routes that carry its
-/// account.
+/// Sends a change of weight, from `before` to `after`, to the routes that carry the key's account.
+/// `leafs` names the leaf node cluster whose interest it is, and is `None` for clients.
 pub(crate) fn send_interest(
     subscriptions: &mut Subscriptions<'_>,
     leafs: Option<&Name>,

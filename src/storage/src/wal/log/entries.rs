@@ -35,6 +35,7 @@ const RELOCATION_SLOTS: u64 = 4096;
 pub(in crate::wal) struct Slot {
     pub(super) term: u64,
     pub(super) hash: u64,
+    /// The number of the WAL record; `UNWRITTEN` until the entry has been passed to the WAL.
     pub(super) record: u64,
     /// `None` if the data was evicted, and must be read back from the WAL.
     data: Option<Bytes>,
@@ -91,8 +92,9 @@ impl Log {
         let state = self.0.state.borrow();
         let from = from.max(state.durable.index + 1).max(state.base.index + 1);
         let end = (state.last_index() + 1).min(from + RELOCATION_SLOTS);
-        // While a reset is pending, the entries in memory belong to the new log. They must stay out
-        // of the WAL, which still holds the old log.
+        // After a snapshot has replaced the log (`reset`), the entries in memory belong to the new
+        // log. Until a checkpoint has made the snapshot durable, they must stay out of the WAL,
+        // which still holds the old log.
         if from >= end || state.is_removed || state.reset.is_some() {
             return Ok(None);
         }
@@ -105,6 +107,7 @@ impl Log {
             if let Some(record) =
                 state.slot(index).map(|slot| slot.record).filter(|record| *record < before)
             {
+                // Keep the old record in the WAL until the new record is durable.
                 state.pin(record);
                 let kind = Kind::Relocated { index, term, kind, hash };
                 self.submit(&mut state, kind, data, 0, Urgency::Sync);
@@ -127,6 +130,8 @@ impl Log {
         });
     }
 
+    /// Starts to read evicted entries back from the WAL. `Err(Pending)` is the normal result, and
+    /// tells the caller to ask again. Only inside `blocking` is the data read at once.
     fn start_read(
         &self,
         state: &mut LogTail,
