@@ -73,7 +73,7 @@ pub fn set_notsent_lowat(listener: Socket) {
 /// The unsent and unacknowledged bytes in the send buffer.
 pub(crate) fn queued_bytes(fd: i32) -> u64 {
     let mut bytes: i32 = 0;
-    // SAFETY: the call writes one int to the address of one, which outlives it.
+    // SAFETY: the call writes one int to `bytes`, which is an int and outlives the call.
     let got = unsafe { libc::ioctl(fd, libc::TIOCOUTQ, &raw mut bytes) };
     check(got).ok().and_then(|_| u64::try_from(bytes).ok()).unwrap_or(0)
 }
@@ -216,7 +216,7 @@ pub fn raise_descriptor_limit() -> u64 {
     maximum.unwrap_or(u64::MAX)
 }
 
-/// An eventfd, for a doorbell.
+/// Creates the eventfd of a doorbell, with which another thread wakes a sleeping ring.
 pub(crate) fn eventfd() -> io::Result<OwnedFd> {
     Ok(rustix::event::eventfd(0, EventfdFlags::CLOEXEC)?)
 }

@@ -194,6 +194,7 @@ pub(crate) const VALUE_MAX_NANOS: u64 = (1 << VALUE_BITS) - 1;
 
 const VALUE_BITS: u32 = 36;
 const STEP_BITS: u32 = 4;
+/// The number of buckets per power of two.
 const STEPS: u64 = 1 << STEP_BITS;
 const BUCKETS: usize = ((VALUE_BITS - STEP_BITS + 1) as usize) << STEP_BITS;
 

@@ -38,7 +38,7 @@ pub const DESCRIPTION: u64 = 20_000;
 /// The cost of each step in a connection's life that needs the kernel: greeting it, handling its
 /// CONNECT, and closing its socket.
 pub const SOCKET: u64 = 15_000;
-/// The cost of any other operation, such as PING.
+/// The cost of any other protocol operation, such as PING.
 pub const OPERATION: u64 = 60;
 /// Bytes received or sent per unit.
 const BYTES_PER_UNIT: u64 = 4;

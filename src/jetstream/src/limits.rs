@@ -45,11 +45,12 @@ pub(crate) enum Ceiling {
 
 impl Ceiling {
     /// The bytes that may be in use under `limit`, towards which each byte of the stream counts
-    /// `weight` times.
+    /// `weight` times. For example, an account without tiers is charged three times for a stream
+    /// with three replicas.
     ///
-    /// The reserve has room for two streams. It begins a quarter above the limit, because the
-    /// shards of a cluster can already have exceeded the limit by their
-    /// [allowances](super::allowance).
+    /// The reserve has room for two streams of 4 MiB. It begins a quarter above the limit, because
+    /// a cluster can already have exceeded the limit: each shard may store its
+    /// [allowance](super::allowance) without asking the other shards.
     pub(crate) const fn of(self, limit: u64, weight: u64) -> u64 {
         match self {
             Self::Limit => limit,
@@ -148,7 +149,7 @@ impl MessageLog {
         Some(if is_own { Shortage::Disk } else { Shortage::ReplicaDisks })
     }
 
-    /// Notes for the log that a demand has been refused.
+    /// Notes for the server log that a demand has been refused.
     pub(crate) fn note_shortage(&self, core: &Core, demand: Demand) {
         if let Some(shortage) = self.shortage(core, demand) {
             let refused = Refusal { stream: self.slot, last_seq: self.messages.last_seq(), demand };
@@ -160,6 +161,7 @@ impl MessageLog {
     pub(crate) fn check_disk(&self, core: &Core, size: u64) -> Result<(), ApiError> {
         match &core.health {
             _ if !self.messages.is_durable() => Ok(()),
+            // The disk of a replica that the quorum needs is full.
             Health::Ok | Health::Congested if self.commits.is_full => Err(STORAGE_MAX),
             Health::Ok | Health::Congested if size <= core.message_bytes_max => Ok(()),
             Health::Ok | Health::Congested | Health::Full => Err(STORAGE_MAX),
@@ -216,6 +218,8 @@ impl Consumers {
             core.charge(total);
             let ordinary = self.iter().filter(|consumer| !consumer.config.is_sourcing());
             let ceiling = of_account.unwrap_or_else(|| limit.max(CONSUMERS_CEILING));
+            // The consumer of a mirror or source may exceed the limit, unless a user has sent the
+            // request. Such consumers do not count against an ordinary consumer.
             let is_rejected = if config.is_sourcing() {
                 creator == Principal::User
             } else {
@@ -268,7 +272,9 @@ impl Consumers {
 }
 
 /// Admits the creation, update or deletion of a consumer on a disk that may be full. `old` is
-/// `None` for a creation, and `new` for a deletion.
+/// `None` for a creation, and `new` is `None` for a deletion.
+///
+/// While the disk is full, a shard's stream and consumer definitions may grow by 64 KiB in all.
 pub(crate) fn resize_consumer(
     core: &Core,
     log: &MessageLog,

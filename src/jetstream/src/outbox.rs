@@ -1,7 +1,8 @@
 //! Output that waits for a commit.
 //!
 //! A leader changes its stream before the change is durable. Responses, advisories and republished
-//! messages are therefore staged during an operation, and then queued behind a [`Gate`].
+//! messages are therefore *staged* in a temporary outbox during an *operation*, one call into the
+//! stream's code. When the operation ends, they are queued behind a [`Gate`].
 //!
 //! For example, a publish makes change 7 of its stream, and its PubAck is queued with a gate that
 //! names change 7. When that change has committed, the gate is *open* and the PubAck leaves.
@@ -26,9 +27,10 @@ const STAGING_BYTES_KEPT: usize = 1 << 20;
 /// What must have happened before a message is sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Gate {
-    /// The partition must have committed this change.
+    /// The stream must have committed this change.
     pub(crate) change_id: ChangeId,
-    /// A quorum must have confirmed this read barrier.
+    /// A quorum must have confirmed the read barrier with this number, which proves that this
+    /// server still leads the stream.
     pub(crate) read_barrier: u64,
 }
 
@@ -61,7 +63,8 @@ impl Outgoing<'_> {
     }
 }
 
-/// A FIFO queue of messages in one buffer, each with a gate and a tag.
+/// A FIFO queue of messages in one buffer, each with a gate and a *tag* of the caller's choice.
+/// Only the deliveries of consumers use tags.
 #[derive(Debug)]
 pub(crate) struct Outbox<T = ()> {
     messages: VecDeque<Held<T>>,

@@ -184,7 +184,8 @@ impl Mesh {
         });
     }
 
-    /// Recomputes which connected peers are listed in the configured routes.
+    /// Recomputes which connected peers are listed in the configured routes. Routes to a listed
+    /// peer count as solicited and configured, whichever side has dialled them.
     pub(super) fn mark_listed(&mut self, step: &mut Step<'_>) {
         let of_remote = |remote: &Remote| {
             let is_listed = self.is_listed(&remote.info);
@@ -239,6 +240,7 @@ impl Mesh {
         let Some(remote) = self.remotes.get_mut(&info.server_id) else { return };
         let is_first_pooled = !matches!(lane, Lane::Account(_)) && remote.first_pooled().is_none();
         remote.set(&lane, Some(id));
+        // The pool is filled one route at a time: this route's PONG triggers the next dial.
         conn.is_probing =
             is_solicitor && matches!(lane, Lane::Pool(_)) && remote.free_slot().is_some();
         // The PONG shows that the peer has accepted the route, and has sent its interest.
@@ -260,7 +262,8 @@ impl Mesh {
             self.gossip_gateways(id, step);
         }
         if is_first_pooled || matches!(lane, Lane::Account(_)) {
-            // nats-server requires gossip to carry the recipient's cluster name.
+            // Tell the other peers about this peer (*gossip*). nats-server requires gossip to carry
+            // the recipient's cluster name.
             if !info.cluster.is_empty() {
                 info.cluster.clone_from(&self.cluster.name);
             }

@@ -89,7 +89,8 @@ fn value<'a>(line: &'a [u8], name: &str) -> Option<&'a str> {
     std::str::from_utf8(value.trim_ascii()).ok()
 }
 
-/// The start of a line, if it is a source header that ends in an identity.
+/// A `Nats-Stream-Source` line without its sixth field, the source's identity. `None` for any other
+/// line, and for a line that has no identity.
 fn without_identity(line: &[u8]) -> Option<&[u8]> {
     let identity = value(line, SOURCE)?.split(' ').nth(5)?;
     let line = line.trim_ascii_end();

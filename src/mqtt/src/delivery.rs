@@ -43,15 +43,16 @@ pub(crate) const RETAINED: &str = "$MQTT.rmsgs.";
 /// What the shard has to do after a delivery, because nothing can be published during a delivery.
 #[derive(Debug)]
 pub enum FollowUp {
-    /// Acknowledge a delivery that was withheld from the client, which therefore never will.
+    /// Acknowledge a delivery that was withheld from the client, because the client will never
+    /// acknowledge it.
     Ack {
         /// The account of the consumer.
         account: AccountId,
         /// The ack subject of the delivery.
         subject: Box<[u8]>,
     },
-    /// Ask the consumer to repeat a stale QoS 2 delivery, in case the client has never had that
-    /// message.
+    /// Ask the consumer to repeat a QoS 2 delivery that was dropped as stale: it was so old that
+    /// the client may have completed the message since. But the client may also never have had it.
     Nak {
         /// The account of the consumer.
         account: AccountId,
@@ -197,6 +198,8 @@ impl MqttAdapter {
         if !topic::write(subject, &mut self.topic) {
             return false;
         }
+        // A message that is in flight with QoS 2 keeps that QoS, even if the subscription has been
+        // lowered to QoS 1 since. Otherwise the client would never get the PUBREL.
         let has_qos2_id =
             qos == Qos::AtLeastOnce && ack.is_some_and(|ack| self.link.qos2_id(ack).is_some());
         let qos = if has_qos2_id { Qos::ExactlyOnce } else { qos };
@@ -215,9 +218,11 @@ impl MqttAdapter {
         };
         let payload = outlet.payload();
         let size = payload.len();
-        // Sparkplug requires the flag on certificates even for existing subscriptions.
+        // Sparkplug requires the RETAIN flag on its birth certificates, even for existing
+        // subscriptions.
         let is_retained = qos == Qos::AtMostOnce && sparkplug::birth_of(subject).is_some();
         let head = PublishHead { topic: &self.topic, qos, is_retained, is_duplicate, id, size };
+        // The link keeps a packet that must wait until the QoS 2 packet ids are saved.
         if !self.link.hold(&head, payload) {
             outlet.write_with_payload(head.len_max(), |out| head.encode(out));
         } else if qos == Qos::ExactlyOnce {

@@ -41,7 +41,8 @@ impl Failover {
     pub(super) fn on_event(&mut self, event: FailoverEvent) {
         *self = match event {
             FailoverEvent::Back => Self::Unneeded,
-            // The session may have met another server at its own address before it went away.
+            // Keep the first server that was found. It may have answered the shard's redial of the
+            // old address even before the link was away.
             FailoverEvent::Away { .. } | FailoverEvent::Answered { .. }
                 if self.found().is_some() =>
             {

@@ -156,7 +156,7 @@ impl<C: Claims> Jwt<C> {
         if kind.version != VERSION_MAX {
             return Err(JwtError::Version(kind.version));
         }
-        // nsc writes generic claims without a type.
+        // nsc writes generic claims without a type. Such a token is read as a `Deletion`.
         let name = if kind.r#type.is_empty() { Deletion::TYPE } else { &kind.r#type };
         if name != C::TYPE {
             return Err(JwtError::Kind);

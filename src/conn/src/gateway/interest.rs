@@ -149,12 +149,14 @@ impl GatewayInterest {
         self.accounts.iter().map(|(account, counts)| (*account, counts.plain, counts.queues))
     }
 
+    /// Whether this gateway carries the subject. The subjects of JetStream, object stores and MQTT
+    /// sessions cross only if the two clusters share JetStream.
     fn crosses(&self, key: &InterestKey<'_>) -> bool {
         self.shares_jetstream || !stays_in_domain(key.account, key.subject)
     }
 
-    /// Decides on `RS+` or `RS-`. `account` is `None` if no id could be
-    /// [reserved](ringmesh_auth::account::Accounts::reserve) for it.
+    /// Decides on `RS+` or `RS-`. `account` is `None` if this server does not know the account, and
+    /// could not [reserve](ringmesh_auth::account::Accounts::reserve) an id for it.
     pub fn on_remote<'a>(
         &self,
         interest: &Interest<'a>,

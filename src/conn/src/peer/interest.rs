@@ -4,9 +4,9 @@
 //! the number of members of a queue group, its *weight*.
 //!
 //! A new peer needs all existing interest. This *sync* sends the table in batches of 4,096 entries
-//! per turn, so that a million subjects do not stall the shard. Changes that happen in the meantime
-//! are sent at once. So the peer may get a subscription twice, or the removal of a subscription
-//! that it never received. Both are harmless.
+//! per turn of the event loop, so that a million subjects do not stall the shard. Changes that
+//! happen in the meantime are sent at once. So the peer may get a subscription twice, or the
+//! removal of a subscription that it never received. Both are harmless.
 
 use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};

@@ -284,8 +284,9 @@ pub(super) fn create(
     match known {
         Some(slot) => {
             let consumer = &stream.consumers[slot];
-            // For action `create`, a standalone nats-server counts a defaulted threshold as a
-            // different configuration.
+            // Repeating a `create` normally succeeds. But if the request sets no inactivity
+            // threshold and the existing consumer has one, a standalone nats-server reports that
+            // the consumer exists, and so do we.
             let is_new = action == Action::Create
                 && !core.options.is_replicated
                 && requested_threshold == 0
@@ -384,6 +385,8 @@ pub(super) fn pause(
     let paused = params.pause_until.wall() > core.date();
     consumer.config.pause_until = if paused { params.pause_until } else { Date::default() };
     consumer.was_paused = paused;
+    // Pausing and priority groups need JetStream API level 1. The metadata reports the level that
+    // the consumer needs.
     let is_level_1 = paused || consumer.config.priority_policy != PriorityPolicy::None;
     require_level(&mut consumer.config.metadata, u64::from(is_level_1));
     let pause_until = params.pause_until;
@@ -437,6 +440,7 @@ fn prepare_sourcing(
     request: &Request<'_>,
     config: &mut ConsumerConfig,
 ) -> Result<(), ApiError> {
+    // Mirrors and sources mark their requests with these flags.
     if !config.direct && !config.sourcing {
         return Ok(());
     }
@@ -447,6 +451,7 @@ fn prepare_sourcing(
         let text = format!("consumer's stream identity does not match: {identity}");
         return Err(ApiError::new(400, 10225, text));
     }
+    // The response returns the identity in its `Nats-Stream-Identity` header.
     request.identity.replace(identity);
     if !config.direct || !config.sourcing || config.name.is_empty() {
         return Ok(());

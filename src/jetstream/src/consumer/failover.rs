@@ -11,14 +11,16 @@
 //!   it. A push consumer therefore sends a heartbeat at once, from which an ordered client sees the
 //!   gap.
 //!
-//! An ordered consumer does not learn of a leader change. On nats-server it does not move with its
-//! stream's leader, so the Go client passes the 409 to the application as an error, and some
-//! applications exit. Its requests end as expired ones do, with 408 and the numbers of messages and
-//! bytes that are left. The client subtracts those from what it expects, and pulls again.
+//! The client of an ordered consumer must not get that 409. On nats-server such a consumer does not
+//! move with its stream's leader, so the Go client passes the 409 to the application as an error,
+//! and some applications exit. So its pull requests end as if they had expired, with 408 and the
+//! numbers of messages and bytes that are left. The client subtracts those from what it expects,
+//! and pulls again.
 //!
-//! A successor does not know what is left, and states the size of the largest request. With less,
-//! a client might not pull again. A huge constant would not do either: the JavaScript client adds
-//! any excess to its next request, and would be sent the whole stream at once.
+//! A new leader does not know what is left, so it reports the size of the largest request that the
+//! consumer has had. With smaller numbers, a client might not pull again. A huge constant would not
+//! do either: the JavaScript client adds any excess to its next request, and would be sent the
+//! whole stream at once.
 
 use std::collections::BTreeSet;
 
@@ -114,7 +116,8 @@ impl Consumer {
     /// Whether this is an ordered consumer that must not show `status` to its client. Its pull
     /// requests then end with 408, as if they had expired.
     pub(super) fn hides(&self, status: &str) -> bool {
-        // Only a replicated stream records the size, and only such a stream outlives a shutdown.
+        // Only a replicated stream records `largest_pull`, and only such a stream outlives a
+        // shutdown.
         let is_replicated = self.largest_pull.is_some();
         self.config.is_ordered()
             && (status == LEADERSHIP_CHANGE || (status == SERVER_SHUTDOWN && is_replicated))

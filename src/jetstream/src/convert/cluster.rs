@@ -45,7 +45,8 @@ pub(super) struct Standing {
     pub(super) is_assigned: bool,
     /// The end of its log; zero if the asset is not replicated.
     pub(super) log: Position,
-    /// Whether it has the present configuration and placement.
+    /// Whether the server's metadata has the same configuration and placement for the asset as the
+    /// most up-to-date metadata.
     pub(super) is_current: bool,
     /// For a replicated stream, the timestamp of the last message in its log.
     pub(super) last_logged: u64,
@@ -194,6 +195,7 @@ impl Cluster {
         directory: &Path,
     ) -> Result<Option<Standing>> {
         let Some(server) = self.servers.get(&server) else {
+            // A standalone server has no metadata that its files could lag behind.
             return Ok(Some(Standing { is_current: true, ..Standing::default() }));
         };
         let (own, latest) = match (server.find(asset), self.servers[&self.latest].find(asset)) {

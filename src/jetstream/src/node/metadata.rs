@@ -59,9 +59,10 @@ struct Decided {
     subject: Subject,
 }
 
+/// What waits for the commit: an API request with its decision, or an internal call.
 enum Subject {
     Request(Delivered, Decision),
-    /// A call that only awaits the commit.
+    /// A call to `end_restore`, whose reply says only that the change has committed.
     Call(Caller),
 }
 
@@ -129,6 +130,8 @@ impl Metadata {
         }
     }
 
+    /// Queues a decision until all changes so far have committed and a quorum has confirmed this
+    /// leader.
     fn hold(&mut self, subject: Subject, ctx: &mut Context, bus: &mut dyn MessageBus) {
         // There is no barrier if the leader is stepping down. The decision then stays queued until
         // `on_stopped` fails it.
@@ -181,7 +184,8 @@ impl Metadata {
         }
     }
 
-    /// Handles the reply to one part of a gather.
+    /// Handles a reply to a *gather*, the calls that ask other shards on behalf of a request. An
+    /// update that the replies approve is then decided again.
     pub(super) fn on_finished(
         &mut self,
         part: (u64, usize),
@@ -251,9 +255,12 @@ fn decide(request: Request<'_>, is_checked: bool, ctx: &mut Context) -> Result<D
             let (group, new) = definitions::check_update(request, ctx)?;
             let old = ctx.index.get(group).map(|stream| &stream.config.consumer_limits);
             let grows = surveys::growing_pool(request.account, group, &new.config, ctx).is_some();
+            // Check first that the stream's consumers and the account's storage limit permit the
+            // update.
             if !is_checked && (grows || old != Some(&new.config.consumer_limits)) {
                 return Ok(Decision::Gather(Query::CheckUpdate(group, Box::new(new.config))));
             }
+            // Before a scale-down, find the stream's leader, so that its replica is kept.
             let is_smaller = |old: &Definition| new.config.num_replicas < old.config.num_replicas;
             if !is_checked && ctx.index.get(group).is_some_and(is_smaller) {
                 return Ok(Decision::Gather(Query::Locate(group)));

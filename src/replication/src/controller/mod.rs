@@ -4,8 +4,8 @@
 //! the stream's *specification*, such as its replica count, and the replicas of its Raft group. The
 //! replicas that are not leaving are the assignment's *target*.
 //!
-//! It keeps the *registry* of servers up to date from their heartbeats, and moves every assignment
-//! toward its specification. It works on three kinds of input:
+//! The controller keeps the *registry* of servers up to date from their heartbeats, and moves every
+//! assignment toward its specification. It works on three kinds of input:
 //!
 //! - *Commands* from users, such as creating a stream.
 //! - *Reports* from the shards of all servers, such as "this replica is lost".
@@ -138,13 +138,17 @@ impl Controller<'_> {
         let mut assignment = Assignment::clone(current);
         match report {
             Report::Reached { epoch, revision, has_lost_messages } => {
+                // Ignore a report about an earlier target. The revision grows when the target
+                // changes, and the epoch when the group is forced onto a survivor or restarted
+                // empty.
                 let is_latest = (epoch, revision) == (assignment.epoch, assignment.revision);
                 if !is_latest || assignment.target().next().is_none() {
                     return;
                 }
                 if has_lost_messages {
-                    // The leader has lost messages to corruption. An abandoned replica that was to
-                    // be deleted may still have them, so it is kept.
+                    // The leader has lost messages to corruption. A replica that the group has
+                    // continued without may still have them. Such a replica is deleted if its
+                    // standing is `Copied`, so change the standing to keep it.
                     assignment.change_standing(Standing::Copied, Standing::GivenUp);
                 }
                 complete(&mut assignment);
@@ -156,8 +160,8 @@ impl Controller<'_> {
                     return;
                 };
                 replica.loss = Some(loss);
-                // If an operator has agreed to force the group, that consent covered only the
-                // losses known at the time.
+                // If an operator has agreed that the group may continue without a majority, that
+                // consent covered only the losses known at the time.
                 assignment.may_force = false;
             }
             Report::Unheard { epoch, .. } if epoch != assignment.epoch => return,
@@ -223,5 +227,7 @@ fn complete(assignment: &mut Assignment) {
 }
 
 const SCAN_PER_TURN: usize = 256;
+/// The interval between periodic updates of the registry.
 const TICK: Duration = Duration::from_millis(500);
+/// Replaces `TICK` until the catalog accepts assignments.
 const FORMING_TICK: Duration = Duration::from_millis(25);

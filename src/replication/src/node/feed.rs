@@ -6,7 +6,8 @@
 //! Only shard 0 has a replica of the catalog, but every shard runs replicas of streams. When an
 //! assignment changes, the *feed* queues it for each local shard that has a member in its old or
 //! its new version. A shard thus also learns when its replica has been removed. The queues are sent
-//! in batches of 128 per turn, so that loading 10,000 assignments does not stall shard 0.
+//! in batches of 128 per turn of the event loop, so that loading 10,000 assignments does not stall
+//! shard 0.
 //!
 //! Each batch also says whether the shard now has all its assignments, and whether the catalog is
 //! *current*: newer than anything that an earlier run of this server has acted on. Until then, the

@@ -60,8 +60,8 @@ impl Health {
     pub(super) fn measure(&mut self, latency: Duration, may_have_queued: bool) {
         let usual = self.usual.unwrap_or(latency);
         let latency = if may_have_queued { latency.min(usual) } else { latency };
-        // A response in the same turn as its request has a latency of zero. The extra microsecond
-        // lets an estimate of zero grow again.
+        // A response in the same turn of the event loop as its request has a latency of zero. The
+        // extra microsecond lets an estimate of zero grow again.
         let step = usual / 8 + Duration::from_micros(1);
         self.usual = Some(latency.clamp(usual.saturating_sub(step), usual + step));
     }
@@ -116,7 +116,7 @@ pub(super) type Rank = (u32, Duration);
 ///
 /// At low load all members have no outstanding request, so a slow member would be as likely to win
 /// as a fast member. To break the tie, a member *rests* after a response for as long as the request
-/// took: after a job of 200 ms, rested members are preferred for 200 ms.
+/// took: after a request that took 200 ms, rested members are preferred for 200 ms.
 pub(super) fn busyness(load: &Load, weight: u32, now: Time) -> Rank {
     let rest_left = if weight == 1 { load.rest_left(now) } else { Duration::ZERO };
     (load.outstanding() / weight.max(1), rest_left)

@@ -65,7 +65,8 @@ impl ReplayBuffer {
         distance(self.start, self.end)
     }
 
-    /// The bytes that it holds outside shared blocks, which the pool accounts for.
+    /// The bytes that the buffer has copied. Shared blocks do not count, because the pool accounts
+    /// for them.
     pub(super) fn own_bytes(&self) -> usize {
         self.copies.len()
     }
@@ -161,7 +162,8 @@ impl ReplayBuffer {
         Ok(())
     }
 
-    /// Forgets the oldest output that was sent, until at most `bytes` of that are left.
+    /// Forgets the oldest output that was sent, until at most `bytes` of sent output are left. A
+    /// later `rewind` fails if the peer has not received the forgotten output.
     pub(super) fn trim(&mut self, pool: &mut Pool, bytes: usize) {
         while distance(self.start, self.sent) > bytes
             && self.first_part_end().is_some_and(|end| end <= self.sent)

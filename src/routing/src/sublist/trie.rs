@@ -34,7 +34,7 @@ pub(super) struct Node {
     token_len: u32,
     /// The plain subscriptions whose filter ends here.
     pub(super) plain: Members,
-    /// The first of the queue groups of the filter that ends here.
+    /// The first of the queue groups of the filter that ends here, or `NIL`.
     pub(super) first_group: u32,
     parent: u32,
     /// The number of literal children. They are found through `Trie::edges`.

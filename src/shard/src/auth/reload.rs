@@ -1,7 +1,8 @@
 //! Reauthentication after a configuration reload.
 //!
 //! A reload can remove a user or change its password, account or limits. So the credentials of
-//! every open session are checked again, and the session is updated or closed.
+//! every open connection are checked again, and its *session*, the state of its login, is updated
+//! or closed.
 //!
 //! A bcrypt check takes long, and runs on a worker thread. The client stays connected and unpaused
 //! until its check fails. Nearly all checks succeed, and a pause would stall the last of 1,000
@@ -56,14 +57,15 @@ impl Rechecks {
         self.note_outcome(slot);
     }
 
-    /// Stops waiting for a client's login check.
+    /// Forgets the check of a client's login, and cancels it in case it has not run yet.
     pub(crate) fn note_outcome(&mut self, slot: ConnSlot) {
         if let Some(waiter) = self.logins.remove(&slot) {
             waiter.cancel();
         }
     }
 
-    /// Tells the hashing threads that a client has sent EOF while its login check is pending.
+    /// Tells the hashing threads that a client has sent EOF while its login check is pending. That
+    /// check then waits behind the checks of other clients.
     pub(crate) fn note_end(&self, slot: ConnSlot) {
         if let Some(waiter) = self.logins.get(&slot) {
             waiter.note_end();
@@ -191,7 +193,8 @@ impl Reloader<'_> {
         match standing {
             Recheck::Unchanged => {}
             Recheck::Valid(identity) => self.on_identity_changed(slot, identity),
-            // Close without an error, so that the client reconnects.
+            // The user is no longer in this account, or must log in differently. Close without an
+            // error, so that the client reconnects.
             Recheck::Moved => self.closer().close(slot, CloseReason::ClientClosed.into()),
             Recheck::Invalid => {
                 self.closer().close(slot, CloseReason::AuthenticationFailure.into())

@@ -1,5 +1,5 @@
-//! Hosts JetStream on a shard: feeds it queued messages at the end of a turn, and publishes its
-//! output.
+//! Hosts JetStream on a shard: feeds it queued messages at the end of each *turn* of the event
+//! loop, and publishes its output.
 //!
 //! JetStream is a subscriber inside the shard. A message that matches its subscriptions is not
 //! handled at once, but queued in the `Inbox`. At the end of the turn, `run_jetstream` passes the
@@ -47,7 +47,7 @@ use crate::{JetStreamOpener, ShardEvent};
 /// JetStream and its input queues.
 #[derive(Default)]
 pub(crate) struct JetStreamHost {
-    /// `None` if JetStream is disabled, and while it is running with a borrow of its driver.
+    /// `None` if JetStream is disabled, and while `with_jetstream` has moved it out for a call.
     jetstream: Option<Box<JetStream>>,
     shared: Option<Arc<SharedState>>,
     inbox: Inbox,
@@ -57,7 +57,7 @@ pub(crate) struct JetStreamHost {
     schedule: Schedule,
     /// The start of the last turn in which JetStream ran.
     ran_at: Time,
-    /// Packets from other shards.
+    /// What the JetStream instances of other shards have sent to this instance.
     packets: Vec<Bytes>,
     /// For each barrier in progress, by number, how many shards have yet to acknowledge it. A
     /// barrier proves that all shards and their routes know this shard's earlier subscriptions.
@@ -183,7 +183,7 @@ impl JetStreamHost {
         self.shared.as_ref().is_some_and(|shared| shared.serves_api())
     }
 
-    /// Records that a hub lets this server extend its JetStream.
+    /// Records that the hub of a leaf node connection lets this server join the hub's JetStream.
     pub(crate) fn on_hub_accepted(&mut self) {
         self.schedule = Schedule::Busy;
         if let Some(shared) = &self.shared {
@@ -403,7 +403,8 @@ impl JetStreamDriver<'_> {
         self.serve_inbox(jetstream);
         jetstream.end_turn(self);
         self.update_backlogs(jetstream);
-        // Discard the remaining work, so that the next message or connection does not pay for it.
+        // Reset the counts of work that has not been charged, so that the next message or
+        // connection does not pay for it.
         jetstream.take_visits();
         work::take_incurred();
         self.enqueue_forwarded(jetstream);
@@ -456,10 +457,12 @@ impl JetStreamDriver<'_> {
                 break;
             }
         }
+        // Let another account go first in the next turn.
         self.services.jetstream_host.inbox.end_quantum();
     }
 
-    /// Passes JetStream's backlogs to the inbox, and resumes the publishers that may continue.
+    /// Tells the inbox how many messages wait inside JetStream for each busy stream, and resumes
+    /// the publishers that may continue.
     fn update_backlogs(&mut self, jetstream: &JetStream) {
         self.services.jetstream_host.inbox.set_backlogs(jetstream.backlogs());
         for publisher in self.services.jetstream_host.inbox.take_released() {
@@ -475,6 +478,7 @@ impl Pipeline<'_> {
         message: &Message<'_>,
         copies: &mut Vec<Delivered>,
     ) {
+        // Routes and gateways carry the messages of many accounts.
         let is_shared = message.origin.provenance().is_multiplexed();
         let ingress = if is_shared { Ingress::Shared } else { Ingress::Local };
         let requester =
@@ -484,6 +488,7 @@ impl Pipeline<'_> {
             message.requester.clone_from(&requester);
             let is_for_stream = message.subscription.is_stream();
             self.routing.router.work += work::stream_message(message.body.len());
+            // `push` returns whether the publisher should be throttled.
             if self.services.jetstream_host.inbox.push(message, ingress) {
                 self.routing.router.load.congested = Some(account);
             } else {

@@ -131,9 +131,12 @@ fn backlogs(links: &LinkTable, may_shed: bool) -> Vec<Backlog> {
     let backlogs = pending.map(|(slot, link)| {
         let bytes = bytes_of(link);
         let is_unreleased = link.zero_copy.unreleased_bytes() > 0;
+        // `refused` means that the socket is the bottleneck. A link that is not blocked is about to
+        // send its output, and need not pay.
         let is_blocked =
             link.refused || link.is_sending() || link.held_bytes() > 0 || is_unreleased;
         let payment = match link.closing {
+            // The session waits for its peer, and can continue only with all of its output.
             Closing::No if link.needs_backlog() => Some(Payment::Close),
             Closing::No if link.retained_bytes() > link.pending_bytes() => Some(Payment::Trim),
             Closing::No if is_blocked && may_shed && link.leads_to_server() => Some(Payment::Shed),

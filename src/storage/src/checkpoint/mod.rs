@@ -7,8 +7,10 @@
 //!
 //! 1. On the shard, the store takes a [`Capture`] of each dirty partition.
 //! 2. The partition syncs its segments. The store holds the capture until that is done, its index
-//!    has committed and the WAL is durable. A capture that waits for a quorum delays no other.
-//! 3. A job writes the subject index, and appends its root and the [`Edit`]s to the manifest.
+//!    has committed and the WAL is durable. A capture that waits for a quorum delays no other
+//!    capture.
+//! 3. A worker thread writes the subject index, and appends the index's root and the [`Edit`]s to
+//!    the manifest.
 //! 4. On the shard, [`Participant::end_checkpoint`] reports the outcome.
 //!
 //! A capture that has reached the manifest is *published*. A partition has at most one capture at a
@@ -44,7 +46,8 @@ pub(crate) trait Participant {
     /// What the capture waits for.
     fn capture_status(&self) -> CaptureStatus;
 
-    /// Further edits of a ready capture, which were unknown until its index committed.
+    /// Further edits of a ready capture, which were unknown until its index committed: the Raft
+    /// term and membership at that index.
     fn late_edits(&self) -> Vec<Edit>;
 
     /// Reports the outcome of the capture. It is not called for a capture that

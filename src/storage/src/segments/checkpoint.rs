@@ -62,7 +62,7 @@ struct Header {
     lost: Vec<Lost>,
     /// A file may still hold a message that was securely erased.
     is_erasing: bool,
-    /// Obsolete files that must be overwritten.
+    /// Obsolete files that must be overwritten before they are deleted.
     wipes: Vec<u64>,
 }
 
@@ -76,6 +76,8 @@ struct StoredImage {
 }
 
 #[derive(Serialize, Deserialize)]
+/// A segment in the manifest. Its *bitmap* has the sequences that are *live*, that is, not removed.
+/// The bitmap is `None` if all are live.
 struct StoredSegment {
     summary: Summary,
     directory: StoredPart,
@@ -133,9 +135,13 @@ impl SegmentList {
             self.writer.remove(obsolete.removal);
         }
         self.needs_checkpoint |= !self.obsolete.is_empty();
+        // Secure erasures may have waited for this checkpoint before they overwrite their messages.
         self.release_excised(before);
         for index in 0..self.segments.len() {
             let segment = &mut self.segments[index];
+            // This segment was still being written in the checkpoint that the partition was opened
+            // from, so log entries may refer to bytes beyond its known length. Only after a newer
+            // checkpoint can the file be cut to that length and sealed.
             let Phase::Recovered { epoch } = segment.phase else { continue };
             self.needs_checkpoint = true;
             if epoch < before {

@@ -53,7 +53,9 @@ pub(super) struct Shared {
     pub(super) buffered_bytes: Cell<u64>,
     /// The capacity that write buffers have reserved ahead of their contents.
     pub(super) reserved_bytes: Cell<u64>,
+    /// The bytes of the writes that have been queued for the disk.
     pub(super) queued_bytes: Cell<u64>,
+    /// The bytes that are being read from segment files. Read-ahead stops when they are many.
     pub(super) loading_bytes: Cell<u64>,
     /// See [`SegmentStore::checkpoint_debt`].
     pub(super) checkpoint_debt: Cell<u64>,
@@ -68,7 +70,7 @@ pub(super) struct Shared {
     /// A scheduled partition has work to start.
     has_work: Cell<bool>,
     compaction_requests: RefCell<BTreeSet<PartitionId>>,
-    /// The earliest retry.
+    /// The earliest time at which a partition wants to retry something; see `is_due`.
     deadline: Cell<Option<Time>>,
 }
 
@@ -130,7 +132,7 @@ impl SegmentStore {
         self.unclaimed.clear();
     }
 
-    /// Whether a segment was written with another key than the current key.
+    /// Whether a segment was written with another encryption key than the current key.
     pub(crate) fn is_outdated(&self) -> bool {
         let current = self.shared.files.codec.fingerprint();
         self.partitions.values().any(|partition| {
@@ -143,7 +145,8 @@ impl SegmentStore {
         })
     }
 
-    /// Handles completions and starts jobs. Call it after the turn's mutations and checkpoints.
+    /// Handles completed I/O and starts background work. Call it after the turn's mutations and
+    /// checkpoints.
     pub(crate) fn end_turn(&mut self) {
         self.shared.deadline.set(None);
         self.scrubber.poll(&self.shared, &self.partitions);
@@ -184,8 +187,9 @@ impl SegmentStore {
         self.shared.buffered_bytes.get() + self.shared.queued_bytes.get()
     }
 
-    /// Bytes to count like WAL growth: direct writes, which recovery would replay, and changed
-    /// bitmaps, which stay in memory until the next checkpoint.
+    /// Bytes that bring the next checkpoint forward as if the WAL had grown by them: direct writes,
+    /// which recovery would replay, and changed bitmaps of live messages, which stay in memory
+    /// until the next checkpoint.
     pub(crate) fn checkpoint_debt(&self) -> u64 {
         self.shared.checkpoint_debt.get()
     }
@@ -194,7 +198,8 @@ impl SegmentStore {
         self.shared.allows_direct_writes.set(is_allowed);
     }
 
-    /// While the disk is slow, all reads of files are jobs, so that none can hold up the shard.
+    /// While the disk is slow, even small reads go to a worker thread, so that no read can hold up
+    /// the shard.
     pub(crate) fn set_disk_slow(&self, is_slow: bool) {
         self.shared.small_reads.is_suspended.set(is_slow);
     }

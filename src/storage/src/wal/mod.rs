@@ -1,9 +1,10 @@
 //! The write-ahead log (WAL) of a shard, which all its durable partitions share.
 //!
-//! Each partition writes *records* through its [`Log`]. The records of one turn form one *block*,
-//! which is written and fsynced as soon as fewer than two writes are in flight. A lone publisher
-//! therefore never waits for a timer, and 100 streams that are written in the same turn share one
-//! fsync. A record with a lower [`Urgency`] allows its write or its fsync to be delayed.
+//! Each *partition*, one replica of a stream, writes *records* through its [`Log`]. The records of
+//! one turn of the event loop form one *block*, which is written and fsynced as soon as fewer than
+//! two writes are in flight. A lone publisher therefore never waits for a timer, and 100 streams
+//! that are written in the same turn share one fsync. A record with a lower [`Urgency`] allows its
+//! write or its fsync to be delayed.
 //!
 //! The WAL is a series of numbered files. After a checkpoint, the files that recovery no longer
 //! needs are released and recycled. A recycled file still holds old messages, so a secure erasure
@@ -102,6 +103,8 @@ impl Wal {
         let ready = used.split_off(used.partition_point(|file| file.number <= end.file));
         let files = Files::new(io.clone(), recovered.location.clone(), options, used, ready);
         let blocks = std::mem::take(&mut recovered.blocks);
+        // If a record begins in the last block, no later block says yet that the record is durable.
+        // See `confirm`.
         let is_unconfirmed = blocks.back().is_some_and(|last| last.last_record >= last.at.record);
         let mut writer = Writer::new(io.clone(), options, files, codec.sealer(), end, blocks);
         writer.is_unconfirmed = is_unconfirmed;
@@ -136,7 +139,7 @@ impl Wal {
         self.0.writer.borrow_mut().poll(wake);
     }
 
-    /// Takes the results of the jobs that prepare and remove files.
+    /// Takes the results of the background tasks that prepare and remove files.
     pub(crate) fn poll_files(&self) {
         self.0.writer.borrow_mut().poll_files();
     }
@@ -166,6 +169,7 @@ impl Wal {
     /// anyway.
     pub(crate) fn probe(&self) {
         let mut writer = self.0.writer.borrow_mut();
+        // `confirm` writes its empty block only if this flag is set.
         writer.is_unconfirmed |= writer.is_flushed();
         writer.confirm();
     }
@@ -319,7 +323,7 @@ impl Wal {
         self.0.writer.borrow().files.has_small_blocks
     }
 
-    /// A counter that grows with each change that a checkpoint would publish.
+    /// A counter that grows with each change that a checkpoint would save.
     pub(crate) fn changes(&self) -> u64 {
         self.0.changes.get()
     }

@@ -6,9 +6,9 @@
 //!
 //! The leader must make sure that it has not been replaced, or a successor could have committed
 //! more. So it answers only when it knows that a quorum was still in its term after the request was
-//! sent. The request itself proves that for the follower. With up to three voters, the two of them
-//! are a quorum, so the leader answers at once and a hibernating group stays asleep. With more
-//! voters, the leader first runs a round of heartbeats.
+//! sent. The request itself proves that for the follower. With up to three voters, the leader and
+//! that follower are a quorum, so the leader answers at once and need not wake an idle
+//! (*hibernating*) group. With more voters, the leader first runs a round of heartbeats.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -19,7 +19,8 @@ use crate::group::shard::Shard;
 use crate::group::wire::Body;
 use crate::group::{DiskHealth, Event, Member};
 
-/// The reads of a follower, numbered from 1. One number stands for all reads of a turn.
+/// The reads of a follower, numbered from 1. One number stands for all reads in one turn of the
+/// event loop.
 #[derive(Default)]
 pub(super) struct FollowerReads {
     /// The highest number that has been given to a read.
@@ -39,6 +40,7 @@ pub(super) struct FollowerReads {
 }
 
 /// Reads that the leader has answered, and that wait until the entry at `index` is applied.
+/// `position` has the leader's running hash of the log at that index, if the leader knows it.
 #[derive(Clone, Copy)]
 struct Answered {
     number: u64,
@@ -147,6 +149,8 @@ impl Replica {
             // only with the leader's next entry or heartbeat.
             self.consensus.commit_for_read(*index, *term, *position);
         }
+        // A former leader may still have uncommitted changes in its copy of the stream. Reads wait
+        // until those are rolled back.
         if !self.service.is_stopped() || !self.partition.is_readable() {
             return;
         }

@@ -41,7 +41,8 @@ impl Subscriptions<'_> {
         self.end_shadows(shadows);
     }
 
-    /// Sets the weight of a leaf node's interest and of its shadows. Returns the previous weight.
+    /// Sets the weight of a leaf node's interest and of its shadows: the members of a queue group,
+    /// 1 for a plain subscription, or 0 to unsubscribe. Returns the previous weight.
     pub(crate) fn set_leaf_interest(
         &mut self,
         slot: ConnSlot,
@@ -108,6 +109,7 @@ impl Pipeline<'_> {
         for stream in streams {
             let imported = stream.import.local().as_bytes();
             let is_imported = |filter: &[u8]| subject::covers(imported, filter);
+            // Remove a roll-up header that would purge the importer's other messages.
             let (header_len, body) =
                 match crossing::to_importer(&stream.subject, header_len, message.body, is_imported)
                 {

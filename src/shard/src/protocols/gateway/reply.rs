@@ -45,6 +45,7 @@ pub(crate) fn route_reply(
             .collect();
         if !shards.is_empty() {
             post_reply(pipeline, slot, shards, message);
+            // The connection's next PONG must wait until those shards have handled the reply.
             pipeline.conns.touch_shards(slot, shards);
             return true;
         }

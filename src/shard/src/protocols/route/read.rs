@@ -3,9 +3,10 @@
 //! An inbound route is `Greeted` until it has sent CONNECT, and a route is `Registered` once its
 //! handshake is complete.
 //!
-//! Two operations are extensions between Ringmesh servers. `Session` starts a session that survives
-//! the failure of its TCP connection, and `Backlog` tells the sender how well the recipients of its
-//! messages keep up.
+//! Three operations are extensions between Ringmesh servers. `Session` starts a session that
+//! survives the failure of its TCP connection. `Backlog` tells the sender how well the recipients
+//! of its messages keep up, and `Away` that the responder to its request is behind a link that is
+//! out of order.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
@@ -47,6 +48,7 @@ impl RouteDriver<'_> {
                 }
                 Ok(used)
             }
+            // The account has no id yet. Pause the route, and parse this update again later.
             Step::Op { op: RouteOp::Interest(interest), .. }
                 if is_registered
                     && self.conns.await_account(self.cx, slot, interest.account, bytes) =>
