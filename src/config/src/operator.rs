@@ -233,7 +233,8 @@ impl ConfigReader {
         settings.options.preload = accounts.iter().filter_map(|(node, _)| text(node)).collect();
         let system = &mut self.settings.system_account;
         *system = system.take().or_else(|| settings.system_accounts.first().cloned());
-        // The other resolvers define the accounts themselves.
+        // Only the memory resolver takes all its accounts from the configuration. Any other
+        // resolver supplies the accounts itself.
         if settings.options.resolver == Resolver::Memory {
             let jwts = accounts.iter().map(|(_, jwt)| jwt);
             settings.define_accounts(jwts, system.as_deref().unwrap_or_default());
@@ -318,8 +319,11 @@ impl OperatorOptions {
         CheckedAccount { options, validity, activations }
     }
 
-    /// A system account without limits, for a full resolver that does not have its JWT yet. It
-    /// admits the users that its identity key has signed, so that one of them can push the JWT.
+    /// A system account without limits, for a full resolver that does not have the account's JWT
+    /// yet.
+    ///
+    /// The account admits the users that were signed with `key` itself, so that such a user can
+    /// push the JWT.
     #[must_use]
     pub fn bootstrap_account(&self, key: &str) -> Option<CheckedAccount> {
         let issuer = self.signers.keys().next()?;
@@ -372,6 +376,8 @@ impl Resolution<'_> {
         index
     }
 
+    /// Gives the account at `index` its imports or, if the account is not valid now, removes its
+    /// exports and records the reason.
     fn activate(&mut self, index: usize, checked: &CheckedAccount) {
         let mut account = std::mem::take(&mut self.result.accounts[index]);
         if let Err(reason) = self.enable(&mut account, checked) {

@@ -1,9 +1,9 @@
 //! The input of a connection that has been received but not yet executed.
 //!
 //! Most input is parsed directly from the receive buffer, and never comes here. `Input` keeps the
-//! rest: an operation that a receive has cut in half, or everything that arrives while the
-//! connection is paused. A large message whose payload spans several receives is instead assembled
-//! in a `PartialPayload`.
+//! rest: a protocol operation, such as a PUB, of which only the start has arrived, or everything
+//! that arrives while the connection is paused. A large message whose payload spans several
+//! receives is instead assembled in a `PartialPayload`.
 //!
 //! To parse the buffer, the shard takes it out as a `DetachedInput`, so that the handlers can
 //! borrow the connection mutably, and puts it back afterwards.

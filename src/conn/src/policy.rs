@@ -29,8 +29,8 @@ pub enum Trust {
     /// have sent it its permissions, so a violation closes the connection. The permissions apply to
     /// the subject before mappings.
     Leaf,
-    /// Like a leaf node, but it may assert `Nats-Request-Info`, and a violation only drops the
-    /// message.
+    /// The peer is a hub: this server is its leaf node. It is trusted like `Leaf`, but may also
+    /// assert `Nats-Request-Info`, and a violation only drops the message.
     Hub,
     /// Everything: the first server has already mapped, authorized and imported the message.
     Peer,
@@ -53,9 +53,11 @@ impl Policy {
     /// An inbound gateway.
     pub const GATEWAY: Self =
         Self { principal: Principal::Server, trust: Trust::Peer, has_backpressure: true };
-    /// Replication messages, and only those, on a leaf node connection that extends JetStream. They
-    /// have their own flow control, and pausing the connection for one slow server would stop the
-    /// heartbeats of all Raft groups.
+    /// Replication messages, and only those, on a leaf node connection through which the leaf node
+    /// joins its hub's JetStream cluster.
+    ///
+    /// These messages have their own flow control, and pausing the connection for one slow server
+    /// would stop the heartbeats of all Raft groups.
     pub const EXTENSION: Self = Self::ROUTE;
 }
 

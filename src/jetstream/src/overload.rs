@@ -29,8 +29,8 @@ use super::quotas::{Permit, Quotas, Resource};
 use super::stream::Stream;
 use super::streams::Streams;
 
-/// A stream may always have this many bytes of uncommitted changes, and as many of held responses,
-/// unless its account is at the limit. See `Permit::has_its_share`.
+/// Unless its account is at the limit, a stream may always have this many bytes of uncommitted
+/// changes, and as many bytes of responses that wait for a commit. See `Permit::has_its_share`.
 pub(crate) const SHARE_BYTES_MIN: usize = 256 << 10;
 /// A queued request is charged at least this many bytes, which bounds the number of such requests.
 const REQUEST_BYTES_MIN: usize = 1024;
@@ -69,7 +69,10 @@ struct Counts {
     /// Since when the backlog has waited without progress.
     waiting_since: Option<Time>,
     is_stuck: bool,
+    /// Charges the size of all messages to the account's quota.
     queued: Permit,
+    /// Charges `request_bytes`, or 0 while the backlog is stuck, to the 16 MiB at which the
+    /// account's whole queue waits.
     blocking: Permit,
 }
 
@@ -113,7 +116,8 @@ impl Tally {
         Charge { counts: Rc::clone(&self.0), bytes, request_bytes }
     }
 
-    /// Records whether the backlog waits for the disk or a quorum at the end of a turn.
+    /// Records, at the end of a turn of the event loop, whether the backlog waits for the disk or a
+    /// quorum.
     pub(crate) fn observe(&self, is_waiting: bool, now: Time) {
         let counts = &mut *self.0.borrow_mut();
         counts.waiting_since = is_waiting.then_some(counts.waiting_since.unwrap_or(now));
@@ -161,7 +165,8 @@ const fn is_publish(message: &Delivered) -> bool {
 }
 
 impl Core {
-    /// Whether an account must make no change, to spare the margin of a full disk.
+    /// Whether an account must make no change, because the disk is nearly full. The space that is
+    /// left must last for the acknowledgements and purges that drain the disk.
     pub(crate) fn is_rationed(&self, account: AccountId) -> bool {
         self.margin.blocks(self.quotas.used(account, Resource::UncommittedBytes))
     }
@@ -181,6 +186,7 @@ impl Streams {
             // stops serving them.
             || !quotas.allows(account, Resource::HeldGetBytes, Resource::HeldGetBytes.limit() / 2)
             || self.core.is_rationed(account)
+            // Orphans are requests that still waited in a backlog when its stream went away.
             || self.backlogs.has_orphans(account)
     }
 
@@ -192,8 +198,8 @@ impl Streams {
         self.operate(None, bus, |streams, bus| streams.refuse(message, bus));
     }
 
-    /// Like [`reject`](Self::reject), for a caller that is already in an operation and completes
-    /// the message's trace itself.
+    /// Like [`reject`](Self::reject), for a caller that already has a `GatedBus`, which delays
+    /// output until the stream's changes commit, and that completes the message's trace itself.
     pub(crate) fn refuse(&mut self, message: &Delivered, bus: &mut GatedBus<'_>) {
         let subscription = Subscription::of(message);
         if let Subscription::Restore(job) = subscription {

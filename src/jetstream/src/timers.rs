@@ -1,4 +1,5 @@
-//! The monotonic deadlines of streams, consumers, links and jobs.
+//! The monotonic deadlines of streams, consumers, mirrors and sources, snapshots, restores and
+//! batched gets. Each is the *owner* of its timer.
 //!
 //! Invariant: an owner has at most one timer, from the time it is armed until it has been handled
 //! or cancelled. A timer only ever moves to an earlier deadline. Arming it for a later deadline,
@@ -27,7 +28,8 @@ pub(crate) struct Timers {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Armed(Time),
-    /// The timer waits for a turn's budget, or in the backlog of a busy stream.
+    /// The timer is due, but has not been handled: the event loop has had no time for it yet, or
+    /// its stream is busy.
     Fired,
 }
 

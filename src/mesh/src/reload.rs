@@ -39,6 +39,7 @@ impl Mesh {
             }
         }
         self.change_client_urls(&before, step);
+        // Start the DNS lookups and the dials that are due, including those for added URLs.
         self.expire_names(step);
         self.expire_attempts(step);
     }
@@ -67,6 +68,8 @@ impl Mesh {
     /// unless another URL leads to them too, as at the end of a password rotation.
     fn remove_configured_route(&mut self, seed: &Seed, step: &mut Step<'_>) {
         self.names.remove(seed);
+        // A target is one address that a URL resolves to, and its `remote` is the id of the server
+        // that last responded there.
         let targets = self.targets.iter().filter(|(id, _)| id.seed.as_ref() == Some(seed));
         let (ids, remotes): (Vec<_>, Vec<_>) =
             targets.map(|(id, target)| (id.clone(), target.remote.clone())).unzip();
@@ -81,6 +84,7 @@ impl Mesh {
             let conns: Vec<_> =
                 self.remotes.get(&remote).into_iter().flat_map(|remote| remote.conns()).collect();
             for conn in conns {
+                // Keep a route that this server has not dialled at a URL from `routes`.
                 let is_configured = self.conns.get(&conn).is_some_and(|conn| conn.configured);
                 if is_configured {
                     let reason = CloseReason::RouteRemoved;
@@ -121,6 +125,7 @@ impl Mesh {
         }
     }
 
+    /// The routes that have completed their handshake.
     fn registered(&self) -> Vec<ConnId> {
         let registered = self.conns.iter().filter(|(_, conn)| conn.is_registered());
         registered.map(|(id, _)| *id).collect()

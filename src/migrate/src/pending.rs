@@ -18,7 +18,7 @@ use crate::api::{PATIENCE, System};
 use crate::error::{Error, Kind, Result};
 use crate::info::ConsumerInfo;
 
-/// The acknowledgements that are sent before a response is awaited.
+/// How many NAKs are sent at a time. Only the last of them waits for the server's response.
 const BATCH: usize = 2048;
 
 #[derive(Deserialize)]
@@ -26,8 +26,8 @@ struct Advisory {
     stream_seq: u64,
 }
 
-/// The pending sequences of a consumer that stands still. `present` has the sequences of the
-/// stream's messages.
+/// The pending sequences of a consumer whose workers have been stopped. `present` has the sequences
+/// of the stream's messages.
 ///
 /// Afterwards, each pending message is due after the nanoseconds that `delay` gives for it, or else
 /// after `ack_wait`.

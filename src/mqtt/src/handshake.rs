@@ -61,7 +61,8 @@ fn streams(replicas: u8) -> [serde_json::Value; 5] {
 /// What an authenticated client waits for before CONNACK.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Handshake {
-    /// Earlier connections with the same client id, whose input has yet to be read.
+    /// Earlier connections with the same client id, whose input has yet to be read. A takeover now
+    /// would discard what they have published.
     Queued,
     /// The timer that closes the connection, because the session was taken over a moment ago.
     Flapping,
@@ -73,13 +74,13 @@ pub(crate) enum Handshake {
     /// The stored record. `conflicts` counts how often another write has changed the record before
     /// this connection could save it.
     Loading { conflicts: u8 },
-    /// The removal of consumers and staged messages that earlier sessions have left, and that the
-    /// new record will not name.
+    /// The removal of what earlier sessions have left: consumers that the new record will not name,
+    /// and *staged* messages, which are QoS 2 messages that await their PUBREL.
     Discarding { conflicts: u8, session_present: bool },
     /// The acknowledgement of the new record.
     Saving { conflicts: u8, session_present: bool },
-    /// The creation of the record's consumers, and the deletion of the consumers that it has
-    /// retired.
+    /// The creation of the record's consumers, and the deletion of the consumers that the record
+    /// lists as `retired`, because the session no longer uses them.
     Reconciling { session_present: bool },
 }
 
@@ -204,6 +205,8 @@ impl Session {
                     self.prepare(env);
                 } else {
                     self.phase = Phase::Connecting(Handshake::Evicting);
+                    // The other shard confirms this barrier after it has handled the eviction, and
+                    // the handshake then goes on with `prepare`.
                     env.push(Action::Barrier(ShardSet::of(earlier.shard)));
                 }
             }
@@ -364,6 +367,8 @@ impl Session {
         self.record.retired.clear();
         self.phase = Phase::Open;
         let consumers = std::mem::take(&mut self.consumers);
+        // `released` has the saved packet ids whose messages will not be delivered again. The
+        // client gets a PUBREL for each, so that the id can be reused.
         let (resumption, released) =
             (!self.record.is_clean).then(|| self.resumption(&consumers)).unzip();
         env.push(Action::Open { session_present, resumption });

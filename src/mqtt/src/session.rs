@@ -51,6 +51,8 @@ pub struct Session {
     pub(crate) will: Option<Will>,
     /// The states of the consumers, by name, as the handshake has found them so far.
     pub(crate) consumers: BTreeMap<String, ConsumerInfo>,
+    /// Saves the packet ids of QoS 2 deliveries, so that the next connection can redeliver each
+    /// message under the same id.
     pub(crate) ids: IdStore,
     pub(crate) requests: Requests,
     pub(crate) inbound: Inbound,
@@ -177,8 +179,8 @@ impl Session {
             Step::FindStaged => self.on_staged_found(env, reply),
             Step::LoadIds => self.on_ids_loaded(env, reply),
             Step::CreateConsumer | Step::DeleteConsumer => self.on_consumer_reply(env, step, reply),
-            // Saved ids that stay behind only cause a needless PUBREL, so a permanent refusal to
-            // purge them does not fail the CONNECT.
+            // Saved packet ids that stay behind only cause a needless PUBREL, so a permanent
+            // refusal to purge them does not fail the CONNECT.
             Step::PurgeIds => {
                 if let Some(error) = reply.error.as_ref().filter(|error| error.is_transient()) {
                     self.fail_step(env, error);
@@ -212,7 +214,8 @@ impl Session {
         self.send_after_barrier(env, packet);
     }
 
-    /// Sends a packet once the other shards have processed the connection's operations.
+    /// Sends a packet once the other shards have processed the connection's earlier publishes and
+    /// subscription changes.
     pub(crate) fn send_after_barrier(&mut self, env: &mut Env<'_>, packet: Vec<u8>) {
         let shards = std::mem::take(env.touched_shards);
         if shards.is_empty() {
@@ -257,7 +260,8 @@ impl Session {
     /// Persists the record, unless another connection has changed it.
     pub(crate) fn save(&mut self, env: &mut Env<'_>) {
         let reply = self.requests.begin(env, Purpose::Step(Step::SaveRecord), 0);
-        // Other servers subscribe to this subject to detect takeovers.
+        // Other servers subscribe to reply subjects with the token `SP`. The PubAck shows them that
+        // this connection has taken over the session with this hash.
         let reply = reply.replace(".AN.", &format!(".SP.{}.", self.hash));
         let request = Request::Store {
             subject: self.record_subject(env.domain),

@@ -117,7 +117,7 @@ struct Start {
     store_dir: Option<StoreDir>,
     /// Shards that are still loading their streams.
     recovering: AtomicU16,
-    /// Whether clients wait for the first exchange of interest.
+    /// Whether the first shard still waits for `Shards::admit_clients` before it accepts clients.
     holds_clients: Arc<AtomicBool>,
     /// Doorbells by shard; complete once all threads have passed `gate`.
     bells: Mutex<Vec<(ShardId, Doorbell)>>,
@@ -318,7 +318,8 @@ fn open_ring(
     }
     if !start.io.is_epoll {
         let pool_bytes = RegisteredPool::size_for(getrlimit(Resource::Memlock).current, shards);
-        // A registered pool is resident, so it shrinks with the caches.
+        // Buffers that are registered with io_uring are always resident, so a small memory budget
+        // scales their pool down, as it does the caches.
         let memory = start.options.memory_share(shards.into());
         let affordable = memory.scale_len(RegisteredPool::size_for(None, 1));
         let pool_bytes = pool_bytes.min(affordable.max(RegisteredPool::BYTES_MIN));
@@ -403,8 +404,9 @@ fn run_shard<R: Ring>(
     let mut started = await_recovery(start, &mut loop_, listeners.is_some());
     if let Some(listeners) = listeners {
         let Listeners { clients, routes, mqtt, websockets, leafnodes, gateways, unix } = listeners;
-        // Accept servers before clients. A backlog of clients would take every free descriptor,
-        // until the next turn closes the clients that are in the reserve.
+        // Accept servers before clients. The waiting clients could otherwise take every free file
+        // descriptor, including the descriptors that are reserved for routes. Clients with a
+        // reserved descriptor are closed only in the next turn of the event loop.
         for (socket, kind) in [(routes, ListenerKind::Routes), (gateways, ListenerKind::Gateways)] {
             if let Some(socket) = socket {
                 loop_.listen(socket.into_socket(), kind, shards);

@@ -215,6 +215,8 @@ impl Directory {
         Ok(())
     }
 
+    /// Writes a new generation of `shards` shard directories from the current logs, and then makes
+    /// it current. For a new store, this creates the first generation.
     fn reshard(&mut self, fs: &Fs, shards: usize) -> Result<()> {
         let mut logs = Vec::new();
         for shard in 0..self.layout.shards {
@@ -465,7 +467,8 @@ fn read_layout(fs: &Fs, root: &Path) -> Result<Option<Layout>> {
     }
 }
 
-/// Blocks until all records are durable and confirmed.
+/// Blocks until all records are durable, and a further WAL block says so. Recovery can then tell
+/// their corruption from a torn write.
 fn drain(io: &Io, wal: &Wal) -> Result<()> {
     let mut ops = Vec::new();
     loop {

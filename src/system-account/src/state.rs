@@ -67,7 +67,8 @@ pub struct Events {
     pub(super) remote_counts: RemoteCounts,
     pub(super) queries: Queries,
     pub(super) pending: PendingRequests,
-    /// The synchronization state; `None` unless the resolver is a full one.
+    /// The exchange of account JWTs with other servers; `None` unless the resolver has the type
+    /// `full`.
     pub(super) resolver_sync: Option<ResolverSync>,
     heartbeat: Heartbeat,
     counts: Counts,
@@ -140,7 +141,8 @@ impl Events {
             self.topics.push(topic);
             let account = AccountId::SYSTEM;
             let scope = Scope::Cluster;
-            // Pack requests go to a queue group, because one server's response is sufficient.
+            // Requests for a pack of account JWTs go to a queue group, because one server's
+            // response is sufficient.
             let queue = (topic == Topic::Claims(ClaimsTopic::Pack)).then_some("responder");
             out.push(Action::Subscribe { id, account, subject, queue, scope });
         }

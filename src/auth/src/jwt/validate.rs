@@ -16,7 +16,8 @@ use super::{
     SigningKey, is_public_key,
 };
 
-/// The most imports, and the most exports, of an account. Matching them takes quadratic time.
+/// An account may have this many imports, and as many exports. Matching imports with exports takes
+/// quadratic time.
 const SHARES_MAX: usize = 4096;
 
 /// Why a correctly signed token is invalid.
@@ -212,6 +213,7 @@ impl Rights {
 
 pub(super) fn account(token: &Jwt<Account>) -> Result<(), Invalid> {
     let Account { limits, imports, exports, .. } = &token.claims;
+    // A negative limit means unlimited.
     let allows =
         |limit: i64, count: usize| usize::try_from(limit).ok().is_none_or(|max| count <= max);
     require(

@@ -2,15 +2,16 @@
 //!
 //! Permissions and imports are written in terms of subjects, so a request must change nothing that
 //! its subject does not name. [`JsOp::changes`](ringmesh_base::api::JsOp::changes) states the kind
-//! of object for each operation, and selects the handle that its handler gets in place of the
+//! of object for each API endpoint, and selects the handle that its handler gets in place of the
 //! shard's [`Streams`]. The fields of a handle are private to this module.
 //!
 //! A handler gets its handle even if the stream or consumer is missing, and fails only when it uses
 //! the handle. That is because nats-server reports an invalid request body before a missing stream.
 //!
 //! A handle also lends out `Core`, the clocks, timers and quotas that all streams of the shard
-//! share. Work that may outlast one turn of the event loop, such as a purge, runs as a *task* of
-//! the stream, and the response waits for it.
+//! share, and for a snapshot or a restore `Jobs`, which runs those two in the background. Work that
+//! may outlast one turn of the event loop, such as a purge, runs as a *task* of the stream, and the
+//! response waits for it.
 
 use std::ops::Range;
 
@@ -45,7 +46,7 @@ pub(crate) struct ConsumerHandle<'a> {
     parent: StreamHandle<'a>,
     /// The consumer's slot, if it exists.
     slot: Option<u32>,
-    /// The subject leaves the consumer's name to the request's body.
+    /// The request's subject names no consumer, so only the request's body can.
     is_unnamed: bool,
 }
 
@@ -53,6 +54,8 @@ impl Streams {
     pub(super) fn stream_handle(&mut self, request: &Request<'_>) -> StreamHandle<'_> {
         let slot = self.find_any(request.message.account, request.stream());
         let stream = slot.map(|slot| &mut self.streams[slot as usize]);
+        // A reader is a follower's view of the stream, which serves only direct gets. To these
+        // handlers, it counts as missing.
         let stream = stream.filter(|stream| !stream.is_reader);
         StreamHandle { stream, core: &mut self.core, jobs: &mut self.jobs }
     }
@@ -113,7 +116,8 @@ impl ReadHandle<'_> {
         Ok((stream, core))
     }
 
-    /// Like [`get`](Self::get), with the jobs that a snapshot joins.
+    /// Like [`get`](Self::get), with the shard's background jobs, to which the caller adds a
+    /// snapshot.
     pub(crate) fn for_snapshot(&mut self) -> Result<(&Stream, &mut Core, &mut Jobs), ApiError> {
         self.0.get()?;
         let (stream, core, jobs) = self.0.for_restore()?;
@@ -179,6 +183,8 @@ impl ConsumerHandle<'_> {
             return Err(CONSUMER_NAME_IN_USE);
         }
         let slot = stream.create_consumer(core, bus, config, request.principal)?;
+        // If another shard publishes our response, a push consumer waits for that. Otherwise its
+        // first deliveries could overtake the response.
         stream.consumers[slot].await_relay(bus, &stream.log, request);
         self.slot = Some(slot);
         Ok(())
@@ -231,7 +237,7 @@ impl ConsumerHandle<'_> {
         consumer.wake(core, stream.log.slot);
         stream.runner().recount(core, slot);
         if seq > 0 {
-            // The consumer may have skipped messages that only it retained.
+            // Under interest retention, remove the skipped messages that no other consumer needs.
             let filters = stream.consumers[slot].filters.clone();
             stream.runner().release_matching(core, filters);
         }

@@ -19,9 +19,9 @@
 //! A delivery that needs none of this, on a stream with one replica, is sent at once.
 //!
 //! Holding need not cost a round trip. For example, a pull request waits on a stream with three
-//! replicas, and message 7 arrives. The consumer decides on the delivery in the same turn, so
-//! message 7 and the record of its delivery go into one log entry. When that entry commits, the
-//! message is durable and a quorum has confirmed the leader, and the delivery leaves.
+//! replicas, and message 7 arrives. The consumer decides on the delivery in the same turn of the
+//! event loop, so message 7 and the record of its delivery go into one log entry. When that entry
+//! commits, the message is durable and a quorum has confirmed the leader, and the delivery leaves.
 //!
 //! Push consumers and consumers without acknowledgements normally do not share the entry in this
 //! way. If the leader crashed between the commit and the send, the next leader would take message 7
@@ -162,6 +162,8 @@ impl HeldDeliveries {
         window: &Window,
         bus: &GatedBus<'_>,
     ) -> bool {
+        // Staged messages were produced during the current call into the stream, and have not
+        // reached the queue yet.
         let staged = bus.staged_delivery_bytes();
         if self.is_empty() && staged == 0 {
             return true;
@@ -181,8 +183,11 @@ impl HeldDeliveries {
         window.bytes < free.saturating_sub(staged) / SHARE_DIVISOR
     }
 
-    /// Queues the messages that an operation has staged. `gate_for` translates what a message needs
-    /// into the commit and read barrier that it waits for.
+    /// Queues the `staged` messages, which consumers have produced while the stream handled one
+    /// publish, request or timer.
+    ///
+    /// `gate_for` translates what a message needs into the commit and read barrier that it waits
+    /// for.
     pub(crate) fn hold(
         &mut self,
         staged: &mut Outbox<Tag>,
@@ -219,8 +224,11 @@ impl HeldDeliveries {
     }
 
     /// Sends messages from the front of the queue while their gates are open, and tells each
-    /// consumer the outcome. With `doubts_stale`, it stops at a stale message that has had no
-    /// recheck. Returns whether it sent anything.
+    /// consumer the outcome. Returns whether it sent anything.
+    ///
+    /// `reached` is the last committed change and the last completed read barrier. With
+    /// `doubts_stale`, sending stops at a stale message, unless a quorum has confirmed the leader
+    /// again since the message became stale.
     pub(crate) fn release(
         &mut self,
         core: &mut Core,
@@ -281,8 +289,10 @@ impl HeldDeliveries {
         self.permit.resize(0);
         for consumer in consumers.iter_mut() {
             consumer.window = Window::of(consumer);
-            // A request that still waits gets a status of its own. If that status is 408, its
-            // counts leave out the dropped messages, which the client would go on expecting.
+            // A request that is still in its consumer's queue gets a status from the consumer, and
+            // needs none from here. The exception is an ordered consumer that hides `status` behind
+            // a 408. The counts in that 408 leave out the dropped messages, which the client would
+            // go on expecting.
             if !consumer.hides(status) {
                 for pull in &consumer.pulls.waiting {
                     inboxes.remove(&pull.reply);

@@ -21,7 +21,7 @@ use super::layout::modified;
 pub(super) struct Index {
     pub(super) messages: u64,
     pub(super) last_seq: u64,
-    /// When the file was written.
+    /// When the file was written, in nanoseconds since the Unix epoch.
     pub(super) written: u64,
     /// The first and last sequence of each block that has messages, in ascending order.
     ranges: Vec<(u64, u64)>,
@@ -34,12 +34,12 @@ pub(super) struct Index {
 const CHECKSUM_LEN: usize = 8;
 const MAGIC: u8 = 11;
 const VERSION_MAX: u8 = 4;
-/// The magic number and version of a set of sequences.
+/// The magic number and version that precede a block's set of deleted sequences.
 const SET_HEADER: [u8; 2] = [22, 2];
-/// The 64-bit words of each node of such a set.
+/// Each node of that set is a base sequence and a bitmap of this many 64-bit words.
 const SET_NODE_WORDS: u64 = 32;
 
-/// The checksum function of nats-server's files. Each has a key that derives from a name.
+/// The checksum function of nats-server's files. Its key is the SHA-256 of `name`.
 pub(super) fn hasher(name: &str) -> HighwayHasher {
     let digest: [u8; 32] = Sha256::digest(name.as_bytes()).into();
     let (words, _) = digest.as_chunks::<8>();
@@ -93,6 +93,7 @@ impl Index {
         };
         let [messages, _bytes, _first_seq, _first_time, last_seq, _last_time] = input.varints()?;
         let mut index = Self { messages, last_seq, ..Self::default() };
+        // Skip the subjects. Each has its length, its text, a message count and block numbers.
         for _ in 0..input.varint()? {
             let len = input.varint()?;
             input.0.seek_relative(i64::try_from(len).map_err(|_| io::ErrorKind::InvalidData)?)?;

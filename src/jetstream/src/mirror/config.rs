@@ -82,8 +82,8 @@ const TRANSFORMS_MAX: usize = 100;
 const API: &str = "$JS.API";
 
 impl Source {
-    /// Checks that the subjects which the link will build from the prefixes and the filter are
-    /// valid, even with the longest names.
+    /// Checks that the subjects for creating this source's consumer at the origin, and for its
+    /// deliveries, will be valid even with the longest stream and consumer names.
     fn check_composed(&self) -> Result<(), ApiError> {
         let External { api, deliver } = self.external.clone().unwrap_or_default();
         let (name, filter) = ("n".repeat(NAME_MAX), self.filters().pop().unwrap_or_default());
@@ -142,6 +142,8 @@ impl Source {
         rules.filter_map(|rule| Transform::new(&rule.src, &rule.dest).ok()).collect()
     }
 
+    /// Validates the filter and the transforms. Mirrors and sources report the same faults
+    /// differently, so the caller passes the error codes, and "mirror" or "source" as `what`.
     fn check_rules(
         &self,
         filter_code: u16,
@@ -399,7 +401,7 @@ pub(crate) struct SourceProgress {
 }
 
 impl SourceProgress {
-    /// Its value in the stream's table.
+    /// The form in which the stream's key-value table stores the progress.
     pub(crate) fn encode(&self) -> Vec<u8> {
         codec::encode(&(self.seq, &self.identity, self.latest.map(WallTime::unix_nanos)))
     }
@@ -422,9 +424,11 @@ impl SourceTracker {
         self.permit.amount() + size(progress) - self.get(key).map_or(0, size)
     }
 
-    /// Whether to track the progress in the `Nats-Stream-Source` header of a stored message. A
-    /// mirror copies such headers from its origin, so it cannot limit their number. It does not
-    /// need them either, and ignores them beyond the quota.
+    /// Whether to track the progress in the `Nats-Stream-Source` header of a stored message.
+    ///
+    /// A mirror copies such headers from its origin, so it cannot limit how many sources they name.
+    /// A mirror does not need their progress either, and ignores the headers once the account's
+    /// memory quota for this tracker is used up.
     pub(crate) fn admits(
         &self,
         config: &StreamConfig,

@@ -108,11 +108,14 @@ fn members_page(ctx: &Context) -> MetricsPage {
     MetricsPage { members: members.collect(), ..MetricsPage::default() }
 }
 
+/// A page with the figures that belong to no single stream, to which the caller adds streams.
 fn first_page(ctx: &mut Context) -> MetricsPage {
     let mut totals = report::settings(ctx);
     report::add_accounts(&mut totals, &JetStreamRequest::default(), ctx);
+    // `ha_assets` counts replicated Raft groups, and the metadata group is one of them.
     totals.ha_assets = u64::from(ctx.is_clustered() && ctx.node.metadata_status().is_some());
     let server = (ctx.address().shard == 0).then(|| server_metrics(ctx));
+    // Stored streams that the catalog does not know wait for an operator to decide about them.
     let undecided = ctx.node.unknown_partitions() as u64;
     let health =
         ReplicaHealth { undecided, diverged: ctx.node.divergences(), ..ReplicaHealth::default() };
@@ -174,8 +177,9 @@ fn add_replica(
     let status = ctx.node.status(assignment.group);
     let followers = check_health(&mut page.health, assignment, status.as_ref(), replicas, ctx);
     let stream = ctx.streams.stream(assignment.group).filter(|stream| !stream.is_reader);
-    // Charge for the consumers that were visited: a follower has scanned its table to count them,
-    // and a leader looks through dead letters and sources for faults.
+    // Charge for the consumers that were visited: a follower has scanned its stored state to count
+    // them, and a leader looks for faults in its sources and in the consumers that have dead
+    // letters.
     let visited = stream.map_or(own.consumers, |stream| {
         (stream.consumers.with_dead_letters().len() + stream.inputs.sources.links().len()) as u64
     });

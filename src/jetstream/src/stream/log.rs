@@ -27,7 +27,8 @@ use crate::mirror::config::{SourceProgress, SourceTracker, hash};
 use crate::operation::GatedBus;
 use crate::quotas::{Permit, Resource};
 
-/// A stream's definition and messages, and the output and readers that wait for them.
+/// A stream's definition and messages, and the output and requests that wait for a commit or a disk
+/// read.
 ///
 /// This is all that consumers, sources and schedules borrow to read their stream. Messages are
 /// added and removed through [`Contents`](super::contents::Contents).
@@ -171,8 +172,8 @@ impl MessageLog {
         self.source_tracker.update(key, progress);
     }
 
-    /// Whether this is the leader of a clustered stream, whose consumer definitions the catalog
-    /// keeps.
+    /// Whether this is the leader of a clustered stream, whose durable consumers are backed up in
+    /// the catalog, the cluster's replicated list of streams.
     pub(crate) fn backs_up_consumers(&self, core: &Core) -> bool {
         self.is_persisted && core.options.is_replicated
     }
@@ -209,7 +210,7 @@ impl MessageLog {
         }
     }
 
-    /// Like [`arm`](Self::arm), for a date.
+    /// Like [`arm`](Self::arm), for a wall-clock time.
     pub(super) fn arm_date(&mut self, core: &mut Core, date: WallTime) {
         if self.is_complete && self.armed_date.is_none_or(|armed| date < armed) {
             self.armed_date = Some(date);

@@ -32,7 +32,8 @@ impl Controller<'_> {
         }
     }
 
-    /// Replaces all replicas with empty replicas on `nodes`.
+    /// Founds the group: replaces all replicas with empty replicas on `nodes`, which become its
+    /// first voters.
     pub(super) fn found(&mut self, assignment: &mut Assignment, nodes: &[NodeId]) {
         let replicas = nodes.iter().map(|node| self.new_replica(*node, Stage::Member));
         assignment.replicas = replicas.collect();
@@ -92,6 +93,7 @@ impl Controller<'_> {
     }
 
     fn new_replica(&mut self, node: NodeId, stage: Stage) -> Replica {
+        // The slot selects the shard. Counting it up spreads a server's replicas over its shards.
         let first = u16::try_from(self.catalog().load(node).replicas & 0xffff).expect("16 bits");
         let next = self.state.slots.entry(node).or_insert(first);
         let slot = std::mem::replace(next, next.wrapping_add(1));
@@ -107,5 +109,6 @@ pub(super) fn target_nodes(assignment: &Assignment) -> Vec<NodeId> {
     assignment.target().map(|replica| replica.member.node).collect()
 }
 
-/// A version's low bits, which count changes. The bits above them hold the metadata epoch.
+/// A version's low bits, which count changes. The bits above them hold the catalog's epoch, which
+/// each rescue raises.
 const VERSION_BITS: u32 = 24;

@@ -31,16 +31,17 @@ use crate::protocol::{FeedState, Position};
 #[derive(Clone, Debug)]
 pub(super) enum Run {
     Running(Partition),
-    /// Undecided until the local catalog has caught up with the metadata leader, or until the
-    /// replica has a start permit.
+    /// The replica neither runs nor counts as lost until the local catalog has caught up with the
+    /// metadata leader, or until the replica has a start permit.
     Waiting,
     Lost(Loss),
 }
 
 /// Starts a replica that is not running, unless it must wait or is lost.
 ///
-/// A catalog that is not yet *current* may be older than what an earlier run of this server has
-/// acted on. A partition that does not match such a catalog proves nothing, so the replica waits.
+/// A catalog is *current* once it lists this server's present boot id. Until then it may be older
+/// than what an earlier run of this server has acted on. A partition that does not match such a
+/// catalog proves nothing, so the replica waits.
 pub(super) fn launch(
     shard: &mut Shard,
     feed: &FeedState,
@@ -113,8 +114,9 @@ pub(super) fn stored_position(shard: &Shard, member: Member, epoch: u64) -> Opti
     let index = partition.last_index().max(partition.applied());
     let term = partition.term(index).unwrap_or_else(|| partition.annotation().term);
     let has_state = index > 0 && !partition.has_partial_snapshot();
-    // The replica is from an epoch that the catalog has forgotten in a rescue. Its terms cannot be
-    // compared with the others', so term 0 makes it the last choice.
+    // The replica is from an epoch that the catalog has forgotten in a rescue, in which the catalog
+    // lost its quorum and continued from one copy. The replica's terms cannot be compared with the
+    // other replicas' terms, so term 0 makes it the last choice as a survivor.
     let is_foreign = Groups::identity(&partition).is_some_and(|stored| stored.epoch > epoch);
     let term = if is_foreign { 0 } else { term };
     has_state.then(|| Position { last: (term, index), ..Position::default() })
@@ -136,6 +138,8 @@ fn may_start_empty(
         StartPermit::AnyBoot => feed.is_current,
         StartPermit::Deferred | StartPermit::Spent => false,
     };
+    // The permit counts only if the catalog has not been rescued from a lost quorum since it issued
+    // this partition id.
     feed.ids.is_current(replica.member.partition) && is_permitted
 }
 

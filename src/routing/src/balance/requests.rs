@@ -47,9 +47,11 @@ pub(super) struct Requests {
     /// The union of the [`shape`]s of the reply subjects since the table was last empty.
     shapes: u64,
     activity: Activity,
-    /// Until when the router checks for each request that its response will pass through this
-    /// shard, because another shard or server has seemed stuck. See
-    /// [`Balancer::is_in_doubt`](super::Balancer::is_in_doubt).
+    /// Until this time, the router checks for each request that its response will pass through this
+    /// shard.
+    ///
+    /// A member on another shard or server has seemed stuck, but its responses may just go straight
+    /// to an inbox elsewhere. See [`Balancer::is_in_doubt`](super::Balancer::is_in_doubt).
     pub(super) doubts_until: Time,
 }
 

@@ -1,9 +1,9 @@
 //! Delivery to clients that speak a protocol other than NATS, such as MQTT.
 //!
-//! The link of such a client has an [`Adapter`]. The router matches its subscriptions like any
-//! others, and then lends the adapter an [`Outlet`], through which the adapter writes the message
-//! in its own format. The limits on pending bytes, backpressure and the statistics stay with the
-//! router.
+//! The *link* of such a client, which is the sending side of its connection, has an [`Adapter`].
+//! The router matches its subscriptions like any others, and then lends the adapter an [`Outlet`],
+//! through which the adapter writes the message in its own format. The limits on pending bytes,
+//! backpressure and the statistics stay with the router.
 
 use std::any::Any;
 
@@ -48,9 +48,12 @@ pub struct Outlet<'a> {
     /// called from here must not rely on either.
     link: &'a mut Link,
     pool: &'a mut Pool,
+    /// The queue sizes at which a client counts as slow, loses messages, or is closed.
     marks: &'a PendingWatermarks,
     load: &'a mut RecipientLoad,
+    /// The clients that had no room for a message, and will be closed.
     overflowed: &'a mut Vec<ConnSlot>,
+    /// The option `no_fast_producer_stall`.
     drop_for_slow: bool,
     dropped: &'a mut u64,
     is_delivered: bool,
@@ -97,7 +100,7 @@ impl<'a> Outlet<'a> {
         self.link.queue.write(self.pool, len_max, encode);
     }
 
-    /// Queues a head of up to `len_max` bytes, and then the payload. A large one is not copied.
+    /// Queues a head of up to `len_max` bytes, and then the payload. A large payload is not copied.
     pub fn write_with_payload(&mut self, len_max: usize, encode_head: impl FnOnce(&mut Vec<u8>)) {
         let payload = self.payload();
         match self.message.block {
@@ -113,7 +116,8 @@ impl<'a> Outlet<'a> {
         }
     }
 
-    /// Counts the message as delivered, whether it has been queued or is held.
+    /// Counts the message as delivered, whether it has been queued or the adapter keeps it for
+    /// later.
     pub const fn count_delivery(&mut self) {
         self.is_delivered = true;
     }

@@ -30,9 +30,11 @@ pub(super) struct Publication<'a> {
     pub(super) links: &'a mut LinkTable,
     pub(super) scope: Scope,
     pub(super) outcome: &'a mut Outcome,
-    /// Set if the message is a request whose queue groups are balanced.
+    /// Set if the message is a request for which the balancer, and not a random draw, picks the
+    /// members of queue groups.
     pub(super) request: Option<BalancedRequest>,
-    /// A subscriber's permissions were checked, so there is a result to cache.
+    /// A subscriber's permissions were checked, so `publish` ends by caching which subscribers may
+    /// receive this subject.
     is_checked: bool,
 }
 
@@ -61,6 +63,8 @@ impl Router {
         let mut sublist = self.sublists.take(message.account);
         let (mut matches, mut groups) = sublist.search(message.subject);
         let mut request = BalancedRequest::of(&self.balancer, matches, message, self.now);
+        // A remote member has seemed stuck, but its responses may just bypass this shard. So check
+        // whether the subscribers of the reply subject will bring the response through here.
         if let (Some(request), Some(reply)) = (&mut request, message.reply)
             && self.balancer.is_in_doubt(message.account, self.now)
         {
@@ -79,6 +83,7 @@ impl Router {
             is_checked: false,
         };
         let mut matching = work::MESSAGE + matches.work;
+        // A redirected message is only for the queue groups that it names.
         if !message.origin.is_redirected() {
             matching += matches.plain.len() as u64 * work::MEMBER;
             publication.publish_to_plain(matches, message);
@@ -144,6 +149,7 @@ impl Publication<'_> {
         let subscriptions = &self.router.subscriptions;
         let all = matches.plain.iter().filter_map(|member| subscriptions.get(member.id.index()));
         let is_stored_here = is_stored_here(message.subject, all);
+        // The cache says that the first `permitted` subscribers need no permission check.
         let permitted = matches.free();
         for (index, member) in matches.plain.iter().enumerate() {
             let Some(owner) = self.owner(*member) else { continue };
@@ -160,6 +166,8 @@ impl Publication<'_> {
                 Owner::Internal(id) => {
                     self.publish_to_internal(id, message);
                 }
+                // The message belongs to an object store of this cluster. A leaf node or hub may
+                // have another bucket of the same name, which must not store the message too.
                 remote if is_stored_here && remote.is_leaf() => {}
                 remote => self.select_remote(remote, message),
             }

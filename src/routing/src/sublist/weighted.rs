@@ -16,7 +16,7 @@ use super::Member;
 use super::hashing::{owned, slot};
 use super::members::Members;
 
-/// The most clients of one group that are compared for a request.
+/// The most clients of one group that `sample_clients` offers to the balancer for one request.
 const SAMPLE_MAX: u32 = 8;
 
 /// The members of a queue group. A single member, the common case, is stored inline.

@@ -3,10 +3,12 @@
 //!
 //! Clients parse the text of a permissions violation, so the remedy goes to the log instead.
 
-/// A reason for a refusal that the configured permissions do not show.
+/// A reason for a refusal that the configured permissions do not show. The rules marked "Strict"
+/// apply only with `strict_permissions`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
-    /// The subject is another spelling of a subject to which the sender may not publish.
+    /// The subject stands for a subject to which the sender may not publish, for example the same
+    /// subject without its domain or gateway prefix.
     Alias,
     /// A reply subject leads to an API of the server.
     ApiReply,
@@ -14,7 +16,8 @@ pub(crate) enum Rule {
     MqttState,
     /// A request reaches subjects of the exporter that are not imported.
     BeyondImport,
-    /// A leaf node has sent or confirmed a dead letter, and is not trusted with that.
+    /// A leaf node has sent or confirmed a dead letter, a message that a consumer has given up on,
+    /// and is not trusted with that.
     DeadLetter,
     /// Strict: no allow entry covers the whole filter of a subscription.
     WideSubscription,

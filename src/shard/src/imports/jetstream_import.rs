@@ -5,10 +5,10 @@
 //! gets are the exception. They stay in their own account, where the servers that host the stream
 //! subscribe.
 //!
-//! Those requests can overtake the interest that they need. For example, a client creates a
-//! consumer and pulls at once, before this server has heard of the consumer's subscription.
-//! Answering "no responders" would be wrong, so the request is *deferred*: it is tried again every
-//! 20 ms, up to six times.
+//! These three kinds of request can overtake the interest that they need. For example, a client
+//! creates a consumer and pulls at once, before this server has heard of the consumer's
+//! subscription. Answering "no responders" would be wrong, so the request is *deferred*: it is
+//! tried again every 20 ms, up to six times.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -56,6 +56,8 @@ pub(crate) fn is_imported(subject: &[u8]) -> bool {
     tenant_operation(subject).is_some_and(|op| !op.is_served_by_asset())
 }
 
+/// The JetStream API endpoint that `subject` names, if that endpoint is for *tenants*: the accounts
+/// other than the system account.
 fn tenant_operation(subject: &[u8]) -> Option<JsOp> {
     let call = api::resolve(AccountId::GLOBAL, subject)?;
     if call.endpoint.scope == api::Scope::Tenant { call.jetstream() } else { None }
@@ -63,8 +65,9 @@ fn tenant_operation(subject: &[u8]) -> Option<JsOp> {
 
 /// An API request that is outside the scope of its account, and so has no subscriber.
 ///
-/// As in nats-server, the system account gets an error and a tenant no response. A subscription in
-/// the system account would also receive the requests that servers forward for tenants.
+/// As in nats-server, the system account gets an error and a tenant no response. The error cannot
+/// come from a subscription in the system account, because that subscription would also receive the
+/// requests that servers forward for tenants.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum OutOfScope {
     /// A tenant has requested an operation of the system account.

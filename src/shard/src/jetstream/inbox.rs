@@ -14,9 +14,9 @@
 //!
 //! A stream that cannot take a message yet keeps it in a [`StreamBacklog`] of its own. The same
 //! thresholds apply to that backlog, but only for publishes to that stream. While a stream is
-//! stuck, a publish with a reply subject is rejected at the limit instead of throttled. Throttling
-//! would also stop the connection's publishes to healthy streams, and the publisher learns of a
-//! rejection.
+//! *stuck*, which means that it has made no progress for seconds, a publish with a reply subject is
+//! rejected at the limit instead of throttled. Throttling would also stop the connection's
+//! publishes to healthy streams, and the publisher learns of a rejection.
 //!
 //! Replication messages and rejected messages have separate queues, which every run of JetStream
 //! drains completely.
@@ -32,8 +32,8 @@ use ringmesh_routing::router::{Delivered, InternalId, JetStreamSubscription};
 
 use crate::scheduling::PublisherId;
 
-/// The highest level at which throttling starts. It is more than one turn reads, so that publishers
-/// are not throttled while JetStream keeps up.
+/// The highest level at which throttling starts. It is more than one turn of the event loop reads,
+/// so that publishers are not throttled while JetStream keeps up.
 const THROTTLE_AT: InboxLimits = InboxLimits { messages: 16_384, bytes: 16 << 20 };
 /// Bytes beyond the limit for messages that were in flight when their publishers were throttled.
 const HEADROOM: usize = 128 << 20;
@@ -52,6 +52,7 @@ pub(crate) enum Ingress {
 /// The position of a throttled publisher's last message.
 struct Throttle {
     account: AccountId,
+    /// The value that the queue's `served` reaches when that message is dequeued.
     position: u64,
     /// The stream that the publisher waits for, and the position in its backlog.
     stream: Option<(Congested, u64)>,
@@ -61,7 +62,7 @@ struct Throttle {
 #[derive(Clone, Copy)]
 struct Congested {
     subscription: InternalId,
-    /// The publisher would learn of a rejection.
+    /// The publish had a reply subject, so the publisher would learn of a rejection.
     has_reply: bool,
 }
 
@@ -150,6 +151,7 @@ impl Inbox {
             || self.active.iter().any(|account| !is_blocked(*account))
     }
 
+    /// The size of a queue or backlog at which its local publishers are throttled.
     fn high_water(&self) -> InboxLimits {
         let InboxLimits { messages, bytes } = self.limits.halved();
         InboxLimits {
@@ -158,8 +160,8 @@ impl Inbox {
         }
     }
 
-    /// Whether an account's queue has reached its limits, or else the backlog of the stream for
-    /// which [`push`](Self::push) has last advised throttling.
+    /// Whether the limits are reached, either by an account's queue, or by the backlog of the
+    /// stream for which [`push`](Self::push) has last advised throttling.
     pub(crate) fn is_full(&self, account: AccountId) -> bool {
         let Some(queue) = self.queues.get(account.index()) else { return false };
         let backlog = queue.congested.and_then(|stream| self.backlogs.get(&stream.subscription));

@@ -1,4 +1,5 @@
-//! A read-only view of the queues that publishers wait for: sockets and mailboxes.
+//! A read-only view of the queues that publishers wait for: the output queues of sockets, and the
+//! *mailboxes* that carry messages to other shards.
 //!
 //! Backpressure asks how urgently a queue needs a publisher to slow down: the queue's `Pressure`.
 //! The answer depends on why the publisher would wait. `of_link` is for a link to another server,
@@ -91,7 +92,7 @@ impl<'a> Queues<'a> {
             _ if self.options.drop_for_slow && source != Source::Internal => Pressure::Low,
             HoldCause::Link(..) => self.of_link(link, account, source),
             HoldCause::Slowest => self.of_slowest(link, account, source),
-            // The JetStream inbox decides about its own holds.
+            // JetStream's own queue decides when the publishers that wait for it may go on.
             HoldCause::JetStream => Pressure::Low,
         }
     }
@@ -105,8 +106,9 @@ impl<'a> Queues<'a> {
         // make it wait.
         let discounted = |bytes| if source == Source::Internal { bytes / 5 * 4 } else { bytes };
         let is_at_limit = self.has_no_room(link, discounted);
-        // For the same reason JetStream ignores a hold by the peer, which the messages of
-        // connections alone can cause.
+        // The peer can ask us to pause an account's publishers, because it passes their messages on
+        // to a connection that is at its limit. JetStream ignores that too, since the messages of
+        // connections alone can cause it.
         let is_held = source != Source::Internal && link.lag.held_accounts.contains(&account);
         if is_held || (is_at_limit && own > marks.high_water) {
             Pressure::AtLimit
@@ -151,7 +153,7 @@ impl<'a> Queues<'a> {
         let is_full = own >= if is_shared { marks.pause / 2 } else { marks.pause }
             || is_near(self.memory_used(), self.options.max_pending_total);
         // If the recipient is another server, `reported` is what that server has said about its own
-        // recipients of our messages. `Full` asks us to hold their publishers.
+        // recipients of our messages. `Full` asks us to pause the publishers of those messages.
         match link.lag.reported {
             Recipients::Full => Pressure::AtLimit,
             _ if own <= marks.high_water_of(link) => Pressure::Low,

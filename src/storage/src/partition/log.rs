@@ -30,7 +30,8 @@ impl Partition {
         self.log().append(entries, urgency);
     }
 
-    /// Persists an opaque state, in order with the entries.
+    /// Persists Raft's hard state, such as its term and vote, in order with the entries. The store
+    /// does not interpret the bytes.
     pub fn set_hard_state(&self, state: Bytes) {
         self.log().set_hard_state(state);
     }
@@ -61,6 +62,9 @@ impl Partition {
     }
 
     /// A prefix of the retained entries in `range`: at least one, and then up to `max_bytes`.
+    ///
+    /// `Pending` is no failure: the entries are being read from disk, and the caller tries again
+    /// when `Store::take_ready` names the partition.
     pub fn entries(&self, range: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, Pending> {
         self.log().entries(range, max_bytes)
     }
@@ -85,7 +89,8 @@ impl Partition {
     }
 
     /// Whether damage to the WAL may have taken entries or hard states that were durable. It
-    /// persists until [`clear_damage`](Self::clear_damage). False for a volatile partition.
+    /// persists until [`clear_damage`](Self::clear_damage). False for a partition that is only in
+    /// memory.
     pub fn is_damaged(&self) -> bool {
         self.is_durable() && self.log().is_damaged()
     }

@@ -6,10 +6,11 @@
 //! replaced: because it has an old encryption key, corrupt bytes, or a message whose secure erasure
 //! was requested.
 //!
-//! The partition keeps changing while the job runs. If the job copies messages 1 to 100 and message
-//! 7 is removed meanwhile, the new file has a dead message. That needs no special care, because the
-//! new segment takes its set of live sequences from the inputs when the job has ended. Only a
-//! repair, which inserts messages that were lost to corruption, makes the result useless.
+//! The *partition*, which is one stream's storage, keeps changing while the worker's *job* runs. If
+//! the job copies messages 1 to 100 and message 7 is removed meanwhile, the new file has a dead
+//! message. That needs no special care, because the new segment takes its set of live sequences
+//! from the inputs when the job has ended. Only a repair, which inserts messages that were lost to
+//! corruption, makes the result useless.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -41,7 +42,7 @@ struct Running {
     inputs: Vec<u64>,
     output: Segment,
     task: Task<(Summary, Extent)>,
-    /// The output is complete, and waits for the inputs' bitmaps to load.
+    /// The output is complete, and waits for the inputs' sets of live sequences to load from disk.
     is_written: bool,
     /// A repair has inserted messages since the job began, so the output may lack them.
     is_stale: bool,
@@ -66,7 +67,7 @@ impl Compaction {
     }
 
     /// Notes an erasure in the segment `key`. If that segment is an input, the job may already have
-    /// copied the message, so the output must be wiped too.
+    /// copied the message, so the output's file must be overwritten before it is unlinked, too.
     pub(super) fn on_erase(&mut self, key: u64, erasure: Erasure) {
         if let Some(running) = self.running.as_mut().filter(|running| running.inputs.contains(&key))
         {
@@ -79,7 +80,8 @@ impl Compaction {
         self.running.iter_mut().for_each(|running| running.is_stale = true);
     }
 
-    /// The number of the first erasure whose message the output may hold.
+    /// The serial number of the first secure erasure that cannot complete, because the output may
+    /// hold its message.
     pub(super) fn blocked_erasure(&self) -> Option<u64> {
         self.running.as_ref()?.output.blocked_erasure()
     }
@@ -90,6 +92,7 @@ impl SegmentList {
     pub(super) fn start_compaction(&mut self, permit: &Rc<()>) {
         if self.compaction.is_running()
             || self.compaction.retry_at.is_some()
+            // An excision erases a message in place, without copying its segment.
             || self.excision.is_busy()
         {
             return;
@@ -221,6 +224,9 @@ impl SegmentList {
     }
 
     /// Replaces the input segments with the output. Inputs may have been dropped meanwhile.
+    ///
+    /// A `Miss` means that an input's set of live sequences is not in memory. The caller loads it,
+    /// and tries again.
     fn install(&mut self, running: &Running) -> Result<(), Miss> {
         let indexes = self.inputs(running);
         let (false, Some(&start)) = (running.is_stale, indexes.first()) else {
@@ -248,7 +254,7 @@ impl SegmentList {
         self.compaction.retry_at = Some(self.io.now() + RETRY_DELAY);
         if !error.is_disk_full() && !error.is_out_of_descriptors() {
             // An input may be corrupt. Marking them all as damaged starts a salvage, which checks
-            // each.
+            // each file and keeps what is intact.
             self.inputs(running).into_iter().for_each(|index| self.mark_damaged(index));
         }
     }

@@ -2,7 +2,8 @@
 //!
 //! A checkpoint saves the state of all changed partitions in the *manifest*, the file from which
 //! recovery starts, so that the WAL before it can be released. A shard can have thousands of
-//! partitions, so the work is split into phases, and each turn handles at most 128 partitions:
+//! partitions, so the work is split into phases, and each turn of the event loop handles at most
+//! 128 partitions:
 //!
 //! 1. *Collecting*: each changed partition takes a *capture* of its state. A capture is ready when
 //!    its index has committed and is durable in the WAL, and the partition's segments are synced.
@@ -40,7 +41,7 @@ pub(super) struct Checkpointer {
     io: Io,
     wal: Wal,
     subjects: SubjectStore,
-    /// The manifest, which only the checkpoint's job locks.
+    /// The manifest, which only the worker thread of the writing phase locks.
     manifest: Arc<Mutex<Manifest>>,
     /// The shard's state as the manifest has it.
     pub(super) shard: ShardState,
@@ -101,7 +102,7 @@ struct Collection {
 /// A transaction that is being put together.
 struct Assembly {
     remaining: Vec<PartitionId>,
-    /// The first record that recovery needs after this transaction.
+    /// The first WAL record that recovery needs after this transaction.
     first_needed: u64,
     updates: Vec<Update>,
     images: BTreeMap<PartitionId, SharedImage>,
@@ -110,10 +111,11 @@ struct Assembly {
     publication: Publication,
 }
 
+/// What the shard remembers of a transaction, to tell the partitions its outcome afterwards.
 struct Publication {
     shard: ShardState,
-    /// The partitions in the transaction. The flag says whether it has the partition's capture, or
-    /// only the state of its log.
+    /// The partitions in the transaction. The flag says whether the transaction has the partition's
+    /// capture, or only the state of its log.
     members: Vec<(Member, LogState, bool)>,
     removed: Vec<Member>,
     is_rewrite: bool,
@@ -240,6 +242,8 @@ impl Checkpointer {
         );
         for id in attempts {
             let Some(member) = members.get(&id) else { continue };
+            // A capture that is left from an earlier checkpoint lacks the partition's later
+            // changes.
             collection.is_partial |= member.log.holds_capture();
             if !member.log.wants_capture() {
                 continue;
@@ -271,6 +275,7 @@ impl Checkpointer {
         }
         let is_complete = collection.uncaptured.is_empty()
             && (is_late || collection.refused.is_empty())
+            // A renewing WAL is moving on to fresh files. Wait for that, unless the disk is full.
             && (conditions.is_full || !self.wal.is_renewing());
         collection.is_partial |= is_complete && !collection.refused.is_empty();
         is_complete
@@ -314,7 +319,7 @@ impl Checkpointer {
         assembly.remaining.is_empty()
     }
 
-    /// Starts the job, unless there is nothing to write.
+    /// Hands the transaction to a worker thread, unless there is nothing to write.
     fn write(&mut self, assembly: Assembly, members: &Members, needs_scrub: bool) -> Phase {
         let Assembly { first_needed, mut updates, images, frozen, mut publication, .. } = assembly;
         publication.removed = std::mem::take(&mut self.removed);

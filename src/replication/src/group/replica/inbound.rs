@@ -33,11 +33,14 @@ impl Replica {
         if self.failure.is_some() || to.0 != self.id() || epoch != self.hard.identity.epoch {
             return;
         }
+        // If we gave up on our leader when its link went down, and the link is back, follow that
+        // leader again.
         self.recall_leader(shard);
         let guest = Member { replica: from, node: header.from.node, partition };
         let from = self.locate(from.0).unwrap_or_else(|| self.admit_guest(guest));
         let is_from_leader = self.consensus.leader() == from.replica.0;
         match body {
+            // A newer server version has written an entry that this version cannot apply.
             Body::Raft(body) if body.has_unknown_entry() => {
                 if term >= self.consensus.term() {
                     self.fail(Failure::InvalidEntry, shard);
@@ -107,8 +110,9 @@ impl Replica {
             return;
         }
         if message.term > self.consensus.term() {
-            // We are about to be deposed, so we put our latest changes into the log first. There
-            // they may still commit, whereas changes outside the log always force a rollback.
+            // We are about to be deposed, so we first put the changes that the stream has already
+            // made into the log. There they may still commit, whereas changes outside the log
+            // always force a rollback.
             self.propose(shard);
         }
         let outcome = if message.is_from_leader() && message.term >= self.consensus.term() {

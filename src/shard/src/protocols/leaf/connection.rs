@@ -4,8 +4,9 @@
 //! which this server is the leaf node. Each function here passes one event, such as a new socket, a
 //! timeout or a finished login, to the connection's state machine.
 //!
-//! Between Ringmesh servers, a session survives the failure of its TCP connection: the leaf node
-//! dials again, and asks in its CONNECT to *resume* the session.
+//! A *session* is the protocol state of a connection. Between Ringmesh servers, a session survives
+//! the failure of its TCP connection: the leaf node dials again, and asks in its CONNECT to
+//! *resume* the session.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -90,6 +91,8 @@ impl LeafDriver<'_> {
 
     /// Closes an outbound connection if its current handshake step has timed out.
     pub(crate) fn on_handshake_timeout(&mut self, slot: ConnSlot) {
+        // The TLS handshake waits only for our own revocation check of the hub's certificate. The
+        // timeout starts again after that check.
         if self.conns.tls_session(slot).is_some_and(Tls::awaits_clearance) {
             return;
         }
@@ -145,6 +148,8 @@ impl LeafDriver<'_> {
 
     /// Admits or rejects an inbound leaf node whose credentials were accepted.
     pub(crate) fn on_authenticated(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
+        // If the leaf node asks to resume a session, this returns the error `SessionResumed`. That
+        // is no failure: closing for this reason moves the socket to the resumed session.
         self.conns.hand_over(slot)?;
         self.run(slot, |leafs, session, view, out| {
             leafs.inbound(slot).on_authenticated(session, view, out)
@@ -182,6 +187,7 @@ pub(crate) fn on_closing(closer: &mut Closer<'_>, slot: ConnSlot, reason: CloseR
     let Some(session) = session.filter(|session| session.kind.is_leaf()) else { return };
     let conn = ConnId { shard: closer.cx.mail.shard, token: closer.conns.links.token(slot) };
     let ended = closer.peers.leafs.on_closing(conn, session, &closer.cx.shared.leafs, reason);
+    // The control plane knows nothing of a connection that was dialled only to resume a session.
     if let Some((index, event)) = ended.filter(|_| !closer.conns.resumptions.is_attempt(slot)) {
         closer.cx.emit(ShardEvent::Hub { index, event });
     }

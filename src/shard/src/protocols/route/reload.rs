@@ -1,4 +1,5 @@
-//! Changes to the accounts and permissions of registered routes.
+//! Changes to the accounts and permissions of *registered* routes, which have completed their
+//! handshake.
 //!
 //! Two servers have a pool of routes between them, and each account uses one route of the pool,
 //! unless it is *pinned* to a dedicated route. A reload can move accounts between routes. It can
