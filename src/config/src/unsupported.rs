@@ -46,7 +46,7 @@ pub(super) struct Unsupported {
     empty_is_off: bool,
     /// `enabled: false` in the block disables the feature.
     has_switch: bool,
-    /// The server starts without the feature.
+    /// The key is ignored with a warning. Otherwise it keeps the server from starting.
     is_optional: bool,
 }
 

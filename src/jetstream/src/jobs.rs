@@ -1,6 +1,6 @@
 //! Background jobs: snapshots and restores, run in steps so that they do not delay other clients.
 //!
-//! Each turn runs one step of one job. Jobs have per-account quotas.
+//! Each turn of the event loop runs one step of one job. Jobs have per-account quotas.
 
 use std::collections::VecDeque;
 
@@ -34,7 +34,7 @@ pub(crate) enum Step {
 
 /// The work budget of one step, in message bytes.
 pub(crate) const STEP_BYTES: usize = 256 << 10;
-/// The fixed cost of a message, in bytes.
+/// What a message costs of `STEP_BYTES` in addition to its size.
 pub(crate) const MESSAGE_OVERHEAD: usize = 256;
 
 impl Jobs {
@@ -53,7 +53,8 @@ impl Jobs {
 impl Streams {
     /// Runs one step of the next job.
     pub(crate) fn run_jobs(&mut self, bus: &mut dyn MessageBus) {
-        // Jobs have their own budget, so that they cannot starve deliveries.
+        // `visited` counts the work of this turn. A step is limited by `STEP_BYTES` instead, so
+        // restore the count afterwards. Otherwise jobs could use up the budget for deliveries.
         let visited = self.core.visited.take();
         self.step_next_job(bus);
         self.core.visited.set(visited);
@@ -62,7 +63,8 @@ impl Streams {
     fn step_next_job(&mut self, bus: &mut dyn MessageBus) {
         let Some(job) = self.jobs.ready.pop_front() else { return };
         let step = match job {
-            // A snapshot sends only what has committed.
+            // `operate` delays output until the changes of the given stream have committed. A
+            // snapshot sends only what has committed already, so it names no stream.
             Job::Snapshot(slot) => {
                 self.operate(None, bus, |streams, bus| streams.step_snapshot(slot, bus))
             }

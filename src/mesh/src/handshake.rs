@@ -216,8 +216,9 @@ impl Mesh {
         }
     }
 
-    /// Registers an authenticated peer by its CONNECT alone: without pooling, compression or
-    /// headers, and without an address to gossip.
+    /// Handles a peer that sends messages or interest without having sent INFO. It is registered by
+    /// its CONNECT alone: without pooling, compression or headers, and without an address to
+    /// gossip.
     pub(super) fn handle_info_omitted(&mut self, id: ConnId, step: &mut Step<'_>) {
         let Some(conn) = self.conns.get(&id) else { return };
         let info = RouteInfo {
@@ -419,7 +420,8 @@ impl Mesh {
         step.send_info(id, &info);
     }
 
-    /// Adopts a peer's cluster name and closes the routes to all other servers.
+    /// Adopts the cluster name of the peer with the server id `except`, and closes the routes to
+    /// all other servers.
     fn adopt_name(&mut self, name: &str, except: &str, step: &mut Step<'_>) {
         tracing::info!("Cluster name updated to {name}");
         name.clone_into(&mut self.cluster.name);
@@ -432,7 +434,8 @@ impl Mesh {
         }
     }
 
-    /// Marks a target as this server's own address, so that it is not dialled again.
+    /// Marks the address that this connection has dialled as the server's own, so that it is not
+    /// dialled again.
     fn mark_self(&mut self, id: ConnId) {
         let Some(key) = self.conns.get(&id).and_then(Conn::key) else { return };
         tracing::debug!("Route to {} leads to this server", key.target.named());
@@ -480,7 +483,8 @@ fn check_version(info: &RouteInfo) -> Result<(), Refusal> {
     }
 }
 
-/// Authenticates a route. Returns a job if a bcrypt hash must still be verified.
+/// Authenticates a route. `Ok(None)` means accepted, and `Ok(Some(_))` that the password must still
+/// be verified against a bcrypt hash.
 fn check_credentials(
     authenticator: &ringmesh_auth::Authenticator,
     connect: &RouteConnect,

@@ -278,8 +278,8 @@ impl ConsumerInfo {
         })
     }
 
-    /// The first sequence that the consumer may still need. It has acknowledged every earlier
-    /// message, or starts behind it.
+    /// The first sequence that the consumer may still need. Every earlier message is acknowledged,
+    /// or precedes `opt_start_seq`.
     pub(crate) fn first_unacknowledged(&self) -> u64 {
         self.config.number("opt_start_seq").max(self.ack_floor.stream_seq + 1)
     }
@@ -295,7 +295,8 @@ impl ConsumerInfo {
         self.num_ack_pending > 0 && self.config.takes_acks() && !self.is_transient()
     }
 
-    /// Whether a mirror or source has created the consumer, to hold messages until it has them.
+    /// Whether a mirror or source has created the consumer, so that the stream keeps each message
+    /// until the mirror or source has copied it.
     pub(crate) fn is_sourcing(&self) -> bool {
         self.config.has("sourcing") && !self.config.has("direct")
     }

@@ -191,7 +191,8 @@ pub(crate) async fn state(migration: &Migration, step: &Move, copied: &Copied) -
     }
 }
 
-/// Fails if only one side has a message, unless either side may remove it at any time.
+/// Fails if only one side has a message, unless that message may have expired, or been consumed or
+/// displaced.
 async fn compare_sequences(migration: &Migration, step: &Move, copied: &Copied) -> Result<()> {
     let (origin, destination, name) = (&migration.origin, &migration.destination, step.name());
     let ours = destination.stream(name).await?.state;
@@ -371,8 +372,10 @@ async fn upstream(migration: &Migration, step: &Move, opened: &Move) -> Result<(
     Ok(())
 }
 
-/// Whether a stream without the [mark](staging::MARK) looks like a finished copy that has not been
-/// used since. The cutover then checks its [`state`], as for any other copy.
+/// Whether a stream at the destination that is not [marked as unfinished](staging::MARK) looks like
+/// a finished copy that has not been used since.
+///
+/// The cutover then checks its [`state`], as for any other copy.
 pub(crate) async fn is_finished(
     migration: &Migration,
     origin: &Stream,
@@ -380,7 +383,8 @@ pub(crate) async fn is_finished(
     copy: &StreamInfo,
 ) -> Result<bool> {
     let (state, name) = (&origin.info.state, target.name());
-    // The bookmark of each source (see `crate::sources`) may have taken a new sequence.
+    // To restore the position of a source, the tool may have stored and deleted one message in the
+    // copy (see `crate::sources`). Each such message has taken a sequence.
     let ends = state.last_seq..=state.last_seq + target.sources().count() as u64;
     // The two sides need not remove consumed messages at the same time.
     let may_shrink = target.expires_messages() || !target.has_limits_retention();

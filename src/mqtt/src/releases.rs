@@ -27,14 +27,15 @@ pub(crate) struct Releases {
 #[derive(Debug)]
 struct Release {
     account: AccountId,
-    /// The ids of all writes of the message.
+    /// The request ids of the writes that must all succeed before the message is unstaged. A
+    /// retained message can have two, because the retained copy goes to another stream.
     writes: Range<u64>,
     unstage: Request<'static>,
 }
 
 impl Session {
-    /// Leaves the messages that are being released to the shard. Call it before
-    /// [`close`](Self::close).
+    /// Hands the unanswered writes of released messages over to `node`, the shard's MQTT state.
+    /// Call it before [`close`](Self::close).
     pub fn leave_releases(&self, node: &mut Node, account: AccountId, conn: Token) {
         let releases = &mut node.releases.by_write;
         for (id, purpose) in self.requests.purposes() {

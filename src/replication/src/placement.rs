@@ -84,6 +84,8 @@ impl Placement<'_> {
         for cluster in [first].into_iter().chain(others) {
             match self.select(cluster, &[], self.spec.replicas) {
                 Ok(mut nodes) => {
+                    // A *suspect* server has missed a heartbeat, or cannot write. Among the others,
+                    // the server that was chosen to lead the fewest groups comes first.
                     let leaders = |node: NodeId| self.catalog.load(node).leaders;
                     nodes.sort_by_key(|node| (self.peers.is_suspect(*node), leaders(*node)));
                     return Ok((cluster.to_owned(), nodes));

@@ -22,9 +22,10 @@ pub struct Transform {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Segment {
     Text(Box<str>),
-    /// A source token, by index.
+    /// The token at this index of the subject, and the function to apply to it.
     Token(usize, Part),
-    /// A partition number from the hash of these tokens, or of the whole subject if there are none.
+    /// The number of partitions, and the indices of the tokens whose hash selects the partition.
+    /// Without indices, the whole subject is hashed.
     Partition(u32, Vec<usize>),
     /// A random number below this bound.
     Random(u32),

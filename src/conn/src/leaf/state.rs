@@ -27,10 +27,10 @@ use crate::{Disconnect, Session};
 /// The leaf node state machines of a shard.
 #[derive(Default)]
 pub struct Leafs {
-    /// An inbound connection gets its entry with its first operation.
+    /// An inbound connection gets its entry when it sends its first protocol line.
     inbound: BTreeMap<ConnSlot, Inbound>,
-    /// The connections to hubs. A configured remote has at most one, plus a second while its
-    /// session is being resumed.
+    /// The connections to hubs. A configured remote has at most one, plus a second while a new
+    /// connection takes over from a broken one.
     outbound: BTreeMap<ConnSlot, Outbound>,
     /// Sends interest to the connections that have completed their handshake.
     pub advertiser: Advertiser,
@@ -60,7 +60,8 @@ impl Leafs {
         self.outbound.insert(slot, outbound);
     }
 
-    /// Passes an operation to the handshake of its connection. `None` is an invalid line.
+    /// Passes a parsed protocol line, such as CONNECT or INFO, to the handshake of its connection.
+    /// `op` is `None` if the line is invalid.
     ///
     /// # Errors
     /// The connection must be closed.

@@ -183,7 +183,7 @@ impl ConsumerConfig {
         metadata_size(self) + tokens * TRIE_NODE_BYTES
     }
 
-    /// Whether the consumer's state is persisted, given that its stream has a table. In a cluster
+    /// Whether the consumer's state is persisted, provided that its stream's state is. In a cluster
     /// that includes `mem_storage` consumers, because they must survive a leader change.
     pub(crate) const fn is_persisted(&self, is_replicated: bool) -> bool {
         !self.direct && (!self.mem_storage || is_replicated)
@@ -216,8 +216,10 @@ impl ConsumerConfig {
         self.check_start()?;
         self.check_rest()?;
         Options::check(&self)?;
+        // Consumer info lists the active Ringmesh options under this key, which is never stored.
         self.metadata.remove(CONFIRMATION);
         let paused = self.pause_until != Date::default();
+        // The JetStream API level that a server needs for this consumer.
         let level = if self.ack_policy == AckPolicy::FlowControl {
             4
         } else {

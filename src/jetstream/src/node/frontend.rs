@@ -44,7 +44,8 @@ const IN_FLIGHT_MAX: usize = 128;
 const UNKNOWN_RESPONSE_BYTES: usize = 1 << 20;
 /// The memory of a routed request beside its message.
 const OVERHEAD_BYTES: usize = 512;
-/// How long a request waits for a leader after the catalog has committed it.
+/// How long a create or update waits for the stream's leader, once the catalog has the change.
+/// Other requests wait for a leader for the shorter `HOLD`.
 const STARTUP_HOLD: Duration = Duration::from_secs(10);
 /// How long a request waits for its response in a cluster, where the response can be lost.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -59,10 +60,12 @@ pub(super) struct Frontend {
 }
 
 #[derive(Default)]
+/// The requests of one account.
 struct Tenant {
     in_flight: usize,
-    /// By stream name. A queue is in `ready` unless it waits for requests in flight.
+    /// By stream name. Requests that name no stream share the empty name.
     queues: BTreeMap<Box<str>, RequestQueue>,
+    /// The names of the queues whose next request need not wait for requests in flight.
     ready: VecDeque<Box<str>>,
 }
 
@@ -70,7 +73,7 @@ struct Tenant {
 struct RequestQueue {
     waiting: VecDeque<Routed>,
     in_flight: usize,
-    /// Charges the expected responses to the requests in flight.
+    /// The part of the account's quota for responses that this queue's requests in flight take.
     responses: Option<Permit>,
     /// The queue is in its tenant's `ready` list.
     is_ready: bool,
@@ -222,7 +225,8 @@ impl Frontend {
         }
     }
 
-    /// Handles the end of a request's call.
+    /// Handles the outcome of forwarding a request to a leader: responds to the client, or forwards
+    /// the request to the next leader.
     pub(super) fn on_finished(
         &mut self,
         id: u64,
@@ -325,8 +329,9 @@ impl Tenant {
         };
         let would_overtake =
             queue.in_flight > 0 && !name.is_empty() && route_of(next.op) == Route::Catalog;
-        // A stream may have only as much in flight as its account has left. A stream that does not
-        // respond thus cannot block the account's other streams.
+        // A stream may have only as much in flight as its account has left, in requests and in
+        // bytes. Alone, it gets 64 of the 128 requests. A stream that does not respond thus cannot
+        // block the account's other streams.
         let has_its_bytes = queue.responses.as_ref().is_some_and(|responses| {
             responses.amount() + responses.account_total() >= Resource::ResponseBytes.limit()
         });

@@ -22,7 +22,8 @@ use crate::ledger::{REPLICAS_MAX, Table, replicas};
 use crate::stream::config::{LEVEL, Storage};
 use crate::stream::messages::{index_bytes, stored_bytes};
 
-/// How often a clustered shard counts its followers' bytes, and a server reports its usage.
+/// How often a shard in a cluster counts the bytes of the replicas that it does not lead, and a
+/// server reports its usage.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// An entry of a report: the hash of an account's name, a cell of its [`Table`], and the bytes.
 const ENTRY_BYTES: usize = 17;
@@ -223,8 +224,9 @@ fn exchange(ctx: &mut Context) {
         }
     }
     let shards: u64 = ctx.node.catalog().servers().map(|server| u64::from(server.shards)).sum();
-    // Assume at least three servers, because the catalog of a new cluster does not have them all
-    // yet. Too low a count would make each shard's allowance too large.
+    // An account's limits are divided among all shards of the cluster. Assume at least three
+    // servers, because the catalog of a new cluster does not have them all yet. Too low a count
+    // would let each shard store too much.
     ctx.streams.core.ledger.set_cluster_shards(shards.max(3 * u64::from(ctx.shards)));
     let (ledger, mut report) = (&ctx.streams.core.ledger, Vec::new());
     for (id, account) in ctx.streams.core.accounts.iter().filter(|(id, _)| ledger.is_limited(*id)) {

@@ -45,6 +45,7 @@ pub(crate) struct FastBatches {
 
 #[derive(Debug, Default)]
 struct FastBatch {
+    /// Counts the batch towards the limit on open batches, until it is dropped.
     _slot: Option<Permit>,
     /// The last batch sequence received.
     last: u64,
@@ -52,8 +53,9 @@ struct FastBatch {
     stored: u64,
     /// The last batch sequence acknowledged.
     acked: u64,
-    /// The current ack interval, and the publisher's maximum.
+    /// The current ack interval.
     flow: u64,
+    /// The largest ack interval that the publisher accepts.
     flow_max: u64,
     /// Gap mode `ok`: missing messages do not end the batch.
     allows_gaps: bool,
@@ -290,6 +292,9 @@ impl FastBatches {
     }
 
     /// Reports a rejected message, which ends the batch unless gaps are allowed.
+    ///
+    /// Returns `Ok` if the error was sent as a flow message. It returns the error, for the caller
+    /// to send as an ordinary PubAck, only for the first message of a batch without gaps.
     fn fail(
         &mut self,
         bus: &mut GatedBus<'_>,
@@ -306,6 +311,7 @@ impl FastBatches {
             return Ok(());
         }
         if let Some(batch) = self.open.get_mut(part.id) {
+            // The final PubAck must not count the rejected message.
             batch.last -= 1;
         }
         self.commit(bus, to, part.id);

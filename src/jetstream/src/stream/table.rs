@@ -25,7 +25,7 @@ pub(crate) struct Definition {
     pub(crate) created: WallTime,
     /// Increases with each update.
     pub(crate) version: u64,
-    /// It is hidden until a backup has been uploaded.
+    /// The stream is being restored, and is hidden until its backup has been uploaded.
     pub(crate) is_restoring: bool,
     /// The backup of the durable consumers, from
     /// [`Consumers::encode`](crate::consumer::table::Consumers::encode), in case the stream
@@ -67,7 +67,8 @@ pub(crate) enum Key<'a> {
     SourceConsumer(&'a str),
     /// A page of message ids, by its first sequence.
     Ids(u64),
-    /// A range of released MQTT messages, by its first sequence in the staging stream.
+    /// A range of MQTT QoS 2 messages that this stream has stored, and must not store again. The
+    /// number is the first of their sequences in the stream where they waited for PUBREL.
     Released(u64),
     /// When the TTL of a message expires.
     Expiry(u64),

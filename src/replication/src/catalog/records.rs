@@ -30,7 +30,7 @@ pub struct Assignment {
     pub namespace: String,
     /// The name, which is unique in its namespace.
     pub name: String,
-    /// The host's description of the group. This crate stores it without interpreting it.
+    /// Describes the group for this crate's user, JetStream. This crate does not interpret it.
     pub definition: Vec<u8>,
     /// Increases whenever the definition changes, from 1 and not always by 1.
     pub version: u64,
@@ -60,7 +60,8 @@ pub struct Assignment {
     /// or the epoch continues from a restored replica. From then on, a replica without state needs
     /// a valid [`StartPermit`] to start empty.
     pub(crate) is_formed: bool,
-    /// Whether an operator has agreed to force the group if it has lost its majority.
+    /// Whether an operator has agreed that the group starts a new epoch if it has lost its
+    /// majority.
     pub(crate) may_force: bool,
     /// How the current epoch starts.
     pub(crate) seed: Seed,
@@ -111,8 +112,8 @@ impl Assignment {
         }
     }
 
-    /// Gives [`StartPermit::AnyBoot`] to the replicas that the leader of a forming group has not
-    /// heard from, and takes it away from every replica that a leader has heard from.
+    /// While the group is not formed, gives [`StartPermit::AnyBoot`] to the `unheard` replicas,
+    /// from which its leader has not heard. Any other replica loses that permit.
     pub(crate) fn update_permits(&mut self, unheard: &[ReplicaId]) {
         for at in 0..self.replicas.len() {
             self.replicas[at].permit = self.next_permit(&self.replicas[at], unheard);
@@ -382,8 +383,8 @@ pub struct Server {
     /// Whether the server's replicas are given up: it was replaced, or was offline when it was
     /// removed.
     pub(crate) is_gone: bool,
-    /// Whether the controller has reviewed all assignments since the server registered, so that the
-    /// server has the replicas that were waiting for it.
+    /// Whether the metadata leader has checked all assignments since the server registered, so that
+    /// the server has the replicas that were waiting for it.
     pub(crate) is_provisioned: bool,
     /// The server's last known boot id.
     pub(crate) boot: u64,

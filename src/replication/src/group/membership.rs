@@ -23,7 +23,7 @@ use super::{Member, ReplicaId, Target};
 pub(super) struct Membership {
     /// The log index from which this membership is in force.
     pub(super) index: u64,
-    /// The version of the target that this membership is a step toward.
+    /// The version of the `Target`, the wanted voters and learners, that this is a step toward.
     pub(super) version: u64,
     /// The index at which the group last grew from a single member. A sole member takes shortcuts
     /// in its entries, such as references to its own files, so no entry up to this index may be
@@ -34,6 +34,7 @@ pub(super) struct Membership {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// A member and its role.
 struct Seat {
     member: Member,
     role: Suffrage,
@@ -125,6 +126,8 @@ impl Membership {
         };
         let voters: Vec<Member> = self.voters().copied().collect();
         let learners = seats(&target.learners, Suffrage::Learner);
+        // Step 1 of the example above. The first seat of a replica counts, so the current voters
+        // stay voters, and only new replicas become learners.
         let prepared = [
             seats(&voters, Suffrage::Voter),
             seats(&target.voters, Suffrage::Learner),
@@ -134,6 +137,7 @@ impl Membership {
         if prepared.seats != self.seats {
             return Some(prepared);
         }
+        // Step 2. A current voter that the target does not list at all gets `Removed`.
         let joint =
             [seats(&target.voters, Suffrage::Voter), learners, seats(&voters, Suffrage::Removed)];
         let mut joint = Self::of_seats(0, target.version, joint.concat());

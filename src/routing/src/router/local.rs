@@ -20,7 +20,7 @@ use crate::sublist::SharedKey;
 pub struct LocalInterest {
     /// Entries by their keys.
     table: SlotIndex<InterestSlot>,
-    /// Indices are stable, so that iteration can resume in a later turn.
+    /// Indices are stable, so that an iteration can resume in a later turn of the event loop.
     entries: Vec<Option<Entry>>,
     free: Vec<InterestSlot>,
     hasher: FixedState,

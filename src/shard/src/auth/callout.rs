@@ -97,7 +97,8 @@ impl LoginDriver<'_> {
         })
     }
 
-    /// Handles the result or timeout of a callout.
+    /// Handles the result or timeout of a callout. `Pending` means that there is nothing to do, for
+    /// example because the client has disconnected meanwhile.
     pub(crate) fn on_callout(
         &mut self,
         outcome: CalloutOutcome,

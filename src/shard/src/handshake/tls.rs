@@ -6,8 +6,9 @@
 //!                           └── other input, if TLS is optional ───────────▲
 //! ```
 //!
-//! With `ocsp_peer`, a complete handshake is `Checking` until [`revocation`](super::revocation) has
-//! cleared the client.
+//! `0x16` is the first byte of a TLS handshake, and the *session* is the connection's own protocol,
+//! such as NATS or MQTT. With `ocsp_peer`, a complete handshake is `Checking` until
+//! [`revocation`](super::revocation) has accepted the client's certificates.
 //!
 //! One handshake costs as much CPU time as hundreds of messages. Its steps therefore run on worker
 //! threads, so that a connection storm delays no message. Without workers, as in simulations, they
@@ -374,7 +375,8 @@ impl Handshaker<'_> {
         let Some(client) = self.conns.sessions.known_mut(slot) else { return TlsProgress::Pending };
         client.publisher.pause(PauseReason::Login);
         let step = HandshakeStep { token, address: client.peer.ip(), tls, wire, time_left };
-        // After a PROXY header the receive may be continuous, and `waiting` would have no bound.
+        // After a PROXY header a multishot receive may be armed, which would keep adding to
+        // `waiting` while the worker runs.
         self.conns.stop_receiving(slot);
         match &self.logins.handshakes.offload {
             Some(offload) => {

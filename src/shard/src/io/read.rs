@@ -1,4 +1,4 @@
-//! Framing: splits a connection's input into operations, and executes them.
+//! Framing: splits a connection's input into protocol operations, such as PUB, and executes them.
 //!
 //! Normally an operation is parsed and executed directly from the receive buffer, without a copy.
 //! Input is copied in three cases:
@@ -8,9 +8,10 @@
 //!   and continues from its own buffer.
 //! - A large payload is incomplete. It is assembled directly in the shared block from which it will
 //!   be sent to the subscribers.
-//! - The connection is *paused*: it has used up its share of the turn, or waits for a slow
-//!   recipient, a barrier or a login. Its remaining input is buffered until it is resumed. If much
-//!   input piles up, we stop receiving, and TCP holds the peer back.
+//! - The connection is *paused*: it has used up its share of this turn of the event loop, or it
+//!   waits, say for a slow recipient, for its login, or for other shards to catch up before its
+//!   PONG. Its remaining input is buffered until it is resumed. If much input piles up, we stop
+//!   receiving, and TCP holds the peer back.
 //!
 //! Here a `Publisher` is the input side of any connection, including a route.
 
@@ -36,7 +37,7 @@ const UNVERIFIED_BUFFERED_MAX: usize = 1 << 10;
 const WAITING_MAX: usize = 64 << 10;
 /// The size of the pool of partial payloads.
 const SPARE_PAYLOADS: usize = 16;
-/// The size of the pool of bulk input buffers.
+/// The most spare input buffers to keep. Each has room for the largest receive.
 const SPARE_INPUTS: usize = 4;
 
 /// Reusable input buffers.
@@ -62,7 +63,7 @@ impl ReadMemory {
         self.decoded = decoded;
     }
 
-    /// A bulk-sized buffer for `len` bytes; `None` if the pool is empty and `len` is small.
+    /// A buffer with room for the largest receive; `None` if none is spare and `len` is small.
     fn input(&mut self, len: usize) -> Option<Vec<u8>> {
         let made = || {
             (len > INLINE_MESSAGE_MAX)
@@ -76,7 +77,8 @@ impl Reader<'_> {
     /// Handles received bytes.
     pub(crate) fn received(&mut self, token: Token, bytes: &[u8]) {
         let slot = ConnSlot::of(token);
-        // Bulk input waits until the end of the turn, and the link may have been freed by then.
+        // Large receives are handled at the end of the turn, and the connection may be gone by
+        // then.
         let Some(link) = self.conns.links.get_mut(token) else { return };
         if link.closing != Closing::No {
             return;
@@ -139,8 +141,10 @@ impl Reader<'_> {
         self.finish_read(slot, outcome);
     }
 
-    /// Like [`read`](Self::read), for a resumable session with another Ringmesh server, whose input
-    /// is wrapped in frames. All frames of one receive share the connection's budget.
+    /// Like [`read`](Self::read), for a connection to another Ringmesh server that can be resumed
+    /// after it breaks. Its input is wrapped in frames.
+    ///
+    /// All frames of one receive share the connection's budget.
     fn read_frames(&mut self, slot: ConnSlot, mut input: &[u8]) {
         let mut len = 0;
         self.begin_publisher();
@@ -164,9 +168,9 @@ impl Reader<'_> {
                 break Err(end);
             }
         };
-        // Only data counts as activity, not frames that merely acknowledge our output. Otherwise a
-        // link on which we only send would look like a low-rate source, and the shard would shorten
-        // its turns for that link.
+        // Only data counts as activity, not frames that merely acknowledge our output. The shard
+        // keeps its turns short while a peer sends at a low rate, and a connection on which we only
+        // send would otherwise look like such a peer.
         if let Some(publisher) = self.conns.sessions.publisher_mut(slot).filter(|_| len > 0) {
             publisher.last_read_at = self.cx.now;
             let token = self.conns.links.token(slot);

@@ -8,8 +8,8 @@
 //! | turn | the start of a turn | its end |
 //! | mailbox | the turn that posted a message | the turn of the other shard that reads it |
 //!
-//! The exact arrival time of input is unknown. A busy shard takes the end of the previous turn,
-//! which overestimates the latency.
+//! A *turn* is one iteration of the event loop. The exact arrival time of input is unknown. A busy
+//! shard takes the end of the previous turn, which overestimates the latency.
 //!
 //! A shard that goes to sleep collects its send completions only when it wakes up, so those sends
 //! are *untimed*. After 16 untimed sends, the shard times one send at the cost of a system call,

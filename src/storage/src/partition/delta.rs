@@ -54,7 +54,8 @@ impl Delta {
         self.keys.entry(Key::clone(key)).or_insert(first);
     }
 
-    /// Includes the changes of an earlier capture that was not published.
+    /// Takes back the changes of an earlier capture whose checkpoint did not reach the manifest.
+    /// Their values are written in full, because the manifest is older than that capture.
     pub(super) fn merge(&mut self, earlier: Self) {
         self.is_replaced |= earlier.is_replaced;
         self.keys.extend(earlier.keys.into_keys().map(|key| (key, Change::Overwritten)));

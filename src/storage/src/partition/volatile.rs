@@ -58,6 +58,8 @@ impl Volatile {
         Some(meta)
     }
 
+    /// Removes all messages. Freeing them at once would stall the event loop, so `signals` frees
+    /// them piece by piece.
     pub(super) fn clear(&mut self, undo: Option<ChangeId>, signals: &Signals) {
         let Totals { last_seq, last_time, .. } = self.live.totals;
         let totals = Totals { last_seq, last_time, ..Totals::default() };
@@ -142,7 +144,7 @@ impl Contents {
         }
     }
 
-    /// Counts by whole chunks from the nearer end.
+    /// The number of messages at or after `seq`. It counts from whichever end of the log is nearer.
     pub(super) fn count_from(&self, seq: u64) -> u64 {
         let Totals { messages, first_seq, last_seq, .. } = self.totals;
         if seq <= first_seq {

@@ -30,10 +30,10 @@ use crate::{Lost, Options, PartitionId};
 /// A shard's scrubber. It verifies a small piece at a time, at a steady rate.
 #[derive(Default)]
 pub(super) struct Scrubber {
-    /// When the next step is due; `None` before the first turn.
+    /// When the next step is due; `None` before the first `poll`.
     due: Option<Time>,
     pass: Option<Pass>,
-    /// The segment's key and its job.
+    /// The step that a worker thread is running, and the `Segment::key` of its segment.
     running: Option<(u64, Task<Step>)>,
     has_started: bool,
     pub(super) verified_bytes: u64,
@@ -43,6 +43,7 @@ struct Pass {
     /// When the following pass starts.
     next_pass: Time,
     bytes_per_second: u64,
+    /// The partition in which the next step starts, at `seq`.
     partition: PartitionId,
     seq: u64,
 }
@@ -138,8 +139,8 @@ impl Pass {
             let key = segment.key;
             let seq = self.seq;
             let reader = state.writer.reader(&segment.summary);
-            // If the step fails, we continue behind this segment, because its salvage checks the
-            // rest of it. A successful step overwrites this position.
+            // If the step fails, the pass continues with the next segment, because the salvage
+            // checks the rest of this segment. A successful step overwrites this position.
             self.seq = segment.summary.last + 1;
             return Some((
                 key,

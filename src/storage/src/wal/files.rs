@@ -29,7 +29,7 @@ pub(super) const FIRST_BLOCK: u64 = PAGE as u64;
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The files that are prepared ahead of the writer.
 const READY_FILES: usize = 2;
-/// A file that fills faster makes the next ones larger.
+/// If a file fills within this time, the next files are larger.
 const GROWTH_PERIOD: Duration = Duration::from_secs(2);
 /// The mean block size below which blocks are *small*. Most such blocks hold a lone publish. Files
 /// are zero-filled only while blocks are small. With larger blocks, writing each file twice delays
@@ -37,8 +37,10 @@ const GROWTH_PERIOD: Duration = Duration::from_secs(2);
 const SMALL_BLOCK_BYTES: u64 = 2 * PAGE as u64;
 /// The mean block size from which files grow as fast as they are filled.
 const BULK_BLOCK_BYTES: u64 = 32 << 10;
-/// With smaller blocks, a file is at most this fraction of what the burst has written. The files
-/// that are ready when the burst ends were prepared in vain.
+/// With blocks below `BULK_BLOCK_BYTES`, a new file is at most a quarter of what has been written
+/// since the last renewal.
+///
+/// The files that are ready when a burst ends were prepared in vain, so they should be small.
 const BURST_DIVISOR: u64 = 4;
 /// The size of a direct write of zeros. A larger one would delay the blocks that share the disk.
 const ZERO_FILL_BYTES: usize = 32 << 10;
@@ -81,7 +83,7 @@ pub(super) struct Files {
     size: u64,
     size_min: u64,
     size_max: u64,
-    /// A lower limit for a small disk.
+    /// A further cap on the size of new files, for a small disk.
     pub(super) size_limit: u64,
     preallocation: Preallocation,
     /// Whether each block is synced, which is the case unless there is a `sync_interval`.
@@ -334,7 +336,8 @@ impl Files {
             && self.used.front().is_some_and(|file| file.number >= self.boundary)
     }
 
-    /// Takes the results of jobs, and prepares a file if `is_needed` and too few are ready.
+    /// Collects the results from worker threads, and prepares a file if `is_needed` and too few are
+    /// ready.
     pub(super) fn poll(&mut self, is_needed: bool) {
         while let Some(result) = self.removing.front().and_then(Task::take) {
             self.removing.pop_front();
@@ -394,7 +397,7 @@ impl Files {
             return;
         }
         let directory = self.location.directory.clone();
-        // Not on the allocation queue: freeing blocks is slow.
+        // Deleting a file is slow, so on the allocation queue it would delay the next file.
         self.removing.push_back(self.io.spawn(Queue::Long, move |fs| {
             files.iter().try_for_each(|old| fs.remove(old.file.path()))?;
             fs.sync_directory(&directory)
@@ -402,8 +405,8 @@ impl Files {
     }
 }
 
-/// How to allocate a file. Zeros spare the fsync of each block an update of the file's metadata,
-/// which is much of the time of a small block.
+/// How to allocate a file. In a file that is filled with zeros first, the fsync of a block need not
+/// update the file's metadata, which takes much of the time for a small block.
 pub(super) const fn preallocation(expects_small_synced_blocks: bool) -> Preallocation {
     if expects_small_synced_blocks { Preallocation::Written } else { Preallocation::Reserved }
 }

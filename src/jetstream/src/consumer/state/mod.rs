@@ -22,8 +22,9 @@
 //! later messages, which form the key's *backlog*. A *redrive* is a request to deliver a finished
 //! message again, with a fresh delivery count.
 //!
-//! A wait is persisted as the date of its start, and runs on the monotonic clock. Whatever the
-//! clocks of two leaders show, the second one waits for the full length at most.
+//! An ack wait or NAK delay is persisted as the wall-clock time of its start, and runs on the
+//! monotonic clock. Even if a new leader's clock is behind the former leader's, an ack wait of 30 s
+//! ends at most 30 s after the new leader has loaded it.
 
 mod checkpoint;
 #[cfg(test)]
@@ -48,10 +49,12 @@ use crate::time::{past_time_at, span, unix_nanos};
 
 /// The delivery and acknowledgement state of one consumer.
 ///
-/// Invariant: a message in `pending` is either in `due` with its deadline, or in `redeliveries`,
-/// which a failed disk empties.
+/// Invariant: a message in `pending` is either in `due` with its deadline, or in `redeliveries`.
+/// The exception is a failed disk, which cannot record redeliveries: `redeliveries` is then
+/// emptied, and its messages stay pending.
 pub(crate) struct AckState {
     rules: Rules,
+    /// The position in the stream from which new messages are delivered.
     pub(crate) cursor: Cursor,
     pub(crate) delivered: SequencePair,
     pub(crate) ack_floor: SequencePair,
@@ -204,8 +207,8 @@ impl Due {
 
 /// Methods that change the state.
 impl AckState {
-    /// The state of a consumer without a position. Its memory is charged to the same account as the
-    /// permit `account`.
+    /// The state of a consumer whose start in the stream is not set yet. Its memory is charged to
+    /// the same account as the quota permit `account`.
     pub(super) fn new(config: &ConsumerConfig, options: &Options, account: &Permit) -> Self {
         Self {
             rules: Rules::new(config, options),
@@ -595,12 +598,13 @@ impl AckState {
         backlog.map_or(self.cursor.next, |from| from.min(self.cursor.next))
     }
 
-    /// The lowest sequence below the cursor that may wait for its key.
+    /// The lowest sequence that may be in a key's backlog.
     pub(super) fn first_skipped(&self) -> Option<u64> {
         self.keys.as_ref()?.first_skipped()
     }
 
-    /// The first message at or after `from` that is unacknowledged or in the start list.
+    /// The first message at or after `from` that is unacknowledged, or that a `last_per_subject`
+    /// consumer has selected at its start and has yet to deliver.
     pub(super) fn first_tracked(&self, from: u64) -> Option<u64> {
         let pending = self.pending.range(from..).next().map(|(seq, _)| seq);
         let others = [&self.exhausted, self.cursor.listed()].map(|seqs| seqs.range(from..).next());
@@ -637,7 +641,8 @@ impl AckState {
         }
     }
 
-    /// Whether there is work that does not wait for a pull request or a subscriber.
+    /// Whether there is work that needs no pull request or subscriber: a search for the first
+    /// message of a backlog, or a dead letter that is due.
     pub(super) fn has_own_work(&self, now: Time) -> bool {
         self.keys.as_ref().is_some_and(|keys| keys.has_searches())
             || self.dead_letters.as_ref().is_some_and(|dead| dead.next_due(now).is_some())

@@ -48,6 +48,7 @@ impl ClientDriver<'_> {
             self.recorder().log_subscription_limit(slot);
             return self.responder().refuse(slot, ErrorText::MaxSubscriptionsExceeded);
         }
+        // A SUB with a sid that is already in use changes nothing, and is not an error.
         if self.subscriptions().find_subscription(slot, sid).is_none() {
             let queue = queue.map(Name::parse).transpose();
             let (Ok(subject), Ok(queue)) = (Filter::parse(subject), queue) else {

@@ -64,7 +64,7 @@ impl RouteDriver<'_> {
     pub(super) fn resume_parsing(&mut self, slot: ConnSlot) {
         // The route may have begun to close while the control plane decided.
         let Some(publisher) = self.conns.sessions.publisher(slot) else { return };
-        // A route that is waiting for its turn is resumed by the scheduler.
+        // In the state `AwaitsTurn`, the route is already queued to be resumed.
         if !matches!(publisher.state, ReadState::AwaitsTurn) {
             self.conns.wake(slot);
         }

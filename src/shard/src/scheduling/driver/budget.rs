@@ -1,4 +1,4 @@
-//! Serves the run queue and bulk input within the turn's budget.
+//! Divides the work budget of one *turn*, an iteration of the event loop, among the connections.
 //!
 //! Each connection gets a *share* of a turn's work. A connection with input left after its share
 //! waits in the *run queue*. *Bulk* input is a large read of a connection that sends a lot; it is
@@ -50,7 +50,7 @@ impl FlowControl<'_> {
         }
     }
 
-    /// Adds a session to the run queue.
+    /// Pauses a connection, and adds it to the run queue.
     pub(crate) fn await_turn(&mut self, slot: ConnSlot) {
         if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
             publisher.state = ReadState::AwaitsTurn;
@@ -58,7 +58,8 @@ impl FlowControl<'_> {
         }
     }
 
-    /// Starts a client's cooldown if matching its last message took more than a short turn.
+    /// Pauses a client for a *cooldown* if matching its last message took more work than a short
+    /// turn allows. This happens only while turns are kept short for a low-rate source.
     #[inline]
     pub(crate) fn pause_if_expensive(&mut self, slot: ConnSlot) {
         let work = self.routing.router.load.excess_work;
@@ -83,7 +84,8 @@ impl FlowControl<'_> {
 }
 
 impl Flow {
-    /// The most work that each kind of bulk work may do in this turn.
+    /// The most work that each throughput task, such as bulk input or JetStream, may do in this
+    /// turn. It is lower while a low-rate source is active.
     pub(crate) fn bulk_work(&self, cx: &Context) -> u64 {
         self.budget.bulk_work(cx.now, cx.options.work_per_turn)
     }
@@ -147,7 +149,8 @@ impl Reader<'_> {
         self.flow.budget.end_bulk(work, bulk_work, sockets);
     }
 
-    /// Adapts the receive size to what the session's share could process.
+    /// Adapts the size of the next receive to how much of the last `len` bytes the connection could
+    /// process within its share.
     fn size_next_receive(&mut self, slot: ConnSlot, len: usize) {
         let awaits_turn = |publisher: &&Publisher| matches!(publisher.state, ReadState::AwaitsTurn);
         let publisher = self.conns.sessions.publisher(slot).filter(awaits_turn);
