@@ -54,14 +54,14 @@ impl Worker {
         pool.submit(strand, Box::new(work));
     }
 
-    /// Starts an operation in the next turn, and keeps this one from sleeping. If the ring is being
-    /// dropped, the operation does not start.
+    /// Starts an operation in the next turn, and rings the doorbell so that the ring does not sleep
+    /// until then. If the ring is being dropped, the operation does not start.
     pub(crate) fn push_later(&mut self, token: Token, op: FileOp) {
         self.held.push((token, op));
         self.results.bell.ring();
     }
 
-    /// Starts the operations that were held back.
+    /// Starts the operations that `push_later` has queued.
     pub(crate) fn begin_turn(&mut self) {
         for (token, op) in std::mem::take(&mut self.held) {
             self.push(token, op);

@@ -393,6 +393,7 @@ fn other(
             Ok(())
         }
         unsupported::KeyStatus::Refused(error) => Err(error),
+        // The key defines a variable that the configuration refers to.
         unsupported::KeyStatus::Unknown if node.used => Ok(()),
         unsupported::KeyStatus::Unknown => {
             Err(node.error(format!("error parsing tls config, unknown field {}", quote(key))))

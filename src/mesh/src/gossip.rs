@@ -8,6 +8,9 @@
 //! nats-server. By default, both ends of a new route announce the other end, except that a server
 //! does not announce a peer which it has dialled because of gossip. `GOSSIP_OVERRIDE` lifts that
 //! exception. `GOSSIP_DISABLED` tells the accepting end not to announce the dialling end.
+//!
+//! A *pooled* route is one of the routes to a peer that accounts share. A *dedicated* route carries
+//! one *pinned* account. A *target* is an address that this server dials.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnId;
@@ -78,7 +81,9 @@ impl Mesh {
         }
     }
 
-    /// Resends gossip that may have been written to a dead connection.
+    /// Announces again to the peer `id` the servers that have joined since a lost route to that
+    /// peer was last known to work. The first announcements may have been written to that dead
+    /// route.
     pub(super) fn resend_gossip(&mut self, id: &str, step: &mut Step<'_>) {
         let Some(remote) = self.remotes.get(id) else { return };
         let (Some(via), Some((since, _))) = (remote.first_pooled(), remote.unconfirmed_gossip)
@@ -138,6 +143,7 @@ impl Mesh {
                 remote.accounts.contains_key(account)
             }
         });
+        // A route for one account is dialled only if that account has dedicated routes here too.
         let has_lane =
             account.is_empty() || (self.options.pool_size.is_some() && self.is_dedicated(account));
         if is_known || !has_lane {
@@ -152,8 +158,9 @@ impl Mesh {
         }
     }
 
-    /// Records a peer's shutdown event, which may arrive after its routes have closed. A forged
-    /// event for a peer that keeps running is harmless.
+    /// Records a peer's shutdown event, which may arrive after its routes have closed. The peer is
+    /// then not reported as missing. A forged event is harmless, because it is ignored unless the
+    /// peer disconnects within 10 s.
     pub(super) fn handle_peer_shutdown(&mut self, id: &str, now: Time) {
         if let Some(remote) = self.remotes.get_mut(id) {
             remote.shutdown_at = Some(now);

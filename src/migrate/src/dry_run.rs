@@ -1,7 +1,9 @@
 //! Finds what the destination would refuse, before the applications have stopped.
 //!
 //! A migration copies streams from the *origin* system to the *destination*, and each `Move` is the
-//! plan for one stream. An *obstacle* is something that would make the real run fail.
+//! plan for one stream. An *obstacle* is something that would make the real run fail. A stream is
+//! copied either *live*, while the applications run, or *whole* at the *cutover*, the last run, for
+//! which the applications are stopped.
 //!
 //! Many limits of a server are not visible to a client, and each version has its own rules for a
 //! configuration. The dry run therefore asks the destination itself: it restores an empty
@@ -33,7 +35,8 @@ use crate::sources::{self, Trail};
 use crate::staging::{self, FEED_PREFIX, MARK};
 use crate::{Migration, consumers, legacy, pending, verify, whole};
 
-/// The start of the names of stand-ins. It begins with [`FEED_PREFIX`].
+/// The start of the names of stand-ins. It begins with [`FEED_PREFIX`], like the names of the
+/// temporary streams that feed live copies.
 const STAND_IN_PREFIX: &str = "_MIGRATE_DRY_RUN_";
 const TOO_MANY_STREAMS: u16 = 10027;
 
@@ -227,6 +230,7 @@ fn replicas(stream: &Config) -> u64 {
 /// only when the copy gets its real configuration.
 fn check_neighbours(migration: &Migration, step: &Move, moves: &[Move], existing: &[StreamInfo]) {
     let (report, name) = (&migration.report, step.name());
+    // A *marked* stream is an unfinished copy that a migration has made.
     for other in existing.iter().filter(|other| other.name() != name && !staging::is_marked(other))
     {
         let is_taken = |own: &&str| {
@@ -403,6 +407,7 @@ async fn try_stand_in(migration: &Migration, step: &Move, config: Config, has_co
     let remedy = "Change that, or the limits of the destination's account or servers";
     match restore_empty(migration, name, &config).await {
         Ok(()) => {}
+        // The existing copy already counts towards the limit, and the real run adds no stream.
         Err(error) if has_copy && error.kind == Kind::Api(TOO_MANY_STREAMS) => return,
         Err(error) => {
             let size = HumanBytes(step.origin.info.state.bytes);

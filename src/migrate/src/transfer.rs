@@ -1,7 +1,7 @@
 //! Reads a stream through a snapshot, and creates a stream through a restore.
 //!
-//! Both transfer a backup in acknowledged chunks. A server abandons either after five seconds
-//! without a chunk or an acknowledgement.
+//! Both transfer a backup in acknowledged chunks. A server gives up on a transfer after five
+//! seconds without a chunk or an acknowledgement.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -26,7 +26,7 @@ use crate::message::Message;
 const CHUNK: usize = 128 << 10;
 /// Unacknowledged chunks of a restore.
 const WINDOW: usize = 8;
-/// How long a restore may go without a chunk.
+/// If a restore has sent no chunk for this long, `keep_alive` sends padding.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 /// An S2 frame that decoders skip.
 const PADDING: [u8; 5] = [0xfe, 1, 0, 0, 0];
@@ -191,8 +191,8 @@ impl<'a> Restore<'a> {
         consumers: &[Consumer],
     ) -> Result<()> {
         archive::write_head(&mut self.uncompressed, state, consumers);
-        // Send this at once. From then on the stream and its mark are visible, so a later run can
-        // remove what a kill leaves behind.
+        // Send this at once. From then on the stream is visible, with the metadata that marks it as
+        // an unfinished copy. If this process is killed, a later run can find and remove it.
         self.flush().await
     }
 
@@ -201,8 +201,9 @@ impl<'a> Restore<'a> {
         if self.uncompressed.len() >= 2 * CHUNK { self.flush().await } else { Ok(()) }
     }
 
-    /// Awaits `work`, and sends padding meanwhile, so that a slow origin does not end the restore.
-    /// It must have [begun](Self::begin).
+    /// Awaits `work`, and sends padding meanwhile, so that the server does not give up on the
+    /// restore while we wait for the stream that we copy. The restore must have
+    /// [begun](Self::begin).
     pub(crate) async fn keep_alive<T>(
         &mut self,
         work: impl Future<Output = Result<T>>,
@@ -222,6 +223,7 @@ impl<'a> Restore<'a> {
         Record::END.encode(&mut self.uncompressed);
         self.flush().await?;
         self.await_responses(0).await?;
+        // An empty chunk tells the server that the transfer is complete.
         self.send(&[]).await?;
         self.await_responses(0).await
     }

@@ -47,8 +47,9 @@ pub struct Registry {
     holders: BTreeMap<SessionKey, Holder>,
     /// The connections that wait for a protected holder, oldest first. No queue is empty.
     queues: BTreeMap<SessionKey, VecDeque<ConnId>>,
-    /// The last holders of released sessions. Their last messages may still be in the mailboxes of
-    /// other shards, so the next holder waits for their shard too.
+    /// The last holders of released sessions. The last messages of such a connection may still be
+    /// in the mailboxes of other shards, so the session's next holder waits for that connection's
+    /// shard, as it does in a takeover.
     released: BTreeMap<SessionKey, ConnId>,
     /// The latest releases, oldest first.
     releases: VecDeque<(SessionKey, ConnId)>,
@@ -71,8 +72,8 @@ struct Holder {
 pub(crate) enum Claim {
     /// No connection has held the session lately.
     Vacant,
-    /// This connection holds the session or held it last. The caller must evict the connection
-    /// and wait for its shard.
+    /// The claimant is the successor of this connection, which held the session last. The caller
+    /// must evict that connection, and wait until its shard has done so.
     Succeeds(ConnId),
     /// The session stays with its holder, who took it over within [`TAKEOVER_COOLDOWN`].
     Flapping,
@@ -88,6 +89,7 @@ impl Registry {
         let queue = self.queues.get(key);
         let position = queue.and_then(|queue| queue.iter().position(|queued| *queued == conn));
         let ahead = position.unwrap_or_else(|| queue.map_or(0, VecDeque::len));
+        // A connection that is refused a place in the queue goes straight to `claim`.
         let is_refused = position.is_none() && (is_flapping || ahead >= QUEUED_MAX);
         if is_refused || (ahead == 0 && !is_protected) {
             self.leave_queue(key, conn);

@@ -54,7 +54,7 @@ pub struct LeafConnect {
     /// The server's name.
     #[serde(deserialize_with = "lenient")]
     pub name: String,
-    /// The server's cluster; its name, if it has none.
+    /// The name of the server's cluster, or the server's own name if it is in no cluster.
     #[serde(deserialize_with = "lenient")]
     pub cluster: String,
     /// The bound account on the leaf node.
@@ -135,7 +135,8 @@ impl fmt::Display for ExtensionVerdict {
     }
 }
 
-/// The INFO with which each end starts to share JetStream over an accepted connection.
+/// The INFO with which each end starts to share JetStream over a connection whose verdict was
+/// `Accepted`.
 #[derive(Debug, Serialize)]
 pub struct MemberInfo<'a> {
     /// Shows that the sender belongs to the receiver's JetStream cluster.
@@ -217,7 +218,8 @@ pub struct LeafInfo {
     /// The nonce to sign; in the first INFO only.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub nonce: String,
-    /// The server's cluster; its name, if it has none and is a leaf node itself.
+    /// The name of the server's cluster. A server that is in no cluster and is a leaf node itself
+    /// sends its own name.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub cluster: String,
     /// The JetStream domain.
@@ -238,7 +240,7 @@ pub struct LeafInfo {
     /// The account on the hub to which the leaf node is bound.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub remote_account: String,
-    /// Whether that is the hub's system account.
+    /// Whether `remote_account` is the hub's system account.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub acc_is_sys: bool,
     /// The leaf node's subscribe permissions.

@@ -20,7 +20,8 @@ use crate::group::NodeId;
 use crate::node::Topology;
 use crate::protocol::Heartbeat;
 
-/// The last heartbeat of every server, including our own, and the host's view of the mesh.
+/// The last heartbeat of every server, including our own, and the servers that we have routes to
+/// (the *topology*).
 #[derive(Debug)]
 pub(crate) struct Peers {
     own: Heartbeat,
@@ -73,7 +74,8 @@ impl Peers {
         &self.own
     }
 
-    /// Replaces this server's heartbeat. Returns whether more than the progress has changed.
+    /// Replaces this server's heartbeat. Returns whether anything has changed apart from
+    /// `progress`, the counters that change all the time.
     pub(crate) fn set_own(&mut self, own: Heartbeat) -> bool {
         self.own.progress = own.progress;
         let has_changed = self.own != own;
@@ -199,7 +201,8 @@ impl Peers {
     }
 
     /// Like [`online`](Self::online), without the observers, which are leaf nodes that never vote.
-    /// Only these servers decide which cluster exists, and which catalog survives a loss.
+    /// Only these servers decide which cluster exists, and whose copy of the metadata is kept after
+    /// a loss.
     pub(crate) fn electable(&self) -> impl Iterator<Item = &Heartbeat> {
         self.online().filter(|peer| !peer.is_observer)
     }

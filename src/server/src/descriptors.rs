@@ -65,6 +65,9 @@ impl Shares {
     /// limit.
     pub(super) fn reserve(self, options: &EngineOptions, shards: usize) -> DescriptorReserve {
         let is_clustered = options.routes.enabled || options.has_gateways();
+        // `servers_max` is reserved twice: in `own` for the connections that we dial, and again for
+        // the connections that we accept. `own` is capped at 3/8 of the limit and `servers_max` at
+        // 1/8, which makes half.
         let servers_max = if is_clustered { self.servers() } else { 0 };
         let mut own = BASIC + servers_max;
         if options.jetstream.is_some() {

@@ -107,8 +107,8 @@ use tls::Certificates;
 pub use embedded::Embedded;
 pub use streams::run_store_command;
 
-/// Runs a server until shutdown. Returns the exit code. `commit` is the one that the program was
-/// built from, if that is known.
+/// Runs a server until shutdown. Returns the exit code. `commit` is the Git commit that the program
+/// was built from, if that is known.
 ///
 /// # Errors
 /// `shard_cpus` or logging cannot be set up. The caller prints the message and exits with 1.

@@ -106,7 +106,8 @@ fn lock(path: &str) -> io::Result<File> {
 
 /// Removes a socket that nobody listens on. Fails for anything else at the path.
 fn remove_if_stale(path: &str) -> io::Result<()> {
-    /// The kernel releases a killed server's io_uring sockets some milliseconds after its exit.
+    /// The pause between tries. A killed server's socket may still accept connections, because the
+    /// kernel releases io_uring sockets some milliseconds after the process has exited.
     const STEP: Duration = Duration::from_millis(25);
     const TRIES: u32 = 20;
     match fs::symlink_metadata(path) {

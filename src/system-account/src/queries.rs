@@ -66,7 +66,8 @@ pub(super) enum Purpose {
     AccountJetStream { reply: EncodedReply, name: Box<str> },
     /// Respond to a resolver request, if it has a reply subject.
     Claims(Option<ReplyTo>),
-    /// Publish a resolver pack request.
+    /// Publish the digest of this server's account JWTs on `$SYS.REQ.CLAIMS.PACK`, to synchronize
+    /// the account resolver with other servers.
     ResolverSync,
     /// Respond with the number of matching subscriptions.
     Subscribers(ReplyTo),
@@ -108,7 +109,7 @@ impl Queries {
     }
 
     /// Adds a STATSZ request to a query that is already running or waiting, so that both share its
-    /// result. Returns whether there was such a query.
+    /// result. Returns whether there was such a query. Beyond `SHARED_MAX`, the request is dropped.
     pub(super) fn share_statistics(&mut self, reply: &[u8]) -> bool {
         let waiting = self.waiting.iter_mut().map(|(_, purpose)| purpose);
         for purpose in self.running.values_mut().chain(waiting) {

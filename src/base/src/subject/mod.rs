@@ -17,7 +17,8 @@ pub use types::{
     Bounds, Filter, FilterBuf, Name, NameBuf, SharedName, Subject, SubjectBuf, SubjectError,
 };
 
-/// Whether a tenant may supply `filter`; see [`Filter::parse`].
+/// Whether `filter` is well-formed, and within the size limits for what a client may send; see
+/// [`Filter::parse`].
 pub fn is_valid_filter(filter: &[u8]) -> bool {
     Filter::parse(filter).is_ok()
 }

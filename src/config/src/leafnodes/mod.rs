@@ -179,7 +179,7 @@ impl ConfigReader {
         if !matches!(node.value, Value::Map(_)) {
             return self.errors.push(node.not_a(ValueKind::Block));
         }
-        // Both aliases of the block may be present; the last one wins.
+        // If both `authorization` and `authentication` are present, the later block wins.
         settings.user = LeafnodeUser::default();
         settings.users = Vec::new();
         let mut nkey = None;

@@ -23,7 +23,7 @@ use crate::operation::GatedBus;
 use crate::stream::log::MessageLog;
 use crate::time::{duration, nanos};
 
-/// Advisories about removed messages that a consumer sends before yielding.
+/// Advisories about removed messages that a consumer sends in one turn of the event loop.
 const ADVISORIES_PER_TURN: usize = 1024;
 
 /// The fields of an acknowledgement subject.
@@ -150,8 +150,9 @@ pub(crate) struct Applied<'a> {
 /// The body of the response to an acknowledgement, with its CR LF.
 ///
 /// As in nats-server the body is empty, except for an MQTT session that may still receive a
-/// redelivery. The session must not pass a message on again after its PUBREL, so it is told up to
-/// which consumer sequence such redeliveries can come.
+/// redelivery. Once the session has sent PUBREL for a QoS 2 message, it must not send that message
+/// to its client again. So the body tells the session the highest consumer sequence that a
+/// redelivery can have.
 pub(crate) fn confirmation(ack: &Delivered, redelivered_up_to: Option<u64>) -> Cow<'static, [u8]> {
     match redelivered_up_to {
         Some(seq) if ack.principal.is_mqtt(ack.account, ack.reply.as_deref()) => {
@@ -198,6 +199,8 @@ impl Consumer {
             return None;
         }
         self.active_at = core.now;
+        // A message has *failed* if the consumer has given up on it, and only waits until its copy
+        // in another stream (a *dead letter*) is stored.
         let is_pending = |this: &Self| this.state.is_pending(seq) && !this.state.has_failed(seq);
         let is_last =
             || self.state.is_pending(seq) && self.state.delivery_count(seq) == ack.deliveries;
@@ -219,6 +222,8 @@ impl Consumer {
                 self.record(core, Change::InProgress { seq, at });
             }
             AckKind::Term(reason) => {
+                // Unless the message becomes a dead letter, a TERM acknowledges it. Unlike an ACK,
+                // it leaves the ack floor's `last_active` as it is.
                 if !self.fail_on_term(core, seq, reason) {
                     acked = self.acknowledge(core, seq, self.state.ack_floor.last_active.0);
                 }
@@ -257,7 +262,8 @@ impl Consumer {
         true
     }
 
-    /// Publishes the queued advisories, within the turn's budget.
+    /// Publishes up to `ADVISORIES_PER_TURN` queued advisories, and wakes the consumer again if
+    /// more remain.
     pub(super) fn report_terminated(
         &mut self,
         core: &mut Core,

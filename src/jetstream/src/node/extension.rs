@@ -19,9 +19,9 @@ const WARNING_AFTER: Duration = Duration::from_secs(5);
 
 /// Withholds JetStream from the accounts that the hub has not confirmed.
 ///
-/// The catalog knows accounts by name. Suppose that the local account A is connected to the hub's
-/// account B. Without this check, the clients of A would reach the streams of the hub's own account
-/// A.
+/// The catalog, which lists the cluster's streams, knows accounts by name. Suppose that the local
+/// account A is connected to the hub's account B. Without this check, the clients of A would reach
+/// the streams of the hub's own account A.
 #[derive(Default)]
 pub(super) struct Access {
     configured: Arc<Accounts>,
@@ -64,7 +64,8 @@ pub(super) struct Extender {
     mesh: Topology,
     /// The node knows that a hub has accepted.
     has_hub: bool,
-    /// When to check for a stalled start; `None` if that has been done for the current mesh.
+    /// When to warn if this server is still waiting to join its hub; `None` if that has been done
+    /// for the current mesh.
     warn_at: Option<Time>,
     has_warned_of_streams: bool,
 }
@@ -88,12 +89,14 @@ impl Extender {
         node.set_topology(now, self.topology());
     }
 
+    /// Tells the node whether a hub has accepted this server, and warns if the server cannot join.
     /// Runs on the first shard, at least once per heartbeat.
     pub(super) fn poll(&mut self, has_hub: bool, node: &mut Node, now: Time) {
         if std::mem::replace(&mut self.has_hub, has_hub) != has_hub {
             node.set_topology(now, self.topology());
         }
         let has_joined = node.is_observer() && node.cluster_id().is_some();
+        // A node has *history* if its cluster has ever had a stream. It never leaves that cluster.
         let is_waiting = self.extends_hub && !has_joined && !node.has_history();
         if self.warn_at.take_if(|at| *at <= now).is_some() && is_waiting {
             tracing::warn!(

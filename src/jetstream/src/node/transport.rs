@@ -5,7 +5,10 @@
 //! sender regularly sends a *probe* with the number of bytes that it has sent, and the receiver
 //! acknowledges those bytes by echoing the number. The sender limits the unacknowledged bytes with
 //! a congestion window. Calls and replies share that window with the frames, and are sent after
-//! them in each turn.
+//! them in each turn of the event loop. The window's *credit* is the number of bytes that may be
+//! sent now.
+//!
+//! A `Node` is this shard's part of the replication layer, and a `NodeId` identifies a server.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -113,8 +116,8 @@ impl Transport {
         caller.address == self.address
     }
 
-    /// Sends a call, or an envelope that must stay behind a call. For another server, it is queued
-    /// with the other packets of `account`.
+    /// Sends a call, or an inquiry about a call, which must not overtake that call. For another
+    /// server, it is queued with the other packets of `account`.
     pub(super) fn send_for(&mut self, account: &str, to: Address, head: Head, payload: Bytes) {
         if to.node == self.address.node {
             self.send(to, head, payload);
@@ -123,6 +126,8 @@ impl Transport {
         }
     }
 
+    /// Queues an envelope until the window has room. For a reply, `answers` is the call that it
+    /// ends.
     fn enqueue(
         &mut self,
         account: &str,
@@ -162,8 +167,8 @@ impl Transport {
         }
     }
 
-    /// Handles a caller's question whether its call is still in progress here. Only a call that is
-    /// not gets an answer.
+    /// Handles an *inquiry*: a caller asks whether its call is still in progress here. If so, we
+    /// send nothing. Otherwise we tell the caller that the call or its reply was lost.
     pub(super) fn on_inquiry(&mut self, caller: Caller, attempt: u32) {
         if !self.unanswered.contains_key(&caller) {
             self.send(caller.address, Head::Lost(caller.id, attempt), Bytes::new());

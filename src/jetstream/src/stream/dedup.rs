@@ -3,9 +3,9 @@
 //! Only a keyed 128-bit digest of each id is kept, so an id takes about 40 bytes whatever its
 //! length. The number of ids is charged to the account.
 //!
-//! The digests are also persisted in the stream's table, so that a new leader recognises a retried
-//! publish. They are grouped into *pages* of 1,024, each of which is one value in the table. A page
-//! is deleted when its newest id has expired.
+//! The digests are also persisted in the stream's *table*, the key-value store beside its messages,
+//! so that a new leader recognises a retried publish. They are grouped into *pages* of 1,024, each
+//! of which is one value in the table. A page is deleted when its newest id has expired.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -45,8 +45,10 @@ pub(crate) struct DedupWindow {
     /// Ids that still fit into the last page.
     page_capacity: usize,
     scratch: Vec<u8>,
-    /// The MQTT messages that count as duplicates beyond the window.
+    /// The MQTT QoS 2 messages that the stream has stored. They count as duplicates even after the
+    /// window, because a publisher may repeat its PUBREL days later.
     pub(super) released: ReleasedRanges,
+    /// Charges the entries of `log` to the account's quota of message ids.
     pub(crate) permit: Permit,
 }
 

@@ -30,8 +30,8 @@ pub(crate) struct Selected {
     pub(crate) seqs: BTreeSet<u64>,
     /// For [`Query::Next`]: the number of matching messages at or after `from`.
     pub(crate) total: u64,
-    /// On a follower, keeps the partition in the state that the scan saw, until the get has been
-    /// served.
+    /// On a follower, keeps new log entries from being applied until the get has been served, so
+    /// that the stream stays in the state that the scan saw.
     pub(crate) pin: Option<Pin>,
 }
 
@@ -82,6 +82,7 @@ impl Selected {
                 while let Some(seq) = next
                     && (self.seqs.len() < max || self.seqs.last().is_some_and(|last| seq <= *last))
                 {
+                    // Count the lookup towards the work of this turn.
                     messages.charge(2);
                     if self.seqs.insert(seq) && self.seqs.len() > max {
                         self.seqs.pop_last();

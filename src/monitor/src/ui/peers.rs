@@ -118,7 +118,8 @@ impl Monitor {
         }
         let (sender, receiver) = oneshot::channel();
         peers.waiting.borrow_mut().insert(number, sender);
-        // The cache runs this future to its end, so the entry is always removed.
+        // The cache of answers runs this future in a task and never cancels it, so the entry in
+        // `waiting` is always removed.
         let answer = timeout(limit, receiver).await;
         peers.waiting.borrow_mut().remove(&number);
         answer.ok().and_then(Result::ok).unwrap_or_else(|| Err("no response".into()))
@@ -145,6 +146,8 @@ impl Monitor {
         let Ok(permit) = Arc::clone(&self.dashboard.peers.serving).try_acquire_owned() else {
             return refuse("too many questions are in flight");
         };
+        // Answer from the cache of this server's own dashboard. `asked_at` is `None` once the
+        // cached answer is no longer being computed.
         let mut entry = self.watch(self.own_server(), request.question);
         let monitor = Rc::clone(self);
         spawn_local(async move {
@@ -179,9 +182,9 @@ fn decode(payload: &[u8]) -> Answer {
     }
     let envelope: Envelope = serde_json::from_slice(payload).map_err(|_| "malformed answer")?;
     match envelope.data {
-        // Cut an answer from nats-server as we cut our own. Its lists of streams are the exception:
-        // they have no field for the number of omitted rows, so the page could not tell that some
-        // are missing.
+        // Shorten the long texts and lists in an answer from nats-server, as we do in our own
+        // answers. Its lists of streams are the exception: they have no field for the number of
+        // omitted rows, so the page could not tell that some are missing.
         Some(data) if envelope.server.is_some() && data.get("account_details").is_none() => {
             answer::encode_clipped(data)
         }

@@ -49,7 +49,7 @@ impl Catalog {
         self.assignments.get(&group)
     }
 
-    /// The assignment with this name.
+    /// The assignment with this name. JetStream uses the account as the `namespace`.
     pub fn find(&self, namespace: &str, name: &str) -> Option<&Rc<Assignment>> {
         self.get(*self.names.get(namespace)?.get(name)?)
     }
@@ -92,8 +92,8 @@ impl Catalog {
         self.loads.get(&node).copied().unwrap_or_default()
     }
 
-    /// The [format level](crate::Node::format_level). On the metadata leader it may not have
-    /// committed yet, so it must not decide on a format.
+    /// The [format level](crate::Node::format_level). On the metadata leader this value may not
+    /// have committed yet, so do not use it to choose which format to write.
     pub fn format_level(&self) -> u32 {
         self.header.format_level
     }
@@ -102,7 +102,7 @@ impl Catalog {
         &self.header
     }
 
-    /// The members that are not observers.
+    /// The members that may vote in the metadata group. The others, *observers*, are leaf nodes.
     pub(crate) fn electable(&self) -> impl Iterator<Item = &Server> {
         self.servers().filter(|server| !server.is_observer)
     }
@@ -112,7 +112,7 @@ impl Catalog {
         self.servers.values().map(Rc::as_ref)
     }
 
-    /// The assignments after `cursor`, for work that takes several turns.
+    /// The assignments after `cursor`, for a scan that takes several turns of the event loop.
     pub fn after(&self, cursor: GroupId) -> impl Iterator<Item = &Rc<Assignment>> {
         self.assignments
             .range((Bound::Excluded(cursor), Bound::Unbounded))
@@ -201,7 +201,7 @@ pub(crate) struct Header {
     /// 0 until the cluster has formed. It never decreases.
     pub(crate) format_level: u32,
     /// The epoch of the metadata group, as of the last rescue that the catalog has taken into
-    /// account.
+    /// account. A *rescue* forces one surviving replica to be the only voter of a new epoch.
     pub(crate) epoch: u64,
     /// Whether any member has ever had file storage. If not, all file streams are empty.
     #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "appended_flag")]
@@ -214,12 +214,13 @@ pub(crate) enum Phase {
     /// The founder waits for the initial members, and accepts no assignments.
     #[default]
     Forming,
-    /// The cluster has never had an assignment, so it may still yield to another cluster.
+    /// The cluster has never had an assignment, so it may still be dissolved in favour of another
+    /// cluster.
     Unused,
     /// The cluster has had an assignment.
     Used,
-    /// The cluster has yielded to another cluster before its first assignment. Its members start
-    /// over.
+    /// The cluster was given up in favour of another cluster before its first assignment. Its
+    /// members start over.
     Dissolved,
 }
 

@@ -11,7 +11,8 @@
 //! heartbeats do go by the clock, so a shard that rarely runs sends a heartbeat whenever it does.
 //!
 //! A *frame* is one batch of Raft messages on a link. A server's *credit* is the number of bytes
-//! per turn that the transport takes for it, and is 0 while the transport is backlogged.
+//! that the transport takes for it per turn of the event loop, and is 0 while the transport is
+//! backlogged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -37,8 +38,10 @@ pub(super) struct Links {
     /// Servers whose groups must wake up, because a link to the server has gone up or down, or has
     /// lost a frame.
     changed: BTreeSet<NodeId>,
-    /// A link may have stopped being congested.
+    /// A link or a peer's disk may have stopped being congested, so the groups that were throttled
+    /// should try to send again.
     is_relieved: bool,
+    /// Some link is watched by either end, so `tick` must be called.
     needs_ticks: bool,
 }
 
@@ -56,6 +59,7 @@ struct PeerLink {
     reassembly: Reassembly,
     /// The last header received, and when.
     remote: Option<(Header, Time)>,
+    /// The number of the last frame sent.
     sequence: u64,
     /// A local group has a member on the remote shard.
     is_watched: bool,
@@ -240,6 +244,7 @@ impl Links {
         }
         let health = previous.map_or(DiskHealth::Ok, |previous| previous.health);
         self.is_relieved |= header.health < health;
+        // A change between `Ok` and `Congested` is no reason to wake all of the server's groups.
         let has_new_health =
             health.max(DiskHealth::Congested) != header.health.max(DiskHealth::Congested);
         if mem::take(&mut link.is_down) || !is_in_order || has_new_health {
@@ -390,7 +395,7 @@ const GAP_PERIOD_TICKS: u32 = 100;
 /// A link that no local group needs counts as unused after 10 s of silence.
 const UNUSED_TICKS: u32 = 200;
 /// The most frames per link and turn. This limits how long a turn spends copying, and how much we
-/// send before the host can report that the transport is backlogged.
+/// send before our caller can report that the transport is backlogged.
 const FRAMES_PER_TURN: usize = 4;
 const CONGESTED_BYTES: usize = 4 << 20;
 /// A queue that holds this much drops further messages.

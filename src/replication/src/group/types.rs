@@ -59,8 +59,8 @@ pub struct Target {
     /// Grows with each new target. A leader ignores a target if the group has already acted on a
     /// newer version.
     pub version: u64,
-    /// The voters, of which there is at least one. If the leader is not among them, the first that
-    /// is current takes over.
+    /// The voters, of which there is at least one. If the leader is not among them, the first voter
+    /// that has caught up takes over.
     pub voters: Vec<Member>,
     /// Replicas that receive the log and never vote.
     pub learners: Vec<Member>,
@@ -95,7 +95,8 @@ pub struct Limits {
     pub catchup_bytes: u64,
     /// The size of one snapshot chunk.
     pub chunk_bytes: u64,
-    /// Concurrent outgoing snapshot transfers, and as many repairs.
+    /// Concurrent outgoing snapshot transfers, and as many *repairs*, which send a replica only the
+    /// messages that it has lost to corruption.
     pub transfers: usize,
     /// The size of a frame.
     pub frame_bytes: usize,
@@ -179,7 +180,7 @@ pub enum Event {
     /// A leadership transfer is about to begin. The host should accept no new requests, so that the
     /// pending requests can commit. `Stopped` follows.
     Draining(GroupId),
-    /// The committed change id of a serving partition has advanced.
+    /// More of the host's changes to a serving partition have committed.
     Committed(GroupId),
     /// A replica that is not serving has applied entries or a snapshot. Only for groups passed to
     /// [`Groups::watch`](super::Groups::watch).
@@ -202,7 +203,8 @@ pub enum Event {
     /// This replica has known no leader for 5 s, or for 700 ms while it cannot reach a quorum.
     /// Emitted once per outage.
     QuorumLost(GroupId),
-    /// No replica has the partition's lost ranges, so the leader serves without them.
+    /// The partition has lost messages that no other replica has either, so the leader serves
+    /// without them.
     DataLost(GroupId),
     /// The replica has stopped for good, and needs to be replaced under a new replica id.
     Failed(GroupId, Failure),
@@ -259,7 +261,7 @@ pub struct Status {
     /// Whether the replica knows a leader, has applied what it knows to be committed, and has no
     /// lost messages to repair.
     pub current: bool,
-    /// Whether the replica has stopped ticking.
+    /// Whether the replica is idle, and has stopped its Raft timers.
     pub hibernating: bool,
     /// The current term.
     pub term: u64,
@@ -273,7 +275,8 @@ pub struct Status {
     pub last_index: u64,
     /// The term of the last log entry.
     pub last_term: u64,
-    /// The incoming and the outgoing voters. Both are empty while the replica is joining.
+    /// The new and, during a membership change, the old voters. Both are empty while the replica is
+    /// joining.
     pub voters: [Vec<ReplicaId>; 2],
     /// All members, including this replica.
     pub members: Vec<MemberStatus>,

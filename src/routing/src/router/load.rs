@@ -28,7 +28,7 @@ const BACKLOG_STEP_BYTES: usize = 64 << 10;
 /// The recipients that the current publisher has reached.
 #[derive(Debug, Default)]
 pub struct RecipientLoad {
-    /// When this turn began.
+    /// When this turn of the event loop began.
     pub now: Time,
     /// The first few recipients that [keep up](crate::outbound::Lag::keeps_up).
     pub healthy: Vec<(ConnSlot, AccountId)>,
@@ -145,7 +145,8 @@ impl RecipientLoad {
         let urgency = match link.lag.reported {
             _ if link.has_stopped(self.now) => 0,
             // A link to a server is never closed for its backlog, so it is less urgent than a
-            // client. The arms below are for a server that reports slow clients of its own.
+            // client. The arms `Lag` and `Full` are for a server that reports slow clients of its
+            // own.
             Recipients::KeepUp if link.leads_to_server() => usize::from(is_slow),
             Recipients::KeepUp => pending_bytes / BACKLOG_STEP_BYTES,
             // The slow client's own queue on the other server may be as long as this queue, so
@@ -178,6 +179,8 @@ impl RecipientLoad {
     ) -> bool {
         let is_slow = link.is_slow(account, marks);
         self.note(slot, link, account, is_slow);
+        // `held_accounts` are the accounts whose publishers the other server has asked us to slow
+        // down, because a connection to which it passes their messages is full.
         if !is_slow && !link.lag.held_accounts.contains(&account) {
             return true;
         }

@@ -46,7 +46,7 @@ pub(crate) struct Sends {
     has_follow_up: bool,
     /// This turn's change to the server's pending bytes.
     pending_change: isize,
-    /// The shared block memory last added to the server's total.
+    /// The memory of the blocks that several queues share, as last added to the server's total.
     shared_bytes_in_use: usize,
     /// This shard's part of the server's total.
     held_bytes: usize,
@@ -175,6 +175,7 @@ impl Writer<'_> {
             return self.await_writable(token);
         }
         let is_writable = std::mem::take(&mut link.send) == SendState::Writable;
+        // Whether the next send is the rest of a batch that the socket took only in part.
         let is_rest = link.queue.has_partial_batch();
         link.refill(pool, clock);
         if !is_rest {
@@ -214,7 +215,8 @@ impl Writer<'_> {
             self.conns.timers.watch_progress(token, link, &self.cx.options, self.cx.now);
         }
         if link.resumable.is_some() {
-            // The peer owes an acknowledgement from now on.
+            // A resumable link, which leads to another Ringmesh server, keeps what it has sent
+            // until the peer acknowledges it. The peer owes that acknowledgement from now on.
             self.conns.set_session_timer(slot, self.cx.now);
         }
     }
@@ -252,6 +254,7 @@ impl Writer<'_> {
         let Some((link, pool)) = self.conns.links.known_with_pool(slot) else { return };
         debug_assert!(link.is_sending(), "completion without a pending operation");
         link.send = SendState::Idle;
+        // `gives_up`: the link stops using zero-copy sends, and copies from now on.
         let gives_up = link.record_zero_copy(pool, bytes, zero_copy);
         self.telemetry.counters.zero_copy_copied += u64::from(gives_up);
         let whole = bytes == batch.remaining();
@@ -302,9 +305,9 @@ impl Writer<'_> {
         }
     }
 
-    /// Samples the round trip of each link that received a zero-copy notification in this turn. If
-    /// the round trip is short, the link may start a zero-copy send before the previous send is
-    /// released. A simulated socket has no sample, and counts as near.
+    /// Samples the round trip of each link that had a zero-copy send released in this turn. If the
+    /// round trip is short, the link may start a zero-copy send before the previous send is
+    /// released. A simulated socket has no sample, and counts as having a short round trip.
     pub(crate) fn sample_round_trips(&mut self, sample: impl Fn(Socket) -> Option<TcpStats>) {
         while let Some(token) = self.conns.sends.released.pop() {
             if let Some(link) = self.conns.links.get_mut(token) {
@@ -315,6 +318,7 @@ impl Writer<'_> {
     }
 
     fn send_failed(&mut self, slot: ConnSlot, error: Errno) {
+        // A link that can be resumed on a new socket stays open, and keeps its queue.
         if self.keeper().on_connection_lost(slot, CloseReason::WriteError) {
             return;
         }

@@ -66,7 +66,8 @@ impl Closer<'_> {
     /// the control plane, which has their handshake.
     pub(crate) fn log_failed_dial(&self, slot: ConnSlot, cause: &str) {
         let Some(session) = self.conns.sessions.get(slot) else { return };
-        // An interrupted session is logged once, and not for each attempt to resume it.
+        // An open connection is past its handshake. A dial that tries to resume an interrupted link
+        // is not logged either, because the interruption was logged once already.
         if session.is_open() || self.conns.resumptions.is_attempt(slot) {
             return;
         }

@@ -4,7 +4,7 @@
 //! messages leave take no space. Nearly all inserts are appends, so the newest chunk is outside the
 //! map.
 //!
-//! Invariants: the newest chunk has a higher number than all others, and none of those is empty.
+//! Invariants: the newest chunk has a higher number than all others, and only it may be empty.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -19,7 +19,8 @@ pub(super) struct Chunks {
 
 type Chunk = VecDeque<Slot>;
 
-/// A message, except for its chunk number and its rarely used `expires`.
+/// A message without its chunk number. Few messages have an expiry time, so the caller keeps those
+/// times in a separate map, and `has_expiry` says whether there is an entry.
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) time: u64,
@@ -80,8 +81,8 @@ impl Chunks {
     pub(super) fn insert(&mut self, seq: u64, slot: Slot) {
         let (number, low) = split(seq);
         if number > self.newest_number {
-            // A chunk that was more than half full suggests a dense stream, so allocate the next at
-            // once.
+            // A chunk that was more than half full suggests a dense stream, so allocate the next
+            // chunk at its full size.
             let capacity = if self.newest.len() > 128 { 256 } else { 0 };
             let before = std::mem::replace(&mut self.newest, Chunk::with_capacity(capacity));
             if !before.is_empty() {
@@ -129,8 +130,8 @@ impl Chunks {
         self.get(seq).map(|slot| (seq, slot)).or_else(|| self.from(seq).next())
     }
 
-    /// A sequence up to which there is no gap after `seq`, which must be live: the end of its chunk
-    /// if the chunk is full, and otherwise `seq` itself.
+    /// A sequence up to which there is no gap after `seq`, which must be stored: the end of its
+    /// chunk if the chunk is full, and otherwise `seq` itself.
     pub(super) fn dense_until(&self, seq: u64) -> u64 {
         if self.chunk(seq >> 8).is_some_and(|chunk| chunk.len() == 256) { seq | 0xff } else { seq }
     }

@@ -26,12 +26,13 @@ const END: u8 = 0x83;
 #[derive(Clone, Debug)]
 pub(super) struct Request {
     pub(super) is_snapshot: bool,
-    /// The sender must have committed at least this much.
+    /// The Raft log index that the receiver has applied, if only in part. The sender must have
+    /// committed at least this index, and the messages up to `last_seq`.
     pub(super) index: u64,
     pub(super) last_seq: u64,
     /// How many secure erasures the receiver has applied, so that the sender notices missed ones.
     pub(super) erasures: u64,
-    /// Inclusive, ascending and disjoint.
+    /// The ranges of sequences that the receiver has lost: inclusive, ascending and disjoint.
     pub(super) lost: Vec<(u64, u64)>,
 }
 
@@ -75,6 +76,7 @@ pub(super) struct Header {
     pub(super) last_seq: u64,
     pub(super) last_time: u64,
     pub(super) erasures: u64,
+    /// The Raft term and the group's membership.
     pub(super) annotation: Annotation,
 }
 
@@ -98,6 +100,7 @@ pub(super) enum Record<'a> {
 }
 
 impl<'a> Record<'a> {
+    /// `previous` tracks the last message, because sequences and times are encoded relative to it.
     pub(super) fn encode(&self, previous: &mut Previous, out: &mut Vec<u8>) {
         match self {
             Self::Header(header) => {

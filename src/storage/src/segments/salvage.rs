@@ -5,7 +5,8 @@
 //! *bitmap* of the *live* sequences, which have not been removed.
 //!
 //! The segment is first marked as *damaged*, which makes its reads and removals wait. Its messages
-//! therefore cannot change, and the job can recount them exactly. The job verifies each part:
+//! therefore cannot change, and the worker's task (the *job*) can recount them exactly. The job
+//! verifies each part:
 //!
 //! - A corrupt batch is dropped, and its live sequences are recorded as *lost*, so that a repair
 //!   can fetch them from another replica.
@@ -87,8 +88,8 @@ impl SegmentList {
     }
 
     /// After a rollback, salvages the restored segments that overlap `lost`, the losses that were
-    /// known before the rollback. The checkpoint may be older than those losses. They would then be
-    /// forgotten, and never be repaired.
+    /// known before the rollback. The rollback restores a checkpoint, which may be older than those
+    /// losses. They would then be forgotten, and never be repaired.
     pub(super) fn salvage_again(&mut self, mut lost: Vec<Lost>) {
         lost.retain(|range| {
             let known = self.lost.get(self.lost.partition_point(|known| known.last < range.last));
@@ -147,6 +148,7 @@ impl SegmentList {
         self.io.wake();
         let segment = &mut self.segments[index];
         segment.is_damaged = false;
+        // No corruption was found, so the failed read was transient.
         let Some(error) = error else { return };
         let count = segment.summary.usage.messages - usage.messages;
         tracing::error!("{error}; {count} messages are lost");
@@ -206,6 +208,7 @@ impl Inspection<'_> {
             };
             if matches!(error, Error::Io { errno: Errno::IO, .. }) {
                 let last = self.segment.summary.len.saturating_sub(1);
+                // If neither the first nor the last byte can be read, the disk is at fault.
                 self.reader.read(0, 1).or_else(|_| self.reader.read(last, 1))?;
                 if attempt < READ_ATTEMPTS {
                     continue;

@@ -7,13 +7,15 @@
 //!
 //! The shard must be able to read the last checkpoint while a worker writes the next one, and that
 //! write can fail, for example on a full disk. A redb instance is unusable after a failed commit.
-//! So each `Transaction` opens a new redb instance at its parent's root. If the commit succeeds,
-//! that instance becomes the next `Snapshot`. If it fails, the parent goes on serving reads.
+//! So each `Transaction` opens a new redb instance at the root of its *parent*, the previous
+//! snapshot. If the commit succeeds, that instance becomes the next `Snapshot`. If it fails, the
+//! parent goes on serving reads.
 //!
 //! The database has two tables. `partitions` has one `Record` for each partition. `rows` has the
-//! *blocks* of subjects and the *pages* of sequences of all partitions, and each key starts with
-//! the *generation* from the partition's record. Clearing a partition just gives it a new
-//! generation. Its old rows are garbage until the live rows are copied to a new file.
+//! rows of all partitions: *blocks*, each with one range of subjects, and *pages* of sequences,
+//! which are not the pages of redb's file. Each key starts with the *generation* from the
+//! partition's record. Clearing a partition just gives it a new generation. Its old rows are
+//! garbage until the live rows are copied to a new file.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -46,6 +48,7 @@ pub(super) struct Snapshot {
 pub(super) struct Root {
     pub(super) file_number: u64,
     file_id: u64,
+    /// The bytes that one redb page takes in the file, with its checksum and encryption.
     slot_bytes: usize,
     /// The [`Codec::fingerprint`] of the file.
     pub(super) fingerprint: u64,
@@ -55,10 +58,12 @@ pub(super) struct Root {
     /// The size of the rows that no record refers to.
     pub(super) garbage_bytes: u64,
     /// The number of commits since a secure erasure took a subject out of the index, including that
-    /// commit. The file may still hold the subject's name in a free page. 0 if there is no such
-    /// subject.
+    /// commit. The file may still hold the subject's name in a free redb page. 0 if there is no
+    /// such subject.
     pub(super) erasure_age: u64,
     len: u64,
+    /// redb's own header, which points to its tree. It is stored here and not in the file, so that
+    /// a commit takes effect only together with its checkpoint.
     header: Vec<u8>,
 }
 
@@ -229,6 +234,7 @@ impl Transaction {
         mut self,
         write: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<Snapshot> {
+        // The empty `with_rows` creates the table in a new file, because a snapshot must open it.
         if let Err(error) = self.with_rows(|_| Ok(())).and_then(|()| write(&mut self)) {
             self.backend.detach();
             return Err(error);

@@ -35,7 +35,7 @@ pub(super) struct BlockHeader {
     /// The block's number. Blocks are numbered consecutively.
     pub(super) number: u64,
     /// The last block that was durable when this block was written. If recovery cannot read that
-    /// earlier block, it is corrupt rather than torn by the crash.
+    /// earlier block, the earlier block is corrupt rather than torn by the crash.
     pub(super) durable: u64,
     /// The previous block's checksum.
     pub(super) previous: u32,
@@ -55,8 +55,9 @@ pub(super) struct BlockHeader {
 pub(super) enum Kind {
     Create,
     Remove,
+    /// Replaces the partition's Raft hard state, such as its term and vote.
     HardState,
-    /// Replaces the entries from its index on.
+    /// A Raft log entry. It replaces the partition's entries from its index on.
     Entry {
         index: u64,
         term: u64,

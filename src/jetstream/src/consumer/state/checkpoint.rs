@@ -26,7 +26,8 @@ pub(crate) struct Progress {
     pub(crate) listed: Vec<u64>,
     pub(crate) delivered: SequencePair,
     pub(crate) ack_floor: SequencePair,
-    /// Stream sequence, first consumer sequence and the date on which its wait started.
+    /// For each pending (delivered but unacknowledged) message: its stream sequence, the consumer
+    /// sequence of its first delivery, and the date on which its ack wait or NAK delay started.
     pub(crate) pending: Vec<(u64, u64, WallTime)>,
     /// Stream sequence and delivery count. A pending message without an entry was delivered once.
     pub(crate) deliveries: Vec<(u64, u32)>,
@@ -37,8 +38,8 @@ pub(crate) struct Progress {
     /// With `ringmesh.order_by`, which allows one pending message per key (a subject or its
     /// prefix): the stream sequence and key of each pending message.
     pub(crate) held_keys: Vec<KeyAt>,
-    /// For each key whose messages the consumer has passed over: the sequence from which the key is
-    /// undelivered, and the key.
+    /// For each key whose messages the consumer has skipped because of that rule: the sequence from
+    /// which the key's messages are still to be delivered, and the key.
     pub(crate) backlogs: Vec<KeyAt>,
     /// The messages that the consumer has given up on, and whose copies in another stream (*dead
     /// letters*) are not stored yet, by stream sequence.
@@ -163,7 +164,7 @@ impl AckState {
 }
 
 impl Pending {
-    /// The length of its wait.
+    /// The length of the message's ack wait or NAK delay; zero once it is queued for redelivery.
     fn delay(&self) -> Duration {
         match self.due {
             Due::Queued => Duration::ZERO,

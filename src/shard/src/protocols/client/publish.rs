@@ -27,15 +27,15 @@ struct Publisher {
     stages: Stages,
     limits: PublishLimits,
     echo: bool,
-    /// The client has a rate limit. That is checked before each operation, so the loop in
+    /// The client has a rate limit. That is checked before each protocol operation, so the loop in
     /// `on_publish` must return after each message.
     is_rate_limited: bool,
 }
 
 impl ClientDriver<'_> {
-    /// Handles the PUB or HPUB at the start of `bytes`, and those that follow it directly, within
-    /// the budget. `publish` is the first control line, which takes `line_len` bytes. Returns the
-    /// bytes consumed, or 0 if more input is needed.
+    /// Handles the PUB or HPUB at the start of `bytes`, and those that follow it directly, until
+    /// the client has used its share of the shard's time. `publish` is the first control line,
+    /// which takes `line_len` bytes. Returns the bytes consumed, or 0 if more input is needed.
     pub(super) fn on_publish<'a>(
         &mut self,
         slot: ConnSlot,
@@ -44,6 +44,7 @@ impl ClientDriver<'_> {
         bytes: &'a [u8],
     ) -> Result<usize, Disconnect> {
         let Some(publisher) = self.publisher(slot) else { return Ok(0) };
+        // The fast path sends no `+OK` or pedantic error, and does not check the rate limit.
         let may_cache = !publisher.stages.responds() && !publisher.is_rate_limited;
         let account = publisher.stages.sender.account;
         let mut previous_line: &[u8] = &[];

@@ -1,4 +1,8 @@
-//! Connection setup that the server-to-server protocols share.
+//! Connection setup that routes, gateways and leaf nodes share: TLS, compression and rejection.
+//!
+//! A connection has a *link*, which is its socket and outbound queue, and a *session*, which is its
+//! protocol state. Its *slot* is the index of both. `links.touch` has the link flushed at the end
+//! of this turn of the event loop.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,7 +21,7 @@ use ringmesh_transport::{Compression, Progress, Transport};
 use super::next_connection_id;
 use crate::owners::{Connections, Context};
 
-/// The decompression limit before the peer is authenticated, in bytes.
+/// How many bytes a peer's compressed input may expand to before the peer is authenticated.
 const UNTRUSTED_BYTES_MAX: usize = 1 << 20;
 
 impl Connections {

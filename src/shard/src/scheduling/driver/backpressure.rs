@@ -55,7 +55,8 @@ impl FlowControl<'_> {
         }
     }
 
-    /// Records the recipients of a read.
+    /// Called after a connection's input has been executed. Records the recipients of its messages,
+    /// and pauses the connection if it must wait for them.
     #[inline]
     pub(crate) fn end_publisher(&mut self, slot: ConnSlot) {
         if self.routing.router.load.has_recipients()
@@ -198,8 +199,8 @@ impl FlowControl<'_> {
         }
     }
 
-    /// Pauses a connection whose last operation has changed interest while a mailbox has a backlog.
-    /// Otherwise a flood of SUBs could grow that backlog without limit.
+    /// Pauses a connection whose last operation, such as a SUB, has changed interest while a
+    /// mailbox has a backlog. Otherwise a flood of SUBs could grow that backlog without limit.
     #[inline]
     pub(crate) fn pause_if_interest_backlog(&mut self, slot: ConnSlot) {
         if self.flow.backpressure.take_interest_change()
@@ -235,7 +236,8 @@ impl FlowControl<'_> {
                 let source = if is_relayed { Source::Server } else { Source::Client };
                 let queues = Queues::new(self.cx, self.conns);
                 backpressure.record((publisher, source), load, ShardSet::NONE, &queues);
-                // A redirected message can return to its publisher's shard.
+                // The publisher can be on this shard: a queue message comes back here if the member
+                // that was chosen on another shard has left.
                 if publisher.shard != self.cx.mail.shard
                     && let Some(report) = backpressure.take_report(publisher, &queues)
                 {
@@ -295,8 +297,10 @@ impl Reader<'_> {
 }
 
 impl Closer<'_> {
-    /// Closes the clients above `max_pending`, and ends the sessions whose backlog has reached the
-    /// limit while their link is away.
+    /// Closes the clients above `max_pending`.
+    ///
+    /// Also gives up on a link to another server whose backlog has reached the limit while the link
+    /// is *away*: its connection has failed, and it keeps messages in case the peer returns.
     pub(crate) fn close_overflowed(&mut self) {
         while let Some(slot) = self.routing.router.overflowed.pop() {
             if self.conns.is_away(slot) {
