@@ -101,7 +101,8 @@ pub trait Ring {
     /// The ring's cumulative counters.
     fn counters(&self) -> Counters;
 
-    /// The ring's pool. Zero-copy sends and file writes from its memory use a fixed buffer.
+    /// The memory that the ring registers with io_uring as a *fixed buffer*. Zero-copy sends and
+    /// file writes from this memory need not pin their pages each time.
     fn registered_pool(&self) -> RegisteredPool {
         RegisteredPool::default()
     }
@@ -324,7 +325,8 @@ impl Op {
             | Self::AwaitWritable { socket }
             | Self::Shutdown { socket, .. }
             | Self::TuneSendBuffer { socket, .. } => !socket.is_open(),
-            // A cancellation finds its target by token, and an owner cannot be stale.
+            // A cancellation finds its target by token. An `OwnedSocket` is always open, because
+            // closing the socket consumes it.
             Self::CancelReceive { .. }
             | Self::CancelConnect
             | Self::Detach { .. }

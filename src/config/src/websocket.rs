@@ -59,6 +59,7 @@ pub(super) struct WebSocketSettings {
     cookies: CookieNames,
     headers: Vec<(String, String)>,
     auth: ListenerAuthSettings,
+    /// In nanoseconds.
     ping_interval: Option<i64>,
     /// The position and value of `jwt_cookie`.
     jwt_cookie: Option<(Position, String)>,
@@ -142,6 +143,7 @@ fn texts(node: &Node) -> Result<Vec<String>, ConfigError> {
     }
 }
 
+/// Parses a duration such as `"500ms"`, or a number of seconds. A negative value becomes zero.
 fn timeout(node: &Node) -> Result<Duration, ConfigError> {
     let nanos = match &node.value {
         Value::Text(text) => duration::parse(text).map_err(|error| node.error(error))?,

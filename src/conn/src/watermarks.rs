@@ -30,8 +30,8 @@ const HIGH_WATER_MAX: usize = 2 << 20;
 const LOW_BANDWIDTH_MILLIS: u64 = 20;
 /// The minimum high-water mark of a low-bandwidth route.
 const LOW_BANDWIDTH_MIN: usize = 256 << 10;
-/// The cap on the hard high-water mark. It is more than one turn can queue, so a burst alone does
-/// not make a recipient slow.
+/// The cap on the hard high-water mark. It is more than one iteration of the event loop can queue,
+/// so a burst alone does not make a recipient slow.
 const HARD_HIGH_WATER_MAX: usize = 24 << 20;
 
 /// The least room between the pause mark and the limit, unless that would be more than half the
@@ -74,8 +74,9 @@ impl EngineOptions {
         if link.leads_to_server() { self.server_marks() } else { marks(&self.outbound) }
     }
 
-    /// The watermarks of routes, gateways and leaf nodes. As in nats-server, they are full at the
-    /// same size as a client, but hold more.
+    /// The watermarks of routes, gateways and leaf nodes. As in nats-server, these links slow their
+    /// publishers at the same queue size as a client does. Only `max` follows the routes' own
+    /// `max_pending`.
     fn server_marks(&self) -> PendingWatermarks {
         let max = self.routes.outbound.max_pending.min(self.max_pending_total / 2);
         let max_pending = self.outbound.max_pending.min(max);
@@ -84,7 +85,8 @@ impl EngineOptions {
         PendingWatermarks { max, drop, ..marks }
     }
 
-    /// Whether an open link is blocked and above its high-water mark.
+    /// Whether an open link is above its high-water mark and waits for its socket: the socket did
+    /// not take all of the last send, or a send is still in flight.
     pub fn is_behind(&self, link: &Link) -> bool {
         (link.refused || link.is_sending())
             && link.closing == Closing::No

@@ -29,6 +29,7 @@ const INVALID_DELIVER_SUBJECT: u16 = 10015;
 const FILE_MAX: u64 = 256 << 20;
 
 /// The consumers of a stream, in the form in which a snapshot of nats-server 2.15 has them.
+/// `origin` is the NATS system that the stream is copied from.
 ///
 /// A consumer whose pending deliveries cannot be read goes back to its acknowledgement floor. It
 /// then repeats the messages above the floor instead of losing any.
@@ -119,6 +120,7 @@ async fn read_files(origin: &System, stream: &str) -> Result<BTreeMap<String, Co
         let content = &download.take(len.next_multiple_of(BLOCK)).await?[..len];
         let name = long_name.take().unwrap_or(header.name);
         let consumer = name.strip_prefix("obs/").and_then(|rest| rest.strip_suffix("/o.dat"));
+        // A PAX extended header, which has the name of the next file.
         if header.kind == b'x' {
             long_name = pax_path(content);
         } else if name == "errors.txt" {

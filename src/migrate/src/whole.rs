@@ -1,8 +1,8 @@
 //! Copies a stream that stands still in one piece, with its consumers.
 //!
-//! The tool reads the origin's messages and consumers, sends them to the destination as a restore,
-//! and reads the copy back to verify it. The copy stays marked as unfinished until the cutover
-//! opens it.
+//! The tool reads the messages and consumers from one NATS system, the *origin*, sends them to the
+//! *destination* as a restore, and reads the copy back to verify it. The copy stays marked as
+//! unfinished until the *cutover*, the last run of a migration, *opens* it to applications.
 //!
 //! If the stream has sources, the restore may include *bookmarks*: placeholder messages that tell
 //! the server how far each source has been copied, and that are deleted afterwards.
@@ -186,7 +186,11 @@ pub(crate) async fn transfer(
     Ok(state.last_seq)
 }
 
-/// Whether the destination will drop a message that the origin keeps. That is named as a loss.
+/// Whether the destination will drop a message that the origin keeps. If so, the migration's report
+/// lists a loss.
+///
+/// This concerns the messages of a work queue that precede the start of the mirror or source that
+/// reads it. Ringmesh keeps those messages, but nats-server does not.
 pub(crate) fn report_dropped(migration: &Migration, step: &Move, message: &Message) -> bool {
     let is_dropped = consumers::is_passed_over(step, message)
         && migration.destination.is_nats_server()

@@ -163,6 +163,7 @@ pub(crate) fn consumers_of(record: &Record) -> impl Iterator<Item = &Consumer> {
 /// any reply subject, and the server must not publish to an arbitrary subject on its behalf.
 fn is_own_ack(account: AccountId, subject: &[u8]) -> bool {
     let mut tokens = subject.split(|byte| *byte == b'.');
+    // The stream's name follows `$JS.ACK`, or in the longer format `$JS.ACK.<domain>.<account>`.
     let position = if tokens.clone().count() > ACK_TOKENS { 4 } else { 2 };
     tokens.nth(position).is_some_and(|stream| stream.starts_with(b"$MQTT_"))
         && Namespace::of(account, subject) == Namespace::Ack

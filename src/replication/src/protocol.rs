@@ -97,12 +97,13 @@ pub(crate) struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// The body of a heartbeat frame.
+    /// The body of a heartbeat frame. `report` is the server's usage report, which only some
+    /// heartbeats carry. It is unrelated to `Report`.
     pub(crate) fn encode(&self, report: Option<&[u8]>) -> Bytes {
         encode(&(self, report))
     }
 
-    /// Returns the heartbeat and its report, or `None` if any part is malformed.
+    /// Returns the heartbeat and its usage report, or `None` if any part is malformed.
     pub(crate) fn parse(body: &[u8]) -> Option<(Self, Option<Vec<u8>>)> {
         catalog::decode(body)
     }
@@ -217,7 +218,8 @@ pub(crate) struct Position {
     /// The term and the index of the replica's last entry.
     pub(crate) last: (u64, u64),
     pub(crate) applied: u64,
-    /// Both halves of the replica's configuration. Empty if it is not running.
+    /// The incoming and the outgoing voters of Raft's joint consensus, as the replica knows them.
+    /// Both lists are empty if the replica is not running.
     pub(crate) voters: [Vec<ReplicaId>; 2],
 }
 

@@ -151,6 +151,7 @@ impl Drop for Logging {
 struct Levels {
     debug: AtomicBool,
     trace: AtomicBool,
+    /// The lines that did not fit in the channel since the writer last reported that.
     dropped: AtomicU64,
 }
 
@@ -548,6 +549,7 @@ fn backups(path: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
+/// Whether `text` has the form of the timestamp suffix that `rotate` gives a file.
 fn is_stamp(text: &str) -> bool {
     let mut parts = text.split('.');
     parts.clone().count() == 7

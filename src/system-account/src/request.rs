@@ -92,7 +92,7 @@ pub(super) fn set(options: &mut Value, name: &str, value: impl Into<Value>) {
     }
 }
 
-/// The target of a client command.
+/// The options of a request that acts on one client, such as `KICK`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct ClientRequest {
@@ -125,11 +125,11 @@ pub(super) enum Content<T> {
     Statistics { statsz: T },
     /// The requested data.
     Data { data: T },
-    /// An error without a `data` field.
+    /// An error for a bad request, which has no `data` field.
     Error { error: ApiError },
     /// An error with additional fields.
     Failed { error: Value },
-    /// An error with `data: null`.
+    /// An error with any other code, which comes with `data: null`.
     Refused { data: (), error: ApiError },
     /// Success without data.
     Done {},

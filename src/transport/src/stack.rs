@@ -34,7 +34,8 @@ pub struct Scratch {
     deflate: Deflate,
 }
 
-/// Capacity retained between calls: the most that one turn seals.
+/// The capacity that `staging` keeps between calls: the most that one iteration of the event loop
+/// seals.
 const STAGING_CAPACITY_MAX: usize = 512 << 10;
 
 /// Upper bound on the estimated compression ratio.
@@ -81,7 +82,7 @@ pub struct TransportCounts {
 pub enum TransportError {
     /// The TLS layer failed.
     Tls(TlsError),
-    /// The S2 stream is invalid or exceeds its budget.
+    /// The S2 stream is invalid, or expands to more bytes than `Transport::set_budget` allows.
     S2(S2Error),
     /// The peer violated the WebSocket protocol.
     Frames(FrameError),

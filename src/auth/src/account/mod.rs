@@ -218,7 +218,7 @@ pub struct StorageLimits {
     pub max_memory: i64,
     /// Bytes of messages in files.
     pub max_storage: i64,
-    /// Maximum streams. Here and below, 0 also means unlimited.
+    /// Maximum streams. In this field and the following limits, 0 also means unlimited.
     pub max_streams: i64,
     /// Maximum consumers of each stream.
     pub max_consumers: i64,
@@ -387,7 +387,8 @@ impl Accounts {
         self.list.get(id.index()).is_some_and(|account| account.status == Status::Active)
     }
 
-    /// Whether an account exists and is [unconfirmed](Account::is_unconfirmed).
+    /// Whether an account is [unconfirmed](Account::is_unconfirmed). `false` for an id that this
+    /// table lacks.
     #[must_use]
     pub fn is_unconfirmed(&self, id: AccountId) -> bool {
         self.list.get(id.index()).is_some_and(|account| account.is_unconfirmed)

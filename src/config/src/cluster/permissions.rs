@@ -42,7 +42,7 @@ pub(crate) enum Side {
 }
 
 impl Side {
-    /// Whether a queue group may follow the subject.
+    /// Whether a queue group may follow the subject, as in `"orders.* workers"`.
     const fn takes_queue(self) -> bool {
         matches!(self, Self::Export | Self::Subscribe)
     }
@@ -182,6 +182,8 @@ fn check(subject: &str, side: Side) -> Result<(), String> {
     }
 }
 
+/// Rejects an export that names a queue group. `check` has passed every entry, so an entry that is
+/// not a valid filter must be a subject with a queue group.
 fn check_queues(export: Option<&SubjectRules>) -> Result<(), String> {
     let Some(rules) = export else { return Ok(()) };
     for (kind, subjects) in [("allow", &rules.allow), ("deny", &rules.deny)] {

@@ -34,7 +34,7 @@ pub struct View<'a> {
     pub(super) extension_status: ExtensionStatus,
     /// `None` if this server accepts no leaf nodes.
     pub(super) listener: Option<Listener<'a>>,
-    /// The account of the session, which is meaningless until an inbound peer has authenticated.
+    /// The connection's account, which is meaningless until an inbound peer has authenticated.
     pub(super) account: LocalAccount<'a>,
     pub(super) registry: &'a Mutex<Registry>,
 }
@@ -50,6 +50,7 @@ pub(super) enum JetStreamMode {
 /// The [`LeafnodeRules`](super::LeafnodeRules) that the handshake applies.
 #[derive(Clone, Copy)]
 pub(super) struct Listener<'a> {
+    /// The interest of one leaf node is not passed on to other leaf nodes.
     pub(super) are_isolated: bool,
     pub(super) compression: &'a Compression,
     pub(super) min_version: Option<Version>,
@@ -72,7 +73,7 @@ pub(super) struct LocalAccount<'a> {
 }
 
 impl<'a> View<'a> {
-    /// The view of the connection `conn`, whose session is bound to the account `id`.
+    /// The view of the connection `conn`, which is bound to the account `id`.
     pub fn new(
         options: &'a EngineOptions,
         registry: &'a Mutex<Registry>,

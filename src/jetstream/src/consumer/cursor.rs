@@ -34,7 +34,9 @@ pub(crate) struct Cursor {
     /// A copy of the message at `next`, if a stream limit has removed that message before it could
     /// be delivered. The consumer can still deliver the copy.
     pub(crate) evicted: Option<Rc<Evicted>>,
-    /// An undelivered message was removed since the last delivery.
+    /// An undelivered message was removed since the last delivery. The next delivery may then have
+    /// to wait until the removal commits: if a crash undid the removal, the message would be back,
+    /// but the client would have passed its sequence.
     pub(super) has_passed_removal: bool,
 }
 

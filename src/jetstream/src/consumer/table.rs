@@ -43,7 +43,8 @@ pub(crate) struct Consumers {
     unfiltered: BTreeSet<u32>,
     /// Consumers with dead letters, so that monitoring need not visit the others.
     with_dead_letters: BTreeSet<u32>,
-    /// The number of direct consumers, which are hidden from clients.
+    /// The number of consumers with the option `direct`, which mirrors and sources use. They are
+    /// hidden from clients.
     direct: usize,
     /// Numbers the searches, to visit a consumer once even if several of its filters match.
     search: u64,
@@ -107,6 +108,7 @@ impl Consumers {
         if before == consumer.filters {
             return None;
         }
+        // Go back to the messages that the old filters have skipped. The new filters may match.
         consumer.state.cursor.next =
             consumer.state.cursor.skipped_from.take().unwrap_or(consumer.state.cursor.next);
         if let Some(keys) = &mut consumer.state.keys {
@@ -356,7 +358,8 @@ impl Consumers {
         }
     }
 
-    /// Ends waiting pull requests with `status`.
+    /// Ends waiting pull requests with `status`, and sends `status` to the mirrors and sources that
+    /// read the stream through a direct consumer.
     pub(crate) fn suspend(
         &mut self,
         core: &mut Core,
@@ -365,6 +368,8 @@ impl Consumers {
         status: &str,
     ) {
         for consumer in self.iter_mut() {
+            // An ordered consumer hides a change of leader from its client, which sees an ordinary
+            // expiry instead.
             let of_pulls = if consumer.hides(status) { EXPIRED } else { status };
             while !consumer.pulls.waiting.is_empty() {
                 consumer.end_pull(core, bus, log.account, 0, of_pulls);
@@ -392,6 +397,7 @@ impl IndexMut<u32> for Consumers {
     }
 }
 
+/// Converts the work units that a sublist reports to subject visits.
 fn visits(units: u64) -> usize {
     usize::try_from(units / work::SUBJECT).unwrap_or(usize::MAX)
 }

@@ -45,12 +45,15 @@ pub(super) enum Query {
 struct Gather {
     message: Delivered,
     query: Query,
+    /// One entry for each call, in the order of `Query::calls`.
     replies: Vec<Listed>,
     outstanding: usize,
+    /// Counts the expected size of the replies against the account's quota until it is dropped.
     _permit: Permit,
 }
 
-/// The gathers in progress. The quotas of each forwarding server bound their number.
+/// The gathers in progress. Their number needs no limit here, because each server that forwards
+/// requests to the metadata leader applies its own quotas.
 #[derive(Default)]
 pub(super) struct Gathers {
     active: BTreeMap<u64, Gather>,
@@ -77,8 +80,8 @@ impl Gathers {
         }
     }
 
-    /// Starts an account's waiting list requests while it has any quota left. The last may
-    /// overshoot.
+    /// Starts an account's waiting `STREAM.LIST` requests while it has any quota left. The last
+    /// request to start may exceed the quota.
     fn start_waiting(&mut self, account: AccountId, ctx: &mut Context, bus: &mut dyn MessageBus) {
         while ctx.streams.core.quotas.allows(account, Resource::GatherBytes, 1) {
             let next = self.waiting.get_mut(&account).and_then(VecDeque::pop_front);
@@ -161,6 +164,8 @@ impl Gathers {
                 match deletion.on_replies(&replies, &ctx.node, ctx.now) {
                     Next::Respond(result) => result,
                     Next::Repeat(deletion) => {
+                        // The response may take long, so let the server that forwarded this request
+                        // go on with later requests.
                         ctx.send_accepted(&message);
                         self.send(message, Query::Removal(deletion), ctx, bus);
                         return None;
@@ -168,6 +173,7 @@ impl Gathers {
                 }
             }
             (Query::Info(_), Some(Listed::Found(info))) => Ok(info.to_vec()),
+            // The stream's leader replies with nothing if it has no objection, or with an error.
             (Query::CheckUpdate(group, config), Some(Listed::Empty)) => {
                 match surveys::check_scaling(message.account, group, &config, &replies[1..], ctx) {
                     Ok(()) => return Some(message),

@@ -69,13 +69,13 @@ fn name_of(node: NodeId, ctx: &Context) -> &str {
     ctx.node.server_name(node).unwrap_or_default()
 }
 
-/// The time since the last contact, in nanoseconds. Tools read 0 as "never seen", so a contact in
-/// this very turn is reported as 1.
+/// The time since the last contact, in nanoseconds. Tools read 0 as "never seen", so a contact just
+/// now is reported as 1.
 fn nanos(duration: Option<Duration>) -> u64 {
     duration.map_or(0, |duration| u64::try_from(duration.as_nanos().max(1)).unwrap_or(u64::MAX))
 }
 
-/// The replicas of a hosted stream other than its leader, including those that are yet to join.
+/// The replicas of a stream other than its leader, including those that are yet to join.
 pub(super) fn replicas<'a>(
     assignment: &Assignment,
     status: &Status,
@@ -99,6 +99,7 @@ pub(super) fn replicas<'a>(
             } else {
                 member.is_some_and(|member| member.current && member.voter)
             },
+            // Only the leader reports a member as offline that it has never heard from.
             offline: !is_own
                 && silence
                     .map_or_else(|| leads && member.is_some(), |silence| silence >= OFFLINE_AFTER),
@@ -114,7 +115,8 @@ pub(super) fn replicas<'a>(
     nodes.into_iter().map(info).collect()
 }
 
-/// The `cluster` block of a hosted stream and its consumers. `since` is when this server took over.
+/// The `cluster` block of a stream that has a replica on this shard, and of its consumers. `since`
+/// is when this server became the stream's leader.
 pub(super) fn cluster_info(group: GroupId, since: Option<Time>, ctx: &Context) -> Value {
     if !ctx.is_clustered() {
         return json!({ "leader": ctx.options().server_name });

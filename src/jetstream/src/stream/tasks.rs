@@ -2,15 +2,16 @@
 //! scans.
 //!
 //! Purging a million messages in one go would stall every client of the shard. A task therefore
-//! does a bounded amount of work per turn. It starts in the turn that requests it, and a small task
-//! on cached data also ends there. While a task is unfinished, the stream is *busy*: its messages,
-//! timers and deliveries wait (see `jetstream::backlog`), so that no request observes a partial
-//! result. Other streams are not affected.
+//! does a bounded amount of work per *turn*, one iteration of the event loop. It starts in the turn
+//! that requests it, and a small task on cached data also ends there. While a task is unfinished,
+//! the stream is *busy*: its timers and deliveries wait, and its incoming messages queue up in a
+//! *backlog* (see `jetstream::backlog`), so that no request observes a partial result. Other
+//! streams are not affected.
 //!
 //! Invariant: a removal that outlasts its first turn is persisted as an *intent*, together with its
 //! first effects. For example, the leader crashes half-way through a purge of `orders.>` below
-//! sequence 1,000. The next leader finds that intent in the table, and runs the purge again before
-//! it serves anything. Repeating a removal is harmless.
+//! sequence 1,000. The next leader finds that intent in the stream's replicated key-value *table*,
+//! and runs the purge again before it serves anything. Repeating a removal is harmless.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, VecDeque};
@@ -58,7 +59,7 @@ pub(crate) struct Tasks {
     pub(crate) redriven: Redriven,
     /// The result of the last subject listing.
     pub(crate) listing: Listing,
-    /// The result of the last selection.
+    /// The messages that the last get request with wildcards has found.
     pub(crate) selected: Selected,
     /// If the next publish expects the last sequence of a wildcard subject: that wildcard, and its
     /// last sequence.
@@ -90,7 +91,9 @@ enum Task {
     },
     /// Enforces `max_msgs_per_subject`, then `max_msgs` and `max_bytes` with `discard: old`.
     Limits {
+        /// The search for subjects with too many messages; `None` if subjects are not checked.
         subjects: Option<SubjectScan>,
+        /// The subject whose oldest messages are being removed.
         subject: Option<Box<[u8]>>,
     },
     Interest {
@@ -98,11 +101,12 @@ enum Task {
     },
     /// Removes these acknowledged messages, unless another consumer still needs them.
     Release(VecDeque<u64>),
-    /// Loads the table's per-message keys that sort after this key. With `None`, expires messages.
+    /// Loads the message ids, TTLs and schedules whose table keys sort after this key. It becomes
+    /// `None` when all are loaded, and the task then removes the expired messages.
     Load(Option<Vec<u8>>),
     /// Applies the TTLs of the messages from this sequence on, which were stored without them.
     ApplyTtls(u64),
-    /// Deletes the keys of purged messages.
+    /// Deletes the TTLs and schedules of purged messages from the table.
     Sweep(StaleKeys),
     /// Finds the last message for [`Tasks::condition`].
     Condition(Box<[u8]>, Selection),
@@ -122,7 +126,8 @@ enum Task {
     },
 }
 
-/// A task may do this much work even if the turn's budget is spent, so that small tasks never wait.
+/// A task may visit this many subjects, or do equivalent work, even if the turn's budget is spent,
+/// so that small tasks never wait.
 const VISITS_MIN: u64 = 512;
 
 impl Tasks {
@@ -299,8 +304,8 @@ impl<'a> Runner<'a> {
         self.start(core, Task::Select(selection));
     }
 
-    /// Starts the scan for a publish that expects the last sequence of a wildcard. Returns whether
-    /// the publish has to wait for it.
+    /// Starts the scan for a publish that expects the last sequence of a wildcard. `block` is the
+    /// publish's header block. Returns whether the publish has to wait for the scan.
     pub(crate) fn resolve_condition(&mut self, core: &mut Core, block: &[u8]) -> bool {
         if self.tasks.condition.is_some() || !has_lookups(block) {
             return false;
@@ -318,6 +323,7 @@ impl<'a> Runner<'a> {
         self.tasks.is_running()
     }
 
+    /// Starts a task that removes these acknowledged messages, unless a consumer still needs them.
     pub(super) fn release_later(&mut self, core: &mut Core, seqs: &[u64]) {
         self.start(core, Task::Release(seqs.iter().copied().collect()));
     }
@@ -409,6 +415,7 @@ impl<'a> Runner<'a> {
             let result = self.advance(core, &mut task);
             self.tasks.is_waiting = result.is_err();
             if result != Ok(true) {
+                // A `Keep` or `KeepAny` has no intent, but may just have turned into a purge.
                 if was_keep {
                     self.persist_intent(&task);
                 }
@@ -625,6 +632,7 @@ impl<'a> Runner<'a> {
             .transpose()?
             .flatten()
         {
+            // Load the message first, so that its removal does not block on the disk.
             self.contents.log.messages.get(seq)?;
             if self.contents.take(core, seq).is_none() {
                 *subject = None;

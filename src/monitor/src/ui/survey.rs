@@ -108,6 +108,7 @@ impl Monitor {
         // under its old id. Sort connected members first, so that the old entry is skipped.
         members.sort_by_key(|member| member.actual == 0);
         for member in members {
+            // `actual` is the number of routes to the member.
             let is_connected = member.actual > 0;
             let is_replaced = servers.iter().any(|server| server.name == member.name);
             if is_connected || !(is_replaced || member.name.is_empty()) {
@@ -142,7 +143,8 @@ async fn wait_for_answer(mut receiver: watch::Receiver<Entry>) -> Entry {
     receiver.borrow().clone()
 }
 
-/// Encodes a server with its answer, which is JSON already and is charged to `room`.
+/// Encodes a server with its answer, which is JSON already. `room` is the bytes that the response
+/// has left for answers. An answer that does not fit is replaced by an error.
 fn row(server: &Server, entry: Entry, room: &mut usize) -> String {
     let now = Clocks::read().now;
     let millis = |since: Time| u64::try_from(now.since(since).as_millis()).unwrap_or(u64::MAX);

@@ -79,6 +79,7 @@ impl PublishHead<'_> {
     /// The maximum encoded length.
     #[must_use]
     pub const fn len_max(&self) -> usize {
+        // Type and flags (1), remaining length (up to 4), topic length (2) and packet id (2).
         self.topic.len() + 9
     }
 

@@ -9,10 +9,10 @@
 //! records back.
 //!
 //! A follower's partition is changed by Raft. The follower collects the changed keys, and reads
-//! them into the catalog, 512 per turn. It reads only committed state that is at least as new as
-//! what it has read before. For example, the catalog has reached index 97, and a rollback takes the
-//! partition back to its checkpoint at 90. Reading now would make recent streams look deleted, so
-//! the catalog waits until the partition is at 97 again.
+//! them into the catalog, 512 per iteration of the event loop. It reads only committed state that
+//! is at least as new as what it has read before. For example, the catalog has reached index 97,
+//! and a rollback takes the partition back to its checkpoint at 90. Reading now would make recent
+//! streams look deleted, so the catalog waits until the partition is at 97 again.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -157,7 +157,8 @@ impl Table {
         }
     }
 
-    /// Mutates the table and the catalog. Only the serving leader may call this.
+    /// Writes a record to the partition and the catalog. Only the leader may call this, and only
+    /// once it has applied everything from earlier terms.
     pub(crate) fn write(&mut self, new: Record) {
         let partition = self.partition.clone().expect("the leader has a partition");
         match new.encode_value() {

@@ -13,7 +13,8 @@
 //! the replicas that have input, and a *tick* of 50 ms only at the replicas that are awake.
 //!
 //! A leader *serves* once it has applied everything from earlier terms. Only then may the host
-//! change the group's partition. See also `docs/raft.md`.
+//! change the group's partition. A group's *epoch* rises each time that the group is forced to
+//! continue without a quorum. See also `docs/raft.md`.
 
 mod consensus;
 mod frame;
@@ -66,7 +67,7 @@ pub struct Groups {
     active: VecDeque<GroupId>,
     /// Replicas with changes to propose.
     dirty: Vec<GroupId>,
-    /// Replicas that need ticks.
+    /// Replicas that are not hibernating, and so need ticks.
     awake: BTreeSet<GroupId>,
     /// Replicas that have not had the current tick yet.
     ticking: Vec<GroupId>,
@@ -104,7 +105,7 @@ impl Groups {
     /// it lacks.
     ///
     /// If a damaged partition is started under its old id, the replica reports
-    /// [`Failure::LogLost`], and can only be forced.
+    /// [`Failure::LogLost`], and only `force` can make it run again.
     ///
     /// # Errors
     ///
@@ -158,9 +159,11 @@ impl Groups {
         self.update(group, |replica, shard| replica.transfer_leadership(to, shard)) == Some(true)
     }
 
-    /// Requests confirmation that this replica still leads. Returns the number that
-    /// [`Event::ReadConfirmed`] will reach, or `None` if it is not serving. All calls of a turn
-    /// share one round trip. A sole voter returns 0, which is confirmed already.
+    /// Requests confirmation that this replica still leads. Returns the number of the request, or
+    /// `None` if the replica is not serving.
+    ///
+    /// The request is confirmed once [`Event::ReadConfirmed`] reports at least that number. All
+    /// calls of a turn share one round trip. A sole voter returns 0, which is confirmed already.
     pub fn read_index(&mut self, group: GroupId) -> Option<u64> {
         let replica = self.replicas.get_mut(&group)?;
         let number = replica.read_index()?;
@@ -170,9 +173,11 @@ impl Groups {
         Some(number)
     }
 
-    /// Begins a read on a replica that does not lead. Returns the number that
-    /// [`Event::FollowerReadConfirmed`] will reach. All calls of a turn share one round trip. The
-    /// request is repeated, across elections too, for as long as it takes.
+    /// Begins a read on a replica that does not lead, and returns the number of the request.
+    ///
+    /// The request is confirmed once [`Event::FollowerReadConfirmed`] reports at least that number.
+    /// All calls of a turn share one round trip. The request is repeated, across elections too, for
+    /// as long as it takes.
     pub fn follower_read(&mut self, group: GroupId) -> Option<u64> {
         self.update(group, |replica, _| replica.follower_read())
     }
@@ -196,7 +201,8 @@ impl Groups {
         }
     }
 
-    /// Reports a partition named by `Store::take_ready`.
+    /// Reports that disk I/O of a partition has completed, so that its replica can continue.
+    /// `Store::take_ready` lists those partitions.
     pub fn on_loaded(&mut self, partition: PartitionId) {
         if let Some(group) = self.partitions.get(&partition) {
             self.activate(*group);
@@ -387,6 +393,8 @@ impl Groups {
         }
     }
 
+    /// Activates the leaders that have held entries back for a congested link or a follower's slow
+    /// disk, and the leaders that wait for their chance to send a snapshot.
     fn resume_waiting(&mut self) {
         if self.shard.links.take_relieved() {
             for group in mem::take(&mut self.shard.throttled) {

@@ -35,7 +35,8 @@ enum Mode {
 }
 
 impl ZeroCopySends {
-    /// The state of a new link. The kernel always copies for a peer that is not `is_remote`.
+    /// The state of a new link. Zero-copy sends are off unless the peer `is_remote`, because the
+    /// kernel always copies for a peer on the same host.
     pub(super) const fn new(is_remote: bool) -> Self {
         let mode = if is_remote { Mode::OneAtATime } else { Mode::Off };
         Self { mode, unreleased_bytes: 0, is_report_reliable: false }
@@ -70,7 +71,8 @@ impl ZeroCopySends {
                 self.is_report_reliable |= self.unreleased_bytes == 0;
                 self.unreleased_bytes += bytes;
             }
-            // The link's own sends may be what has used up the locked memory.
+            // Unreleased sends count against the limit of locked memory. This link's own sends may
+            // have used that up, so send fewer at a time instead of giving up.
             ZeroCopy::Unavailable if self.unreleased_bytes > 0 => self.stop_overlapping(),
             ZeroCopy::Unavailable => return self.disable(),
         }

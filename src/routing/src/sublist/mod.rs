@@ -88,13 +88,13 @@ pub struct QueueMatch {
 /// The members of a matching queue group. The lists are never both empty.
 #[derive(Debug, Default)]
 struct QueueLists {
-    /// The per-filter groups.
+    /// Indexes into `Groups`: one for each matching filter under which the queue group has members.
     groups: Vec<u32>,
     /// The members on other shards.
     shared: Vec<SharedMember>,
 }
 
-/// A copy of an entry of the other shards' interest.
+/// A queue member on another shard, copied from the `shared` table. `entry` is its slot there.
 #[derive(Clone, Copy, Debug)]
 struct SharedMember {
     member: Member,
@@ -382,7 +382,8 @@ impl Sublist {
         self.cache.invalidate_all();
     }
 
-    /// Invalidates the cached results that `filter` matches, and few others.
+    /// Invalidates the cached results that `filter` matches. A wildcard filter invalidates more:
+    /// `orders.*` drops every result whose first token hashes like `orders`.
     pub(crate) fn invalidate_matching(&mut self, filter: &[u8]) {
         self.generation += 1;
         match filter {
@@ -479,7 +480,8 @@ impl Sublist {
 
     fn compute(&mut self, subject: &[u8]) {
         let Self { hashing, trie, groups, walk, found, stats, .. } = self;
-        // `num_matches` differs for every search, so it serves as the unique stamp.
+        // A queue group can match under several filters. `groups` recognizes a group that this
+        // search has already found by a stamp, and `num_matches` differs for every search.
         let stamp = stats.num_matches;
         found.clear();
         walk.run(trie, hashing, subject, |node| {

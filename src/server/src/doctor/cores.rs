@@ -23,7 +23,8 @@ const INTERRUPTS_SHOWN: usize = 8;
 /// Tries the options that a host may refuse, as the server does when it starts.
 pub(super) fn try_options(options: &Options) -> Result<(), String> {
     dedicated::check_memory_limit(options)?;
-    // Both backends have had NAPI busy polling since the same kernel release.
+    // Probe with epoll even if the server will use io_uring: both have had NAPI busy polling since
+    // the same kernel release.
     dedicated::enable_napi(options.napi_busy_poll, |micros| {
         Epoll::new(ringmesh_ring::BusyPoll::Off)?.enable_napi(micros)
     })?;
@@ -33,10 +34,12 @@ pub(super) fn try_options(options: &Options) -> Result<(), String> {
         ShardId::first(u16::try_from(cpus.len()).unwrap_or(u16::MAX))
             .try_for_each(|shard| dedicated::pin_shard(cpus, shard))
     };
+    // Try it on a temporary thread, so that the calling thread keeps its CPU affinity.
     thread::scope(|scope| scope.spawn(pin).join()).expect("pinning a thread does not panic")
 }
 
-/// The frequency governor of the shards' CPUs. If they differ, one that is not `performance`.
+/// The frequency governor of the shards' CPUs. If the CPUs have different governors, this returns a
+/// governor other than `performance`.
 pub(super) fn governor(root: &Path, options: &Options) -> Option<String> {
     let governors = cpu_directories(root, options)
         .filter_map(|cpu| read(&cpu.join("cpufreq/scaling_governor")));

@@ -140,7 +140,8 @@ impl LoginDriver<'_> {
         }
     }
 
-    /// The account of the auth service, if that decides on a client that has sent no CONNECT.
+    /// The account of the auth callout service, if a client that has sent no CONNECT must be
+    /// authenticated by that service.
     fn implicit_callout_account(&self, slot: ConnSlot) -> Option<AccountId> {
         let (auth, credentials) = self.credentials(slot)?;
         let account = self.callout_account(slot, &self.check_credentials(slot))?;
@@ -258,7 +259,7 @@ impl LoginDriver<'_> {
         identity: &Identity,
     ) -> Result<(), Disconnect> {
         /// Removing more subscriptions at once would stall the shard. A client with more is closed
-        /// instead, which removes them over several turns.
+        /// instead, which removes them over several iterations of the event loop.
         const SUBSCRIPTIONS_MAX: usize = 1024;
         let client =
             self.conns.sessions.known(slot).filter(|client| !client.has_rights_of(identity));
@@ -275,8 +276,9 @@ impl LoginDriver<'_> {
 
     /// Binds a session to an identity and starts to enforce its permissions and expiry.
     pub(crate) fn open_session(&mut self, slot: ConnSlot, identity: Identity) {
-        // Keep the link's guard if the rights are unchanged. The guard remembers that an existing
-        // subscription needs its deliveries filtered, and a new guard would not.
+        // Keep the connection's `Guard`, which enforces its permissions, if the rights are
+        // unchanged. The guard remembers that an existing subscription needs its deliveries
+        // filtered, and a new guard would not.
         if !self.conns.sessions.known(slot).is_some_and(|client| client.has_rights_of(&identity)) {
             self.set_permissions(slot, identity.permissions.clone());
         }
@@ -286,6 +288,8 @@ impl LoginDriver<'_> {
         let was_limited = client.rate_limiter.is_some();
         client.apply_account_limits(account.session_limits, self.cx.now);
         if !was_limited && client.rate_limiter.is_some() {
+            // A user must not escape the rate limit by reconnecting, so carry over the excess of
+            // the user's previous connection.
             client.inherit_rate_debt(&mut self.cx.shared.rate_debts(), self.cx.now);
         }
         self.conns.schedule_expiry(self.conns.links.token(slot));

@@ -5,8 +5,8 @@
 //! that arrives this way is called *tunnelled*. Outbound, a leaf node sends the request to its hub
 //! and checks the response.
 //!
-//! Invariant: at most 16 KiB and one read are buffered per connection, and only until the handshake
-//! timeout.
+//! Invariant: a connection buffers at most 16 KiB plus the bytes of one socket read, and only until
+//! the handshake timeout.
 
 use std::sync::atomic::Ordering;
 
@@ -77,6 +77,7 @@ impl Handshaker<'_> {
         match upgrade::respond(request, &websocket.rules) {
             Outcome::Incomplete => {}
             Outcome::Refused(response, why) => {
+                // The connection stays open, and the client may send another request.
                 request.clear();
                 self.conns.send(slot, |out| out.extend_from_slice(&response));
                 self.log_upgrade_error(slot, why);
@@ -97,6 +98,7 @@ impl Handshaker<'_> {
                     if is_mqtt {
                         client.kind = ConnectionKind::MqttWebSocket;
                     } else if is_leaf {
+                        // Until now, the connection was counted as a client.
                         self.cx.shared.leaf_nodes.fetch_add(1, Ordering::Relaxed);
                         self.cx.shared.clients.fetch_sub(1, Ordering::Relaxed);
                         client.kind = ConnectionKind::InboundLeaf;
@@ -211,7 +213,7 @@ impl Connections {
         }
     }
 
-    /// Fills in credentials that CONNECT omits from cookies.
+    /// Takes the credentials that CONNECT omits from the cookies of the upgrade request.
     pub(crate) fn add_cookies(&self, slot: ConnSlot, connect: &mut Connect) {
         let transport = self.links.at(slot).and_then(|link| link.wire.transport());
         let Some(cookies) = transport.and_then(|transport| transport.cookies()) else { return };

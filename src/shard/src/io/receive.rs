@@ -1,10 +1,11 @@
 //! Arming and cancelling receives, and handling EOF.
 //!
 //! A connection has at most one receive in flight; to *arm* it is to submit that receive. A quiet
-//! connection has a multishot receive, which keeps delivering input. A busy connection has one-shot
-//! *bulk* receives, and is armed again only when its previous input has been executed, so that TCP
-//! holds back a peer that we cannot keep up with. A receive ends early if the ring has no free
-//! buffer. The connection is then *starved*, and is armed again at the end of a turn.
+//! connection has a multishot receive (`ReceiveMode::Light`), which keeps delivering input. A busy
+//! connection has one-shot *bulk* receives, and is armed again only when its previous input has
+//! been executed, so that TCP holds back a peer that we cannot keep up with. A receive ends early
+//! if the ring has no free buffer. The connection is then *starved*, and is armed again at the end
+//! of a *turn*, one iteration of the event loop.
 
 use std::collections::VecDeque;
 
@@ -73,19 +74,21 @@ impl Reader<'_> {
                 self.telemetry.counters.receive_no_buffers += 1;
                 self.conns.starved.0.push_back(token);
             }
-            // The receive is rearmed once the postponed chunk has been processed.
+            // The shard has postponed the input of this receive, and arms the next receive once it
+            // has processed that input.
             EndReason::Rearm if self.flow.budget.is_postponed(token) => {}
             EndReason::Cancelled | EndReason::Rearm => self.arm_unless_paused(slot),
         }
     }
 
-    /// Handles the end of the input, by EOF or an error. Buffered operations are executed before
-    /// the connection closes.
+    /// Handles the end of the input, by EOF or an error. Input that is already buffered is executed
+    /// before the connection closes.
     pub(crate) fn on_eof(&mut self, slot: ConnSlot) {
         if self.conns.sessions.is_behind(slot)
             && let Some(publisher) = self.conns.sessions.publisher_mut(slot)
         {
             publisher.has_ended = true;
+            // If the client waits for a password check, let other clients' checks go first.
             return self.logins.rechecks.note_end(slot);
         }
         self.close_ended(slot);

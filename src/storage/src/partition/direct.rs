@@ -37,7 +37,8 @@ pub(super) struct Expanded {
 }
 
 impl Durable {
-    /// Replaces the messages of entry `index` with a reference, if that is worth a second fsync.
+    /// Replaces the messages of entry `index` with a reference, if that saves enough bytes to be
+    /// worth syncing the segment as well as the WAL. With `None`, the entry is logged as it is.
     pub(super) fn write_directly(&self, index: u64, entry: &[u8]) -> Option<Bytes> {
         let bytes_min = self.segments.direct_write_bytes_min()?;
         if entry.len() < bytes_min {
@@ -46,6 +47,7 @@ impl Durable {
         let (first, effects) = strip(entry)?;
         let saved = entry.len().checked_sub(effects.len()).filter(|saved| *saved >= bytes_min)?;
         let (reference, mark) = self.segments.reference(first)?;
+        // Keep the entry out of the WAL until the segment is synced up to `mark`.
         self.log.gate(index, mark, saved as u64);
         self.last_reference.set(index);
         let mut direct = vec![DIRECT];

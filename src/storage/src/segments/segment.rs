@@ -27,8 +27,8 @@ pub(super) struct Segment {
     pub(super) bitmap: Option<Part<RoaringTreemap>>,
     /// A checkpoint or a log entry may name the file.
     pub(super) is_referenced: bool,
-    /// A read failed. Reads and removals wait until a job has checked the whole file, and dropped
-    /// what is corrupt.
+    /// A read failed. Reads and removals wait until a worker thread has checked the whole file, and
+    /// the corrupt messages have been dropped.
     pub(super) is_damaged: bool,
     /// The erased messages that the file may still hold, oldest first. If there are any, the file
     /// must be overwritten before it is deleted.
@@ -62,11 +62,12 @@ pub(super) struct Summary {
     pub(super) usage: Usage,
     /// The [weight](Usage::weight) of all messages in the file, removed ones included.
     pub(super) stored_weight: u64,
-    /// The bytes that their batches take in the file.
+    /// The bytes that the batches of all messages, removed ones included, take in the file.
     pub(super) stored_bytes: u64,
     /// The fingerprint of the encryption key. With 0, no frame of the file is encrypted.
     pub(super) fingerprint: u64,
-    /// The file must be rewritten, however much of it is live.
+    /// The file has corrupt or unused bytes, so compaction must rewrite it even if most of it is
+    /// live.
     pub(super) needs_rewrite: bool,
     /// The file holds an erased message, and must be overwritten before it is unlinked.
     pub(super) needs_wipe: bool,

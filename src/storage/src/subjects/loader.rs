@@ -1,7 +1,8 @@
 //! Reads rows of the subject database without blocking the shard.
 //!
 //! The database maps subjects to the sequences of their messages. A row is either a *block* of
-//! subjects, or a *page* with sequences of one large subject.
+//! subjects, or a *page* with sequences of one large subject. A *partition* is the storage of one
+//! stream replica, and its *index* is its part of the database.
 //!
 //! A row that is cached is returned at once. Otherwise the loader queues a request and returns
 //! `Pending`. A job on a worker thread reads the requested rows, and its completion puts them into
@@ -33,7 +34,7 @@ use crate::types::{PartitionId, Pending, is_blocking};
 pub(super) struct Loader {
     pub(super) io: Io,
     pub(super) cache: RefCell<Cache>,
-    /// The state of the last checkpoint, if it has a database.
+    /// A read-only view of the database as of the last checkpoint; `None` if there is no database.
     pub(super) snapshot: RefCell<Option<Arc<Snapshot>>>,
     /// The number of times that the database was discarded as unreadable.
     pub(super) epoch: Cell<u64>,
@@ -131,6 +132,7 @@ impl Loader {
         }
     }
 
+    /// The page that begins with the sequence `first`.
     pub(super) fn page(self: &Rc<Self>, source: Source, first: u64) -> Result<Arc<[u8]>, Pending> {
         if let Some(page) = self.cache.borrow().page(source.version, first) {
             return Ok(page);
@@ -252,6 +254,8 @@ fn serve(queue: &Mutex<VecDeque<Request>>, bytes_max: usize) -> Response {
     let mut loaded = Cache::new(usize::MAX);
     while response.bytes <= bytes_max && response.served.len() < JOB_REQUESTS_MAX {
         let Some(request) = lock(queue).pop_front() else { break };
+        // `pinned` skips the read if a later checkpoint may have overwritten the snapshot. The
+        // request still counts as served, so that its partition wakes and asks again.
         let read = || response.read(&request, &mut loaded, bytes_max);
         if let Some(Err(error)) = request.snapshot.pinned(read) {
             response.error = Some((request.epoch, error));

@@ -6,6 +6,10 @@
 //!
 //! The [`Handshake`] state machine of each connection decides what to do with a CONNECT or INFO,
 //! and returns `Action`s. This module feeds the machine, and carries out the actions.
+//!
+//! A plain *session* is the protocol state of one connection. Between Ringmesh servers, a gateway
+//! can also have a *resumable session*, managed by `keeper()`, which survives a network fault by
+//! continuing on a new connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -49,7 +53,7 @@ impl GatewayDriver<'_> {
     }
 
     /// Creates the session of an outbound gateway, which then waits for the peer's INFO. If the
-    /// connection was dialled to resume an interrupted session, `resumes` is that session's token.
+    /// connection was dialled to continue a resumable session, `resumes` is that session's token.
     pub(crate) fn on_connected(
         &mut self,
         socket: OwnedSocket,
@@ -67,6 +71,7 @@ impl GatewayDriver<'_> {
         let target = Target::Cluster(Arc::clone(&cluster));
         let destination = Destination { address: peer, tls_name: None, target };
         if self.conns.on_dialled(self.cx, token, destination, resumes) {
+            // Ask the peer for a new resumable session.
             handshake.request_session();
         }
         session.kind = ConnectionKind::OutboundGateway;
@@ -110,6 +115,8 @@ impl GatewayDriver<'_> {
         let admitted =
             gateway.handshake.on_authenticated(&rules.info.gateway, rules.known.as_deref());
         admitted.map_err(|rejection| self.reject(slot, rejection))?;
+        // If the peer has come to continue a resumable session, this returns the "error"
+        // `SessionResumed`. A close for that reason keeps the socket, and moves it to that session.
         self.conns.hand_over(slot)
     }
 
@@ -215,6 +222,7 @@ impl GatewayDriver<'_> {
         session.pings.outstanding = 1;
         let interval = self.cx.options.ping_interval_of(session);
         self.conns.schedule_ping(self.cx, self.conns.links.token(slot), interval);
+        // Until the round-trip time has been measured, this cluster counts as the farthest.
         self.set_rtt(slot, Duration::MAX);
     }
 

@@ -1,9 +1,12 @@
 //! Route setup: TLS, compression and registration.
 //!
-//! `on_connected` creates the route's link and session, starts TLS, and tells the control plane,
-//! which runs the exchange of CONNECT and INFO. If the control plane keeps the route, it
-//! *registers* it. From then on the route carries messages, and `register` starts sending it this
-//! server's interest.
+//! `on_connected` creates the route's *link* (socket and outbound queue) and *session* (protocol
+//! state), starts TLS, and tells the control plane, which runs the exchange of CONNECT and INFO. If
+//! the control plane keeps the route, it *registers* it. From then on the route carries messages,
+//! and `register` starts sending it this server's interest.
+//!
+//! A route between Ringmesh servers can also have a *resumable session*, which survives a network
+//! fault by continuing on a new connection.
 
 use std::net::SocketAddr;
 
@@ -64,6 +67,7 @@ impl RouteDriver<'_> {
         let token = self.conns.links.insert(link);
         let slot = ConnSlot::of(token);
         let rid = next_connection_id(self.cx);
+        // A dialled route waits for the peer's INFO, and an accepted route for its CONNECT.
         let phase = if dial.is_some() { RoutePhase::Introduced } else { RoutePhase::Greeted };
         let route = Route::new(rid, peer, self.cx.now, phase);
         self.conns.sessions.insert_route(slot, route);
@@ -86,6 +90,7 @@ impl RouteDriver<'_> {
             let tls_name = tls_name.clone();
             let destination = Destination { address: peer, tls_name, target: Target::Route };
             self.conns.on_dialled(self.cx, token, destination, *session);
+            // This connection only continues an existing route, so the control plane is not told.
             if session.is_some() {
                 return;
             }
@@ -144,6 +149,7 @@ impl RouteDriver<'_> {
         route.compression = compression.clone();
         let rtt = self.cx.now - route.start;
         if let Some((link, pool)) = self.conns.links.with_pool(slot) {
+            // Protocol lines that are already queued must still go out uncompressed.
             link.release_control(pool);
         }
         self.conns.compress(slot, &compression, rtt)
@@ -167,6 +173,8 @@ impl RouteDriver<'_> {
             hash: name_hash(&registration.remote_id).into(),
             name: (*registration.remote_name).into(),
         });
+        // If the peer has dialled this route, we connect to its listener after a fault, only to
+        // learn whether the peer is still running.
         let listener = match registration.redial.clone() {
             Some(Redial::Probe { address, tls_name }) => {
                 Some(Destination { address, tls_name, target: Target::Route })

@@ -78,13 +78,15 @@ impl Watchdog<'_> {
         }
     }
 
-    /// Counts and logs a missed write deadline as nats-server does. At the last deadline the link
-    /// closes, or goes away if it has a session.
+    /// Counts and logs a missed write deadline as nats-server does. A link may be allowed to miss
+    /// several deadlines in a row. At the last of them it closes, or goes away if it has a
+    /// resumable session.
     pub(crate) fn on_write_deadline(&mut self, token: Token) {
         let (slot, now) = (ConnSlot::of(token), self.cx.now);
         let Some(link) = self.conns.links.known_mut(slot) else { return };
         let missed = self.conns.timers.check_progress(token, link, &self.cx.options, now);
         let Some(MissedDeadline { deadline, is_first, is_last }) = missed else { return };
+        // A link with a resumable session may outlive its last deadline, so restart the timer.
         if is_last && link.resumable.is_some() {
             self.conns.timers.watch_progress(token, link, &self.cx.options, now);
         }
@@ -98,15 +100,17 @@ impl Watchdog<'_> {
             link.chunks(),
             link.pending_bytes()
         );
-        // nats-server would go on buffering until the last deadline. A link at its limit stops its
-        // publishers instead, and with them their healthy subscribers, so a link that is at its
-        // limit, and whose peer is silent, times out at the first deadline.
+        // nats-server would go on buffering until the last deadline. Here, a link whose queue is at
+        // its limit stops its publishers, which also starves their healthy subscribers. So if the
+        // peer of such a link is silent, and the link can be resumed later, it times out at the
+        // first deadline.
         let is_in_the_way = link.resumable.as_ref().is_some_and(|session| session.can_resume())
             && link.health() == LinkHealth::Suspected
             && Queues::new(self.cx, self.conns).is_at_limit(token);
         let reason = CloseReason::SlowConsumerWriteDeadline;
         let timeout =
             (is_last || is_in_the_way).then(|| self.conns.time_out(slot, now, deadline, reason));
+        // The link is away already, or its peer is making progress after all.
         if timeout == Some(Timeout::Ignored) {
             return;
         }

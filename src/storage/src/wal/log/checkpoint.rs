@@ -5,6 +5,10 @@
 //! the file from which recovery starts. Recovery then no longer needs the WAL records of the
 //! entries up to that index.
 //!
+//! Each write of a log becomes a *record* in the WAL, and records are numbered across all
+//! partitions. The log also numbers its own writes, with *marks*. The *hard state* is what Raft
+//! must persist besides the entries, such as the term and the vote.
+//!
 //! Three operations wait for a publication:
 //!
 //! - A *reset* empties the log, because a snapshot has replaced the partition's state. The snapshot
@@ -136,7 +140,7 @@ impl Log {
         state.capture == CaptureState::None
     }
 
-    /// Destroys all copies of the entries so far, once a checkpoint covers them.
+    /// Destroys all copies that the WAL has of the entries so far, once a checkpoint covers them.
     pub(crate) fn erase(&self) {
         self.0.state.borrow_mut().erasure.requested += 1;
         self.request_erasure_checkpoint();
@@ -288,6 +292,7 @@ impl Log {
     /// Ends a publication, with the state that it made durable, if any.
     pub(crate) fn end_publication(&self, published: Option<&LogState>) {
         let mut state = self.0.state.borrow_mut();
+        // Without a new state, the manifest is still out of date (`is_touched`).
         state.is_touched |= published.is_none();
         let CaptureState::Writing { reset } = state.capture else { return };
         let Some(published) = published else { return state.abandon_capture() };
@@ -354,6 +359,7 @@ impl LogTail {
         self.reset.as_ref().map_or(self.durable.index, |reset| reset.index)
     }
 
+    /// Whether the record that created this log is durable.
     fn is_created(&self) -> bool {
         self.durable.last_record >= self.durable.since
     }
@@ -365,6 +371,7 @@ impl LogTail {
     /// The first record that recovery needs with a checkpoint at `index`.
     fn first_needed(&self, index: u64) -> u64 {
         let entries = self.slots_after(index).map(|slot| slot.record);
+        // A pin keeps an overwritten record until the record that replaces it is durable.
         let pins = self.pin.map(|pin| pin.record).into_iter();
         let reset = self.reset.as_ref().map(|reset| reset.first_needed);
         entries.chain(pins).chain(reset).min().unwrap_or(u64::MAX)
