@@ -257,6 +257,64 @@ fn other_servers_refuse_the_requests_for_a_leaf_node_that_is_away() {
     assert_eq!(subjects, ["command.kept"; 4]);
 }
 
+/// Starts a leaf node that dials `address` as the user `a`.
+fn leaf_at(address: impl std::fmt::Display) -> Broker {
+    Broker::new(&format!("{WINDOW}leafnodes {{ remotes: [{{ url: \"nats://a:pw@{address}\" }}] }}"))
+}
+
+#[test]
+fn two_hubs_do_not_count_on_each_others_dead_group_members() {
+    let cluster = |routes: &str| {
+        format!(
+            "leafnodes {{ listen: {{leaf}}, no_advertise: true }}\ncluster {{ name: C, listen: {{route}}, routes: [{routes}] }}"
+        )
+    };
+    let hubs = Pair::start(Listener::Route, &cluster(""), &cluster("\"nats://{relay}\""));
+    let mut sites = hubs.servers.each_ref().map(|hub| leaf_at(hub.address(Listener::Leaf)));
+    let mut clients = hubs.servers.each_ref().map(Broker::client);
+    let _members = sites.each_ref().map(|site| {
+        let mut member = site.client();
+        member.queue_subscribe("probe", "q");
+        // Twice, because a session starts a round trip after its link.
+        for _ in 0..2 {
+            clients.iter_mut().for_each(|client| await_interest(client, &mut member));
+        }
+        member
+    });
+    sites.iter_mut().for_each(Broker::kill);
+    clients.iter_mut().for_each(await_away);
+}
+
+#[test]
+fn a_leaf_node_still_reaches_an_import_whose_subject_a_dead_leaf_node_shares() {
+    let hub = Broker::sharded(&format!(
+        r#"{WINDOW}leafnodes {{ listen: {{leaf}} }}
+           accounts {{
+             A {{ users: [{{ user: a, password: pw }}]
+                  imports: [{{ service: {{ account: B, subject: "service.*" }} }}] }}
+             B {{ users: [{{ user: b, password: pw }}], exports: [{{ service: "service.*" }}] }}
+           }}"#
+    ));
+    let [mut dead, site] = [(); 2].map(|()| leaf_at(hub.address(Listener::Leaf)));
+    let (mut exporter, mut service, mut client) =
+        (hub.login("b", "pw"), dead.client(), site.client());
+    exporter.subscribe("service.live");
+    exporter.flush();
+    service.subscribe("service.dead");
+    service.subscribe("probe");
+    service.subscribe("later");
+    for _ in 0..2 {
+        await_interest(&mut client, &mut service);
+    }
+    dead.kill();
+    await_away(&mut client);
+    client.publish_with_reply("service.dead", "inbox", "");
+    // A notice for that request would arrive before the notice for the next.
+    eventually("a refusal", || client.has_no_responders("later"));
+    assert!(!client.has_no_responders("service.live"));
+    assert_eq!(exporter.message().subject, "service.live");
+}
+
 /// The hub has no address at which to look for the leaf node.
 #[test]
 fn a_killed_leaf_node_disconnects_and_holds_up_no_import_or_consumer() {

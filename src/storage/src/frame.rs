@@ -69,9 +69,7 @@ pub(crate) enum FrameError {
     Invalid,
     /// The frame is intact, but no configured key decrypts it. `has_key` says whether any key is
     /// configured.
-    WrongKey {
-        has_key: bool,
-    },
+    WrongKey { has_key: bool },
 }
 
 /// What a file contains.

@@ -355,6 +355,7 @@ fn nobody_waits_for_a_peer_that_is_down() {
 /// when the last request was sent that got neither a response nor "no responders".
 fn time_to_recover(seed: u64, window: u64) -> [Duration; 2] {
     const SERVICES: [&str; 2] = ["only", "shared"];
+    let _log = std::env::var_os("SIM_LOG").map(|_| crate::streams::log::print());
     let mut rng = Rng::new(seed).fork("death");
     let shape = Shape {
         nodes: 3,
@@ -410,7 +411,7 @@ fn time_to_recover(seed: u64, window: u64) -> [Duration; 2] {
     SERVICES.map(|service| {
         let is_lost = |number: &usize| !answered.contains(&format!("inbox.{service}{number}"));
         let last = (0..requests).rfind(is_lost).unwrap_or(0);
-        assert!(last + 40 < requests, "{service} does not recover");
+        assert!(last + 40 < requests, "{service} does not recover with a window of {window} s");
         SLICE * u32::try_from(last.saturating_sub(death)).unwrap()
     })
 }

@@ -29,8 +29,17 @@ use ringmesh_base::subject::Subject;
 use super::{AsKey, Router};
 use crate::sublist::{Owner, SharedKey, Sublist, Subscription};
 
-/// The subscriptions of a link at the moment when it went away, with their weights.
-pub type AwayKeys = Arc<[(SharedKey, u32)]>;
+/// The subscriptions of a link at the moment when it went away.
+pub type AwayKeys = Arc<[AwayKey]>;
+
+/// The copy of one subscription.
+#[derive(Clone, Debug)]
+pub struct AwayKey {
+    key: SharedKey,
+    weight: u32,
+    /// Whether the link leads to a leaf node or hub. If not, it is a route or gateway.
+    is_leaf: bool,
+}
 
 /// Identifies a copy of interest by its original: a link, or one subscription of a link. It is
 /// unique only on the shard that has the link.
@@ -65,8 +74,14 @@ struct InterestCopy {
     added: usize,
 }
 
-fn copy_of(subscription: &Subscription) -> (SharedKey, u32) {
-    (subscription.key().share(), subscription.weight)
+fn copy_of(subscription: &Subscription) -> AwayKey {
+    let is_leaf = matches!(subscription.owner, Owner::Leaf(_));
+    AwayKey { key: subscription.key().share(), weight: subscription.weight, is_leaf }
+}
+
+/// The id under which the away weights of one kind of link are stored.
+fn member(is_leaf: bool) -> SubscriptionId {
+    SubscriptionId::at(is_leaf.into())
 }
 
 impl AwayInterest {
@@ -146,12 +161,23 @@ impl Router {
     }
 
     /// Stores a copy of interest from any shard, or withdraws it if `keys` is `None`.
+    ///
+    /// A whole link can have a million keys, so [`update_away`](Self::update_away) applies its copy
+    /// over several turns. The copy of one subscription is applied at once, because a peer can
+    /// cause those faster than a queue would drain.
     pub fn set_away(&mut self, shard: ShardId, source: AwaySource, keys: Option<AwayKeys>) {
-        self.away.removing.extend(self.away.copies.remove(&(shard, source)));
-        if let Some(keys) = keys {
-            self.away.copies.insert((shard, source), InterestCopy { keys, added: 0 });
+        let is_single = source.subscription.is_some();
+        match self.away.copies.remove(&(shard, source)) {
+            Some(copy) if is_single => self.remove_away(&copy.keys[0]),
+            copy => self.away.removing.extend(copy),
+        }
+        let Some(keys) = keys else { return };
+        if is_single {
+            self.change_away(&keys[0], |total, weight| total + weight);
+        } else {
             self.away.adding.push_back((shard, source));
         }
+        self.away.copies.insert((shard, source), InterestCopy { keys, added: is_single.into() });
     }
 
     /// A source on this shard whose copy the caller must withdraw from every shard. The caller must
@@ -179,30 +205,40 @@ impl Router {
                     continue;
                 };
                 copy.added = last;
-                let (key, weight) = copy.keys[last].clone();
-                self.change_away(&key, |total| total - weight);
-                // A push consumer that has stopped for this subscriber may continue.
-                self.report_new_interest(&key);
+                let key = copy.keys[last].clone();
+                self.remove_away(&key);
             } else if let Some(link) = away.adding.front() {
                 let copy = away.copies.get_mut(link).filter(|copy| copy.added < copy.keys.len());
                 let Some(copy) = copy else {
                     away.adding.pop_front();
                     continue;
                 };
-                let (key, weight) = copy.keys[copy.added].clone();
+                let key = copy.keys[copy.added].clone();
                 copy.added += 1;
-                self.change_away(&key, |total| total + weight);
+                self.change_away(&key, |total, weight| total + weight);
             } else {
                 return;
             }
         }
     }
 
-    fn change_away(&mut self, key: &SharedKey, update: impl FnOnce(u32) -> u32) {
+    fn remove_away(&mut self, away: &AwayKey) {
+        self.change_away(away, |total, weight| total - weight);
+        // A push consumer that has stopped for this subscriber may continue.
+        self.report_new_interest(&away.key);
+    }
+
+    fn change_away(&mut self, away: &AwayKey, update: fn(u32, u32) -> u32) {
+        let AwayKey { key, weight, is_leaf } = away;
         let weights =
             self.away.weights.entry(key.account).or_insert_with(|| self.sublists.uncached());
         let filter = (&*key.subject, key.queue.as_deref());
-        weights.update_shared(filter, SubscriptionId::at(0), || key.share(), update);
+        weights.update_shared(
+            filter,
+            member(*is_leaf),
+            || key.share(),
+            |total| update(total, *weight),
+        );
         if weights.is_empty() {
             self.away.weights.remove(&key.account);
         }
@@ -213,12 +249,30 @@ impl Router {
     /// Whether a subject has interest, and all of it is behind links that are away.
     #[inline]
     pub fn is_only_away(&mut self, account: AccountId, subject: &[u8]) -> bool {
+        self.is_only_away_for(account, subject, false)
+    }
+
+    /// Like [`is_only_away`](Self::is_only_away). With `is_routed`, it leaves out the routes and
+    /// gateways, to which a message from a route does not go on. Otherwise two hubs that each have
+    /// a dead member of one queue group would each count on the other's member.
+    #[inline]
+    pub fn is_only_away_for(
+        &mut self,
+        account: AccountId,
+        subject: &[u8],
+        is_routed: bool,
+    ) -> bool {
         if self.away.of(account).is_none() {
             return false;
         }
         let weights = self.away.weights.get_mut(&account).expect("the account has away weights");
-        let away = weights.matching_weight(subject);
-        away > 0 && away >= self.sublists[account].matching_weight(subject)
+        let away = weights.matching_weight(subject, |id| !is_routed || id == member(true));
+        let counts = |id: SubscriptionId| {
+            let owner = self.subscriptions[id.index()].owner;
+            let is_gateway = matches!(owner, Owner::Gateway(_) | Owner::ShardGateway(..));
+            !(is_routed && (owner.is_routed() || is_gateway))
+        };
+        away > 0 && away >= self.sublists[account].matching_weight(subject, counts)
     }
 
     /// Whether a subscription that is not away has exactly this subject and queue group.

@@ -12,10 +12,10 @@
 use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
-use ringmesh_base::subject::{Subject, SubjectBuf};
+use ringmesh_base::subject::SubjectBuf;
 use ringmesh_ring::{Time, Token};
 
-use super::Router;
+use super::{Message, Origin, Router};
 
 /// The most notices that a shard has in force at once.
 ///
@@ -34,21 +34,26 @@ pub struct Notice {
     pub account: AccountId,
     /// The subject of the request.
     pub subject: SubjectBuf,
+    /// Whether the link is a route.
+    is_routed: bool,
     sent_at: Time,
     /// The generation of the account's subscriptions at which the notice was last known to be true.
     generation: u64,
 }
 
 impl Router {
-    /// Records a request from `link` whose subject [has only away
-    /// subscribers](Self::is_only_away). Returns whether the caller must send a notice.
-    pub fn note_away_request(
-        &mut self,
-        link: Token,
-        account: AccountId,
-        subject: &Subject,
-        now: Time,
-    ) -> bool {
+    /// Whether a message from another server is a request that only away subscribers get here.
+    #[inline]
+    pub fn is_away_request(&mut self, message: &Message<'_>) -> bool {
+        let is_routed = matches!(message.origin, Origin::Route { .. });
+        message.reply.is_some()
+            && self.is_only_away_for(message.account, message.subject, is_routed)
+    }
+
+    /// Records [such a request](Self::is_away_request) from `link`. Returns whether the caller must
+    /// send a notice.
+    pub fn note_away_request(&mut self, link: Token, request: &Message<'_>, now: Time) -> bool {
+        let Message { account, subject, origin, .. } = *request;
         let is_same = |notice: &&mut Notice| {
             notice.link == link && notice.account == account && *notice.subject == *subject
         };
@@ -61,10 +66,21 @@ impl Router {
         }
         let has_room = self.away_notices.len() < NOTICES_MAX;
         if has_room {
-            let (subject, generation) = (subject.into(), self.generation(account));
-            self.away_notices.push(Notice { link, account, subject, sent_at: now, generation });
+            self.away_notices.push(Notice {
+                link,
+                account,
+                subject: subject.into(),
+                is_routed: matches!(origin, Origin::Route { .. }),
+                sent_at: now,
+                generation: self.generation(account),
+            });
         }
         has_room
+    }
+
+    /// Removes all notices. The caller must withdraw them.
+    pub fn take_notices(&mut self) -> Vec<Notice> {
+        std::mem::take(&mut self.away_notices)
     }
 
     /// Removes the notices that are no longer true. The caller must withdraw them.
@@ -74,11 +90,11 @@ impl Router {
         if self.away_notices.is_empty() || !self.is_away_current() {
             return Vec::new();
         }
-        let mut notices = std::mem::take(&mut self.away_notices);
+        let mut notices = self.take_notices();
         let is_outdated = |notice: &mut Notice| {
             let generation = self.generation(notice.account);
             std::mem::replace(&mut notice.generation, generation) != generation
-                && !self.is_only_away(notice.account, &notice.subject)
+                && !self.is_only_away_for(notice.account, &notice.subject, notice.is_routed)
         };
         let outdated = notices.extract_if(.., is_outdated).collect();
         self.away_notices = notices;

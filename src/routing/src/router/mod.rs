@@ -63,7 +63,7 @@ use crate::outbound::PendingWatermarks;
 use crate::sublist::{Chosen, Owner, Sublist, SublistStats, Subscription};
 
 pub use adapter::{Adapter, Outlet};
-pub use away::{AwayKeys, AwaySource};
+pub use away::{AwayKey, AwayKeys, AwaySource};
 pub use away_notices::Notice;
 pub use cached_publish::{CachedPublish, Recipient};
 pub use directory::{Directory, Peer};

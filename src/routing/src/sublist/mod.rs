@@ -429,13 +429,18 @@ impl Sublist {
             || self.has_shared(filter, Some(name))
     }
 
-    /// The total weight of the subscriptions that match `subject`. The clients of one queue group
-    /// count as 1 together.
-    pub(crate) fn matching_weight(&mut self, subject: &[u8]) -> u64 {
+    /// The total weight of the subscriptions that match `subject` and for which `counts` holds. The
+    /// clients of one queue group always count, as 1 together.
+    pub(crate) fn matching_weight(
+        &mut self,
+        subject: &[u8],
+        counts: impl Fn(SubscriptionId) -> bool,
+    ) -> u64 {
         let (matches, groups) = self.search(subject);
         let clients = matches.queues.iter().filter(|queue| groups.has_clients(queue)).count();
         let others = matches.queues.iter().flat_map(|queue| groups.others(queue));
-        clients as u64 + total_weight(matches.plain.iter().copied().chain(others))
+        let members = matches.plain.iter().copied().chain(others);
+        clients as u64 + total_weight(members.filter(|member| counts(member.id)))
     }
 
     /// Like [`matching_weight`](Self::matching_weight), for exactly this filter and queue group.

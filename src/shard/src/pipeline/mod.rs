@@ -48,6 +48,7 @@ use self::authorize::Denial;
 pub(crate) use self::stages::Stages;
 use super::imports::latency::is_tracked;
 use super::imports::request_info::RequestInfo;
+use super::imports::rules::ImportRules;
 use crate::drivers::Pipeline;
 use message_trace::{TraceDecision, TraceRequest};
 
@@ -290,8 +291,12 @@ impl Pipeline<'_> {
         };
         if is_client && !is_imported && delivery.has_no_recipient() {
             self.on_no_subscriber(slot, wants_responders, message);
-        } else if !is_client && !is_imported && !stages.maps {
-            self.report_if_away(stages, message);
+        } else if !is_client
+            && !is_imported
+            && self.routing.router.is_away_request(message)
+            && !self.may_be_diverted(stages, message)
+        {
+            self.subscriptions().on_away_request(stages.token, message);
         }
         self.finish_ingest(sender, shards | delivery.shards);
     }
@@ -305,22 +310,20 @@ impl Pipeline<'_> {
             shards |= self.redirect_routed(stages.token, message, groups, &outcome);
         }
         self.routing.router.recycle(outcome);
-        self.report_if_away(stages, message);
+        if self.routing.router.is_away_request(message) {
+            self.subscriptions().on_away_request(stages.token, message);
+        }
         self.finish_ingest(stages.sender, shards);
     }
 
-    /// Tells the server that sent a request if all the request's subscribers are behind links that
-    /// are *away*: links that have lost their peer, and keep its messages in case it returns.
+    /// Whether a leaf node's message may take another way than to the subscribers of its subject.
     ///
-    /// A leaf node's request must have been neither mapped nor imported, because the leaf node
-    /// cannot tell the interest of a mapping or an import from the interest of a subscriber.
-    #[inline]
-    fn report_if_away(&mut self, stages: &Stages, message: &Message<'_>) {
-        if message.reply.is_some()
-            && self.routing.router.is_only_away(message.account, message.subject)
-        {
-            self.subscriptions().on_away_request(stages.token, message);
-        }
+    /// The leaf node cannot tell the interest of a mapping or an import from the interest of a
+    /// subscriber. If it were told that the subscribers are away, it would refuse requests that the
+    /// mapping or the import could serve.
+    fn may_be_diverted(&self, stages: &Stages, message: &Message<'_>) -> bool {
+        stages.maps
+            || ImportRules::of(&self.cx.options).imports_service(message.account, message.subject)
     }
 
     /// Records the `shards` that a message was posted to, and pauses its publisher if a recipient

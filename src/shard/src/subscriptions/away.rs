@@ -17,7 +17,7 @@ use ringmesh_base::subject::Subject;
 use ringmesh_proto::route::AwayNotice;
 use ringmesh_ring::Token;
 use ringmesh_routing::mailbox::ShardMessage;
-use ringmesh_routing::router::{AwayKeys, AwaySource, Message};
+use ringmesh_routing::router::{AwayKeys, AwaySource, Message, Notice};
 
 use crate::drivers::Subscriptions;
 
@@ -40,7 +40,7 @@ impl Subscriptions<'_> {
         // Only a link to a Ringmesh server is resumable, and only such a server would act on a
         // notice.
         if self.conns.links.at(slot).is_some_and(|link| link.resumable.is_some())
-            && self.routing.router.note_away_request(link, account, subject, self.cx.now)
+            && self.routing.router.note_away_request(link, request, self.cx.now)
         {
             self.send_notice(slot, account, subject, true);
         }
@@ -55,6 +55,7 @@ impl Subscriptions<'_> {
         let (Some(account), Ok(subject)) = (account, Subject::new(notice.subject)) else { return };
         if !notice.is_away {
             self.routing.router.outdate_matching(slot, account, subject);
+            self.withdraw_outdated();
         } else if !self.conns.is_away(slot) {
             self.withdraw_outdated();
             for (source, keys) in self.routing.router.copy_matching(slot, account, subject) {
@@ -68,14 +69,28 @@ impl Subscriptions<'_> {
     pub(crate) fn update_away(&mut self) {
         self.withdraw_outdated();
         self.routing.router.update_away();
-        for notice in self.routing.router.take_outdated_notices() {
+        let outdated = self.routing.router.take_outdated_notices();
+        self.withdraw_notices(outdated);
+    }
+
+    /// Withdraws all notices before the options change, because a new mapping or import may give
+    /// their subjects a responder.
+    pub(crate) fn withdraw_all_notices(&mut self) {
+        let notices = self.routing.router.take_notices();
+        self.withdraw_notices(notices);
+    }
+
+    fn withdraw_notices(&mut self, notices: Vec<Notice>) {
+        for notice in notices {
             if self.conns.links.is_live(notice.link) {
                 self.send_notice(ConnSlot::of(notice.link), notice.account, &notice.subject, false);
             }
         }
     }
 
-    fn withdraw_outdated(&mut self) {
+    /// Withdraws the copies of interest that has ended or shrunk. Other shards must learn of that
+    /// before the change itself, or they would subtract the copy from somebody else's interest.
+    pub(super) fn withdraw_outdated(&mut self) {
         while let Some(source) = self.routing.router.pop_outdated_away() {
             self.set_away(source, None);
         }
@@ -85,6 +100,7 @@ impl Subscriptions<'_> {
     fn set_away(&mut self, source: AwaySource, keys: Option<AwayKeys>) {
         self.cx.mail.post_all(self.cx.mail.others(), || ShardMessage::Away(source, keys.clone()));
         self.flow.backpressure.note_interest();
+        self.flow.budget.spend_change();
         self.routing.router.set_away(self.cx.mail.shard, source, keys);
     }
 

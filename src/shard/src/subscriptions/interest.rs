@@ -73,6 +73,7 @@ impl Subscriptions<'_> {
 
     /// Sends the other shards the new *weight* of an interest: this shard's total count for `key`.
     fn post_interest(&mut self, side: Side, key: &SharedKey, weight: u32) {
+        self.withdraw_outdated();
         self.flow.backpressure.note_interest();
         let message = || ShardMessage::Interest(side, key.share(), weight);
         self.cx.mail.post_all(self.cx.mail.others(), message);
@@ -80,6 +81,7 @@ impl Subscriptions<'_> {
 
     /// Sends an interest change of one of this shard's connections to the other shards.
     fn post_peer_interest(&mut self, side: &PeerSide, key: &SharedKey, change: i32) {
+        self.withdraw_outdated();
         self.flow.backpressure.note_interest();
         let message =
             || ShardMessage::PeerInterest { side: side.clone(), key: key.share(), change };
