@@ -820,10 +820,14 @@ impl Link {
         self.owned.replace(connection.socket)
     }
 
-    /// Whether output is pending and has made progress in the last `within`.
+    /// Whether output waits for the socket, and has made progress in the last `within`. A message
+    /// that was queued in this turn is no such sign: a socket with room takes it from a dead peer's
+    /// link too.
     #[must_use]
     pub fn drains(&self, now: Time, within: Duration) -> bool {
-        self.pending_bytes() > 0 && now - self.progress_at < within
+        (self.refused || self.is_sending())
+            && self.pending_bytes() > 0
+            && now - self.progress_at < within
     }
 
     /// Whether the peer has stopped reading, rather than reading slowly.
