@@ -270,7 +270,7 @@ impl Engine {
     /// The steps form three stages: more input, then flow control, then output. Within a stage, a
     /// step that creates work for another step comes first, so that one turn finishes both. Work
     /// that a step leaves behind, or creates for an earlier step, must be reported by
-    /// [`is_idle`](Self::is_idle), or the shard would sleep on it.
+    /// `is_idle`, or the shard would sleep on it.
     ///
     /// `clock` only measures how long TLS and compression take.
     pub fn end_turn(&mut self, clock: &dyn Fn() -> Time) {
