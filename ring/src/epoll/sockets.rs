@@ -20,8 +20,8 @@ pub(super) struct SocketState {
     pub(super) is_watched: bool,
     /// Whether the socket may be readable: it has not been drained since the last event.
     pub(super) is_readable: bool,
-    /// Whether a hangup or urgent data is pending, so that a short read does not imply it is
-    /// drained.
+    /// Whether a hangup or urgent data is pending. A read that returns less than was asked for
+    /// normally shows that the socket is drained, but not in this case.
     pub(super) is_ending: bool,
     is_queued: bool,
     pub(super) reading: Option<PendingRead>,
@@ -90,6 +90,8 @@ impl Sockets {
     /// Resets the state of a closed or detached socket, before its descriptor is reused.
     pub(super) fn remove(&mut self, socket: Socket) {
         let state = self.at(socket);
+        // The descriptor may still be in the queue, where `next` will skip it. Keep the flag, so
+        // that a new socket with this descriptor is not queued twice.
         *state = SocketState { is_queued: state.is_queued, ..SocketState::default() };
     }
 

@@ -77,8 +77,10 @@ pub(crate) enum Step {
 }
 
 impl Purpose {
-    /// Whether the session repeats the request, instead of closing its connection. A client repeats
-    /// neither a PUBREC nor a SUBSCRIBE that has had its SUBACK.
+    /// Whether the session repeats the request after a timeout, instead of closing its connection.
+    ///
+    /// These requests follow from a PUBREC, or from a SUBSCRIBE that has had its SUBACK. A client
+    /// that reconnects would not send those packets again.
     pub(crate) const fn is_repeated(&self) -> bool {
         matches!(
             self,

@@ -49,6 +49,7 @@ impl Retained {
         let block = message.headers();
         let header = |name: &str| headers::value(&block, name.as_bytes());
         let flags = header(FLAGS_HEADER).and_then(|flags| flags.first());
+        // The header is one decimal digit with the flags of the PUBLISH. Bits 1 and 2 are the QoS.
         let qos = flags.and_then(|flags| Qos::from_bits(flags.wrapping_sub(b'0') >> 1 & 3));
         let payload = message.payload();
         // An empty message is a tombstone.
@@ -119,8 +120,8 @@ impl<'a> Request<'a> {
     /// deletion to streams that source `$MQTT_rmsgs`, which a purge does not reach. A stream that
     /// does not allow TTLs rejects it.
     pub(crate) fn tombstone(subject: &str, ttl: Duration) -> Self {
-        // The tombstone must not replace a message that another client has retained since the
-        // purge.
+        // Store the tombstone only if the subject has no message (last sequence 0). It must not
+        // replace a message that another client has retained since the purge.
         let condition = (EXPECTED_SEQUENCE, "0".into());
         let ttl = ("Nats-TTL", format!("{}s", ttl.as_secs()).into());
         Self::Store {
@@ -152,7 +153,7 @@ impl Session {
     }
 
     /// Requests the next retained message, or waits if the client `is_slow`. Does nothing while a
-    /// SUBACK is pending: the scans resume when the SUBACK has been sent.
+    /// read is in flight (`reads_retained`) or a SUBACK is pending: the scans resume afterwards.
     pub fn read_retained(&mut self, env: &mut Env<'_>, is_slow: bool) {
         if self.reads_retained || !matches!(self.phase, Phase::Open) {
             return;
@@ -178,6 +179,8 @@ impl Session {
         self.reads_retained = false;
         let Some(scan) = self.scans.current() else { return };
         match &reply.message {
+            // The scan covers only what was stored before the subscription. Later messages reach
+            // the client through the subscription itself.
             Some(message) if scan.covers(message.stored_at(), env.wall) => {
                 scan.next = message.seq + 1;
                 // A filter that starts with a wildcard matches no topic that starts with `$`.

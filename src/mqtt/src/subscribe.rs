@@ -1,7 +1,8 @@
 //! SUBSCRIBE and UNSUBSCRIBE.
 //!
 //! Each topic filter is a core subscription for QoS 0 messages. With QoS 1 or 2 it also has a
-//! durable push consumer on `$MQTT_msgs`, with a deliver subject private to the session.
+//! durable push consumer on `$MQTT_msgs`, with a deliver subject private to the session. A session
+//! with QoS 2 has one more consumer, `releases`, which delivers its stored PUBREL packets.
 //!
 //! The caller passes in a packet's filters one by one, and carries out the resulting `Action`s in
 //! between, because the subscriptions of each filter count towards the limit that the next filter
@@ -108,7 +109,8 @@ impl Session {
 
     /// Sends SUBACK or UNSUBACK, once the record is saved and the consumers agree with it.
     pub fn commit(&mut self, env: &mut Env<'_>, change: Change) {
-        // A clean session is never resumed. Its record only has to list the consumers to delete.
+        // A clean session is never resumed. Its record only has to list its consumers, so that they
+        // can be deleted later. So save that record only if there is a new consumer.
         if !self.record.is_clean || change.has_new_consumers {
             self.phase = Phase::Saving(Box::new(change));
             return self.save(env);
@@ -178,8 +180,9 @@ impl Session {
     /// Handles the response to the creation or deletion of a consumer.
     pub(crate) fn on_consumer_reply(&mut self, env: &mut Env<'_>, step: Step, reply: &Reply) {
         let Some(error) = &reply.error else {
-            // Remember the consumer's position only during the handshake. After CONNACK, its
-            // deliveries so far may include some for this connection.
+            // Remember how far the consumer had delivered before this connection. The response
+            // shows that only during the handshake: after CONNACK, it may include deliveries to
+            // this connection.
             if !self.is_accepted() {
                 self.consumers.extend(reply.consumer());
             }
@@ -193,8 +196,9 @@ impl Session {
             _ if error.is_transient() || (is_creation && self.is_accepted()) => {
                 self.fail_step(env, error);
             }
-            // Only log a permanent refusal, such as a limit on consumers. Failing would refuse
-            // every CONNECT in the same way, and the client could not even unsubscribe.
+            // This is a permanent refusal, such as a limit on consumers, of a deletion or of a
+            // creation during CONNECT. Only log it. Failing would refuse every CONNECT in the same
+            // way, and the client could not even unsubscribe.
             _ => {
                 let verb = if is_creation { "restore" } else { "delete" };
                 env.push(Action::Log(format!(
@@ -300,7 +304,8 @@ pub fn subjects(filter: &str) -> impl Iterator<Item = &str> {
     std::iter::once(filter).chain(filter.strip_suffix(".>"))
 }
 
-/// The keys under which the session record lists the consumers of a filter's subjects.
+/// The keys under which the session record lists the consumers of a filter's subjects. The filter
+/// `a.>` has the keys `a.>` and `a fwc`, where `fwc` (full wildcard) marks the consumer for `a`.
 fn keys(filter: &str) -> impl Iterator<Item = String> {
     let parent = filter.strip_suffix(".>").map(|parent| format!("{parent} fwc"));
     std::iter::once(filter.to_owned()).chain(parent)

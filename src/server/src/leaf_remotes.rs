@@ -208,6 +208,7 @@ impl Dialler {
             let event = match failover.next(&mut self.events, interval).await {
                 Next::Event(event) => event.ok_or("the server is shutting down")?,
                 Next::Dial { session, round } => {
+                    // The link is away. Try the URLs in turn, and offer to resume its session.
                     let other = self.urls[round % self.urls.len()].clone();
                     if let Err(error) = self.dial(&other, Some(session)).await {
                         tracing::debug!("Error trying to reach {:?}: {error}", other.address());
@@ -220,6 +221,8 @@ impl Dialler {
                     self.learn(url, &urls);
                     failover.on_event(event);
                 }
+                // The handshake is complete. `shares_domain` says that the hub has bound us to its
+                // system account and has JetStream in our domain, so we could extend it.
                 HubEvent::Bound { account, shares_domain } => {
                     if self.remote.account != self.control.options().system_account {
                         self.check_binding(&at, &account);
@@ -227,6 +230,7 @@ impl Dialler {
                         self.log_missing_hint(&at);
                     }
                 }
+                // The shard wants to resume the session, but cannot open the connection itself.
                 HubEvent::Redial { session } => {
                     let command =
                         self.open(url, &hub, Some(session)).await.unwrap_or_else(|error| {
@@ -359,6 +363,7 @@ impl Dialler {
             compression: self.remote.ws_compression,
             no_masking: self.remote.ws_no_masking,
         });
+        // With WebSocket, TLS always comes first, because the HTTP upgrade runs inside it.
         let handshake_first = tls.handshake_first || (is_required && websocket.is_some());
         let is_system = self.remote.account == options.system_account;
         Ok(Hub {
@@ -387,9 +392,10 @@ impl Dialler {
                 isolate: self.remote.requests_isolation,
                 remote_account: self.remote.account.clone(),
                 ringmesh_extension: self.extends.then_some(ExtensionRequest { is_system }),
-                // Fence groups keep a stream from storing two copies of a message that reach
-                // different servers of its cluster. A leaf node without a cluster needs none,
-                // because its hub sends it only one copy.
+                // A *fence group* is the queue group in which a stream's leader subscribes. It
+                // keeps the stream from storing two copies of a message that reach different
+                // servers of its cluster. A leaf node without a cluster needs none, because its hub
+                // sends it only one copy.
                 ringmesh_fences: options.has_routes() || self.remote.is_hub,
                 ..HubConnect::default()
             },

@@ -34,8 +34,8 @@ pub struct Options {
     pub wal_file_bytes_max: u64,
     /// The largest WAL block: a multiple of the page size, up to 1 MiB.
     pub wal_block_bytes: usize,
-    /// The bytes of queued records at which writers pause. With `sync_interval`, half as many bytes
-    /// may be written but not yet synced.
+    /// The bytes of records that wait for the WAL, at which writers pause. With `sync_interval`,
+    /// the bytes that are written but not yet synced are limited too, to half of this value.
     pub wal_queue_bytes: u64,
     /// The bytes of durable log entries that stay in memory. This can be small, because replication
     /// has its own cache for followers. A large value would only keep memory from being reused

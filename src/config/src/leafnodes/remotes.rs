@@ -39,7 +39,8 @@ pub struct LeafRemote {
     pub no_randomize: bool,
     /// `credentials` or `nkey`.
     pub key: Option<RemoteCredentials>,
-    /// `deny_imports`: subjects that are blocked in both directions.
+    /// `deny_imports`: subjects that are not received from the hub. As in nats-server, they are
+    /// mostly not sent to it either.
     pub deny_imports: Vec<String>,
     /// `deny_exports`: subjects that are not sent to the hub.
     pub deny_exports: Vec<String>,
@@ -275,7 +276,8 @@ impl RemoteSettings {
         {
             Some(problem)
         } else if options.operator.is_some() {
-            // The resolver may load the account later.
+            // In operator mode, the account resolver may load the account later, so check only that
+            // the name is an account's public key.
             (!is_public_key(&account, &['A'])).then(|| ACCOUNT_KEY_NEEDED.to_owned())
         } else if !super::is_account(&account, options) {
             let name = quote(&account);

@@ -8,10 +8,17 @@
 //! If the next message is not in the cache or has not committed, the consumer *parks*: it registers
 //! with its stream, which wakes it after the disk read or the commit.
 //!
-//! A delivery may also be *held*: decided now, but sent only once the record of the delivery has
-//! committed or a quorum has confirmed the leader. `Needs` says what a delivery waits for, and
-//! `Needs::Order` means only the consumer's earlier messages. The consumer's `window` counts its
-//! held messages. [`held`](super::held) explains why each wait is needed.
+//! A delivery may also be *held*: decided now, but sent later. `Needs` says what it waits for: the
+//! commit of the delivery's record (`Commit`), a quorum's confirmation that this server still leads
+//! (`Leadership`), or only the consumer's earlier held messages (`Order`). The consumer's `window`
+//! counts its held messages. [`held`](super::held) explains why each wait is needed.
+//!
+//! A message is *evicted* when a stream limit removes it. In a bucket with a history of 1, each
+//! update of a key could evict the previous update before that has committed, and a watcher would
+//! receive nothing. So a consumer that waits for the commit gets a copy, in `cursor.evicted`.
+//!
+//! With `ringmesh.order_by`, a consumer *orders by key* and has `state.keys`. A key is a subject or
+//! its prefix. While one message of a key is unacknowledged, the key's later messages wait.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -115,11 +122,14 @@ impl Consumer {
             self.state.cancel_redeliveries();
         }
         let mut acked = Vec::new();
+        // `is_leaving` means that another replica is about to take over, and should deliver
+        // instead.
         if is_due && !may_reorder && !log.is_leaving(core) && self.is_announced(core, log) {
             let mut served = 0;
             while self.deliver_one(core, bus, log, &mut acked) == Flow::Continue {
                 served += 1;
                 core.charge_work(ringmesh_base::work::STREAM_DELIVERY);
+                // Choosing a recipient costs more of the budget the more pull requests wait.
                 core.charge(self.pulls.waiting.len() / 32);
                 if served == DELIVERIES_PER_TURN || core.is_budget_spent() {
                     self.wake(core, log.slot);
@@ -127,6 +137,7 @@ impl Consumer {
                 }
             }
         } else {
+            // The consumer cannot deliver now, so it gives up its copy of an evicted message.
             self.state.cursor.evicted = None;
         }
         if !acked.is_empty() {
@@ -170,13 +181,16 @@ impl Consumer {
     }
 
     /// What the next delivery must wait for, assuming that its message has committed.
+    ///
+    /// A prompt commit in this very turn (`confirmed_at`) shows that a quorum has just confirmed
+    /// the leader. That is enough for a consumer that decides only once the message has committed.
     fn next_needs(&self, core: &Core, log: &MessageLog) -> Needs {
         let is_confirmed =
             log.commits.confirmed_at == Some(core.now) && self.sends_before_recording();
         let needs_record = self.is_counted() && self.persistence.is_some();
-        // The consumer has skipped a removed message, and the removal has not committed. If a crash
-        // undid the removal, the message would be back, but the client would have passed its
-        // sequence and would never ask for it.
+        // Say the consumer has skipped message 5 because it was removed, and the removal has not
+        // committed. If we sent message 6 and a crash undid the removal, 5 would be back. A client
+        // that continues after the last sequence that it has received would never ask for 5.
         let reveals_removal = self.state.cursor.has_passed_removal
             && self.is_resumed_by_client()
             && log.commits.removed_at > log.visible_change_id();
@@ -205,6 +219,8 @@ impl Consumer {
             .take()
             .filter(|evicted| evicted.meta.seq == self.state.cursor.next);
         let pull_index = match &self.push {
+            // The deliver subject has no subscriber, or the subscriber must answer flow control
+            // first.
             Some(push) if !push.is_bound || push.is_stalled() => return Err(Flow::Stop),
             Some(_) => None,
             None => {
@@ -220,6 +236,8 @@ impl Consumer {
             return Err(Flow::Continue);
         }
         let is_held = needs != Needs::Order || !self.window.is_empty();
+        // The stream's queue of held deliveries is bounded. If there is something to deliver but no
+        // room to hold it, wait for a commit to empty the queue.
         let deliveries = &log.commits.deliveries;
         if is_held
             && (self.state.available() > 0 || evicted.is_some())
@@ -235,6 +253,9 @@ impl Consumer {
         let pick = pick.map_err(|pending| self.park(core, log, pending.into()))?;
         let (seq, deliveries, stored) = match pick {
             Pick::Nothing => return Err(Flow::Stop),
+            // Every remaining message waits for the acknowledgement of an earlier message of its
+            // key. A client that acknowledges only complete batches would block itself, so its pull
+            // request may have to end early.
             Pick::Blocked => {
                 if self.pulls.end_blocked(core, bus, (log.account, &mut self.window)) {
                     self.active_at = core.now;
@@ -268,6 +289,7 @@ impl Consumer {
         };
         match found {
             Ok(true) => Ok(Next { pull_index, seq, deliveries, stored, is_evicted: false, needs }),
+            // The body is corrupt.
             Ok(false) => {
                 self.skip(seq, &stored.subject);
                 Err(Flow::Continue)
@@ -328,10 +350,13 @@ impl Consumer {
             self.end_pull(core, bus, account, pull_index, "423 Nats-Wrong-Pin-Id");
             return Flow::Continue;
         }
-        // Sending normally reveals that a pull request's client has gone. Check beforehand where
-        // that is too late or does not work: for a held delivery (once per turn), before pinning a
-        // group to the client, and for a reply subject that is routed through a gateway or a link
-        // that is away (interrupted, and waiting to resume).
+        // Sending normally reveals that a pull request's client has gone. In four cases that is too
+        // late or does not work, so check the interest in the reply subject beforehand:
+        //
+        // - The delivery will be held. One check per request and turn is enough.
+        // - The delivery would pin a priority group to this client.
+        // - The reply subject is routed through a gateway.
+        // - The client is behind a link that is away (interrupted, and waiting to resume).
         let is_held = needs != Needs::Order || !self.window.is_empty();
         if let Some(pull_index) = pull_index
             && let pull = &self.pulls.waiting[pull_index]
@@ -404,6 +429,7 @@ impl Consumer {
                     self.active_at = core.now;
                 }
             }
+            // This is the flow control window of the push subscriber, not `self.window`.
             None => self.charge_window(core, bus, StreamRef { account, name }, size),
         }
         if sent == PublishOutcome::Slow {
@@ -489,8 +515,10 @@ impl Consumer {
             && (self.push.is_some() || self.config.ack_policy == AckPolicy::None)
     }
 
-    /// Persists the cursor if it has passed the last delivery and nothing is left to deliver. As in
-    /// nats-server, a replicated consumer then reports the skipped messages as delivered.
+    /// Persists the cursor if it has passed the last delivery and nothing is left to deliver.
+    ///
+    /// Say the last delivery was message 5, and messages 6 to 9 were passed over. As in
+    /// nats-server, a replicated consumer then reports 9 as its last delivered sequence.
     fn record_skipped(&mut self, core: &mut Core) {
         let seq = self.state.cursor.next.saturating_sub(1);
         if self.persistence.is_some()
@@ -498,6 +526,7 @@ impl Consumer {
             && self.state.cursor.num_pending == 0
             && self.state.cursor.listed().is_empty()
             && self.state.cursor.evicted.is_none()
+            // With `skipped_from`, the cursor may still move back if the filters change.
             && self.state.cursor.skipped_from.is_none()
             && seq > self.state.delivered.stream_seq
         {

@@ -11,7 +11,9 @@
 //! needs the operator's consent. Data that a restart of nats-server would lose too causes only a
 //! warning.
 //!
-//! In the rest of this file, a *source* is a store of nats-server that is being converted.
+//! In the rest of this file, a *source* is a store of nats-server that is being converted. A
+//! server's *home* is the directory with Ringmesh's files: normally `<store_dir>/jetstream`, but
+//! `<store_dir>/jetstream-ringmesh` after a conversion.
 
 mod blocks;
 mod cipher;
@@ -233,8 +235,10 @@ pub fn at_startup(
     encryption: Option<&Encryption>,
     find_server: FindServer,
 ) -> Result<()> {
-    // nats-server also finds its accounts directly in `store_dir`, as after a restart with
-    // `-sd /data/jetstream` instead of `-sd /data`, or with the volume mounted one level higher.
+    // The account directories are normally in `directory`, which is `<store_dir>/jetstream`. But
+    // nats-server also accepts them directly in `store_dir`. That happens if a store written with
+    // `-sd /data` is later run with `-sd /data/jetstream`, or if the volume is mounted one level
+    // higher.
     let store_dir = target::parent_of(directory);
     let is_above = is_unused(directory) && layout::has_accounts(store_dir);
     let source = if is_above { store_dir } else { directory };
@@ -253,9 +257,12 @@ pub fn at_startup(
     if layout.is_empty() {
         return Ok(());
     }
+    // The converted store is inside the source, not beside it, so an earlier start has used the
+    // source as its `store_dir`. A second import would lack the messages stored since then.
     if has_store(&source.join(CONVERTED)) {
         return Err(Error::Refused(source.into(), IMPORTED_BEFORE));
     }
+    // `groups` are nats-server's Raft groups, which only a member of a cluster has.
     if is_clustered || !layout.groups.is_empty() {
         return Err(Error::Refused(source.into(), CLUSTERED));
     }

@@ -31,7 +31,7 @@ use crate::quotas::Permit;
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
 /// How often a call checks that the server it waits for is online, and still has the call.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(250);
-/// After this many attempts, a call pauses before it follows the next redirection. Two servers with
+/// After every third attempt, a call pauses instead of following a redirection. Two servers with
 /// stale information may keep naming each other.
 const REDIRECTS_MAX: u32 = 3;
 /// How long a call waits for the local catalog to list its stream, before it uses the replica
@@ -226,6 +226,8 @@ impl Calls {
             }
             Target::Leader(group) => group,
         };
+        // The local catalog has not learned of the stream in time, so use the addresses from the
+        // metadata leader. Until `CATALOG_LAG_MAX`, a call to such a stream pauses and retries.
         if node.catalog().get(group).is_none() && network.now >= active.started_at + CATALOG_LAG_MAX
         {
             let mut online = active.replicas.clone();
@@ -242,6 +244,7 @@ impl Calls {
         {
             return Some(*leader);
         }
+        // A replica with a `loss` will never run again, so it cannot be the leader.
         let replicas =
             node.catalog().get(group)?.replicas.iter().filter(|replica| replica.loss.is_none());
         let online: Vec<_> = replicas
@@ -287,6 +290,8 @@ impl Calls {
         network: &mut Network<'_>,
     ) {
         let Some(active) = self.take(id) else { return };
+        // Only the leader answers `Done` or `Proceed`, so remember it for the next call. Any other
+        // outcome casts doubt on the leader that we remember.
         let is_served = matches!(outcome, Outcome::Done(_) | Outcome::Proceed(..));
         if let Target::Leader(group) = active.call.target {
             match active.sent {
@@ -344,6 +349,8 @@ impl Calls {
                     let due = (now + LIVENESS_INTERVAL).min(at + active.call.timeout);
                     self.schedule(id, active, due);
                 }
+                // The attempt has timed out or its shard is gone, so its outcome is unknown. Put
+                // the call back, because `on_reply` looks it up.
                 Some(_) => {
                     self.active.insert(id, active);
                     self.on_reply(id, Outcome::Unavailable, Bytes::new(), network);

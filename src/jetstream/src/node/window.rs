@@ -8,6 +8,10 @@
 //! echoes it. That acknowledges the bytes and measures a round trip. The window starts at 64 KiB.
 //! While it is in use and the delay is low, each measurement doubles it, up to 4 MiB. A delay above
 //! 250 ms shrinks it.
+//!
+//! A lasting delay may also mean that the path has become longer, say from 1 ms to 300 ms, and that
+//! the shortest round trip is out of date. To find out, the window drops to an eighth until its
+//! queue has drained, and the next round trip replaces the shortest.
 
 use std::time::Duration;
 
@@ -32,7 +36,8 @@ pub(super) struct Window {
     drained_at: Option<Time>,
     /// Whether the limit may have held the sender back since the last measurement.
     was_needed: bool,
-    /// When to repeat the probe; set while the window is full.
+    /// When to repeat the probe. It is set exactly while the window is full, so it also serves as
+    /// the flag for that.
     retry_at: Option<Time>,
 }
 
@@ -54,7 +59,8 @@ impl Default for Window {
 }
 
 impl Window {
-    /// The bytes that one *turn* of the shard's event loop may send: none if the window is full.
+    /// The bytes that one *turn* (iteration) of the shard's event loop may send: a quarter of the
+    /// limit, or none if the window is full.
     pub(super) fn credit(&self) -> usize {
         let bytes = if self.retry_at.is_some() { 0 } else { self.current_limit() / 4 };
         usize::try_from(bytes).expect("the limit is small")
@@ -76,6 +82,7 @@ impl Window {
         if !is_due {
             return None;
         }
+        // While the queue drains, time no probe: its round trip would still include the queue.
         if self.drained_at.is_none_or(|at| at <= now) {
             self.timed.get_or_insert((self.sent, now));
         }
@@ -106,14 +113,16 @@ impl Window {
 
     fn resize(&mut self, now: Time, rtt: Duration) {
         let was_needed = std::mem::take(&mut self.was_needed);
+        // The window was reduced for this measurement, which becomes the new `rtt_min`.
         if self.drained_at.take().is_some() {
             (self.rtt_min, self.delayed_since) = (rtt, None);
             return;
         }
         self.rtt_min = self.rtt_min.min(rtt);
         let delay = rtt - self.rtt_min;
-        // Tolerate a delay of half a round trip, because what one turn sends already queues for a
-        // quarter of a round trip.
+        // One turn sends a quarter of the window at once, and a full window takes a round trip to
+        // send. So even a window of the right size queues for a quarter of a round trip. Tolerate
+        // twice that.
         if delay < (self.rtt_min / 2).clamp(DELAY_LOW, DELAY_HIGH) {
             self.delayed_since = None;
             self.limit = (self.limit << u32::from(was_needed)).min(LIMIT_MAX);

@@ -43,8 +43,8 @@ struct Series {
 }
 
 impl Ids {
-    /// Starts a new series. Of the series that have no id `in_use`, it forgets all but the
-    /// newest 256.
+    /// Starts a new series. `in_use` are the ids that assignments still mention. Of the series
+    /// without such an id, only the newest 256 are remembered.
     pub(crate) fn start_series(
         &mut self,
         rng: &mut fastrand::Rng,
@@ -114,9 +114,10 @@ pub(crate) fn shard_of(partition: u64, shards: u32) -> u32 {
 
 /// Lower tags are reserved for partitions that the catalog does not manage.
 const TAG_MIN: u32 = 1 << 16;
-/// How many series are remembered although all their partitions have been removed. If a server has
-/// missed more metadata leaders than this, it keeps and reports such a partition instead of
-/// deleting it.
+/// How many series are remembered although all their partitions have been removed.
+///
+/// A server that was away for more changes of the metadata leader may return with a partition of a
+/// forgotten series. It then keeps and reports that partition instead of deleting it.
 const UNUSED_SERIES_MAX: usize = 256;
 
 #[cfg(test)]

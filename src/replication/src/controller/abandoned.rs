@@ -58,6 +58,9 @@ impl Controller<'_> {
             }
         }
         assignment.epoch = self.next_version(assignment.epoch);
+        // The old epoch's state ends with it: the reconfiguration that a user could cancel
+        // (`origin`), an operator's consent to continue without a majority (`may_force`), and the
+        // status flags.
         assignment.origin = None;
         assignment.may_force = false;
         assignment.is_blocked = false;
@@ -99,8 +102,8 @@ impl Controller<'_> {
             && self.catalog().server(member.node).is_some_and(|server| !server.is_gone)
     }
 
-    /// Whether an abandoned replica is back, so that [`review_abandoned`](Self::review_abandoned)
-    /// would change the assignment even with `would_restart_empty` false.
+    /// Whether an abandoned replica is back, and needs [`review_abandoned`](Self::review_abandoned)
+    /// either to continue the group from it or to record a conflict.
     pub(super) fn has_returned(&self, assignment: &Assignment) -> bool {
         assignment.abandoned.iter().any(|record| {
             let is_undecided = record.standing == Standing::Awaited
@@ -109,9 +112,11 @@ impl Controller<'_> {
         })
     }
 
-    /// Continues the group from an abandoned replica that is back, if that discards nothing: either
-    /// the current history has no message, or the group `would_restart_empty` anyway. Returns
-    /// whether it has done so.
+    /// Continues the group from an abandoned replica that is back, if that discards nothing.
+    /// Returns whether it has done so.
+    ///
+    /// Nothing is discarded if the current history has no message, or if the group has lost its
+    /// current replicas and `would_restart_empty` otherwise.
     pub(super) fn review_abandoned(
         &mut self,
         assignment: &mut Assignment,
@@ -125,6 +130,7 @@ impl Controller<'_> {
             Standing::Copied | Standing::GivenUp => false,
         };
         let present = assignment.abandoned.iter().filter(|record| self.is_present(&record.member));
+        // Prefer a replica that is known to have messages, and among those the newest epoch.
         let best = present
             .filter(is_candidate)
             .max_by_key(|record| (record.standing != Standing::Blank, record.epoch))
@@ -136,8 +142,10 @@ impl Controller<'_> {
             );
             self.continue_from(assignment, record, Standing::Awaited);
         }
-        // A replica that is still awaited becomes a conflict if its server is back, or if it is
-        // newer than the replica that we have just continued from.
+        // A replica that is still awaited becomes a conflict if its server is back, because the
+        // group has not continued from it. It also does if it is newer than the replica that we
+        // have just continued from: with epoch 1 restored, an absent replica of epoch 2 has other
+        // messages under the same sequences.
         let returned = best.as_ref().filter(|best| best.standing != Standing::Blank);
         for record in &mut assignment.abandoned {
             let is_later = returned.is_some_and(|returned| record.epoch > returned.epoch);
@@ -156,6 +164,7 @@ impl Controller<'_> {
         self.begin_epoch(assignment, standing, |replica| {
             replica.may_have_data() || self.is_away(replica)
         });
+        // The replica keeps its server and partition, but gets a new id, as ids are never reused.
         let member = Member { replica: ReplicaId(self.allocate(0)), ..from.member };
         let permit = self.permit_on(member.node);
         assignment.replicas = vec![Replica { member, stage: Stage::Member, loss: None, permit }];
@@ -203,6 +212,8 @@ impl Controller<'_> {
             header.ids.adopt(member.partition);
             header.phase = Phase::Used;
             self.table.put_header(header);
+            // `continue_from` takes a record, which a partition unknown to the catalog does not
+            // have. It reads only `member`, `standing` and `data_loss`.
             let from = Abandoned {
                 member,
                 server: String::new(),

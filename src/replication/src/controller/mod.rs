@@ -56,7 +56,8 @@ pub(crate) struct LeaderTerm {
     /// Whether something has changed since the running scan began, so that another scan must
     /// follow.
     needs_scan: bool,
-    /// The version of the peers that the registry was last compared with.
+    /// `Peers` is what the heartbeats say about the servers. This is its version when the registry
+    /// was last compared with it.
     peers_version: Option<u64>,
     /// The servers that could take replicas as of `peers_version`.
     writable: Vec<NodeId>,
@@ -164,6 +165,9 @@ impl Controller<'_> {
                 // consent covered only the losses known at the time.
                 assignment.may_force = false;
             }
+            // The group's leader lists the replicas that have never acknowledged an entry. While
+            // the group is being founded, only those keep a permit to start empty after any restart
+            // of their server.
             Report::Unheard { epoch, .. } if epoch != assignment.epoch => return,
             Report::Unheard { replicas, .. } => assignment.update_permits(&replicas),
             Report::Written { epoch } => abandoned::on_written(&mut assignment, epoch),
@@ -191,6 +195,7 @@ impl Controller<'_> {
         }
         let Some(cursor) = self.state.scan else { return };
         let batch: Vec<_> = self.catalog().after(cursor).take(SCAN_PER_TURN).cloned().collect();
+        // A batch that is not full is the last, and ends the scan.
         self.state.scan = batch.get(SCAN_PER_TURN - 1).map(|last| last.group);
         for assignment in batch {
             if self.needs_review(&assignment) {

@@ -46,6 +46,8 @@ impl HardState {
             term: 1,
             vote: 0,
             commit: 0,
+            // A replica that founds or forces a group knows the members. A replica that joins an
+            // existing group starts with an empty membership, which is not valid.
             has_joined: membership.is_valid(),
             snapshot_index_min: 0,
             snapshot_position: None,

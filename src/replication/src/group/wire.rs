@@ -1,7 +1,8 @@
 //! Messages between replicas: a postcard [`Envelope`], followed by a payload.
 //!
 //! This replaces the Raft library's protobuf encoding, whose decoder has unbounded recursion
-//! (RUSTSEC-2024-0437). No peer input reaches that decoder. Proposals have no encoding.
+//! (RUSTSEC-2024-0437). No peer input reaches that decoder. Raft's proposal message has no encoding
+//! here, so a follower cannot forward proposals to its leader.
 //!
 //! Besides Raft's messages, replicas exchange *transfers*: a snapshot for a replica that is too far
 //! behind, or a *repair*, which fetches stored messages that a replica has lost to corruption.
@@ -29,8 +30,8 @@ pub(super) struct Envelope {
     pub(super) epoch: u64,
     pub(super) to: ReplicaId,
     pub(super) from: ReplicaId,
-    /// The sender's partition id, which determines its shard. The receiver's membership may not
-    /// include the sender yet.
+    /// The id of the sender's partition (its storage), which determines its shard. The receiver
+    /// needs it to respond if its own list of members does not include the sender yet.
     pub(super) partition: u64,
     pub(super) term: u64,
     pub(super) body: Body,
@@ -108,7 +109,8 @@ struct EntryHeader {
     term: u64,
     kind: u8,
     length: usize,
-    /// The id of the leadership that an empty entry begins; otherwise 0.
+    /// A new leader begins with an empty entry, which carries the id of its leadership. 0 for other
+    /// entries.
     leadership: u32,
 }
 
@@ -153,6 +155,8 @@ impl RaftBody {
         for (index, header) in (message.index + 1..).zip(entries) {
             let EntryHeader { term, kind, length, leadership } = header;
             let data = (length <= payload.len()).then(|| payload.split_to(length))?;
+            // This is not the running hash yet. It only passes the leadership id on to the code
+            // that computes the running hash.
             let hash = history::of_leadership(leadership);
             message.entries.push(ringmesh_storage::Entry { index, term, kind, hash, data });
         }

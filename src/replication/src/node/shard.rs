@@ -142,10 +142,12 @@ impl Shard {
     pub(super) fn take_frames(&mut self, frames: &mut Vec<Frame>) {
         frames.append(&mut self.frames);
         self.groups.take_frames(&mut self.raft_frames);
-        // The boot id only identifies frames between shards of one process, which these are not.
+        // The boot id matters only for frames between shards of one process. Raft frames always go
+        // to another server, so they leave it at 0.
         let header = Envelope { kind: Kind::Raft, cluster: self.view.cluster, boot: 0 }.encode();
         for (to, body) in self.raft_frames.drain(..) {
-            // Another member on this same server can only be a lost replica, which needs no frames.
+            // A group has at most one working replica per server. Another member on this server is
+            // therefore a lost replica, which will never run again and needs no frames.
             if self.options.clustered && to.node != self.view.node {
                 frames.push(Frame { to: Destination::Remote(to), header, body });
             }

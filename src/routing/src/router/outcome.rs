@@ -16,7 +16,7 @@ use super::{Delivered, Hop, Offer, RemoteTarget};
 pub struct Outcome {
     /// How many recipients there are, and on which other shards.
     pub delivery: Delivery,
-    /// The queue groups that another shard or server is to serve.
+    /// The queue groups for which another shard or server is to pick a member.
     pub groups: Vec<(RemoteTarget, SharedName)>,
     /// Copies for internal subscriptions, for the caller to pass on.
     pub internal: Vec<Delivered>,
@@ -28,7 +28,8 @@ pub struct Outcome {
     pub offers: Vec<Offer>,
     /// The servers that the message went to, if it is traced.
     pub hops: Vec<Hop>,
-    /// The queue groups named by the message for which a member was found.
+    /// A message from another shard or server names the queue groups that it is meant for. These
+    /// are the named groups for which a member was found.
     pub(super) served: Vec<SharedName>,
     /// This shard's routes, leaf nodes and gateways that get a copy.
     pub(super) links: Vec<ConnSlot>,

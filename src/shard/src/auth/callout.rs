@@ -4,8 +4,8 @@
 //! service. The control plane answers every request within the authentication timeout, with a
 //! rejection if the service is silent. An unresponsive service therefore delays no other client.
 //!
-//! The number of pending requests is bounded only by the limits on connections. With a lower limit,
-//! anybody could use up the requests and lock other clients out.
+//! The number of pending requests is bounded only by the limits on connections. If it had a lower
+//! limit of its own, anybody could reach that limit with bogus logins and lock other clients out.
 
 use ringmesh_auth::callout::{Admission, CalloutClient, CalloutClientTls};
 use ringmesh_auth::{Identity, Login, Recheck, Verdict};
@@ -73,6 +73,7 @@ impl LoginDriver<'_> {
         }
         let tls = self.conns.tls_session(slot).map(|tls| {
             let (version, cipher) = tls.agreed();
+            // MQTT or a leaf node over WebSocket uses the TLS settings of the WebSocket listener.
             let kind = if client.is_tunnelled() { ConnectionKind::WebSocket } else { client.kind };
             let acceptor = self.cx.options.tls_of(kind).map(|tls| tls.acceptor.clone());
             CalloutClientTls {
@@ -130,10 +131,13 @@ impl LoginDriver<'_> {
                 return Err(CloseReason::AuthenticationFailure.into());
             }
         };
+        // The admission has a JWT only in operator mode.
         if admission.jwt.is_some() {
             return self.admit_by_jwt(slot, admission);
         }
         let Admission { user, permissions, limits, expiry, .. } = admission;
+        // `delegation` is the callout configuration. A client in the service's own account is
+        // denied publishing to `$SYS.REQ.USER.AUTH`, or it could forge authorization requests.
         let permissions = match self.cx.options.auth_of(client).delegation() {
             Some(delegation) => delegation.limit(account, permissions),
             None => permissions,
@@ -149,8 +153,8 @@ impl LoginDriver<'_> {
         self.accept_login(slot, identity)
     }
 
-    /// Logs a client in with the issued JWT. The client is then a user like any other, also on
-    /// reload.
+    /// Logs a client in with the JWT that the service has issued. That JWT replaces the client's
+    /// own credentials, so a reload checks the client like any other JWT user.
     fn admit_by_jwt(
         &mut self,
         slot: ConnSlot,
@@ -171,6 +175,7 @@ impl LoginDriver<'_> {
         metadata.issuer = identity.issuer.unwrap_or_default();
         let user = Some(user);
         let display_name = Box::default();
+        // With an `issuer`, the login would overwrite the claim that we have just set.
         self.accept_login(slot, Identity { user, display_name, issuer: None, ..identity })
     }
 }

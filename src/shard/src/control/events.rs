@@ -45,7 +45,8 @@ pub(crate) struct PendingEvents {
     clients: Vec<ClientEvent>,
     /// Cached interest in client events, by account.
     event_interest: Vec<EventInterest>,
-    /// Cached interest in authentication errors, in the field `disconnects`.
+    /// Cached interest in authentication errors. It reuses `EventInterest`: `disconnects` holds the
+    /// answer, and `connects` is unused.
     refusals: EventInterest,
     /// Without a sink, events are discarded.
     pub(crate) sink: Option<EventSink>,
@@ -131,6 +132,8 @@ impl Notifier<'_> {
         let Some(client) = self.conns.sessions.get(slot) else { return };
         let is_leaf = client.state.leaf().is_some_and(|leaf| leaf.has_joined);
         let account = client.account;
+        // Only a connection that has completed its login has had a connect event. A refused login
+        // gets a disconnect event nevertheless.
         let was_announced = client.is_counted || is_leaf;
         let refused = reason.is_authentication_failure() && !client.is_open();
         if refused && self.has_auth_error_interest() {
@@ -278,9 +281,13 @@ impl Context {
         }
     }
 
-    /// Passes requests to the control plane by way of the first shard. That shard will publish the
-    /// responses. The requester's interest in its reply subject travels in the same mailbox, so the
-    /// first shard is sure to know that interest by then.
+    /// Passes requests to the control plane by way of the first shard, which will publish the
+    /// responses.
+    ///
+    /// A client subscribes to its inbox and then sends a request. This shard tells the first shard
+    /// of the subscription through the same mailbox, so the subscription arrives before the
+    /// request. On a direct path, the response could reach the first shard earlier and find no
+    /// subscriber.
     fn pass_to_server(&mut self, list: Inbound<Delivered>) {
         if self.mail.shard == ShardId::FIRST {
             self.emit(ShardEvent::Deliveries(list));

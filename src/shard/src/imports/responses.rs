@@ -6,8 +6,10 @@
 //! requester's account and inbox.
 //!
 //! Each shard receives the responses through one wildcard subscription per responding account,
-//! `_R_.<shard>.>`. JetStream pull requests are the exception; see [`pulls`](super::pulls). A
-//! request ends with its first response, unless the export allows a stream of responses.
+//! `_R_.<shard>.>`. JetStream pull requests (*pulls*) are the exception; see
+//! [`pulls`](super::pulls). A request ends with its first response, unless the export allows a
+//! stream of responses. Such a stream ends with an empty message, or when the export's response
+//! threshold passes without a response.
 //!
 //! Bounds: each pair of importer and exporter may have 16,384 pending requests per shard. At that
 //! limit, the pair's oldest request is *evicted*, and its client gets status 503. Other accounts
@@ -203,6 +205,7 @@ impl PendingResponses {
         // here.
         let is_pull = self.pulls.contains(&waiting.request, name);
         let is_late = (waiting.due <= now && !is_pull) || is_revoked;
+        // The client has had a response, so a later eviction must not send it status 503.
         waiting.requester = None;
         waiting.due = now + waiting.responses.threshold;
         let ImportedRequest { account, ref reply, .. } = waiting.request;
@@ -241,6 +244,8 @@ impl PendingResponses {
         let quota = self.quotas.entry(request.accounts()).or_default();
         let is_ours = |other: &&Pending| other.accounts() == request.accounts();
         let mut evicted = Vec::new();
+        // From the oldest request on, drop the requests that have ended or timed out. Drop live
+        // requests too while the pair is at its limit.
         while let Some(oldest) = quota.order.front() {
             if let Some(waiting) = self.waiting.get(oldest).filter(is_ours) {
                 let is_full = quota.count >= PENDING_MAX || quota.bytes >= PENDING_BYTES_MAX;
@@ -254,6 +259,8 @@ impl PendingResponses {
             }
             quota.order.pop_front();
         }
+        // The loop stops at the first live request, so the names of ended requests can pile up
+        // behind that request.
         if quota.order.len() >= 2 * PENDING_MAX {
             quota.order.retain(|name| self.waiting.contains_key(name));
         }

@@ -61,6 +61,7 @@ impl Authorizer<'_> {
         subject: &'a [u8],
     ) -> Result<(), Denial<'a>> {
         let violation = Violation::Publish(subject);
+        // Only a subject that starts with `$` or `_G` can be reserved.
         if namespace::may_have_prefix(subject) {
             self.check_reserved(sender, subject)?;
         }
@@ -93,8 +94,11 @@ impl Authorizer<'_> {
         }
     }
 
-    /// Whether a mapping would let a leaf node evade its publish deny list. The mapped subject may
-    /// be an API request that reads wildcards as a filter, so any overlap with the list counts.
+    /// Whether a mapping would let a leaf node evade its publish deny list.
+    ///
+    /// The mapped subject may be an API request that reads wildcards as a filter, so any overlap
+    /// with the list counts. For example, `$JS.API.DIRECT.GET.S.*` overlaps a deny entry for
+    /// `$JS.API.DIRECT.GET.S.secret`.
     #[cold]
     fn is_mapped_to_denied(&self, sender: Sender, named: &[u8], mapped: &[u8]) -> bool {
         let Some(permissions) = self.strict_permissions_of(sender) else { return false };
@@ -138,6 +142,8 @@ impl Authorizer<'_> {
         reply: &'a Subject,
     ) -> Result<(), Denial<'a>> {
         let sender = stages.sender;
+        // A server relays deliveries, whose reply subjects are for acknowledgements, flow control
+        // and the like. So a server may use some reply subjects that a client may not.
         let is_server = sender.policy.trust != Trust::Client;
         if !is_server && subject::is_reserved_reply(reply) {
             return Err(Denial::Reserved(Violation::Reply(reply)));
@@ -191,7 +197,8 @@ impl Authorizer<'_> {
     ) -> Result<(), Denial<'a>> {
         let Some(permissions) = self.strict_permissions_of(sender) else { return Ok(()) };
         let subject = namespace::normalize(message.subject);
-        // Stored messages keep these headers when a leaf node delivers them to consumers.
+        // A stored message keeps these headers, so they reappear when a consumer on another server
+        // delivers the message to an inbox or a `$JS.` subject here. Let such a delivery pass.
         let is_delivery = subject.starts_with(b"_INBOX.") || subject.starts_with(b"$JS.");
         if is_delivery && sender.policy.trust != Trust::Client {
             return Ok(());
@@ -266,6 +273,9 @@ impl Authorizer<'_> {
                 Denial::Reserved(violation)
             });
         }
+        // `is_closed_storage` means that the subject leads to MQTT's streams, and that this sender
+        // must not use it. A leaf node may still store messages on MQTT topics there, but session
+        // state needs `may_use_mqtt_internals`.
         let (is_reserved, is_closed_storage) = if let Some(leaf) =
             self.conns.sessions.get(slot).and_then(|session| session.state.leaf())
         {
@@ -340,6 +350,8 @@ impl Authorizer<'_> {
             // As in nats-server, another server needs no allow entry to use MQTT's streams.
             return !permissions.denies_publish(subject);
         }
+        // `$MQTT.msgs.a.b` and `$MQTT.rmsgs.a.b` store a message for the subscribers of `a.b`, so
+        // the permissions for `a.b` apply too.
         let is_topic_denied = |topic: &[u8]| {
             if is_strict {
                 !permissions.may_publish(topic)
@@ -379,12 +391,16 @@ impl Authorizer<'_> {
             let own =
                 self.cx.options.jetstream.as_ref().map(|jetstream| jetstream.domain.as_bytes());
             let is_own = own == Some(domain);
+            // A rule on the short form (`local`) applies if the domain is this server's own. A
+            // server without JetStream has no domain, so it goes by the domains of the other
+            // cluster members.
             if checks_local
                 && (permissions.denies_publish(&local) || is_too_wide(&local))
                 && (is_own || (own.is_none() && self.cx.shared.cluster_domains.contains(domain)))
             {
                 return false;
             }
+            // An allow entry for the short form covers the long form too.
             if is_own && permissions.may_publish(&local) {
                 return !(checks_prefixed && permissions.denies_publish(subject));
             }
@@ -396,6 +412,7 @@ impl Authorizer<'_> {
     /// allow list alone cannot decide that, because it rarely includes the requester's own inbox.
     fn is_reply_denied(&self, sender: Sender, subject: &[u8], reply: &[u8]) -> bool {
         let reply = namespace::strip_gateway_prefix(reply);
+        // These are the inboxes of clients, of service imports, and of mirrors and sources.
         if [&b"_INBOX"[..], b"_R_.", b"$JSC.R."].iter().any(|prefix| reply.starts_with(prefix)) {
             return false;
         }
@@ -405,9 +422,11 @@ impl Authorizer<'_> {
         if namespace::bucket_filter(&local).is_some() {
             return !permissions.may_publish(&local);
         }
-        // A responding service is another user, and its own permissions restrict where it can
-        // publish. There is no such check if the server itself responds, or if the sender has
-        // `allow_responses` and can answer its own request.
+        // Normally another user responds, and that user's own permissions restrict where the
+        // response can go. The sender is *unassisted* if no other user is needed: the request goes
+        // to an API of the server, or the sender has `allow_responses` and can answer its own
+        // request. Then the reply subject must not be in the sender's publish deny list, and the
+        // sender must be allowed to publish or subscribe to it.
         let is_unassisted = Namespace::of(sender.account, subject) != Namespace::Application
             || permissions.rules().responses.is_some();
         is_unassisted

@@ -81,15 +81,18 @@ impl Budget {
     }
 
     /// Starts a turn. Returns how many subscriptions of closed connections may be removed first.
-    /// That is at least as many as the previous turn added or removed, or clients that connect,
-    /// subscribe and leave could outrun the removal.
+    ///
+    /// That is at least as many subscriptions as the previous turn added or removed. Otherwise
+    /// clients that connect, subscribe and leave could pile up subscriptions faster than we remove
+    /// them.
     ///
     /// `work` is the turn's budget, and `bulk_work` is what the `BulkLimit` allows of it.
     /// `delivered` is the number of messages that the shard has delivered since it started.
     pub(crate) fn begin_turn(&mut self, work: u64, bulk_work: u64, delivered: u64) -> u64 {
         self.has_low_rate_input = false;
-        // Discard work that was incurred on this thread before the turn. In a simulation several
-        // shards share the thread, and it may be another shard's work.
+        // Code without access to the budget, such as subject matching, adds its work to a counter
+        // of the thread. Reset that counter: in a simulation several shards share the thread, and
+        // the count may be another shard's work.
         work::take_incurred();
         self.delivered_before = delivered;
         let changes = std::mem::take(&mut self.changes);
@@ -167,7 +170,8 @@ impl Budget {
         self.has_low_rate_input |= self.bulk_limit.note_input(now, len, bulk_until);
     }
 
-    /// Records a batch from the mailboxes, which count as a bulk source until `bulk_until`.
+    /// Like `note_receive`, for a batch of messages from other shards. All mailboxes together count
+    /// as one sender, whose state is `bulk_until`.
     pub(crate) fn note_batch(&mut self, now: Time, weight: usize, bulk_until: &mut Time) {
         self.bulk_limit.note_input(now, weight, bulk_until);
     }
@@ -199,7 +203,7 @@ impl Budget {
     }
 
     /// Whether to defer bulk input and JetStream, so that pending deliveries are flushed first. If
-    /// so, the turn's budget is spent. Never true twice in a row.
+    /// so, this sets the remaining budget to 0. Never true twice in a row.
     pub(super) fn should_yield(&mut self, has_other_work: bool, delivered: u64) -> bool {
         let has_bulk = !self.waiting.is_empty() || !self.chunks.is_empty();
         let is_urgent = self.has_delivered(delivered) || (has_bulk && self.has_low_rate_input);

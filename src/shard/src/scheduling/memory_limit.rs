@@ -71,7 +71,8 @@ pub(crate) struct MemoryLimit {
 }
 
 impl MemoryLimit {
-    /// Returns the connections that must pay now, given that `used` bytes are pending.
+    /// Returns the connections that must pay now, given that `used` bytes are pending on all shards
+    /// together.
     pub(super) fn check(
         &mut self,
         (shard, largest_backlogs): (ShardId, &Mutex<Vec<usize>>),
@@ -84,6 +85,9 @@ impl MemoryLimit {
         let base = if used > limit { SCAN_INTERVAL_MIN } else { TICK };
         let is_due = now - self.scanned_at >= base + SCAN_INTERVAL_PER_LINK * count;
         let is_near = is_near(used, limit);
+        // A scan visits every link, so scans are spaced out. At or below half of the limit there is
+        // nothing to do, except to reset our published size to 0 once. A stale size would keep the
+        // other shards from acting.
         if (is_near && !is_due) || (!is_near && self.published == 0) {
             return Vec::new();
         }
@@ -113,8 +117,8 @@ impl MemoryLimit {
 /// Whether a link's peer reads all output but does not acknowledge it, so that the link retains
 /// more than it would for a well-behaved peer.
 ///
-/// A link with a full socket does not count. That may be a network fault, after which the link
-/// needs what it has retained.
+/// A link whose socket is full (`refused`), or that waits to resume (`needs_backlog`), does not
+/// count. The cause may be a network fault, after which the link needs what it has retained.
 fn is_hoarding(link: &Link) -> bool {
     link.retained_bytes() > ACKNOWLEDGE_BYTES.max(link.pending_bytes())
         && !link.refused
@@ -124,8 +128,11 @@ fn is_hoarding(link: &Link) -> bool {
 /// The backlog of each link that holds memory, and how that link would pay. Without `may_shed`, a
 /// link to a server is closed instead of shedding.
 fn backlogs(links: &LinkTable, may_shed: bool) -> Vec<Backlog> {
-    // A resumable session retains the same blocks that its zero-copy sends refer to.
+    // Sent output stays in memory while a resumable session retains it, or while the kernel reads
+    // it for a zero-copy send. Both refer to the same buffers, so take the larger, not the sum.
     let sent_bytes_of = |link: &Link| link.retained_bytes().max(link.zero_copy.unreleased_bytes());
+    // `held_bytes` are messages that an adapter to another protocol, such as MQTT, has accepted but
+    // not yet queued.
     let bytes_of = |link: &Link| link.pending_bytes() + link.held_bytes() + sent_bytes_of(link);
     let pending = links.iter().filter(|(_, link)| bytes_of(link) > 0);
     let backlogs = pending.map(|(slot, link)| {

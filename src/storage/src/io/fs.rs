@@ -121,8 +121,9 @@ impl Fs {
             let outcome = self.shared.disk.run(FileOp::SyncDirectory { path: path.into() });
             outcome.error().map_or(Ok(()), |errno| Err(Error::fsync(path, errno)))
         };
-        // A failed fsync must never be retried. Only a lack of descriptors proves that we never got
-        // as far as the fsync.
+        // A failed fsync must never be retried, because a second call may succeed although the data
+        // is lost. The operation first opens the directory, so only a lack of descriptors proves
+        // that we never got as far as the fsync.
         retry(attempt, |error| self.waits_after(error))
     }
 

@@ -1,4 +1,5 @@
 //! The methods with which Raft uses a durable partition's log, which is stored in the shard's WAL.
+//! A *partition* is the storage of one replica, and is *durable* if it is on disk.
 //!
 //! Writes return at once, and reach the disk later, in order. A *mark* is a position in the series
 //! of the log's writes. To learn when a write is durable, the caller takes `log_mark` after a
@@ -21,10 +22,11 @@ impl Partition {
     }
 
     /// Like [`append_entries`](Self::append_entries), for entries that no other replica depends on.
-    /// With a [`sync_interval`](crate::Options::sync_interval) they are
-    /// [persisted](Self::persisted_mark) before they are durable, and a power failure may leave
-    /// only a prefix of them. Their write is delayed if the partition
-    /// [is asynchronous](super::Settings::is_async).
+    ///
+    /// With a [`sync_interval`](crate::Options::sync_interval) they [may be
+    /// acknowledged](Self::persisted_mark) once they are written, before the fsync. A power failure
+    /// may then leave only a prefix of them. Their write is delayed if the partition [is
+    /// asynchronous](super::Settings::is_async).
     pub fn append_unreplicated(&self, entries: &[Entry]) {
         let urgency = if self.state().settings.is_async { Urgency::Delay } else { Urgency::Write };
         self.log().append(entries, urgency);

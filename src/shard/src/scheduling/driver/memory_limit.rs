@@ -51,6 +51,8 @@ impl Watchdog<'_> {
                 self.conns.log(self.cx).notice(slot, &text);
                 self.closer().close_slow(slot, CloseReason::SlowConsumerPendingBytes);
             }
+            // The connection is already closing, but still flushing its output. Discard that
+            // output.
             Payment::Close => self.closer().abort(slot),
         }
     }
