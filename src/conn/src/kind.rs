@@ -46,8 +46,8 @@ pub struct Profile {
     /// The connection carries the traffic of many accounts. It is therefore never paused for one
     /// slow recipient or JetStream backlog, and is left out of account statistics.
     pub is_multiplexed: bool,
-    /// The connection counts as a client or a leaf node, has a connection report, and closes in
-    /// lame duck mode.
+    /// The connection is counted among the server's clients or leaf nodes, appears in connection
+    /// reports, and is closed in lame duck mode. False only for gateways.
     pub is_counted: bool,
     /// The connection may start with a PROXY protocol header.
     pub allows_proxy_header: bool,

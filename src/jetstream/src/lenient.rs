@@ -4,7 +4,8 @@ use serde::de::value::{MapDeserializer, SeqDeserializer};
 use serde::de::{Deserializer, IntoDeserializer, Visitor};
 use serde_json::{Error, Value};
 
-/// A JSON value that shows each struct only the fields that it declares, at every depth.
+/// A JSON value that drops unknown fields while it is deserialized, in nested structs too. A struct
+/// with `deny_unknown_fields` therefore never sees a field that it would reject.
 pub(crate) struct Lenient(pub(crate) Value);
 
 impl IntoDeserializer<'_, Error> for Lenient {

@@ -1,9 +1,9 @@
 //! Reads the consumers of nats-server before 2.15.
 //!
-//! A consumer's info has its positions, which is all there is to know unless deliveries are pending
-//! or have been repeated. Those details are only in a snapshot. That is a tar archive of the files
-//! on the stream's leader, and the consumers come after all messages, so the whole stream has to be
-//! read.
+//! A consumer's info says how far it has delivered and how far it has been acknowledged. If
+//! deliveries are pending or have been repeated, we also need to know which, and only a snapshot of
+//! the stream says that. A snapshot is a tar archive of the files on the stream's leader. The
+//! consumers' files come after all messages, so the whole stream has to be read.
 //!
 //! Only the *cutover*, the last run of a migration, may take such a snapshot, because the
 //! applications have stopped by then. While a snapshot is being sent, nats-server 2.10 and 2.11
@@ -63,6 +63,8 @@ pub(crate) async fn check_permission(origin: &System, stream: &Stream) -> Result
 /// Whether reading the consumers means receiving the whole stream.
 pub(crate) fn needs_snapshot(stream: &Stream) -> bool {
     stream.consumers.iter().any(|info| {
+        // `has_open_jobs` means that workers have yet to acknowledge deliveries. A transient
+        // consumer, such as a bucket's watcher, ends with its client, so its details do not matter.
         let has_details =
             info.has_open_jobs() || (info.num_redelivered > 0 && !info.is_transient());
         has_details && is_in_snapshot(&stream.info, info)

@@ -48,17 +48,18 @@ impl<'a> ScaleUp<'a> {
 
     /// Whether a consumer is created after the replicas instead of being restored.
     ///
-    /// Each new replica of a work queue takes ten seconds if the queue has a consumer. The consumer
-    /// of a mirror or source can wait, because it needs no state: its stream skips what it has
-    /// copied already.
+    /// Each new replica of a work queue takes ten seconds if the queue has a consumer. A consumer
+    /// through which another stream mirrors or sources the queue can be created afterwards, without
+    /// its state: if it delivers a message again, that other stream skips the duplicate.
     fn is_deferred(&self, consumer: &Config) -> bool {
         self.config.text("retention") == "workqueue" && consumer.has("sourcing")
     }
 
     /// Whether the copy must change its leader after [`finish`](Self::finish).
     ///
-    /// A stream of nats-server 2.15 has no leader for a moment while it gets its replicas. If it
-    /// copies another stream in that moment, it stops doing so until the next leader change.
+    /// A stream of nats-server 2.15 has no leader for a moment while it gets its replicas. If the
+    /// stream itself mirrors or sources another stream, it stops fetching that stream's messages at
+    /// that moment, and resumes only after the next leader change.
     pub(crate) fn needs_election(&self) -> bool {
         self.config.upstreams().next().is_some()
     }
@@ -75,6 +76,8 @@ impl<'a> ScaleUp<'a> {
         await_consumers(destination, name, &restored, |_| 1).await?;
         destination.update_stream(self.config).await?;
         staging::await_replicas(destination, name).await?;
+        // Create the deferred consumers, and put back the replica counts that `with_one_replica`
+        // has lowered. A consumer without a count of its own has scaled up with the stream.
         for consumer in consumers() {
             if self.is_deferred(consumer) || consumer.number("num_replicas") > 1 {
                 destination.put_consumer(name, consumer).await?;

@@ -113,6 +113,7 @@ pub(super) async fn jsz(source: &dyn Source, params: Params) -> Jsz {
             supported_level: report.supported_format_level,
         }),
         streams: report.streams,
+        // Only a clustered server reports how many streams it leads. 0 omits the field.
         streams_leader: if report.meta_cluster.is_null() { 0 } else { report.streams_led },
         consumers: report.consumers,
         messages: report.messages,

@@ -22,7 +22,8 @@ pub(crate) struct RetainedScan {
     pub(crate) qos: Qos,
     /// The next stream sequence to read.
     pub(crate) next: u64,
-    /// The date of the subscription; `None` once the scan is cancelled.
+    /// When the client subscribed. The scan delivers the messages that were stored up to then.
+    /// `None` once the scan is cancelled.
     pub(crate) until: Option<WallTime>,
 }
 
@@ -32,8 +33,9 @@ impl RetainedScan {
     pub(crate) fn covers(&self, stored_at: WallTime, wall: WallTime) -> bool {
         /// How far the clock of the stream's leader is assumed to be ahead, at most.
         const SKEW_MAX: Duration = Duration::from_secs(1);
-        // A timestamp in the future means that the clock has stepped back since, so that message is
-        // old too.
+        // A timestamp in the future means that the clock has been set back since the message was
+        // stored. For example, it was stored at 12:00, the clock went back to 11:00, and the client
+        // then subscribed. The message precedes the subscription although its timestamp is later.
         self.until.is_some_and(|until| stored_at <= until || stored_at > wall + SKEW_MAX)
     }
 }
@@ -78,7 +80,10 @@ impl RetainedScans {
         self.current = None;
     }
 
-    /// Cancels the scan of `subject` if it serves the subscription to `filter`.
+    /// Cancels the scans of an unsubscribed `filter`. Call it for each `subject` of the filter.
+    ///
+    /// A waiting scan of `subject` stays if it belongs to another filter: `a` and `a/#` both scan
+    /// the subject `a`.
     pub(crate) fn cancel(&mut self, filter: &str, subject: &str) {
         if let Some(scan) = self.current.as_mut().filter(|scan| *scan.filter == *filter) {
             // Discard the result of any read in flight.

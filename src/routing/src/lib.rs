@@ -38,10 +38,10 @@
 //!
 //! - The fast path delivers the same bytes to the same recipients as `publish`.
 //! - A message from a route is not forwarded to other routes, and a message from another shard is
-//!   not forwarded to further shards. The exception is a queue group message that finds no member
-//!   and is redirected.
-//! - Messages, interest and barriers from one shard to another share one queue, so they arrive in
-//!   order.
+//!   not forwarded to further shards. The exception is a queue group message whose member has left:
+//!   it is sent on to another member.
+//! - Everything that one shard sends to another shares one queue, so a message never overtakes an
+//!   earlier change of interest.
 //! - Hash tables and the choice of queue group members are seeded, so simulations are reproducible.
 
 #![forbid(unsafe_code)]

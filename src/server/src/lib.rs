@@ -1,9 +1,11 @@
 //! Starts a server, runs its control plane and shuts it down.
 //!
-//! This is the highest layer of the broker. It takes a [`Loaded`] configuration, starts one thread
-//! per shard, and drives `mesh`, `system_account` and `monitor` on the control thread, in a
-//! single-threaded tokio runtime. The executable calls [`run`], other programs use [`Embedded`],
-//! and the simulations take only [`derive_options`].
+//! This is the highest layer of the broker. It takes a [`Loaded`] configuration, and starts the
+//! *shards*: the threads that each serve a share of the connections. Everything else is the
+//! *control plane*, which runs on the control thread in a single-threaded tokio runtime. It drives
+//! the crates `mesh` (the routes of the cluster), `system_account` and `monitor`. The executable
+//! calls [`run`], other programs use [`Embedded`], and the simulations take only
+//! [`derive_options`].
 //!
 //! # Modules
 //!
@@ -206,6 +208,7 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
         listeners,
         &shard_events,
     )?;
+    // The Unix sockets listen now, so the locks that kept other servers from their paths can go.
     socket_files.unlock();
     dedicated::lock_memory(&loaded.options, shards.count())?;
     listener::announce(&loaded.options);
@@ -308,8 +311,10 @@ fn control_runtime() -> std::io::Result<tokio::runtime::Runtime> {
     Ok(runtime)
 }
 
-/// Opens the JetStream store, if there is one. Also returns the number of shards to start. That can
-/// differ from the configured number, because a store on a full disk keeps the number that it has.
+/// Opens the JetStream store, if there is one. Also returns the number of shards to start.
+///
+/// That is normally the configured number. But if the disk is full, the store keeps the number of
+/// shards that it was last run with.
 fn open_store(
     options: &Options,
     identity: &Identity,

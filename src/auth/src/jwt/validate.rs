@@ -145,8 +145,10 @@ impl<C: Claims> Jwt<C> {
 }
 
 impl Jwt<Account> {
-    /// The key of this account that has signed `token` on its behalf, if any. Under
-    /// `strict_signing_key_usage` the identity key does not qualify.
+    /// The key of this account that has signed `token` on the account's behalf, if any.
+    ///
+    /// `is_strict` is the operator's `strict_signing_key_usage`, under which the identity key does
+    /// not qualify.
     #[must_use]
     pub fn signer_of<C: Claims>(&self, token: &Jwt<C>, is_strict: bool) -> Option<Signer<'_>> {
         if *token.issuer_account() != *self.subject {
@@ -176,6 +178,8 @@ impl Import {
         require(is_kind(&self.r#type), "invalid import type")?;
         let remote = self.remote_subject().as_bytes();
         require(subject::is_valid_filter(remote), "invalid subject in an import")?;
+        // An activation token is the exporter's permission to import a private export. Whether this
+        // export needs one is in the exporter's JWT, so a missing token is no error here.
         if self.token.is_empty() {
             return Ok(());
         }
@@ -244,6 +248,7 @@ pub(super) fn account(token: &Jwt<Account>) -> Result<(), Invalid> {
                 || !subject::has_wildcard(export.subject.as_bytes()),
             "the account contains wildcard exports that are not allowed by the operator",
         )?;
+        // The position counts from 1, and 0 means that it is not set.
         if let Some(index) = export.account_token_position.checked_sub(1) {
             let is_wildcard = export.subject.split('.').nth(index) == Some("*");
             require(is_wildcard, "account_token_position must point to a * token")?;

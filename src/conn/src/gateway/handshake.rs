@@ -228,8 +228,8 @@ impl Handshake {
         Ok(())
     }
 
-    /// Handles INFO on the connection `conn`. The first registers the gateway; later ones are
-    /// gossip.
+    /// Handles INFO on the connection `conn`. The peer's first INFO registers the gateway, and
+    /// later INFOs are gossip.
     ///
     /// # Errors
     /// If the INFO is malformed or precedes authentication, or the peer is not an acceptable
@@ -250,7 +250,9 @@ impl Handshake {
             }
             Phase::AwaitingInfo => self.register_inbound(&info, local, conn)?,
             Phase::Dialled(remote) => self.register_outbound(&Arc::clone(remote), &info, local)?,
-            // This server always uses interest-only mode, so a switch to it changes nothing.
+            // The peer announces a switch to interest-only mode, in which a gateway carries a
+            // message only if the other side has announced interest in it. This server always uses
+            // that mode, so nothing changes.
             Phase::Inbound | Phase::Outbound { .. } if info.is_about_interest() => {
                 return Ok(Vec::new());
             }
@@ -296,6 +298,7 @@ impl Handshake {
         RouteConnect { ringmesh_session, ..remote.connect.clone() }.encode_line(&mut greeting);
         local.info.encode(&mut greeting);
         greeting.extend_from_slice(encode::PING);
+        // The reason why JetStream's subjects must not cross this gateway, or `None` if they may.
         let boundary = local.info.jetstream_boundary(info);
         let Self { cluster: name, server_id: id, .. } = self;
         let mut actions = vec![
@@ -318,7 +321,8 @@ impl Handshake {
                 "JetStream is not shared with gateway {name:?}: {reason}"
             )));
         }
-        // Here a member is a server that shares its JetStream with this server.
+        // Whether the peer belongs to the same clustered JetStream as this server. This is
+        // unrelated to `LocalServer::is_member`, which is about the servers of our own cluster.
         let is_member = boundary.is_none()
             && matches!(info.ringmesh_jetstream, Some(JetStreamRole::Member { .. }));
         actions.push(Action::Report(GatewayEvent::OutboundRegistered {

@@ -47,6 +47,7 @@ impl Streams {
         bus: &mut GatedBus<'_>,
     ) {
         let mut handle = self.consumer_handle(request);
+        // A request for a stream or consumer that does not exist gets no response from here.
         let Ok((consumer, _, core)) = handle.get() else { return };
         let Some(reply) = &request.message.reply else { return };
         if op == JsOp::ConsumerReset {
@@ -54,6 +55,8 @@ impl Streams {
             return self.finish_request(op, request, result, bus);
         }
         let block = &request.message.body[..request.message.header_len as usize];
+        // `has_level` is false if the header `Nats-Required-Api-Level` asks for more than we
+        // support.
         let rejected = match (consumer.config.is_push(), has_level(block, config::LEVEL)) {
             (true, _) => "409 Consumer is push based",
             (false, false) => "412 Required Api Level",
@@ -73,6 +76,7 @@ fn reset(
     let (stream, _) = handle.stream()?;
     let seq = stream.consumers[slot].check_reset(request.message, &stream.messages)?;
     let block = &request.message.body[..request.message.header_len as usize];
+    // A request with this header gets the stream's identity in the same header of the response.
     if headers::value(block, b"Nats-Stream-Identity").is_some() {
         request.identity.replace(stream.identity());
     }
@@ -146,7 +150,7 @@ impl Consumer {
                 }
                 match checked {
                     // Drop the request silently. A client that expects heartbeats would mistake the
-                    // status for a heartbeat.
+                    // 409 status for a heartbeat.
                     Err(PullError::MaxWaiting) if has_heartbeat => return None,
                     checked => checked.map(|()| request),
                 }
@@ -213,6 +217,7 @@ impl Consumer {
             let requested =
                 self.pulls.waiting.iter().map(|pull| pull.left).fold(0, u64::saturating_add);
             let available = self.state.available();
+            // With an expiry, even a `no_wait` request joins the queue when nothing is available.
             if available == 0 && request.expires == 0 {
                 return Err(PullError::NoMessages);
             }
@@ -274,6 +279,8 @@ impl Consumer {
             return Err(API_LEVEL);
         }
         let ResetRequest { seq } = json::read_optional_lenient(&body[..body.len() - 2])?;
+        // A reset must not go back beyond the start that the deliver policy sets. For `Last`, `New`
+        // and `LastPerSubject` the configuration does not say where that start was.
         match self.config.deliver_policy {
             _ if seq == 0 => Ok(seq),
             DeliverPolicy::All => Ok(seq),

@@ -1,8 +1,8 @@
 //! Stream restore from a backup that a client uploads in chunks.
 //!
 //! The stream is created before the upload begins, in the *catalog*, the cluster's replicated list
-//! of streams. It is hidden until the restore completes. It is deleted if the restore fails or the
-//! server restarts.
+//! of streams. The stream is hidden until the restore completes, and is deleted if the restore
+//! fails or the server restarts.
 //!
 //! A backup is untrusted input: its messages and consumers pass the same limits as new messages and
 //! consumers. The restore runs as a background job that does a bounded amount of work in each turn
@@ -140,7 +140,8 @@ pub(crate) fn begin(
 ) -> ApiResult {
     let account = request.message.account;
     let (stream, core, jobs) = handle.for_restore()?;
-    // A stream has this deadline only while it waits for its upload to begin.
+    // A stream has this deadline only while it waits for its upload to begin. Without the deadline,
+    // this is an ordinary stream of the same name, or another request is already restoring it.
     if stream.restore_deadline.take().is_none() {
         return Err(NAME_TAKEN_FOR_RESTORE);
     }
@@ -195,8 +196,8 @@ impl Streams {
         let found = self.jobs.restores.iter().find(|(_, restore)| restore.stream == stream_slot);
         if let Some(slot) = found.and_then(|(key, _)| u32::try_from(key).ok()) {
             self.end_restore(slot, Err(failed("the stream's leader has changed")), bus);
-            // `end_restore` has queued its response until the catalog changes. This shard will no
-            // longer serve the stream by then, so send the response now.
+            // `end_restore` has held back its response until the catalog deletes the stream. This
+            // shard will no longer serve the stream by then, so send the response now.
             bus.on_catalog_commit(
                 &mut self.streams[stream_slot as usize].log.commits.after_restore,
             );
@@ -370,6 +371,8 @@ impl Restore {
                 let consumer = stream.consumers.get_mut(self.reconciled);
                 let Some(consumer) = consumer else { return Ok(Pause::Input) };
                 self.reconciled += 1;
+                // Estimate the cost of saving and reconciling the consumer from the size of its
+                // state.
                 work += consumer.permit.amount()
                     + MESSAGE_OVERHEAD
                         * (consumer.state.pending_count() + consumer.state.redelivered_count());
@@ -398,6 +401,8 @@ impl Restore {
         match entry {
             Entry::End => {
                 self.is_read = true;
+                // The newest messages may have been deleted before the backup. Their sequences must
+                // not be used again.
                 stream.messages.skip_to(self.state.last_seq);
             }
             Entry::State(state) if !state.is_valid() => {
@@ -465,6 +470,8 @@ fn restore_message(
     source_bytes: &mut usize,
 ) -> Result<(), ApiError> {
     let headers = PublishHeaders::of(&message.body[..message.header_len as usize]);
+    // Skip an expired message, but use up its sequence. If it is also out of order, fall through,
+    // so that `check_restored` rejects the backup.
     if let Expires::At(date) = restored_expiry(target.log(), &headers, message.date())
         && date <= core.date()
         && message.seq > target.log().messages.last_seq()
@@ -476,7 +483,11 @@ fn restore_message(
     store_restored(core, target, message)
 }
 
-/// Validates a message of a backup or a conversion, and records the progress of its source.
+/// Validates a message of a backup, or of a store that is being converted.
+///
+/// If the message was copied from another stream, its header names that source and the sequence
+/// there. We record both, so that sourcing resumes after that message. `source_bytes` adds up the
+/// memory of these records, to keep a forged backup from naming ever more sources.
 pub(crate) fn check_restored(
     core: &Core,
     target: &mut Appender<'_>,
@@ -577,7 +588,8 @@ impl Consumers {
         let limit =
             core.ledger.limits_of(log.account, &log.config).map_err(rejected)?.max_consumers;
         let is_full = usize::try_from(limit).is_ok_and(|max| max > 0 && self.len() >= max);
-        // `add` grants that exemption to `Principal::Source`, but not to `Principal::User`.
+        // `add` grants the exemption to `Principal::Source`, but not to `Principal::User`. So we
+        // pass `Source` only while the account's limit has not been reached.
         let creator = if is_full { Principal::User } else { Principal::Source };
         let slot = self.add(core, log, &name, config, creator).map_err(rejected)?;
         let consumer = &mut self[slot];

@@ -33,8 +33,8 @@ pub(crate) struct Seek {
 enum Goal {
     /// Position the cursor according to the deliver policy.
     Start,
-    /// Forget the consumer's unacknowledged and listed messages that the stream no longer has, from
-    /// this sequence on. Then count.
+    /// From this sequence on, forget the messages that the stream no longer has, if they are
+    /// unacknowledged or in the start list. Then count.
     Reconcile(u64),
     /// Count the matching messages from the cursor on. This is the count so far.
     Count(u64),
@@ -72,9 +72,11 @@ impl Seek {
         consumer: &mut Consumer,
         messages: &Messages,
     ) -> Result<ControlFlow<()>, Pending> {
-        // The stream's own count is right if the consumer has no filters, or if no message follows
-        // the cursor. But a consumer that orders by key may have skipped messages below its cursor,
-        // and only a scan counts those.
+        // Without filters, every message from the cursor on is pending, and the stream can count
+        // those without a scan. The same holds if no message follows the cursor. The exception is a
+        // consumer with `ringmesh.order_by`: it skips a message while an earlier message with the
+        // same key is unacknowledged. Skipped messages are pending although they lie below the
+        // cursor, and only a scan counts them.
         let needs_no_scan = consumer.state.first_skipped().is_none()
             && (consumer.filters.is_empty() || consumer.state.cursor.next > messages.last_seq());
         match self.goal {
@@ -92,7 +94,9 @@ impl Seek {
             }
             Goal::Count(_) | Goal::Last(_) | Goal::LastPerSubject if self.scan.is_done() => {
                 if self.is_new && consumer.config.deliver_policy == DeliverPolicy::ByStartTime {
-                    // As in nats-server, start at the first match unless it is the last message.
+                    // The cursor is at the first message since the start time, whether or not it
+                    // matches the filters. If the oldest matching message comes later, start there
+                    // as nats-server does, unless it is the last message of the stream.
                     let first = self.first.filter(|first| *first < messages.last_seq());
                     consumer.state.cursor.next = consumer.state.cursor.next.max(first.unwrap_or(0));
                 }

@@ -28,8 +28,9 @@ use crate::stream::table::Definition;
 pub(crate) const BYTES_MAX: usize = 512 << 10;
 /// How long an update may take before it is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The delay that an account incurs per byte of an update. Each update has all definitions of its
-/// stream, so this limits an account to 250 kB/s of the metadata log per shard.
+/// The delay that an account incurs per byte of an update. An update carries the definitions of all
+/// consumers of its stream, and can be large. This limits an account to 250 kB/s of the metadata
+/// log per shard.
 const PAUSE_PER_BYTE: Duration = Duration::from_micros(4);
 /// An account may run up this much delay before it has to wait, so that a few consumers are saved
 /// at once.
@@ -87,10 +88,14 @@ impl ConsumerBackups {
             };
             self.queued.remove(&group);
             let bytes = send_update(group, ctx);
+            // Nobody handles the response to an update. We compare again later instead, which
+            // repeats the update if it has not reached the catalog.
             if bytes.is_some() && self.retrying.insert(group) {
                 self.retries.push_back((ctx.now + RETRY_INTERVAL, group));
             }
             let bytes = u32::try_from(bytes.unwrap_or(0)).unwrap_or(u32::MAX);
+            // For example, an update of 500 kB adds 2 s of delay. `BURST` forgives 1 s of that, so
+            // the account's next comparison runs in 1 s.
             let until = self.delayed_until.entry(account).or_insert(ctx.now);
             *until = ctx.now.max(*until) + PAUSE_PER_BYTE * bytes;
             self.timers.insert((ctx.now + until.since(ctx.now).saturating_sub(BURST), account));

@@ -4,9 +4,9 @@
 //! The *catalog* is the cluster's metadata: a record for each server, an *assignment* of replicas
 //! for each stream, and a header. A *partition* is the storage of one Raft replica.
 //!
-//! The leader writes each change to both at once, so that its next decision sees the change. It
-//! also remembers the old record until the change commits. If it is deposed first, it puts the old
-//! records back.
+//! The leader writes each change to the catalog and the partition at once, so that its next
+//! decision sees the change. It also remembers the old record until the change commits. If the
+//! leader is deposed first, it puts the old records back.
 //!
 //! A follower's partition is changed by Raft. The follower collects the changed keys, and reads
 //! them into the catalog, 512 per iteration of the event loop. It reads only committed state that
@@ -34,7 +34,9 @@ pub(crate) struct Table {
     /// The leader's changes that have not committed, oldest first. A `ChangeId` is a position in
     /// the partition's sequence of mutations.
     uncommitted: VecDeque<(ChangeId, Change)>,
+    /// The changes that `take_committed` has yet to return.
     committed: Vec<Change>,
+    /// The Raft groups that `take_changed` has yet to return.
     changed: Vec<GroupId>,
     /// Whether a record could not be parsed, as when a later version wrote it. The catalog is then
     /// incomplete, and never counts as loaded.
@@ -56,6 +58,8 @@ impl Table {
         self.index = 0;
         self.unread.extend(self.catalog.keys().map(Into::into));
         if let Some(partition) = &partition {
+            // The empty prefix matches every key. We read the new partition's keys, and also the
+            // keys that the catalog had before, which disappear if the new partition lacks them.
             partition.watch(b"");
             partition.for_each(b"", &mut |key, _| _ = self.unread.insert(key.into()));
         }
@@ -97,6 +101,9 @@ impl Table {
         self.confirm();
         self.unread.extend(partition.take_changed_keys());
         let index = partition.committed();
+        // Wait if the partition has committed nothing yet, or is behind what the catalog has read.
+        // Also wait while its table has uncommitted changes or half a snapshot, because the values
+        // that we would read are then not a committed state.
         if index < self.index.max(1)
             || partition.has_uncommitted()
             || partition.has_partial_snapshot()

@@ -4,11 +4,11 @@
 //! messages and barriers share that queue, so they arrive in the order of posting. A *barrier* is a
 //! marker whose acknowledgement proves that the receiver has processed all earlier entries.
 //!
-//! The sender collects entries during a turn of its event loop. At the end of the turn, `flush`
-//! pushes them and rings the receiver's doorbell, which wakes the receiver. Consecutive published
-//! messages are serialized into one block, a `MessageBatch`, so 500 small messages take one entry
-//! of the queue. Within a batch, messages that differ only in their bodies can be stored as one
-//! [`Run`]: the subject once, and then all the bodies.
+//! The sender collects entries during one iteration of its event loop, a *turn*. At the end of the
+//! turn, `flush` pushes them and rings the receiver's doorbell, which wakes the receiver.
+//! Consecutive published messages are serialized into one buffer, a `MessageBatch`, so 500 small
+//! messages take one entry of the queue. Within a batch, messages that differ only in their bodies
+//! can be stored as one [`Run`]: the subject once, and then all the bodies.
 //!
 //! Nothing is dropped. If the queue has no room, the sender keeps the entries and tries again in
 //! the next turn. Above 8 MiB of undelivered messages a mailbox [is full](Mailboxes::is_full), and
@@ -63,8 +63,11 @@ pub enum ShardMessage {
     /// A new connection from a server that has lost its previous one. The receiving shard has kept
     /// the state of the old link, which continues on this connection.
     Resume(Box<Handover>),
-    /// The interest of the sender's clients or routes in a key has a new weight, which for a queue
-    /// group is the number of members. A weight of 0 removes the interest.
+    /// The sender's clients or routes have changed their interest in a key: a subject with its
+    /// account and queue group.
+    ///
+    /// For a queue group, the `u32` is the new number of members. In any case, 0 removes the
+    /// interest.
     Interest(Side, SharedKey, u32),
     /// An interest change of one leaf node, route or gateway.
     PeerInterest {
@@ -78,8 +81,11 @@ pub enum ShardMessage {
     /// One of the sender's routes or outbound gateways, for the directory by which every shard
     /// routes gateway replies; `None` once it closes.
     Peer(ConnSlot, Option<Peer>),
-    /// The interest of one of the sender's links that is *away*: it counts as closed, but collects
-    /// messages in case its peer returns. `None` withdraws the report.
+    /// The interest of one of the sender's links to another server, while that link is *away*.
+    /// `None` withdraws the report.
+    ///
+    /// A link is away if its connection has failed, and it counts as closed, but it still collects
+    /// messages in case its peer returns.
     Away(crate::router::AwaySource, Option<crate::router::AwayKeys>),
     /// Closes a leaf node or MQTT connection that a newer one has replaced.
     Evict(Token),
@@ -90,8 +96,8 @@ pub enum ShardMessage {
     Requester(Box<Requester>),
     /// A packet for the receiver's JetStream.
     JetStream(bytes::Bytes),
-    /// The sender has emptied half of the mailbox that the receiver fills, so the receiver may
-    /// resume its paused publishers.
+    /// The mailbox in the opposite direction has drained to half of its limit. The shard that gets
+    /// this entry may resume the publishers that it had paused for that mailbox.
     Drained,
     /// Requests an acknowledgement once all earlier entries are processed.
     Barrier {
@@ -127,10 +133,12 @@ pub enum ShardMessage {
     /// The sender has applied this many option updates. Its later messages may name accounts that
     /// the latest one added.
     OptionsApplied(u64),
-    /// Requests for the control thread. They pass through the first shard, which publishes the
-    /// responses, so that the requester's interest arrives there first.
+    /// Requests for the control thread, on their way through shard 0.
+    ///
+    /// Shard 0 also publishes the responses. Because a request takes the same queue as the
+    /// requester's interest in its reply subject, shard 0 knows that interest before it responds.
     ControlDeliveries(Inbound<Delivered>),
-    /// Complete traces, which the first shard passes to the control thread.
+    /// Complete message traces, which shard 0 passes to the control thread.
     ControlTraces(Inbound<MessageTrace>),
     /// Events for a trace that the receiver has open.
     Traced {
@@ -262,7 +270,7 @@ pub struct MessageBatch {
     pub messages: u32,
     /// The offset of the last entry. Within a batch, an *entry* is one serialized message or run.
     last: usize,
-    /// When the sender's turn began in which it posted the batch.
+    /// The start of the turn in which the sender posted the batch.
     pub posted_at: Time,
     /// The offset of the entry that the receiver delivers next.
     pub read: usize,
@@ -606,7 +614,8 @@ impl<C> Mailboxes<C> {
         groups: GroupLists<'_>,
     ) {
         let hops = batched.source.hops.saturating_add(1);
-        // A request that went to several shards is no longer tracked once it is redirected.
+        // Only a request that went to a single shard keeps its id. If it went to several, no lack
+        // of responders is reported after the redirect, so the requester gets no "no responders".
         let request_id = batched.source.request_id.filter(|id| *id == RequestId::SingleShard);
         let is_first_redirect = batched.message.origin.may_detour();
         let source = MessageSource {

@@ -17,12 +17,13 @@
 //! described in [`ringmesh_proto::resume`]. A shard dials, authenticates and moves connections;
 //! this module does no I/O. [`Recovery`] decides what a fault means for the link. After a long
 //! fault the link is *away*: the server treats it as closed, but the session still waits for its
-//! peer.
+//! peer. That wait is limited to the session's *window*.
 //!
-//! Acknowledgements never slow a sender. They travel behind the peer's own data, so they are held
-//! up whenever this side stops reading, and waiting for them could stall both directions. At the
-//! link's limit, a connected session [forgets](crate::outbound::Link::trim_retained) its oldest
-//! output instead. It then cannot be resumed until the peer has caught up.
+//! A sender never waits for acknowledgements. They travel behind the peer's own data, so they are
+//! held up whenever this side stops reading, and waiting for them could stall both directions. When
+//! the kept output reaches the link's size limit, a connected session
+//! [forgets](crate::outbound::Link::trim_retained) the oldest bytes instead. It then cannot be
+//! resumed until the peer has received those bytes.
 //!
 //! Invariant: each side reads exactly a prefix of what the other has written, whatever happens to
 //! the connections.
@@ -84,8 +85,9 @@ pub struct Resumable {
     reply_at: Option<Time>,
     /// The next header is a heartbeat: it asks the peer to reply at once.
     wants_reply: bool,
-    /// This side expects a reply, but has received nothing for too long. Its headers say so,
-    /// because they may still arrive, and the peer would then take the connection for healthy.
+    /// This side expects a reply, but has received nothing for too long. It says so in its headers:
+    /// if only the direction towards this side is broken, the peer still gets frames, and would
+    /// otherwise take the connection for healthy.
     is_deaf: bool,
     /// One side is closing the session, so it ends with its connection.
     is_ending: bool,
@@ -395,8 +397,9 @@ impl Resumable {
     /// `is_reading` is false while back-pressure pauses this side's input. It then cannot hear the
     /// peer, and must keep sending frames, or the peer would take the pause for a fault.
     pub fn on_timer(&mut self, now: Time, is_reading: bool) -> Option<Due> {
-        // Timers cannot be cancelled, so ignore a timer that an earlier timer has replaced.
-        // Otherwise each such timer would go on to set a successor, and timers would pile up.
+        // Timers cannot be cancelled. If a timer was set for 5 s and then another for 1 s, both
+        // fire, and we ignore a timer that fires before `timer_at` or while none is set. Otherwise
+        // each stale timer would go on to set a successor, and timers would pile up.
         self.timer_at.take_if(|at| *at <= now)?;
         if self.reply_at.take_if(|at| *at <= now).is_some() {
             self.is_header_due |= self.owes_reply || !is_reading;
@@ -415,6 +418,7 @@ impl Resumable {
             self.is_deaf = true;
             self.is_header_due = true;
         }
+        // A session that cannot be resumed has no use for a new connection, so it does not dial.
         self.recovery.poll(now).filter(|due| self.can_resume() || *due != Due::Attempt)
     }
 

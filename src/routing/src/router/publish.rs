@@ -56,15 +56,21 @@ impl Router {
         if let Some(reply) = message.reply
             && subject::without_gateway_prefix(reply).is_some()
         {
+            // The request comes from another cluster, and the `_GR_.` prefix of its reply subject
+            // names the requester's server. The responder will not see the prefix, so remember it,
+            // to put it back on the response.
             self.replies.expect(message.account, reply, self.now);
         }
+        // The balancer steers requests away from queue group members that seem stuck. It learns
+        // that a member is working by seeing the member's responses.
         self.note_response(message);
 
         let mut sublist = self.sublists.take(message.account);
         let (mut matches, mut groups) = sublist.search(message.subject);
         let mut request = BalancedRequest::of(&self.balancer, matches, message, self.now);
-        // A remote member has seemed stuck, but its responses may just bypass this shard. So check
-        // whether the subscribers of the reply subject will bring the response through here.
+        // A member on another shard or server has seemed stuck, but its responses may just reach
+        // the requesters without passing this shard. So check from the subscribers of the reply
+        // subject whether this shard will see the response to this request.
         if let (Some(request), Some(reply)) = (&mut request, message.reply)
             && self.balancer.is_in_doubt(message.account, self.now)
         {
@@ -83,7 +89,8 @@ impl Router {
             is_checked: false,
         };
         let mut matching = work::MESSAGE + matches.work;
-        // A redirected message is only for the queue groups that it names.
+        // A message is redirected when the queue group member for which it was meant has left.
+        // Plain subscribers have already got it, so it is only for the queue groups that it names.
         if !message.origin.is_redirected() {
             matching += matches.plain.len() as u64 * work::MEMBER;
             publication.publish_to_plain(matches, message);
@@ -221,6 +228,7 @@ impl Publication<'_> {
         let Some((link, pool)) = self.links.writer(slot) else {
             return self.refuse(id, Refusal::Closed, message);
         };
+        // A client of another protocol, such as MQTT, has an adapter that encodes its messages.
         if link.kind.adapter().is_some() {
             return self.publish_to_adapter(id, slot, message);
         }
@@ -231,6 +239,9 @@ impl Publication<'_> {
         let (subject, reply) = message.subject.delivered_as(message.reply);
         let len = |reply: &Subject| reply.len();
         let is_rewritten = reply.map(len) != message.reply.map(len);
+        // The guard holds the client's permissions. The cache knows only the subject under which
+        // the message was routed. So a rewritten message is always checked, under both subjects,
+        // and that result is not cached.
         if let Some(guard) = &link.guard
             && (!is_permitted || is_rewritten)
             && guard.is_filtered()
@@ -262,6 +273,7 @@ impl Publication<'_> {
         }
         router.load.note(slot, link, message.account, slow && !router.drop_for_slow);
         if let Some(reply) = reply {
+            // With `allow_responses`, receiving a request permits the client to respond to it.
             match &mut link.guard {
                 Some(guard) if message.origin.client() == Some(slot) => {
                     guard.note_own_request(reply, router.now);
@@ -269,6 +281,8 @@ impl Publication<'_> {
                 Some(guard) => guard.note_request(reply, router.now),
                 None => {}
             }
+            // This may be the delivery of a consumer that redelivers as soon as its worker
+            // disconnects. Such a consumer marks its deliveries with a header.
             if is_rewritten && message.header_len.is_some() {
                 Unacked::on_delivery(link, subscription, message, reply);
             }
@@ -302,6 +316,7 @@ impl Publication<'_> {
                 return false;
             }
         }
+        // JetStream gets the body with its final CRLF, and other internal subscribers without.
         let line_end = if id.is_jetstream() { 0 } else { CRLF.len() };
         let body = &message.body[..message.body.len() - line_end];
         self.outcome.internal.push(Delivered {

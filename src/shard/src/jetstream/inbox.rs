@@ -12,11 +12,12 @@
 //! | its limits | messages from routes, gateways and stream imports are rejected |
 //! | [`HEADROOM`] more | all messages are rejected |
 //!
-//! A stream that cannot take a message yet keeps it in a [`StreamBacklog`] of its own. The same
-//! thresholds apply to that backlog, but only for publishes to that stream. While a stream is
-//! *stuck*, which means that it has made no progress for seconds, a publish with a reply subject is
-//! rejected at the limit instead of throttled. Throttling would also stop the connection's
-//! publishes to healthy streams, and the publisher learns of a rejection.
+//! When a dequeued message is for a stream that cannot take it yet, the stream keeps it in a
+//! [`StreamBacklog`] of its own. The same thresholds apply to that backlog, but only for publishes
+//! to that stream. While a stream is *stuck*, which means that it has made no progress for seconds,
+//! a publish with a reply subject is rejected at the limit instead of throttled. Throttling would
+//! also stop the connection's publishes to healthy streams. A rejection is safe here, because the
+//! reply tells the publisher about it.
 //!
 //! Replication messages and rejected messages have separate queues, which every run of JetStream
 //! drains completely.
@@ -32,12 +33,12 @@ use ringmesh_routing::router::{Delivered, InternalId, JetStreamSubscription};
 
 use crate::scheduling::PublisherId;
 
-/// The highest level at which throttling starts. It is more than one turn of the event loop reads,
-/// so that publishers are not throttled while JetStream keeps up.
+/// Throttling starts at this queue size at the latest. One iteration of the event loop reads less
+/// than this, so publishers are not throttled while JetStream keeps up.
 const THROTTLE_AT: InboxLimits = InboxLimits { messages: 16_384, bytes: 16 << 20 };
 /// Bytes beyond the limit for messages that were in flight when their publishers were throttled.
 const HEADROOM: usize = 128 << 20;
-/// Messages of one account that are served before the next account's.
+/// How many messages of one account are dequeued (*served*) before the next account's.
 const QUANTUM: usize = 32;
 
 /// How a message reached this server.
@@ -144,7 +145,8 @@ impl Inbox {
         self.len
     }
 
-    /// Whether anything can be processed now.
+    /// Whether anything can be processed now. `is_blocked` says whether an account's messages must
+    /// stay queued, for example because JetStream cannot take them yet.
     pub(crate) fn has_work(&self, is_blocked: impl Fn(AccountId) -> bool) -> bool {
         !self.replication.is_empty()
             || !self.rejected.is_empty()
@@ -186,6 +188,8 @@ impl Inbox {
             self.backlogs.get(&stream.subscription).filter(|backlog| backlog.account == account);
         let bytes = queue.bytes + backlog.map_or(0, |backlog| backlog.bytes);
         let messages = queue.messages.len() + backlog.map_or(0, |backlog| backlog.messages);
+        // False for a publish with a reply subject to a stuck stream, which is rejected at the
+        // limit instead of throttled.
         let may_wait = !(stream.has_reply && backlog.is_some_and(|backlog| backlog.is_stuck));
         let is_rejected = match ingress {
             Ingress::Local if may_wait => bytes >= self.limits.bytes.saturating_add(HEADROOM),
@@ -270,6 +274,8 @@ impl Inbox {
         let position = queue.served + queue.messages.len() as u64;
         let stream = queue.congested.and_then(|stream| {
             let backlog = self.backlogs.get(&stream.subscription)?;
+            // Any message in the account's queue may still enter this backlog ahead of the
+            // publisher's last message, so count them all.
             Some((stream, backlog.served + (backlog.messages + queue.messages.len()) as u64))
         });
         self.throttled.insert(publisher, Throttle { account, position, stream }).is_none()
@@ -286,7 +292,9 @@ impl Inbox {
             let queue = &self.queues[throttle.account.index()];
             // Release a publisher once its own last message has been served, even if the queue is
             // still long. Routes are never throttled and can keep the queue above the low-water
-            // mark, which would starve local clients.
+            // mark, which would starve local clients. But once a quarter of the headroom is in use,
+            // keep the publisher waiting, or its next messages could use up the rest and be
+            // rejected.
             let bytes_max = self.limits.bytes.saturating_add(HEADROOM / 4);
             let is_served = queue.served >= throttle.position && queue.bytes < bytes_max;
             let waits_for_stream = throttle.stream.is_some_and(|(stream, position)| {

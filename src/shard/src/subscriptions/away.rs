@@ -3,10 +3,11 @@
 //! A link to another server is *away* if it has failed, but keeps its subscriptions in case it
 //! resumes. Requests that only those subscriptions match get "no responders".
 //!
-//! The requester may be on any shard, so every shard at once gets a *copy* of the link's interest,
-//! and discounts those subscribers. An `AwaySource` identifies a copy by the link or subscription
-//! that it was made from. When the link resumes, its copy is *outdated*, and we withdraw it from
-//! every shard.
+//! The requester may be on any shard, so every shard at once gets a *copy* of the link's interest.
+//! A shard subtracts the subscribers in the copy from all that match a request, and answers "no
+//! responders" if none is left. An `AwaySource` identifies a copy by the link or subscription that
+//! it was made from. When the link resumes, its copy is *outdated*, and we withdraw it from every
+//! shard.
 //!
 //! The requester may also be on another server, and only that server can refuse the request. After
 //! its first such request, we send that server a *notice* about the subject (`+OK AWAY`), so that
@@ -32,8 +33,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Handles a request that the server on `link` has sent us, if all subscribers of the request's
-    /// subject are away.
+    /// Called when the server on `link` has sent us a request whose subscribers are all away. Sends
+    /// that server a notice, unless it got one for this subject recently.
     #[cold]
     pub(crate) fn on_away_request(&mut self, link: Token, request: &Message<'_>) {
         let (slot, Message { account, subject, .. }) = (ConnSlot::of(link), *request);
@@ -53,6 +54,8 @@ impl Subscriptions<'_> {
         let account = self.leaf_account(slot).or_else(named);
         // A reload may have removed the account.
         let (Some(account), Ok(subject)) = (account, Subject::new(notice.subject)) else { return };
+        // `+OK AWAY` is ignored if the link itself is away: all its interest has been copied
+        // already, and a second copy would subtract the same subscribers twice.
         if !notice.is_away {
             self.routing.router.outdate_matching(slot, account, subject);
             self.withdraw_outdated();
@@ -64,8 +67,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Withdraws outdated copies and notices, and applies the next part of the pending copies. The
-    /// shard calls this in each turn of its event loop.
+    /// Withdraws outdated copies and notices, and lets the router continue to add or remove large
+    /// copies, which it does in steps. The shard calls this in each iteration of its event loop.
     pub(crate) fn update_away(&mut self) {
         self.withdraw_outdated();
         self.routing.router.update_away();
@@ -88,8 +91,12 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Withdraws the copies of interest that has ended or shrunk. Other shards must learn of that
-    /// before the change itself, or they would subtract the copy from somebody else's interest.
+    /// Withdraws the copies of interest that has ended or shrunk.
+    ///
+    /// Other shards must learn of the withdrawal before they learn of the change of interest.
+    /// Suppose that a subject has one away subscriber and one healthy subscriber, and the away
+    /// subscriber is removed. A shard that still had the copy would subtract it from the healthy
+    /// subscriber, and wrongly answer "no responders".
     pub(super) fn withdraw_outdated(&mut self) {
         while let Some(source) = self.routing.router.pop_outdated_away() {
             self.set_away(source, None);

@@ -5,8 +5,9 @@
 //! withholds the client's PONG until every route has answered a PING that A sent behind the
 //! subscription. That wait is the *barrier*.
 //!
-//! All the clients that begin to wait in one turn of the event loop form a *round*. A round costs
-//! one PING per route, however many clients wait.
+//! Each shard pings only its own routes, so a client may have to wait for several shards. On one
+//! shard, all the clients that begin to wait in one iteration of the event loop (a *turn*) form a
+//! *round*. A round costs one PING per route, however many clients wait.
 //!
 //! A round stops waiting for a route that closes, takes more than 2 s, or is *away*: its connection
 //! has failed, and has not been resumed in time. Timeouts are counted and logged. A route that has
@@ -101,6 +102,7 @@ impl BarrierDriver<'_> {
     /// Records that a route has responded or closed.
     pub(crate) fn leave_barrier_round(&mut self, round: Token) {
         let slot = round.index as usize;
+        // The round may have timed out, and a newer round may have taken its index.
         let Some(waiting) = self.routing.barriers.rounds.get_mut(slot) else { return };
         if waiting.generation != round.generation {
             return;

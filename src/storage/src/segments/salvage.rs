@@ -36,10 +36,10 @@ use crate::error::{Error, Result};
 use crate::frame::frame_len;
 use crate::io::{Queue, Task};
 
-/// The salvage state of a partition.
+/// The salvage state of one `SegmentList`. Its damaged segments are salvaged one at a time.
 #[derive(Default)]
 pub(super) struct Salvage {
-    /// The segment's key and its job.
+    /// The job in progress, with the `Segment::key` that identifies its segment.
     running: Option<(u64, Task<Salvaged>)>,
     /// A segment may be damaged.
     is_needed: bool,
@@ -87,10 +87,14 @@ impl SegmentList {
         Ok(())
     }
 
-    /// After a rollback, salvages the restored segments that overlap `lost`, the losses that were
-    /// known before the rollback. The rollback restores a checkpoint, which may be older than those
-    /// losses. They would then be forgotten, and never be repaired.
+    /// Finds again the losses that a rollback has made us forget. `lost` is the lost ranges that
+    /// were known before the rollback.
+    ///
+    /// A rollback resets the list of segments, and `self.lost`, to a saved state (a checkpoint). If
+    /// 100 to 150 were lost after that state was saved, they now count as intact, and no repair
+    /// would fetch them. So we salvage the segments that overlap 100 to 150 once more.
     pub(super) fn salvage_again(&mut self, mut lost: Vec<Lost>) {
+        // Skip the ranges that the restored `self.lost` already covers.
         lost.retain(|range| {
             let known = self.lost.get(self.lost.partition_point(|known| known.last < range.last));
             known.is_none_or(|known| known.first > range.first)
@@ -154,6 +158,7 @@ impl SegmentList {
         tracing::error!("{error}; {count} messages are lost");
         self.usage -= segment.summary.usage;
         self.usage += usage;
+        // New WAL entries must not point to messages in this file any more.
         self.retired_seq = self.retired_seq.max(segment.summary.last);
         if usage.messages == 0 {
             self.drop_segment(index);
@@ -174,7 +179,8 @@ impl SegmentList {
     }
 }
 
-/// Reads a whole segment. An error means that the disk cannot be read, or the key is wrong.
+/// Reads a whole segment. An error means that the disk cannot be read, or that the encryption key
+/// is wrong.
 pub(super) fn inspect(reader: &Reader, segment: &Segment) -> Result<Salvaged> {
     let mut inspection = Inspection { reader, segment, found: Salvaged::default() };
     inspection.attempt(|| reader.header())?;
@@ -185,6 +191,7 @@ pub(super) fn inspect(reader: &Reader, segment: &Segment) -> Result<Salvaged> {
         let lost = Lost { first: summary.first, last: summary.last, bytes: summary.usage.bytes };
         return Ok(Salvaged { lost: vec![lost], ..inspection.found });
     };
+    // One good copy of the bitmap was enough above. Check both, so that a corrupt copy is noticed.
     inspection.attempt(|| reader.bitmap_copies(segment))?;
     let directory = match inspection.attempt(|| reader.directory(segment))? {
         Some(directory) => directory,
@@ -268,9 +275,10 @@ impl Inspection<'_> {
 
     /// Groups the live sequences that were not found into lost ranges.
     ///
-    /// A range leaves out messages that were removed on purpose. Otherwise a repair from a replica
-    /// that has missed their removal would bring them back. After [`EXACT_RANGES_MAX`] ranges we
-    /// give that up, and end a range only at a message that has survived.
+    /// A range leaves out messages that were removed on purpose. If 10 to 20 are gone and a client
+    /// had deleted 15, the ranges are 10 to 14 and 16 to 20. Otherwise a repair from a replica that
+    /// has missed the deletion would bring 15 back. After [`EXACT_RANGES_MAX`] ranges we give that
+    /// up, and end a range only at a message that has survived.
     fn finish(mut self, live: &LiveSet) -> Salvaged {
         let missing = live.to_bitmap() - &self.found.live;
         let mut bytes = self.segment.summary.usage.bytes.saturating_sub(self.found.usage.bytes);
@@ -283,18 +291,22 @@ impl Inspection<'_> {
                 last = (first..last).find(|seq| !missing.contains(seq + 1)).unwrap_or(last);
             }
             let messages = missing.range_cardinality(first..=last);
+            // Only the total size of the lost messages is known, so divide it by message count.
             let share = bytes * messages / count;
             self.found.lost.push(Lost { first, last, bytes: share });
             bytes -= share;
             count -= messages;
             next = live::next(&missing, last + 1);
+            // Missing messages are corruption even if every read has succeeded. Without an error,
+            // `on_salvaged` would take the segment for intact.
             self.found.error.get_or_insert_with(|| self.reader.malformed(0));
         }
         self.found
     }
 }
 
-/// The intact batch at the start of `bytes`, if there is one. Fails only if the key is wrong.
+/// The intact batch at the start of `bytes`, if there is one. Fails only if the encryption key is
+/// wrong.
 pub(super) fn find_batch(
     reader: &Reader,
     offset: u64,
@@ -314,6 +326,8 @@ pub(super) fn find_batch(
     Ok(Some((entry, batch)))
 }
 
+/// A cheap test, without checksums, of whether `bytes` begins like a batch: a frame of records and
+/// then a frame of bodies. The caller fills in the entry's sequences and time.
 fn plausible_batch(offset: u64, bytes: &[u8]) -> Option<Entry> {
     let records_len = frame_len(bytes).filter(|len| *len <= RECORDS_BYTES_MAX)?;
     let bodies = bytes.get(records_len..)?;

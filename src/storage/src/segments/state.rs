@@ -1,5 +1,5 @@
 //! A partition's list of *segments*, the files that each hold one range of its messages, and how
-//! appends and removals change it.
+//! appends and removals change the list. A *partition* is the storage of one replica of a stream.
 //!
 //! An append goes to the *open batch* in memory. When that batch is full, by default at 16 KiB, it
 //! is *closed*: queued for writing to the last segment, which is the *active* segment. When the
@@ -45,8 +45,9 @@ pub(super) struct SegmentList {
     pub(super) segments: VecDeque<Segment>,
     /// The newest messages of the active segment.
     pub(super) open: Batch,
-    /// How many more bytes of newly written bodies may be cached. Reading a body renews the credit,
-    /// so a partition without readers neither evicts the data of others nor writes to cold memory.
+    /// How many more bytes of newly written bodies may be cached. Reading a body renews the credit.
+    /// A partition that nobody reads thus soon stops caching, and does not evict the data of
+    /// partitions that are read.
     pub(super) cache_credit: u64,
     pub(super) usage: Usage,
     pub(super) last_seq: u64,
@@ -55,8 +56,9 @@ pub(super) struct SegmentList {
     pub(super) lost: Vec<Lost>,
     /// Lost ranges that have not yet been reported to the partition.
     pub(super) new_losses: Vec<Lost>,
-    /// The highest sequence in any segment that was dropped or rewritten. A log entry can refer to
-    /// messages in segment files only above this sequence.
+    /// The highest sequence in any segment that was dropped or rewritten. An entry of the
+    /// write-ahead log (WAL) may point to messages in segment files instead of holding them, but
+    /// only to messages above this sequence.
     pub(super) retired_seq: u64,
     /// The number of the last erasure.
     pub(super) erasures: u64,
@@ -130,6 +132,8 @@ impl SegmentList {
         }
         let usage = self.open.push(message);
         let segment = self.segments.back_mut().expect("there is an active segment");
+        // A segment needs no bitmap while every sequence in its range is live. This message leaves
+        // a gap, so create the bitmap now.
         if segment.bitmap.is_none() && message.seq > segment.summary.last + 1 {
             segment.bitmap = Some(Part::Resident(Arc::new(segment.live_set(None).to_bitmap())));
         }
@@ -289,13 +293,18 @@ impl SegmentList {
     pub(super) fn retire(&mut self, segment: &Segment) {
         let Summary { file, len, last, needs_wipe, .. } = segment.summary;
         self.retired_seq = self.retired_seq.max(last);
+        // Nothing was written, so there is no file.
         if len == 0 {
             return;
         }
         self.writer.cancel(file);
+        // Until the file is deleted, it keeps erasures from completing: from the first whose
+        // message it may hold, or else, to be safe, the latest.
         let blocked_erasure =
             self.is_erasing().then(|| segment.blocked_erasure().unwrap_or(self.erasures));
         let removal = Removal { file, needs_wipe, blocked_erasure };
+        // Recovery may still need a file that a checkpoint or a WAL entry names. Such a file is
+        // deleted only after a later checkpoint.
         if segment.is_referenced {
             self.obsolete.push(Obsolete { removal, len, epoch: self.epoch });
             self.needs_checkpoint = true;
@@ -340,6 +349,7 @@ impl SegmentList {
             .map_or(target, |hint| target.min((hint / 4).max(max / 128)))
     }
 
+    /// Brings the next checkpoint forward, as if the WAL had grown by `bytes`.
     pub(super) fn add_debt(&mut self, bytes: u64) {
         self.debt += bytes;
         self.shared.checkpoint_debt.update(|debt| debt + bytes);
@@ -420,8 +430,9 @@ impl SegmentList {
 /// The most batches in a segment. This bounds the directory, which stays in memory while the
 /// segment is active.
 const BATCHES_MAX: usize = 4096;
-/// Batches are small in a partition of up to this many times the cache's budget. Their directories
-/// then take a third of the cache for directories.
+/// A partition with random reads uses small batches until its size is this many times the cache's.
+/// The directories of its batches then fill a third of the space that is set aside for caching
+/// directories.
 const SMALL_BATCHES_CACHES_MAX: u64 = 8;
 const CACHE_CREDIT_INITIAL: u64 = 2 << 20;
 /// A changed bitmap must stay in memory until the next checkpoint. To bring that checkpoint

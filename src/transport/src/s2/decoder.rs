@@ -93,6 +93,8 @@ impl Decoder {
     pub fn open(&mut self, wire: &[u8], uncompressed: &mut Vec<u8>) -> Result<Progress, S2Error> {
         let stop = uncompressed.len().saturating_add(STEP_BYTES);
         let mut wire = wire;
+        // First finish what earlier calls have left in the buffer. Once it is empty, the rest of
+        // `wire` is decoded without being copied.
         while !self.buffer.is_empty() {
             let buffer = std::mem::take(&mut self.buffer);
             let used = self.run(&buffer, uncompressed, stop)?;
@@ -165,6 +167,9 @@ impl Decoder {
             COMPRESSED | RAW if length < CHECKSUM_LEN => return Err(S2Error::ChunkTooShort),
             RAW => self.check_uncompressed(length as u64 - CHECKSUM_LEN as u64)?,
             COMPRESSED => {
+                // The body is a checksum and a compressed block, which begins with its uncompressed
+                // length. Check both the chunk's length and that length as soon as they have
+                // arrived, so that an oversized chunk is refused before it is buffered.
                 let max = encoded_len_max(self.block_max().min(self.budget));
                 if length - CHECKSUM_LEN > max {
                     return Err(S2Error::ChunkTooLong { bytes: length });

@@ -66,15 +66,17 @@ impl Replica {
     /// Whether this replica has lost messages, and a peer that does not itself need a snapshot may
     /// still have them.
     ///
-    /// Meanwhile, a leader makes no membership change, which could remove the last intact copy. Nor
-    /// does it send snapshots. A snapshot cannot say which messages in the sender's lost ranges
-    /// were removed, so its receiver would keep messages whose removal it has missed, and a later
-    /// repair from that receiver would spread them.
+    /// Meanwhile, a leader makes no membership change, which could remove the last intact copy.
+    ///
+    /// Nor does it send snapshots. Suppose that the leader has lost 100 to 150, and that follower B
+    /// has missed the removal of 120. The leader's snapshot cannot say which messages in that range
+    /// were removed, so B would keep 120. A later repair from B would bring 120 back to the leader.
     pub(super) fn awaits_repair(&self) -> bool {
         let ranges = self.unrepaired_ranges();
         if ranges.is_empty() {
             return false;
         }
+        // If no search for these ranges has begun, any peer may have them.
         let Some(repair) = self.repair.as_ref().filter(|repair| repair.covers(&ranges)) else {
             return true;
         };
@@ -87,6 +89,7 @@ impl Replica {
                 && target.is_none_or(|target| target.voters.contains(member));
             (is_permanent || repair.idle_ticks < IDLE_TICKS_MAX)
                 && !repair.exhausted.contains(&member.replica)
+                // A peer to which we are sending a snapshot does not count.
                 && !self
                     .outgoing
                     .iter()
@@ -111,6 +114,7 @@ impl Replica {
             self.repair = Some(repair);
             return;
         }
+        // Every peer is exhausted, so accept the loss.
         let lost = self.partition.lost();
         self.hard.accepted_losses = lost.iter().map(|lost| (lost.first, lost.last)).collect();
         self.save();
@@ -125,7 +129,8 @@ impl Replica {
         if !candidates.is_empty() {
             repair.attempts += 1;
             let peer = candidates[repair.attempts % candidates.len()];
-            // The ranges after the cursor may have been removed or repaired meanwhile.
+            // The ranges after the cursor may have been removed or repaired meanwhile. Then we
+            // start again from the first range.
             let receiver = self.partition.begin_repair(repair.cursor(&peer));
             if let Some(receiver) = receiver.or_else(|| self.partition.begin_repair(0)) {
                 repair.requested = self.unrepaired_ranges();

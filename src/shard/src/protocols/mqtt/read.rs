@@ -32,9 +32,9 @@ impl MqttDriver<'_> {
         slot: ConnSlot,
         bytes: &[u8],
     ) -> Result<usize, Disconnect> {
-        // A connection records only one reason for a pause. Another reason may have replaced the
-        // wait for JetStream, and resumed the connection when it ended. Pause again if the session
-        // is still waiting.
+        // A connection records only one reason for a pause. Suppose that it was paused to wait for
+        // JetStream, and a second reason then replaced the first. When the second reason ended, the
+        // connection was resumed although its session may still be waiting. If so, pause it again.
         self.pause_if_blocked(slot);
         let client = self.conns.sessions.known(slot).filter(|client| !client.is_paused());
         let Some(client) = client else { return Ok(0) };
@@ -127,9 +127,12 @@ impl MqttDriver<'_> {
         self.drive(slot, |session, env| session.commit(env, change));
     }
 
-    /// Handles PUBACK, PUBREC, PUBREL and PUBCOMP.
+    /// Handles PUBACK (`Acknowledged`), PUBREC (`Received`), PUBREL (`Released`) and PUBCOMP
+    /// (`Completed`).
     fn on_ack(&mut self, slot: ConnSlot, kind: AckKind, id: u16) {
         let Some(account) = account_at(self.conns, slot) else { return };
+        // The MQTT side of the link tracks the deliveries in flight by packet id. When the client
+        // completes a delivery, we acknowledge the message to its JetStream consumer.
         let link = self.conns.links.at_mut(slot).and_then(MqttAdapter::link_of);
         match kind {
             AckKind::Acknowledged => {
@@ -141,6 +144,8 @@ impl MqttDriver<'_> {
                 if let Some(ack) = link.and_then(|link| link.on_pubcomp(id)) {
                     ack_delivery(&mut self.pipeline(), account, ack);
                 }
+                // PUBCOMP has freed a packet id. Store the session's packet ids if they have
+                // changed.
                 self.drive(slot, Session::save_ids);
             }
             AckKind::Received => {
