@@ -55,7 +55,10 @@ impl Worker {
     }
 
     /// Starts an operation in the next turn, and rings the doorbell so that the ring does not sleep
-    /// until then. If the ring is being dropped, the operation does not start.
+    /// until then.
+    ///
+    /// This retries an operation that the kernel has cancelled. A ring that is being dropped has no
+    /// next turn, so the operation then does not start.
     pub(crate) fn push_later(&mut self, token: Token, op: FileOp) {
         self.held.push((token, op));
         self.results.bell.ring();

@@ -1,4 +1,8 @@
-//! The simulated ring itself: a handle to one shard's part of the world.
+//! The simulated ring: one shard's I/O backend in a deterministic simulation.
+//!
+//! The *world* holds the state of all simulated servers, with their sockets, disks and clocks. A
+//! `SimRing` is only a handle to one shard's part of that state. The shard pushes operations, and
+//! collects their completions by calling `turn` once in each iteration of its event loop.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -127,13 +131,14 @@ impl SimRing {
         self.world.read().servers[self.server].open()
     }
 
-    /// Moves both clocks of the server ahead by `span`, as if it had been paused. This does not
-    /// affect the next process at its address.
+    /// Moves the server's monotonic clock and wall clock ahead by `span`, as if it had been paused.
+    /// This does not affect the next process at its address.
     pub fn jump_clock(&self, span: Duration) {
         self.world.write().servers[self.server].clock_ahead += span;
     }
 
-    /// Ends the server's process: the kernel closes all its sockets. Its rings turn no more.
+    /// Ends the server's process: its rings stop, and the kernel closes all its sockets. The host
+    /// stays up, and refuses new connections.
     pub fn kill(&self) {
         let mut world = self.world.write();
         world.servers[self.server].is_killed = true;
@@ -180,7 +185,8 @@ impl Ring for SimRing {
         self.bell.clone()
     }
 
-    /// A simulated ring does not poll.
+    /// A simulated ring does not busy-poll, so it counts only sleeps and the use of registered
+    /// buffers.
     fn counters(&self) -> Counters {
         let sleeps = self.world.read().rings[self.id.0].sleeps;
         Counters { sleeps, ..self.fixed.counters }

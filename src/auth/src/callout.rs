@@ -381,6 +381,8 @@ impl Callout {
             let found = user.subject;
             return Err(Denial::OtherUser { expected, found });
         }
+        // Only operator mode has `target_accounts`. The checks after this are for the other mode,
+        // in which the JWT's audience names the account.
         if let Some(target_accounts) = &self.target_accounts {
             return self.admit_by_jwt(target_accounts, callout_client, user, jwt);
         }
@@ -532,7 +534,8 @@ impl CalloutClient {
         info.insert("host".into(), self.address.to_string().into());
         info.insert("id".into(), self.cid.into());
         info.insert("kind".into(), kind.into());
-        // The service may check the signature itself.
+        // If the client has signed the nonce, pass it on, so that the service can verify the
+        // signature.
         let nonce = if self.login.signature.is_some() { self.nonce.as_deref() } else { None };
         let user = self.claimed();
         let jwt = self.jwt();
@@ -582,6 +585,8 @@ fn insert_if_set(object: &mut Map<String, Value>, key: &str, text: &str) {
 }
 
 impl CalloutClientTls {
+    /// The request's `client_tls`. It has only the certificates on a verified path, because a
+    /// client can append any other certificate to those that it presents.
     fn claims(&self, now: WallTime) -> Value {
         let mut claims = json!({ "version": self.version, "cipher": self.cipher });
         let path = self

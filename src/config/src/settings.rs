@@ -162,6 +162,7 @@ impl Settings {
         let system_account = non_empty(self.system_account.as_ref());
         let options = self.timing(options)?;
         let options = self.limits(options)?;
+        // The options for a dedicated machine, such as `shard_cpus` and `lock_memory`.
         let options = self.dedicated(options)?;
         let options = self.logging(options)?;
         let options = self.addresses(options)?;
@@ -341,6 +342,7 @@ impl Settings {
             authorization.permissions = self.permissions;
         }
         authorization.callout = self.callout;
+        // Unless it is configured, the time to log in is a second longer than the TLS timeout.
         if let Some(seconds) = self.auth_timeout_seconds
             && seconds != 0.0
         {
@@ -371,6 +373,8 @@ fn validate(options: &Options) -> Result<(), String> {
     if options.server_name.as_ref().is_some_and(|name| name.contains(' ')) {
         return Err(NAME_HAS_SPACES.into());
     }
+    // A password without a user name does not turn authentication on. If nothing else does, the
+    // listener would be open, so reject the password.
     if let Some(password) = &options.authorization.password
         && !options.auth_required()
     {
@@ -399,7 +403,8 @@ pub(super) fn validate_no_auth_user(
     Ok(())
 }
 
-/// Checks that an explicit system account exists.
+/// Checks that an explicit system account exists. If a resolver can load accounts later, any
+/// account public key is accepted.
 fn validate_system_account(named: Option<&str>, options: &Options) -> Result<(), String> {
     let exists = |name: &str| {
         (options.may_gain_accounts() && ringmesh_auth::jwt::is_public_key(name, &['A']))

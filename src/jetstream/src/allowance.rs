@@ -14,9 +14,10 @@
 //! once it has added 5 MB. If the survey finds 597 MB stored, the new allowance is at most 3 MB.
 //!
 //! A message that is larger than half a share needs a *claim*: the shard announces the amount
-//! before its survey, and the surveys of other shards count it as stored. Of two concurrent
-//! surveys, at least one sees the other's claim. If the claims do not both fit, the shards try
-//! again after random pauses.
+//! before its survey, and the surveys of other shards count it as stored. Say 100 MB are free, and
+//! two shards each have a message of 60 MB. Without claims, both would find room. With claims, at
+//! least one of the two surveys sees the other shard's claim. A shard that finds too little room
+//! because of such a claim tries again after a random pause.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -182,6 +183,9 @@ impl StorageAllowances {
     }
 
     /// Records a removed message, so that a stream of constant size needs no renewals.
+    ///
+    /// A refund raises the allowance to one share at most. An allowance that is already higher,
+    /// because of a granted claim, stays as it is.
     pub(crate) fn refund(&mut self, terms: Terms, bytes: u64) {
         let allowance = self.of(terms);
         allowance.left =
@@ -233,8 +237,8 @@ impl StorageAllowances {
     /// Applies the result of a survey; `None` means that it has failed.
     ///
     /// A failed survey grants nothing. Otherwise a tenant could exceed its limit by slowing down
-    /// the shards that hold its data. In both cases, the account's waiting streams must then ask
-    /// again.
+    /// the shards that hold its data. Whether the survey has failed or not, this clears the
+    /// request, so the account's waiting streams must ask again.
     pub(crate) fn renew(&mut self, pool: Pool, survey: Option<Survey>, now: Time, random: u64) {
         let Some(allowance) = self.allowances.get_mut(&pool) else { return };
         let Phase::Surveying { wanted, since } = allowance.phase else { return };
@@ -250,6 +254,8 @@ impl StorageAllowances {
         // The limit has room for the amount, but not together with the claims of other shards.
         let is_contended = wanted <= free && wanted > unclaimed;
         let claim = if wanted <= unclaimed { allowance.pending_claim() } else { 0 };
+        // Grant a share plus our own claim, as far as the limit has room. Subtract what this shard
+        // has added during the survey, because `survey.stored` may not include it.
         allowance.left = (allowance.share + claim).min(unclaimed).saturating_sub(allowance.growth);
         allowance.free = Some(free);
         allowance.wanted = 0;
@@ -277,6 +283,7 @@ impl StorageAllowances {
 
 /// Whether a message must wait until the shard's allowance is renewed, which this requests.
 pub(crate) fn awaits_allowance(core: &mut Core, log: &MessageLog, message: &Delivered) -> bool {
+    // Only publishes, and messages from the origin of a mirror or source, have to wait.
     if !matches!(Subscription::of(message), Subscription::Stream(_) | Subscription::Upstream(_)) {
         return false;
     }

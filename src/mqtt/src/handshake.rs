@@ -61,8 +61,8 @@ fn streams(replicas: u8) -> [serde_json::Value; 5] {
 /// What an authenticated client waits for before CONNACK.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Handshake {
-    /// Earlier connections with the same client id, whose input has yet to be read. A takeover now
-    /// would discard what they have published.
+    /// Its place in the line of connections with this client id. Earlier connections may have
+    /// unread input, and a takeover now would discard what they have published.
     Queued,
     /// The timer that closes the connection, because the session was taken over a moment ago.
     Flapping,
@@ -196,6 +196,8 @@ impl Session {
             return env.push(Action::SetTimer { at: env.now + delay, timer: Timer::Queued });
         }
         let claim = registry.claim(key.clone(), env.conn, env.now);
+        // If this connection now holds the session, later connections wait in `Queued` while it
+        // loads. The wait is limited, because the load may never succeed.
         registry.protect(&key, env.conn, env.now + PROTECTED_WHILE_LOADING);
         match claim {
             Claim::Vacant => self.prepare(env),
@@ -205,8 +207,8 @@ impl Session {
                     self.prepare(env);
                 } else {
                     self.phase = Phase::Connecting(Handshake::Evicting);
-                    // The other shard confirms this barrier after it has handled the eviction, and
-                    // the handshake then goes on with `prepare`.
+                    // A barrier is a round trip to the other shard, which answers after it has
+                    // handled the eviction. The handshake then goes on with `prepare`.
                     env.push(Action::Barrier(ShardSet::of(earlier.shard)));
                 }
             }
@@ -224,6 +226,8 @@ impl Session {
 
     /// Loads the session, after creating the account's streams if necessary.
     pub(crate) fn prepare(&mut self, env: &mut Env<'_>) {
+        // Subscribe to JetStream's responses. `ready` lists the accounts whose streams this shard
+        // has already created or found.
         env.node.listen(env.conn.shard, env.account, env.actions);
         if env.node.ready.contains(&env.account) {
             self.load(env, 0);
@@ -248,6 +252,7 @@ impl Session {
             return;
         };
         let Some(error) = &reply.error else { return };
+        // A replica count that the operator has configured is never lowered.
         let may_lower = *replicas > 1 && env.options.replicas.is_none();
         if error.err_code == NAME_IN_USE {
             *differs = true;
@@ -286,6 +291,7 @@ impl Session {
                 env.send(|out| connack(out, Connack::ClientId));
                 return self.fail(env, "another client ID has the same hash");
             }
+            // The earlier session had stopped using these consumers, but may not have deleted them.
             for name in std::mem::take(&mut earlier.retired) {
                 self.delete_consumer(env, &name);
             }
@@ -367,8 +373,9 @@ impl Session {
         self.record.retired.clear();
         self.phase = Phase::Open;
         let consumers = std::mem::take(&mut self.consumers);
-        // `released` has the saved packet ids whose messages will not be delivered again. The
-        // client gets a PUBREL for each, so that the id can be reused.
+        // A persistent session saves its QoS 2 packet ids. `released` has the saved ids whose
+        // messages will not be delivered again. The client gets a PUBREL for each, so that the id
+        // can be reused.
         let (resumption, released) =
             (!self.record.is_clean).then(|| self.resumption(&consumers)).unzip();
         env.push(Action::Open { session_present, resumption });

@@ -3,6 +3,9 @@
 //! A disk belongs to an IP address and survives server restarts. A process crash applies a random
 //! subset of the sectors of in-flight writes and keeps the page cache. A power failure also loses a
 //! random subset of all that was not synced: sectors, size changes and directory entries.
+//!
+//! A *job* is a closure that performs any number of disk operations. A real server runs it on a
+//! worker thread.
 
 mod content;
 mod drive;
@@ -41,7 +44,7 @@ pub struct DiskCounts {
 }
 
 impl SimDisk {
-    /// An empty disk that belongs to no world.
+    /// An empty disk that is not attached to a simulated server.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(Drive::new(Rng::new(seed)))))
@@ -91,6 +94,8 @@ impl SimDisk {
     pub fn interrupt(&self, op: FileOp) {
         let FileOp::Job { job, .. } = op else { return self.drive().interrupt(op) };
         let mut drive = self.drive();
+        // A closure cannot be stopped half-way. So run the whole job, but cut the power after a
+        // random number of changes, which makes the remaining operations fail. Then undo the cut.
         let was_off = drive.is_off;
         let mutations = drive.rng.below_u64(INTERRUPTED_JOB_OPS_MAX);
         drive.power_left = Some(mutations);
@@ -146,6 +151,7 @@ impl Disk for SimDisk {
     fn run(&self, op: FileOp) -> FileOutcome {
         match op {
             FileOp::Job { job, .. } => job.run(self),
+            // `u64::MAX` makes a sync cover all changes so far.
             op => self.drive().run(op, u64::MAX),
         }
     }

@@ -17,13 +17,15 @@ pub(super) enum Node {
 
 #[derive(Default)]
 pub(super) struct Namespace {
+    /// The tree that a running process sees.
     visible: BTreeMap<PathBuf, Node>,
+    /// The tree as of each directory's last sync.
     durable: BTreeMap<PathBuf, Node>,
     /// Changes that are not durable, by directory and in order.
     pending: BTreeMap<PathBuf, Vec<Change>>,
 }
 
-/// An atomic change. A rename has both parts.
+/// An atomic change. A rename both unlinks the old name and links the new name.
 struct Change {
     unlink: Option<PathBuf>,
     link: Option<(PathBuf, Node)>,
@@ -82,6 +84,7 @@ impl Namespace {
 
     pub(super) fn sync(&mut self, directory: &Path) {
         for change in self.pending.remove(directory).unwrap_or_default() {
+            // Look for the removal of a directory that has not been created again since.
             let is_directory = |path: &&PathBuf| self.durable.get(*path) == Some(&Node::Directory);
             let removed = change.unlink.as_ref().filter(is_directory);
             if let Some(removed) = removed.filter(|path| !self.visible.contains_key(*path)) {
@@ -100,6 +103,7 @@ impl Namespace {
             }
         }
         self.visible.clear();
+        // Parents sort before their children, so this skips everything below a lost directory.
         for (path, node) in std::mem::take(&mut self.durable) {
             if self.is_directory(parent(&path)) {
                 self.visible.insert(path, node);

@@ -81,13 +81,16 @@ pub fn overlap(one: &[u8], other: &[u8]) -> bool {
     }
 }
 
-/// The intersection of two valid filters; `None` if they are disjoint.
+/// The filter that matches exactly the subjects that both valid filters match, such as `a.b.c` for
+/// `a.*.c` and `a.b.>`. `None` if there is no such subject.
 pub fn intersection(one: &[u8], other: &[u8]) -> Option<Vec<u8>> {
     let is_dot = |byte: &u8| *byte == b'.';
     let mut ones = one.split(is_dot);
     let mut others = other.split(is_dot);
     let mut both = Vec::with_capacity(one.len().max(other.len()));
     loop {
+        // Take the more specific token. Where one filter has `>`, all remaining tokens of the other
+        // filter (`rest`) follow.
         let (token, rest) = match (ones.next(), others.next()) {
             (None, None) => break,
             (Some(b">"), Some(token)) => (token, Some(&mut others)),

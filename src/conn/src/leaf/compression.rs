@@ -41,6 +41,7 @@ pub(super) fn negotiate_with_hub(
     // WebSocket has its own compression.
     let preferred = if session.is_websocket_leaf() { Mode::Off } else { own.mode };
     let mode = match negotiated_mode(preferred, info, out)? {
+        // A hub without support for compression names no mode in its INFO.
         _ if info.compression.is_empty() || own.mode == Mode::NotSupported => Mode::NotSupported,
         Mode::Auto if is_same_host(own, session, now) && has_no_preference(info) => Mode::Off,
         mode => mode,
@@ -48,8 +49,10 @@ pub(super) fn negotiate_with_hub(
     Ok(Compression { mode, thresholds: own.thresholds.clone() })
 }
 
-/// Whether the hub is on this host, so that compression would only cost time. A loopback address
-/// can also be a tunnel, so the handshake must have been fast as well.
+/// Whether the hub is on this host, so that compression would only cost time.
+///
+/// A loopback address can also be a tunnel to another host. So the handshake must also have been so
+/// fast that `s2_auto` would not compress at that round-trip time.
 fn is_same_host(own: &Compression, session: &Session, now: Time) -> bool {
     session.peer.ip().is_loopback() && own.level(now - session.start) == Level::Uncompressed
 }

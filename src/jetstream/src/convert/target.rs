@@ -58,7 +58,8 @@ impl Staging {
         Ok(Self { path: target.with_file_name(PARTIAL), parent })
     }
 
-    /// Keeps the work of an interrupted conversion only if its sources are unchanged.
+    /// Creates the staging directory. If an interrupted conversion has left one, its work is kept
+    /// only if the nats-server directories still have the same `fingerprint`.
     pub(super) fn prepare(&self, fingerprint: &str) -> Result<()> {
         let marker = self.path.join(SOURCES);
         if fs::read_to_string(&marker).is_ok_and(|recorded| recorded == fingerprint) {
@@ -132,7 +133,8 @@ fn is_mount_point(directory: &Path) -> bool {
     device(directory) != device(parent_of(directory))
 }
 
-/// What [`SOURCES`] records of these directories.
+/// What [`SOURCES`] records of these nats-server directories: for each, a line with its fingerprint
+/// and its path.
 pub(super) fn fingerprint(layouts: &[Layout], target: &Path) -> Result<String> {
     let target = target.canonicalize().ok();
     let mut lines = String::new();

@@ -64,6 +64,8 @@ pub(crate) struct SourceConsumer {
 }
 
 impl SourceConsumer {
+    /// Whether the consumer has a valid name and deliver subject, and `source` sets no start or
+    /// filter. The user's own consumer decides where to start and what to deliver.
     fn is_valid(&self, source: &Source) -> bool {
         is_name(&self.name)
             && subject::is_valid_literal(self.deliver_subject.as_bytes())
@@ -98,6 +100,9 @@ impl Source {
 
     /// Identifies the source within its stream by name, filters and destinations. It is stored in
     /// the `Nats-Stream-Source` header.
+    ///
+    /// For example, `ORDERS eu.* >` is the stream `ORDERS` with the filter `eu.*` and no transform.
+    /// With several transforms, form feeds separate their filters, and also their destinations.
     pub(crate) fn key(&self) -> String {
         let mut name = self.name.clone();
         if let Some(external) = &self.external {
@@ -172,6 +177,7 @@ impl Source {
                 })?;
             }
         }
+        // Reject wildcard filters that would scan the origin's subjects too many times.
         check_scans(&self.filters())?;
         for (index, rule) in rules.iter().enumerate() {
             let overlaps = |other: &SubjectTransform| {
@@ -251,6 +257,8 @@ impl StreamConfig {
         if !is_name(&mirror.name) {
             return Err(MIRROR_NAME);
         }
+        // The remaining checks need the origin's configuration. We have none if the origin is in
+        // another account or domain, or does not exist yet.
         if mirror.external.is_some() {
             return Ok(());
         }
@@ -333,7 +341,12 @@ impl StreamConfig {
         Ok(())
     }
 
-    /// Detects sourcing cycles with a breadth-first search.
+    /// Detects sourcing cycles with a breadth-first search. Fails if the search takes more work
+    /// than one validation may spend.
+    ///
+    /// A link to a stream that the search has already visited counts as a cycle, with one
+    /// exception: a source whose filter matches none of the sourcing stream's own subjects. So A on
+    /// `a.>` and B on `b.>` may source each other, if A takes only `b.>` and B takes only `a.>`.
     fn has_cycle(&self, find: Lookup<'_>) -> Result<bool, ApiError> {
         let budget = Budget::new();
         let mut ahead = VecDeque::from([self]);
@@ -452,6 +465,9 @@ impl SourceTracker {
 }
 
 /// Parses `Nats-Stream-Source` into the source's key and progress.
+///
+/// The value is `<name> <sequence> <filter> <destination> <subject> <identity>`. The last two
+/// fields may be missing.
 pub(crate) fn read_header(value: &[u8]) -> Option<(String, SourceProgress)> {
     let text = std::str::from_utf8(value).ok()?.trim_end();
     let mut fields = text.split(' ');

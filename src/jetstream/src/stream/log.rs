@@ -49,7 +49,8 @@ pub(crate) struct MessageLog {
     pub(crate) charged_bytes: u64,
     /// What the ledger counts for the index of a memory stream.
     pub(crate) charged_index_bytes: u64,
-    /// The output that is held until the changes that it reveals have committed.
+    /// Output that must wait until the changes that it reveals have committed, such as the PubAck
+    /// of a new message.
     pub(crate) commits: Commits,
     /// The consumers and requests that wait for a disk read or a commit.
     pub(crate) readers: Readers,
@@ -59,7 +60,7 @@ pub(crate) struct MessageLog {
     /// Whether the stream writes its state to the table. A memory stream on a standalone server
     /// does not, and neither does a stream with `is_reader`.
     pub(crate) is_persisted: bool,
-    /// The stream serves only direct gets, from a replica that is not the leader.
+    /// True on a follower that has opened the stream only to answer direct gets.
     pub(crate) is_reader: bool,
     /// False while a restore is in progress.
     pub(crate) is_complete: bool,
@@ -140,6 +141,7 @@ impl MessageLog {
         self.save_definition();
         let retained_bytes_hint = u64::try_from(self.config.max_bytes).ok().filter(|max| *max > 0);
         let compress = self.config.compression == Compression::S2;
+        // A limit per subject is typical of key-value buckets, which are read by key, not in order.
         let has_random_reads = self.config.max_msgs_per_subject > 0;
         let is_async = self.config.persist_mode == PersistMode::Async;
         self.messages.configure(Settings {

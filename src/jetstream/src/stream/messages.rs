@@ -211,6 +211,8 @@ impl Messages {
         if let Ok(count) = self.subject_count() {
             self.subject_count.set(count);
         }
+        // The last known number may be stale. Keep it plausible: no more subjects than messages,
+        // and at least one subject if there is a message.
         self.subject_count.get().clamp(self.len().min(1), self.len())
     }
 
@@ -287,6 +289,7 @@ impl Messages {
             [filter] => !subject::has_wildcard(filter),
             _ => false,
         };
+        // The index finds a literal subject with one lookup, so scan only one message first.
         let mut effort = if is_literal { 1 } else { SCANNED_MIN };
         loop {
             let scanned = self.scan(seq, effort, &mut |_, subject| {
@@ -298,6 +301,8 @@ impl Messages {
             match self.search_subjects(seq, filters, (effort as u64 / 4).max(2)) {
                 Ok(ControlFlow::Break(None)) => return Scan::End,
                 Ok(ControlFlow::Break(Some(next))) => return scan_result(next, self.get(next)),
+                // The index has to read from disk. For a literal subject that read will bring the
+                // answer, so wait for it. For other filters, the scan may go on meanwhile.
                 Err(Pending { .. }) if is_literal => return Scan::Pending(seq),
                 Ok(ControlFlow::Continue(())) | Err(Pending { .. }) => {}
             }

@@ -32,9 +32,11 @@ pub(crate) struct Definition {
     /// restarts empty. It is stored only in the catalog, which does not interpret it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) consumers: String,
-    /// Set if an operator has made the stream continue from an *abandoned* replica, which its Raft
-    /// group had left behind. The value is the group's *epoch*, which increases with each forced
-    /// recovery, and so tells one such restore from the next.
+    /// Set if an operator has restored the stream from an old replica that its Raft group had
+    /// continued without.
+    ///
+    /// The value is the group's *epoch*, which increases with each forced recovery, and so tells
+    /// one such restore from the next.
     #[serde(skip)]
     pub(crate) restored_epoch: Option<u64>,
 }
@@ -42,7 +44,7 @@ pub(crate) struct Definition {
 /// A key of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Key<'a> {
-    /// A [`Definition`] as JSON. A new leader's catalog may lag behind it.
+    /// A [`Definition`] as JSON. It may be newer than the definition in a new leader's catalog.
     Definition,
     /// The secret key from which the digests of message ids are computed.
     DigestSecret,
@@ -76,7 +78,8 @@ pub(crate) enum Key<'a> {
     Schedule(u64),
 }
 
-/// The prefix of the keys whose number grows with the messages. They are loaded incrementally.
+/// The prefix of the keys of which there can be as many as there are messages. A stream loads them
+/// a few at a time.
 pub(super) const PER_MESSAGE: u8 = b'm';
 
 impl<'a> Key<'a> {

@@ -248,6 +248,8 @@ impl<'a> StreamRow<'a> {
         }
     }
 
+    /// Whether this server leads the stream, the stream has no faults, and all of its configured
+    /// replicas are online and current.
     fn is_healthy(&self) -> bool {
         self.faults.is_none()
             && self.followers.as_ref().is_some_and(|followers| {
@@ -259,6 +261,8 @@ impl<'a> StreamRow<'a> {
 
 async fn streams(source: &dyn Source, question: &Question) -> Answer {
     let mut replicas = Inventory::collect_replicas(source).await.streams;
+    // A stream's leader reports it (`led` is set). If a stream has no leader, each replica reports
+    // it, or it would be missing from the dashboard.
     replicas.retain(|stream| {
         (stream.led.is_some() || stream.leader.is_empty())
             && question.selects(&stream.account, &stream.name)
@@ -333,8 +337,8 @@ async fn consumers(source: &dyn Source, question: &Question) -> Answer {
     table(&rows, |row| vec![row.account, row.stream, &row.name])
 }
 
-/// Splits the consumers of many streams into requests that a shard can each answer in one turn. An
-/// item of `streams` is a stream's group id and its number of consumers.
+/// Splits the consumers of many streams into requests, each small enough for a shard to answer
+/// without a pause. An item of `streams` is a stream's group id and its number of consumers.
 fn batches(streams: impl Iterator<Item = (u64, u64)>) -> Vec<Vec<(u64, Range<usize>)>> {
     let mut batches: Vec<Vec<_>> = Vec::new();
     let mut room = 0;

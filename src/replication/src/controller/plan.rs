@@ -2,7 +2,7 @@
 //!
 //! An *assignment* is a stream's entry in the *catalog*, the cluster's replicated metadata, and
 //! lists the replicas of the stream's Raft group. The *controller* edits the catalog on the
-//! metadata leader. A *rescue* continues the catalog from one replica after its quorum is lost.
+//! metadata leader.
 //!
 //! An assignment's *target* is the set of replicas that are not leaving. `retarget` changes it
 //! without dropping any replica: with replicas on A, B and C, the target A, B, D marks C as
@@ -18,6 +18,8 @@ impl Controller<'_> {
     /// all.
     pub(super) fn retarget(&mut self, assignment: &mut Assignment, nodes: &[NodeId]) {
         for replica in &mut assignment.replicas {
+            // A replica with a `loss` will never run again. It leaves even if its server is in
+            // `nodes`, and the second loop then adds a new replica on that server.
             let stays = replica.loss.is_none() && nodes.contains(&replica.member.node);
             replica.stage = match (stays, replica.stage) {
                 (false, _) => Stage::Leaving,
@@ -54,15 +56,18 @@ impl Controller<'_> {
         self.table.put_assignment(assignment);
     }
 
-    /// The next revision, epoch or version after `version`. A rescued catalog may have forgotten
-    /// values that the group has already seen. Each rescue therefore raises a floor, and all
-    /// counters continue above it.
+    /// The value that follows `version` in one of an assignment's counters, such as its revision.
+    ///
+    /// If the catalog loses its quorum, a *rescue* continues it from one replica, which may lag.
+    /// That replica may have revision 5 although the group has seen 7, and the group would take 6
+    /// for stale. Each rescue therefore raises the catalog's epoch, and all counters continue above
+    /// `epoch << VERSION_BITS`.
     pub(super) fn next_version(&self, version: u64) -> u64 {
         version.max(self.catalog().header().epoch << VERSION_BITS).saturating_add(1)
     }
 
-    /// A new id for a group, replica or partition. `slot` becomes its low 16 bits, which select a
-    /// partition's shard.
+    /// A new id for a group, a replica, or a replica's storage (its *partition*). `slot` becomes
+    /// the id's low 16 bits, which select a partition's shard.
     ///
     /// Each metadata leader counts in its own *series*, which has a random prefix. A catalog that
     /// was rolled back therefore does not issue an id twice.
@@ -70,6 +75,8 @@ impl Controller<'_> {
         let mut header = self.catalog().header().clone();
         let has_series = std::mem::replace(&mut self.state.has_series, true);
         let next = if has_series { header.ids.allocate(slot) } else { None };
+        // If this leader has no series yet, or has used it up, start a new series. The ids of the
+        // existing partitions tell `start_series` which old series it must remember.
         let id = next.unwrap_or_else(|| {
             let assignments = self.table.catalog().assignments();
             let members = assignments.flat_map(|assignment| assignment.members());

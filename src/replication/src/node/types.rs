@@ -1,16 +1,17 @@
 //! Options, events, errors and status reports of a node.
 //!
-//! A *node* is one shard's part of replication. The *host* is its caller, which carries its frames
-//! and serves its streams. The *catalog* lists the servers, and assigns each group to some of them.
+//! A *node* is one shard's part of replication. It sends nothing itself: its caller, the *host*,
+//! carries *frames* (messages) between nodes, and reacts to the node's events. For example, when
+//! this shard is elected to lead a stream, the host gets `Event::Serving` and starts to store
+//! publishes.
 //!
-//! A *group* is the Raft group of one stream, and its entry in the catalog is its *assignment*.
-//! Each replica is stored in a *partition*. The *metadata group* replicates the catalog itself. A
-//! *change id* numbers the changes to a partition, so that a response can wait until its change has
-//! committed.
+//! A *group* is the Raft group of one stream. It is *hosted* here if this shard has one of its
+//! replicas, which is stored in a *partition*. The changes to a partition are numbered with *change
+//! ids*, so that a response can wait until its change has committed.
 //!
-//! A *frame* is a message between two nodes. A *hosted* group has a replica on this shard. A *read
-//! barrier* has a quorum confirm that a leader still leads, so that its reads are not stale. A
-//! *rescue* continues the catalog from one server after the metadata group has lost its quorum.
+//! The *catalog* lists the servers, and has an *assignment* for each group that says which servers
+//! run it. The *metadata group* replicates the catalog itself. If the metadata group loses its
+//! quorum, a *rescue* continues the catalog from one server.
 
 use std::time::Duration;
 
@@ -61,9 +62,12 @@ pub struct Topology {
     pub has_gateways: bool,
     /// Never found a cluster, because the streams are stored elsewhere. Joining is allowed.
     pub inhibited: bool,
-    /// The server is a leaf node that extends a hub. It becomes an observer of the hub's cluster,
-    /// unless its own cluster has had an assignment. Needs [`Options::may_observe`]. The host must
-    /// exchange no frames with the hub until [`is_observer`](super::Node::is_observer) is true.
+    /// The server is a leaf node that extends a hub's JetStream domain. Needs
+    /// [`Options::may_observe`].
+    ///
+    /// The server becomes an observer of the hub's cluster, unless a stream has ever been assigned
+    /// in its own cluster. The host must exchange no frames with the hub until
+    /// [`is_observer`](super::Node::is_observer) is true.
     pub has_hub: bool,
 }
 
@@ -125,9 +129,10 @@ pub enum Event {
     Committed(GroupId),
     /// [`Node::is_full`](super::Node::is_full) has changed for a serving group.
     SpaceChanged(GroupId),
-    /// Reads of a hosted partition that were pending may be retried.
+    /// Reads of a hosted partition that had to wait for the disk may be retried.
     Ready(GroupId),
-    /// Read barriers up to this number are confirmed.
+    /// A quorum has confirmed that this shard still leads the group. Reads that wait for a
+    /// `Barrier` up to this number are therefore not stale, and may be answered.
     ReadConfirmed(GroupId, u64),
     /// [Follower reads](super::Node::follower_read) up to this number are confirmed.
     FollowerReadConfirmed(GroupId, u64),
@@ -153,7 +158,8 @@ pub enum Event {
     AssignmentChanged(GroupId),
 }
 
-/// The state of a [read barrier](super::Node::read_barrier).
+/// The state of a [read barrier](super::Node::read_barrier), with which a leader has a quorum
+/// confirm that it still leads before it answers a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Barrier {
     /// The leader is the only voter, and needs no confirmation.
@@ -373,9 +379,10 @@ pub struct ServerStatus<'a> {
 /// The disk space and memory that a server's streams take, summed over its shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Bytes stored on disk. Placement counts the larger of this and the reservations.
+    /// Bytes stored on disk. Placement counts the larger of this and the space that the server's
+    /// streams have reserved.
     pub store_bytes: u64,
-    /// Bytes stored in memory. Placement counts the larger of this and the reservations.
+    /// Bytes stored in memory. Placement counts them as it does `store_bytes`.
     pub memory_bytes: u64,
     /// The host's own report, up to 256 KiB, which this crate does not interpret. Every server
     /// receives it within a second of a change.

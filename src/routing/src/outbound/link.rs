@@ -6,7 +6,7 @@
 //! *token*, which becomes stale when the connection is removed, so that a late completion cannot
 //! reach the slot's next user.
 //!
-//! Output takes four steps:
+//! A *turn* is one iteration of the shard's event loop. Output takes four steps:
 //!
 //! 1. The router gets the link from `LinkTable::writer` and appends to its queue. That marks the
 //!    link *dirty*, which puts it on the list to flush.
@@ -59,8 +59,10 @@ const ROUTE_BATCH_BYTES: usize = 256 << 10;
 const SEALED_BATCH_BYTES: usize = 256 << 10;
 const SEALED_CHUNK_BYTES: usize = 48 << 10;
 const SEALED_EXTRA_BYTES: usize = 1 << 10;
-/// The batch size of a route whose socket keeps up. At least what one turn receives; otherwise the
-/// queue would outgrow the CPU cache despite spare bandwidth.
+/// The batch size of a route whose socket keeps up.
+///
+/// It is at least what the shard receives in one turn. If a turn sent less than it received, the
+/// queue would outgrow the CPU cache although the route has bandwidth to spare.
 const ROUTE_BATCH_BYTES_UNBLOCKED: usize = 1 << 20;
 /// The time without progress after which a peer has stopped reading. It covers a garbage
 /// collection, and the large steps in which a socket's send buffer becomes free.
@@ -229,8 +231,8 @@ impl ReceiveMode {
         }
     }
 
-    /// Adapts the size of bulk receives. The last receive returned `len` bytes, and the
-    /// connection's budget for the turn ran out with `rest` of them unprocessed.
+    /// Adapts the size of bulk receives to what the connection may process in one turn, its
+    /// *budget*. Of the `len` bytes of the last receive, `rest` were left when the budget ran out.
     #[must_use]
     pub fn adapted(self, len: usize, rest: usize) -> Self {
         let Self::Bulk(max) = self else { return self };
@@ -270,6 +272,10 @@ pub struct Link {
     /// The socket itself, until it is closed.
     owned: Option<OwnedSocket>,
     /// Pending output. For a route, only the next batch, already sealed.
+    ///
+    /// On other links the queue may start with a *partial batch*: bytes that are ready for the
+    /// socket, because they were just sealed or are left over from a short write. The output behind
+    /// the partial batch is not sealed yet.
     pub queue: Queue,
     /// A route's pending output, by account.
     pub account_queues: Option<Box<AccountQueues>>,
@@ -289,9 +295,12 @@ pub struct Link {
     /// The client's unacknowledged JetStream deliveries, which are reported to their consumers if
     /// the client disconnects.
     pub unacked: Option<Box<Unacked>>,
-    /// The queue groups of the stream leaders that were elected since the last PING that this peer
-    /// has answered. A message that the peer sends to such a group may be a late copy of a message
-    /// that an earlier leader has stored. See `router::fence`.
+    /// Keeps a newly elected stream leader from storing a delayed message a second time.
+    ///
+    /// Each new leader subscribes in a queue group with a random name, its *fence*. These are the
+    /// fences of the leaders that were elected since the last PING that this peer has answered. A
+    /// message that the peer sends to such a group may be a late copy of a message that an earlier
+    /// leader has stored. See `router::fence`.
     pub unconfirmed_fences: Unconfirmed,
     /// The kind of peer, which decides how messages are encoded for it.
     pub kind: LinkKind,
@@ -301,7 +310,8 @@ pub struct Link {
     pub progress_at: Time,
     /// When the current batch was first submitted.
     pub batch_at: Time,
-    /// The earliest time at which the data in flight may have been received.
+    /// The earliest time at which this server may have received the messages that it is now
+    /// sending. The latency statistics measure from this time.
     pub arrived_at: Time,
     /// When a message was last sent.
     pub active_at: Time,
@@ -408,7 +418,8 @@ impl Link {
         gives_up
     }
 
-    /// Records the release of a zero-copy send. Returns whether the link copies from now on.
+    /// Records that the kernel has released the memory of a zero-copy send, and whether it has
+    /// `copied` the bytes after all. Returns whether the link copies from now on.
     pub fn record_release(&mut self, pool: &mut Pool, bytes: usize, copied: bool) -> bool {
         let gives_up = self.zero_copy.on_released(bytes, copied);
         pool.registered.zero_copy_links -= usize::from(gives_up);
@@ -494,7 +505,7 @@ impl Link {
         }
     }
 
-    /// The pending bytes that are not in blocks which other links may share.
+    /// The pending bytes, without the payloads that this link may share with other recipients.
     #[must_use]
     pub fn own_bytes(&self) -> usize {
         self.queue.own_bytes()
@@ -628,6 +639,7 @@ impl Link {
     /// Moves about `bytes` of queued output to `out`, which must be empty. A resumable session
     /// wraps the bytes in a frame.
     fn dequeue(&mut self, pool: &mut Pool, bytes: usize, out: &mut Vec<Segment>) {
+        // A session takes no new output while it cannot send, or has old bytes to send again.
         if self.resumable.as_deref().is_none_or(Resumable::takes_output) {
             match (&mut self.account_queues, self.wire.transport()) {
                 (Some(account_queues), _) => account_queues.take(pool, bytes, out),
@@ -670,6 +682,7 @@ impl Link {
             return;
         }
         let mut sealed = pool.list();
+        // A resumable session has no transport here, but still has to frame its bytes.
         if is_plain {
             self.dequeue(pool, SEALED_BATCH_BYTES, &mut sealed);
             return self.queue.prepend(pool, sealed);
@@ -691,6 +704,8 @@ impl Link {
             sealed.push(Segment::Own(block));
             taken += chunk;
         }
+        // The transport's goodbye, such as TLS `close_notify`, follows a closing link's last
+        // output. A `Leaving` link sends none, because another link continues on its socket.
         let is_last = !matches!(self.closing, Closing::No | Closing::Leaving) && !self.has_work();
         let Some(transport) = self.wire.transport_mut() else { return };
         if is_last || transport.wants_write() {
@@ -706,7 +721,8 @@ impl Link {
         self.queue.prepend(pool, sealed);
     }
 
-    /// Moves the control queue to `queue` with the current layers, before compression is enabled.
+    /// Seals the control queue with the current layers, and moves it to `queue`. Call this before
+    /// enabling compression, so that the lines queued so far are sent uncompressed.
     pub fn release_control(&mut self, pool: &mut Pool) {
         if let Some(account_queues) = &mut self.account_queues {
             let mut segments = pool.list();
@@ -820,9 +836,10 @@ impl Link {
         self.owned.replace(connection.socket)
     }
 
-    /// Whether output waits for the socket, and has made progress in the last `within`. A message
-    /// that was queued in this turn is no such sign: a socket with room takes it from a dead peer's
-    /// link too.
+    /// Whether a backlog waits for the socket, and has made progress in the last `within`.
+    ///
+    /// Callers take this as a sign that the peer is alive. Output that has only just been queued
+    /// does not count, because a socket with room accepts bytes even if the peer is dead.
     #[must_use]
     pub fn drains(&self, now: Time, within: Duration) -> bool {
         (self.refused || self.is_sending())

@@ -37,6 +37,7 @@ impl StoppedStore {
             return Err(failed(&format!("run this command as the store's owner, user {owner}")));
         }
         let lock = super::lock_stopped(home)?;
+        // No server is running. Make the lock exclusive to keep other commands out too.
         if lock.as_ref().is_some_and(|file| {
             flock(file, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK)
         }) {

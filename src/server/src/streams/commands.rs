@@ -99,9 +99,11 @@ fn find_home(directory: &Path) -> Result<PathBuf, String> {
     home.ok_or_else(|| format!("{} has no Ringmesh store", directory.display()))
 }
 
-/// Accepts a `store_dir`, and also the directory that nats-server logs as its store directory.
+/// Returns `<store_dir>/jetstream`. `path` is either the `store_dir`, or already that directory,
+/// which is what nats-server logs as its store directory.
 pub(super) fn jetstream_directory(path: &Path) -> PathBuf {
     let inner = path.join(JETSTREAM);
+    // A `store_dir` may itself be named `jetstream`. It then has a home inside it.
     let is_inner = path.ends_with(JETSTREAM) && path.is_dir() && !home(&inner).exists();
     if is_inner { path.into() } else { inner }
 }

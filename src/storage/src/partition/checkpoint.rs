@@ -1,11 +1,14 @@
 //! A durable partition's part in checkpoints, and its rollback to the last checkpoint.
 //!
 //! A *partition* is one replica of a stream: its messages in *segment* files, an index of their
-//! subjects, and a small key-value *table*. A checkpoint starts with a *capture*: the partition
-//! notes its current state, without copying any messages. On a leader that state includes
-//! uncommitted entries, so the store holds the capture and *publishes* it, by writing it to the
-//! manifest, only once its index has committed. What the manifest then has for the partition is its
-//! *image*, a small key-value map.
+//! subjects, and a small key-value *table*. A checkpoint saves that state, so that recovery needs
+//! only the Raft log entries that follow.
+//!
+//! A checkpoint starts with a *capture*: the partition notes its current state, without copying any
+//! messages. On a leader that state includes uncommitted entries, so the store waits until the last
+//! of those entries has committed. Only then does it *publish* the capture, by writing it to the
+//! *manifest*, the store's record of its checkpoints. What the manifest then has for the partition
+//! is its *image*, a small key-value map.
 //!
 //! Segments and the subject index have no undo log. A deposed leader therefore rolls back by
 //! *reopening* the image, and applies the committed entries again. For example, the checkpoint is
@@ -31,8 +34,8 @@ use crate::segments::{self, SegmentStore};
 use crate::subjects::SubjectStore;
 use crate::wal::Log;
 
-/// Keys of the image. The table's entries have their own prefix. The *annotation* is the few bytes
-/// that replication keeps with the applied state.
+/// Keys of the image. The table's entries have their own prefix. The *annotation* is the Raft term
+/// and membership at the checkpoint.
 const ANNOTATION: &[u8] = b"a";
 const SCALARS: &[u8] = b"p";
 const SEGMENTS: &[u8] = b"s";
@@ -101,7 +104,11 @@ impl Participant for Partition {
             return None;
         }
         let index = state.history.applied;
+        // A log entry may have only a reference to messages that were written straight to a
+        // segment. While such an entry is unapplied, the checkpoint must release no segment files.
         let segments = durable.segments.checkpoint(durable.has_references_after(index));
+        // Remove messages that the segments have dropped as corrupt from the subject index, so that
+        // both are captured with the same messages.
         durable.absorb_losses();
         let subjects = durable.subjects.freeze();
         let scalars = Scalars {
@@ -176,6 +183,8 @@ impl PartitionData {
         if is_undone && captured.is_none_or(|index| index <= committed.index) {
             return self.commit_all(committed.index);
         }
+        // The capture in progress, if any, may include uncommitted changes, or be ahead of the
+        // checkpoint to which we return. So try to cancel it.
         if !durable.log.cancel_capture() {
             // The capture is already being written to the manifest, so the return to a checkpoint
             // must wait for that write. `end_checkpoint` completes the rollback.
@@ -203,7 +212,8 @@ impl PartitionData {
         }
     }
 
-    /// Returns to the last checkpoint.
+    /// Returns to the last checkpoint. The partition counts as inconsistent until the caller has
+    /// applied the committed entries again.
     fn reopen(&mut self) {
         let consistent_from = self.consistent_from.max(self.history.committed.index);
         let log = self.messages.durable().log.clone();
@@ -211,6 +221,7 @@ impl PartitionData {
         log.with_image(|image| {
             let durable = self.messages.durable_mut();
             durable.is_reopening = false;
+            // Discard the reports of corrupt messages, which describe the state that we leave.
             durable.segments.take_losses();
             durable.segments.rollback(segments_state(image));
             durable.subjects.rollback();

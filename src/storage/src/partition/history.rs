@@ -53,6 +53,8 @@ impl History {
         !self.proposed.is_empty()
     }
 
+    /// Commits the entries up to `index`, as far as the partition has applied them. The commit
+    /// index never moves back.
     pub(super) fn commit(&mut self, index: u64) {
         let index = index.min(self.applied).max(self.committed.index);
         let count = self.proposed.partition_point(|(mark, _)| mark.index <= index);
@@ -73,6 +75,7 @@ impl History {
         self.trim_annotations();
     }
 
+    /// Records an annotation, which replaces all annotations at or after its index.
     pub(super) fn annotate(&mut self, annotation: Annotation) {
         self.annotations
             .truncate(self.annotations.partition_point(|known| known.index < annotation.index));
@@ -92,6 +95,8 @@ impl History {
             .unwrap_or_default()
     }
 
+    /// Drops the annotations that were superseded at or before the lowest index to which a rollback
+    /// can return.
     fn trim_annotations(&mut self) {
         let index = self.committed.index.min(self.checkpoint.unwrap_or(u64::MAX));
         while self.annotations.get(1).is_some_and(|next| next.index <= index) {

@@ -1,4 +1,5 @@
-//! The layout of a segment file, which stores a range of a partition's messages.
+//! The layout of a segment file, which stores a range of the messages of a *partition*, one replica
+//! of a stream.
 //!
 //! After its header, the file is a series of *frames*. Each frame has its own checksum, and may be
 //! compressed and encrypted.

@@ -1,8 +1,9 @@
 //! Reads rows of the subject database without blocking the shard.
 //!
-//! The database maps subjects to the sequences of their messages. A row is either a *block* of
-//! subjects, or a *page* with sequences of one large subject. A *partition* is the storage of one
-//! stream replica, and its *index* is its part of the database.
+//! The database maps subjects to the sequences of their messages. A row is either a *block*, which
+//! has all subjects in a range of the sort order, or a *page* with sequences of one subject that
+//! has many messages. A *partition* is the storage of one stream replica, and its *index* is its
+//! part of the database.
 //!
 //! A row that is cached is returned at once. Otherwise the loader queues a request and returns
 //! `Pending`. A job on a worker thread reads the requested rows, and its completion puts them into
@@ -10,7 +11,7 @@
 //! the row itself.
 //!
 //! One job runs at a time. It takes requests from a shared queue while it runs, so 500 cache misses
-//! in one turn usually cost one job.
+//! in one iteration of the shard's event loop usually cost one job.
 //!
 //! If a read fails, the loader discards the whole database and starts a new *epoch*. Each index
 //! notices the new epoch, and rebuilds itself from its partition's messages.
@@ -43,7 +44,8 @@ pub(super) struct Loader {
     /// The partitions that have an index.
     pub(super) partitions: RefCell<BTreeSet<PartitionId>>,
     queue: Arc<Mutex<VecDeque<Request>>>,
-    /// The requests that are queued or being served.
+    /// The requests that are queued, or that the running job has taken. A second miss on the same
+    /// address adds no request.
     requested: RefCell<BTreeSet<(Version, Address)>>,
     /// The partitions that found the queue full. They retry after the next job.
     refused: RefCell<BTreeSet<PartitionId>>,
@@ -76,6 +78,7 @@ struct Request {
 
 #[derive(Default)]
 struct Response {
+    /// The requests that the job has taken from the queue, even if their reads failed.
     served: Vec<(Source, Address)>,
     rows: Vec<(Version, Row)>,
     bytes: usize,
@@ -183,6 +186,7 @@ impl Loader {
         address: Address,
         read_ahead: usize,
     ) -> Result<Row, Pending> {
+        // There is no snapshot after `discard`, which has woken the partitions to rebuild.
         let snapshot = self.snapshot.borrow().clone().ok_or(Pending::UNSPECIFIED)?;
         if is_blocking() {
             self.io.blocking();
@@ -239,6 +243,7 @@ impl Loader {
             ready.insert(source.partition);
         }
         ready.into_iter().for_each(|partition| self.wake(partition));
+        // An error from an earlier epoch concerns a database that has already been discarded.
         if let Some((_, error)) = response.error.filter(|(epoch, _)| *epoch == self.epoch.get()) {
             self.discard(&error);
         }
@@ -284,6 +289,7 @@ impl Response {
             if self.bytes > bytes_max {
                 break;
             }
+            // A block's exclusive upper bound lies in the next block. The last block has no bound.
             let Some(high) = block.high() else { break };
             address = Address::Block(high.into());
         }

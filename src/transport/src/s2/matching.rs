@@ -79,7 +79,8 @@ fn load_u128(bytes: &[u8], at: usize) -> Option<u128> {
     Some(u128::from_le_bytes(*bytes.get(at..at + 16)?.first_chunk()?))
 }
 
-/// How far a match extends backwards without `later` passing `floor`.
+/// How many bytes before `earlier` equal the bytes before `later`. The count stops where `later`
+/// would move below `floor`.
 #[inline(always)]
 pub(super) fn common_before(source: &[u8], earlier: usize, later: usize, floor: usize) -> usize {
     let max = earlier.min(later - floor);
@@ -119,7 +120,8 @@ impl Match {
     }
 }
 
-/// The encoded size of a copy.
+/// The encoded size of a copy, in bytes. `repeated` says that it has the same offset as the
+/// previous copy, which S2 encodes without the offset.
 const fn cost(offset: usize, length: usize, repeated: bool) -> usize {
     let head = if repeated {
         return if length <= 8 { 2 } else { 3 };
@@ -130,6 +132,8 @@ const fn cost(offset: usize, length: usize, repeated: bool) -> usize {
     } else {
         5
     };
+    // The 2-byte form holds lengths up to 11, and beyond that the 3-byte form is needed. A length
+    // above 64 takes a second instruction, which repeats the offset.
     if length <= 64 { head + (head == 2 && length > 11) as usize } else { head + 3 }
 }
 

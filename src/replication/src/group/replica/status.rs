@@ -11,6 +11,8 @@ use crate::group::{Member, MemberStatus, Role, Status};
 
 impl Replica {
     pub(in crate::group) fn status(&self, shard: &Shard) -> Status {
+        // A new leader has all earlier committed entries applied once it has applied an entry of
+        // its own term.
         let has_caught_up = if self.is_leader() {
             self.consensus.has_applied_current_term()
         } else {
@@ -22,7 +24,7 @@ impl Replica {
             && self.partition.is_consistent();
         let members = self.membership.members();
         // During a change of membership, Raft's joint configuration has two *halves*: the incoming
-        // and the outgoing voters. A replica that is still joining reports neither.
+        // and the outgoing voters. A replica that still waits for its snapshot reports neither.
         let voters =
             if self.needs_snapshot() { Default::default() } else { self.membership.halves() };
         Status {

@@ -40,9 +40,10 @@ impl Pipeline<'_> {
         else {
             return self.expect_response(exporter, responses, request);
         };
-        // Most messages of a fast batch publish get no response, so their entries are eventually
-        // evicted. Do not record the client, or it would get "no responders" for each eviction. The
-        // tokens that describe the batch are copied to the end of the new reply subject.
+        // Most messages of a fast batch publish get no response, so they stay pending until newer
+        // requests evict them. Do not record the client, or it would get "no responders" for each
+        // eviction. The stream reads the batch's description from the last tokens of the reply
+        // subject, so we copy those tokens to the new reply subject.
         let request = ImportedRequest { client: None, ..request };
         let reply = self.expect_response(exporter, responses, request);
         SubjectBuf::new([reply.as_bytes(), &batch].concat()).unwrap_or(reply)
@@ -67,6 +68,8 @@ impl Pipeline<'_> {
         let inbox: Box<[u8]> = request.reply.as_bytes().into();
         let name = self.register_request(exporter, responses, request);
         let reply = self.routing.imports.responses.pull_reply_subject(name);
+        // Subscribe in the exporting account only if the requester listens on its inbox. Otherwise
+        // the consumer would see interest, and deliver messages that nobody receives.
         if self.routing.router.has_interest(account, &inbox) {
             let key = InterestKey::plain(exporter, &reply).expect("names are alphanumeric");
             self.subscriptions().announce(key, 1);
@@ -107,6 +110,11 @@ impl Pipeline<'_> {
         request
     }
 
+    /// Records a request whose response will come `from` that account, and returns the request's
+    /// token in the reply subject.
+    ///
+    /// This may evict older requests. Their clients get "no responders", if they have asked for
+    /// such statuses.
     fn register_request(
         &mut self,
         from: AccountId,

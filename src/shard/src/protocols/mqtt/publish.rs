@@ -63,6 +63,7 @@ impl MqttDriver<'_> {
             Qos::ExactlyOnce => self.stage(slot, &subject, packet)?,
         };
         if packet.qos > Qos::AtMostOnce {
+            // MQTT 3.1.1 cannot reject a PUBLISH, so a denied message is acknowledged too.
             if !is_allowed && let Some(session) = session_mut(self.conns, slot) {
                 session.on_denied(packet);
             }
@@ -114,8 +115,10 @@ impl MqttDriver<'_> {
     }
 
     /// Submits a message to the publish pipeline, which maps, authorizes and delivers it. Only then
-    /// is it stored or retained. Returns whether it was published. `released` is set for a QoS 2
-    /// message, which is published after its PUBREL.
+    /// is it stored or retained. Returns whether it was published.
+    ///
+    /// `named` is the subject before mappings. `released` is set for a QoS 2 message, which is
+    /// published after its PUBREL.
     fn publish_packet(
         &mut self,
         slot: ConnSlot,
@@ -157,6 +160,7 @@ impl MqttDriver<'_> {
             self.publish_certificate(Outgoing { account, subject, packet, user: user.as_deref() });
         }
         if packet.qos > Qos::AtMostOnce || packet.is_retained {
+            // The session chooses reply subjects for the writes whose results it will wait for.
             let replies = self
                 .drive(slot, |session, env| session.on_published(env, subject, packet, released));
             let replies = replies.unwrap_or_default();
@@ -264,12 +268,15 @@ impl MqttDriver<'_> {
             return;
         }
         let mut name = Vec::new();
+        // Skip a subject that cannot be written as an MQTT topic.
         if !topic::write(subject.as_bytes(), &mut name) {
             return;
         }
         let id = match MqttAdapter::link_of(link) {
             Some(ids) if *qos > Qos::AtMostOnce => {
-                // Retained messages have no JetStream acknowledgement subject.
+                // `number` assigns a packet id. Its first argument is empty, because a retained
+                // message has no JetStream ack subject. If all ids are in use, the message is
+                // dropped.
                 let Some((id, _)) = ids.number(b"", *qos) else { return };
                 id
             }
@@ -308,11 +315,14 @@ pub(crate) fn store_imported(pipeline: &mut Pipeline<'_>, message: &Message<'_>)
     let Ok(subject) = std::str::from_utf8(message.subject) else { return };
     let payload = &message.body[message.headers().len()..message.body.len() - CRLF.len()];
     let packet = &Publish { qos, payload, ..Publish::default() };
-    // Message ids take memory in the stream, and QoS 1 allows duplicates.
+    // Only QoS 2 gets a message id, with which the stream drops a repeated write. The ids take
+    // memory in the stream, and QoS 1 allows duplicates.
     let id = (qos == Qos::ExactlyOnce).then(|| random_message_id(pipeline));
     let Some(request) = Request::store(subject, packet, id.as_deref()) else { return };
-    // Most exporters have no MQTT streams, so nothing would answer, and a job would be repeated in
-    // vain. Without a sign of those streams, send the request only once.
+    // The message is now in the account that exports the service. Most such accounts have no MQTT
+    // streams, so nothing would answer, and a job would be repeated in vain. We therefore use a job
+    // only if this shard already does MQTT work in the account, or something subscribes to the
+    // subjects of the MQTT message stream. Otherwise we send the request once.
     let account = message.account;
     let has_streams = pipeline.services.mqtt.node.is_listening(account)
         || pipeline.routing.router.has_subscription_to(account, b"$MQTT.msgs.>", None);

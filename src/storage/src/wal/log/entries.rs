@@ -1,10 +1,14 @@
 //! The data of log entries: caching it, reading it back from the WAL, and relocating it.
 //!
-//! A log has a `Slot` for each entry, with the number of the WAL record that holds it. The data
-//! stays in memory only until the shard's cache evicts it. If a lagging follower then needs the
-//! entry, `entries` starts a read and returns [`Pending`]. An entry that was read back or recovered
-//! is *enrolled* in the eviction queue only on its first use, so it cannot be evicted before the
-//! retry.
+//! Each *partition*, one replica of a stream, has a Raft log, and all logs of a shard write to the
+//! same WAL. A log has a `Slot` for each entry, with the number of the WAL record that holds it.
+//! The data stays in memory only until the shard's cache evicts it. If a lagging follower then
+//! needs the entry, `entries` starts a read and returns [`Pending`]. An entry that was read back or
+//! recovered is *enrolled* in the eviction queue only on its first use, so it cannot be evicted
+//! before the caller asks again.
+//!
+//! A checkpoint *covers* the entries up to its index (`durable.index`): their effects are on disk,
+//! so recovery no longer needs them.
 //!
 //! A WAL file can be reused only when checkpoints cover all its entries. One uncommitted entry of a
 //! partition without a quorum could thus keep all later files alive. *Relocation* appends such
@@ -184,6 +188,8 @@ impl Log {
         mut result: Result<BTreeMap<u64, Bytes>>,
     ) {
         for &(index, record) in wanted {
+            // During the read, the entry may have been dropped, replaced, relocated or loaded by a
+            // blocking read. The `filter` below then skips it.
             let is_covered = index <= state.durable.index;
             let Some(slot) =
                 state.slot_mut(index).filter(|slot| slot.record == record && slot.data.is_none())
@@ -192,6 +198,7 @@ impl Log {
             };
             slot.data = result.as_mut().ok().and_then(|found| found.remove(&record));
             if slot.data.is_some() {
+                // Have the next checkpoint visit this log, and `trim` it.
                 self.activate(state);
             } else if is_covered {
                 // The entry is unreadable, but a checkpoint covers it. Only a lagging follower
@@ -224,6 +231,8 @@ impl LogTail {
 
     /// Forgets the entries that the checkpoint covers and that are neither cached nor still in a
     /// WAL file. Returns whether any remaining entry depends on the WAL's files.
+    ///
+    /// `first_readable` is the number of the oldest record that those files still have.
     pub(super) fn trim(&mut self, first_readable: u64) -> bool {
         let covered = self.position(self.durable.index + 1).unwrap_or(0).min(self.slots.len());
         let is_gone = |slot: &Slot| slot.record < first_readable && !slot.is_enrolled;
@@ -271,6 +280,8 @@ impl Cached {
         };
         slot.data = None;
         slot.is_enrolled = false;
+        // If the entry's WAL file is gone too, we have just dropped the last copy. A checkpoint
+        // covers the entry, so the log can start after it.
         if self.record < log.wal.first_readable() && self.index <= state.durable.index {
             state.compact(self.index);
         }
