@@ -1,8 +1,9 @@
 //! The clocks of the io_uring and epoll rings.
 //!
-//! A date is computed as the monotonic time plus one offset that all threads share, so that dates
-//! do not jitter between shards. The wall clock is read only to notice when it has been stepped by
-//! more than a millisecond, and the offset is then measured again.
+//! A *date*, a reading of the wall clock, is computed as the monotonic time plus one offset that
+//! all threads share, so that dates do not jitter between shards. The system's wall clock is read
+//! only to notice when it has been *stepped*, that is, set forwards or back, by more than a
+//! millisecond. The offset is then measured again.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
@@ -47,6 +48,8 @@ pub(crate) fn clocks_at(now: Time) -> Clocks {
 fn measure_offset() -> (u64, i64) {
     let before = clock();
     let offset = offset_from(before);
+    // The wall clock was read at some moment between the two monotonic readings. Assume the middle,
+    // which is wrong by at most half of the interval.
     let error = (clock().nanos() - before.nanos()) / 2;
     (error, offset.saturating_sub_unsigned(error))
 }

@@ -41,6 +41,7 @@ impl UserKey {
         let lines = text.lines().map(str::trim);
         let parts = || lines.clone().filter(|line| !line.is_empty() && !line.starts_with("---"));
         let key = parts().find_map(|line| Self::from_seed(line).ok()).ok_or(NoUserKey)?;
+        // Every JWT begins with `eyJ`, the base64 of the `{"` that opens its header.
         let jwt = parts().find(|line| line.starts_with("eyJ")).map(str::to_owned);
         Ok(Self { jwt, ..key })
     }

@@ -60,7 +60,7 @@ fn user(node: &Node) -> Result<HttpUser, ConfigError> {
         match key.to_lowercase().as_str() {
             "user" | "username" => user.name = decode(value)?,
             "pass" | "password" => user.password = decode(value)?,
-            // The key defines a variable that the configuration refers to.
+            // An unknown key is allowed if the file uses it as a variable, as in `$key`.
             _ if value.used => {}
             _ => {
                 let text = format!("unknown field {}: use user and password", quote(key));

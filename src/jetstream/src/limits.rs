@@ -36,10 +36,11 @@ const RESERVED_STREAM_BYTES_MAX: u64 = 4 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ceiling {
     Limit,
-    /// Somewhat above the limit, for writes that have [`Privilege::StorageReserve`]. An MQTT
-    /// session, for example, must store its state before it can acknowledge anything, so a full
-    /// store could otherwise never drain. A tenant decides which streams capture those writes, so
-    /// the reserve is bounded in total as well as per stream.
+    /// Somewhat above the limit, for writes that have [`Privilege::StorageReserve`].
+    ///
+    /// An MQTT session, for example, must store its state before it can acknowledge anything.
+    /// Without a reserve, a full store could never drain. But a tenant could create a stream of its
+    /// own that captures those writes. So the reserve is bounded in total as well as per stream.
     Reserve,
 }
 
@@ -48,9 +49,10 @@ impl Ceiling {
     /// `weight` times. For example, an account without tiers is charged three times for a stream
     /// with three replicas.
     ///
-    /// The reserve has room for two streams of 4 MiB. It begins a quarter above the limit, because
-    /// a cluster can already have exceeded the limit: each shard may store its
-    /// [allowance](super::allowance) without asking the other shards.
+    /// The reserve is a quarter of the limit, plus room for two streams of 4 MiB: a limit of 100
+    /// MiB becomes 133 MiB with a `weight` of 1. The quarter is there because a cluster can already
+    /// have exceeded the limit: each shard may store its [allowance](super::allowance) without
+    /// asking the other shards.
     pub(crate) const fn of(self, limit: u64, weight: u64) -> u64 {
         match self {
             Self::Limit => limit,
@@ -145,6 +147,7 @@ impl MessageLog {
         if self.check_disk(core, demand.bytes) != Err(STORAGE_MAX) {
             return None;
         }
+        // `check_disk` gives the same error for this server's disk and for the disk of a replica.
         let is_own = core.health == Health::Full || demand.bytes > core.message_bytes_max;
         Some(if is_own { Shortage::Disk } else { Shortage::ReplicaDisks })
     }
@@ -213,13 +216,16 @@ impl Consumers {
         let of_account = self.account_consumers_max(core, log, config)?;
         let limit = positive(log.config.max_consumers).into_iter().chain(of_account).min();
         let limit = limit.unwrap_or(core.options.stream_limits.default_max_consumers);
+        // `total` includes the *sourcing* consumers, which mirrors and sources have created. They
+        // do not count against `limit`, so reaching it only means that we must look closer.
         let total = self.len();
         if total >= limit {
             core.charge(total);
             let ordinary = self.iter().filter(|consumer| !consumer.config.is_sourcing());
             let ceiling = of_account.unwrap_or_else(|| limit.max(CONSUMERS_CEILING));
-            // The consumer of a mirror or source may exceed the limit, unless a user has sent the
-            // request. Such consumers do not count against an ordinary consumer.
+            // A sourcing consumer may exceed the limit if a server has requested it, but not if a
+            // user has. An ordinary consumer is rejected only if the ordinary consumers alone have
+            // reached the limit.
             let is_rejected = if config.is_sourcing() {
                 creator == Principal::User
             } else {
@@ -229,8 +235,9 @@ impl Consumers {
                 return Err(CONSUMERS_MAX);
             }
         }
-        // Such a consumer keeps a list of each subject's last sequence. Its length is known only
-        // after a scan, so check just that some quota is left. The last consumer may overshoot.
+        // A `LastPerSubject` consumer keeps a list of each subject's last sequence. The list's
+        // length is known only after a scan, so check just that some quota is left. The last
+        // consumer that is admitted may therefore exceed the quota.
         if config.deliver_policy == DeliverPolicy::LastPerSubject
             && !core.quotas.allows(log.account, Resource::StartListBytes, 1)
         {
@@ -243,9 +250,11 @@ impl Consumers {
     /// The most consumers that the stream may have under the account's `max_consumers`, when a
     /// consumer with `config` is added.
     ///
-    /// With tiers, that is the limit of the new consumer's tier plus the existing consumers of the
-    /// other tiers. An update can overfill a tier, so each other tier contributes at most its own
-    /// limit.
+    /// An account with *tiers* has separate limits for each replica count. The result is then the
+    /// limit of the new consumer's tier, plus the stream's existing consumers in the other tiers.
+    /// For example, if the R1 tier allows 10 and the stream has 4 consumers in the R3 tier, the
+    /// result for a new R1 consumer is 14. An update can overfill a tier, so each other tier
+    /// contributes at most its own limit.
     fn account_consumers_max(
         &self,
         core: &Core,

@@ -1,4 +1,4 @@
-//! Copies a stream that stands still in one piece, with its consumers.
+//! Copies a whole stream and its consumers with one restore, while the stream does not change.
 //!
 //! The tool reads the messages and consumers from one NATS system, the *origin*, sends them to the
 //! *destination* as a restore, and reads the copy back to verify it. The copy stays marked as
@@ -48,6 +48,8 @@ pub(crate) async fn copy(migration: &Migration, step: &Move) -> Result<Copied> {
         migration.destination.update_stream(&config).await?;
         verify::state(migration, step, &copied).await?;
     }
+    // A bookmark takes the sequence of a deleted message if it can. Otherwise it is appended, and
+    // the copy's next message gets a higher sequence than it would in the origin.
     if last_seq > info.state.last_seq && !bookmarks.is_empty() {
         let text = format!("continues after sequence {last_seq}, to keep its sources' positions");
         migration.report.note(name, text);
@@ -55,7 +57,8 @@ pub(crate) async fn copy(migration: &Migration, step: &Move) -> Result<Copied> {
     Ok(copied)
 }
 
-/// Whether the copy reads no other stream until it is opened.
+/// Whether the copy's mirror or sources, if any, can stay unconfigured until the cutover, so that
+/// the copy takes no messages from other streams before then.
 ///
 /// Two kinds of copy cannot wait. A mirror must be restored as a mirror, because no stream can
 /// become one later. And on nats-server, sources must be configured during the restore, or the
@@ -65,7 +68,7 @@ pub(crate) fn is_idle(migration: &Migration, step: &Move) -> bool {
     !step.target.has("mirror") && !needs_sources
 }
 
-/// The configuration of an unfinished copy with this many bookmarks.
+/// The configuration of an unfinished copy, with room for `bookmarks` bookmarks.
 pub(crate) fn config(migration: &Migration, step: &Move, bookmarks: usize) -> Config {
     let mut target = step.target.clone();
     if is_idle(migration, step) {
@@ -73,7 +76,8 @@ pub(crate) fn config(migration: &Migration, step: &Move, bookmarks: usize) -> Co
     }
     let mut config = staging::config(&target, &step.origin.info.created);
     let count = bookmarks as u64;
-    // The limits must not remove a message to make room for a bookmark, which gets 64 KiB.
+    // Raise the limits by one message and 64 KiB per bookmark, so that storing a bookmark evicts no
+    // real message.
     for (limit, room) in [("max_msgs", count), ("max_bytes", count << 16)] {
         if config.number(limit) > 0 {
             config.set(limit, config.number(limit) + room);
@@ -82,9 +86,12 @@ pub(crate) fn config(migration: &Migration, step: &Move, bookmarks: usize) -> Co
     config
 }
 
-/// Reads the whole stream if necessary, for two purposes. It returns the bookmarks that the copy
-/// needs. And it records in `all` the messages that a consumer has given up on at `max_deliver`,
-/// which the copy of a work queue or an interest stream would otherwise drop.
+/// Returns the bookmarks that the copy needs, and completes the consumer states in `all`. It reads
+/// the whole stream if either requires that.
+///
+/// A work queue or an interest stream keeps a message on which a consumer has given up at
+/// `max_deliver`. If the consumer's state does not list such messages, the copy would take them for
+/// acknowledged and drop them. So this adds them to the state's `redelivered`.
 async fn inspect(migration: &Migration, step: &Move, all: &mut [Consumer]) -> Result<Vec<Message>> {
     let info = &step.origin.info;
     let may_keep = |consumer: &&mut Consumer| {
@@ -101,6 +108,8 @@ async fn inspect(migration: &Migration, step: &Move, all: &mut [Consumer]) -> Re
     while let Some(message) = reader.next().await? {
         trail.add(&message);
         for Consumer { config, state } in keepers.iter_mut().map(|keeper| &mut **keeper) {
+            // The message was delivered and is not pending, and yet the stream still has it. We
+            // take that to mean that the consumer has given up on it.
             if message.seq <= state.delivered.stream_seq
                 && !state.pending.contains_key(&message.seq)
                 && config.accepts(&message.subject)
@@ -125,8 +134,8 @@ pub(crate) async fn transfer(
     migration.report.expect(2 * step.origin.info.state.bytes);
     let scale_up = ScaleUp::new(destination, step, config);
     let initial = scale_up.as_ref().map_or_else(|| config.clone(), ScaleUp::initial_config);
-    // Start the restore before the snapshot. Starting it can take longer than an open snapshot
-    // waits.
+    // Start the restore first, and only then open the origin's snapshot. Starting a restore can
+    // take so long that the origin would give up on a snapshot that nobody reads.
     let mut restore = staging::replace(destination, &initial).await?;
     let (mut reader, mut state) = Reader::open(&migration.origin, name).await?;
     if let (Some(first), Some(last)) = (bookmarks.first(), bookmarks.last()) {
@@ -140,6 +149,8 @@ pub(crate) async fn transfer(
     }
     let mut manifest = Manifest::default();
     let mut waiting = bookmarks.iter().peekable();
+    // Bookmarks have no timestamps. Each takes the time of the message after it, or of the last
+    // message, so that the stream's timestamps stay in order.
     let mut time = crate::now();
     while let Some(message) = restore.keep_alive(reader.next()).await? {
         let message = message.without_source_identity();
@@ -166,14 +177,16 @@ pub(crate) async fn transfer(
     for bookmark in bookmarks {
         destination.delete_message(name, bookmark.seq).await?;
     }
-    // nats-server does not learn message ids from a restore, but its followers do, unless the
-    // stream is a mirror.
+    // The copy should reject duplicates of its recent messages. But the nats-server that receives a
+    // restore does not learn the message ids from it. Its followers do, unless the stream is a
+    // mirror.
     let lacks_ids = manifest.has_recent_ids && destination.is_nats_server();
     let followers_have_ids = config.number("num_replicas") > 1 && !config.has("mirror");
     manifest.check(migration, step, state.last_seq).await?;
     // An election puts a follower that has the message ids in charge. But a new leader may not know
-    // all restored consumers yet, so do that only if consumers do not decide which messages are
-    // kept, or after a scale-up, which has waited for them.
+    // all restored consumers yet, and with interest or work queue retention it could drop their
+    // messages. So we call an election for the ids only with limits retention. A scale-up may need
+    // an election for a reason of its own, and has waited for the consumers.
     let is_elected = scale_up.is_some_and(|scale_up| scale_up.needs_election())
         || (lacks_ids && followers_have_ids && step.target.has_limits_retention());
     if is_elected {

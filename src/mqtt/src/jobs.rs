@@ -8,7 +8,7 @@
 //! status topic and gets no response, and the device reconnects and retains `online`. Repeating the
 //! will would be wrong. Before a job repeats a retained message, it therefore reads the topic, and
 //! writes only if the stored message is older. A job also ends when something else on this shard
-//! writes to its *target*.
+//! writes to the same topic or consumer, the job's *target*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -31,8 +31,10 @@ pub(crate) const LIFETIME: Duration = Duration::from_secs(600);
 const ACCOUNT_BYTES_MAX: usize = 16 << 20;
 /// What a job is charged besides its request. This also limits an account to 8,192 jobs.
 const OVERHEAD_BYTES: usize = 2048;
-/// The header with the time of publication of a retained message that was stored late, in
-/// nanoseconds of the Unix epoch.
+/// The header that says when a retained message was published, in nanoseconds of the Unix epoch.
+///
+/// A repeated write has it, because the stream's own timestamp would make the message look newer
+/// than it is.
 const TIME_HEADER: &str = "Nmqtt-RTime";
 
 /// A request that is repeated until JetStream responds.
@@ -91,6 +93,8 @@ impl Job {
     /// The write to a retained subject, on condition that `last_seq` is still its last message.
     fn conditional(&self, subject: &str, last_seq: u64) -> Request<'static> {
         let mut request = Request::clone(&self.request);
+        // Any other request deletes the retained message. Purging only up to `last_seq` spares a
+        // newer message.
         let Request::Store { headers, .. } = &mut request else {
             return Request::purge("$MQTT_rmsgs", subject, last_seq);
         };
@@ -196,6 +200,7 @@ impl Jobs {
             self.remove(id);
             return Some(Attempt::GiveUp { account, request: original });
         }
+        // The account had no room for the job, so it gets this one attempt.
         if bytes.is_none() {
             self.remove(id);
             return Some(Attempt::Send { account, request: original, reply: None });
@@ -210,7 +215,8 @@ impl Jobs {
                 (JobTag::Write(id), job.conditional(&subject, last_seq).into())
             }
         };
-        // The pause is never zero, because the caller polls until nothing is due.
+        // Schedule the repetition now, in case no response comes. The pause is never zero, because
+        // the caller polls until nothing is due.
         self.reschedule(id, Next::Repeat, now + timeout.max(Duration::from_millis(1)));
         let reply = Some(format!("$MQTT.JSA.{node}.AN.{}", tag.encode()));
         Some(Attempt::Send { account, request, reply })
@@ -226,6 +232,7 @@ impl Jobs {
         let is_retained = matches!(entry.job.target, Some(Target::Retained(_)));
         let is_older = |stored: &Stored| published_at(stored) < entry.job.published_at;
         match (tag, &reply.error, &reply.message) {
+            // The repetition that `poll` has scheduled will try again.
             (_, Some(error), _) if error.is_transient() => {}
             // The subject has changed since it was read, so the next attempt reads it again.
             (_, Some(error), _) if is_retained && error.err_code == WRONG_LAST_SEQUENCE => {}
@@ -235,6 +242,7 @@ impl Jobs {
             (JobTag::Read(_), None, Some(stored)) if is_older(stored) => {
                 self.reschedule(id, Next::Replace(stored.seq), now);
             }
+            // The request has succeeded or failed for good, or the stored message is not older.
             _ => self.remove(id),
         }
     }

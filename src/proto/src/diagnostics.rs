@@ -12,9 +12,11 @@ use super::redact;
 /// The length of the input excerpt.
 const SNIPPET_LEN: usize = 32;
 
-/// nats-server logs the number of its parser's state, so we reproduce that number. This is the
-/// state after the first letter of each verb; each further letter adds one. A prefix that is shared
-/// with an earlier verb in this table has that verb's states.
+/// The state of nats-server's parser after the first letter of each verb. nats-server logs that
+/// number, so we reproduce it.
+///
+/// Each further letter adds one: `PU` is state 30. If several verbs begin with the input, the first
+/// of them in this table counts, so `P` alone is state 29.
 const STATES: [(&[u8], usize); 10] = [
     (b"PUB", 29),
     (b"HPUB", 18),
@@ -50,6 +52,7 @@ pub fn of_line(error: ParseError, bytes: &[u8]) -> String {
 /// there on.
 #[must_use]
 pub fn of_end(at: usize, behind: &[u8]) -> String {
+    // If the CR is there, the wrong byte is the next byte, where the LF should be.
     let good = usize::from(behind.starts_with(b"\r"));
     parser_error(STATES_AT_END[good], at + good, &behind[good..])
 }

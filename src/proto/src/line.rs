@@ -1,8 +1,8 @@
 //! Control line tokenizing, shared by the client and server protocols.
 //!
 //! The `canonical_` functions serve the fast parsers, which accept only lines with single spaces
-//! and CRLF. They are inlined. Otherwise they return their offsets through memory, which measurably
-//! cost a quarter of the parse time.
+//! and CRLF. The functions are always inlined. A call would return its offsets through memory,
+//! which took a quarter of the parse time when measured.
 //!
 //! Invariant: if a function gives a result for the first part of a line, it gives the same result
 //! for the complete line. So it does not matter where the network splits the input.
@@ -178,14 +178,16 @@ pub(super) fn space_after_word(bytes: &[u8], at: usize) -> Option<usize> {
     (end > at && bytes[end] == b' ').then_some(end)
 }
 
-/// The first byte from `at` on that is a space or below, eight bytes a step.
+/// The offset of the first space or control character (a byte up to 0x20) from `at` on. It examines
+/// eight bytes at a time.
 #[inline(always)]
 fn control_or_space(bytes: &[u8], mut at: usize) -> Option<usize> {
     let mut rest = bytes.get(at..)?;
     while let Some((chunk, tail)) = rest.split_first_chunk::<8>() {
         let word = u64::from_le_bytes(*chunk);
-        // The subtraction sets the top bit of each byte below 0x21. Only the lowest such bit is
-        // reliable, because borrows propagate upwards.
+        // Subtracting 0x21 from each byte sets the top bit of the bytes below 0x21, and `!word`
+        // rules out the bytes that had that bit set already. Only the first marked byte is
+        // reliable, because its borrow can mark the next byte too.
         let marks = word.wrapping_sub(ONES * 0x21) & !word & (ONES * 0x80);
         if marks != 0 {
             return Some(at + (marks.trailing_zeros() / 8) as usize);

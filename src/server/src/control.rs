@@ -294,6 +294,7 @@ impl Control {
         self.hubs.reconcile(self);
         self.dial_gateways();
         let mut certificates = CertificateWatch::new();
+        // When the wall clock was last read, so that `outdated` notices if it is set back.
         let mut checked = self.details.borrow().start;
         loop {
             if let Some(on_ready) = on_ready.take_if(|_| !self.is_starting()) {
@@ -412,7 +413,8 @@ impl Control {
         self.step_events(Some(ringmesh_system_account::Event::ServerMetadata(Box::new(details))));
     }
 
-    /// Passes an event, or a timeout for `None`, to the mesh and executes its actions.
+    /// Passes an event to the mesh, and executes the resulting actions. With `None`, the mesh only
+    /// handles the timers that are due.
     pub(super) fn step_mesh(self: &Rc<Self>, event: Option<Event>) -> Next {
         if let Some(cluster) = &self.cluster {
             let outcomes = cluster.handle(crate::read_clocks().now, event);
@@ -498,6 +500,8 @@ impl Control {
             return;
         }
         self.broadcast_options(false, true);
+        // The new INFO has told the clients of lame duck mode. Give them time to leave by
+        // themselves.
         tokio::time::sleep(grace).await;
         let clients = self.shards.borrow().clients_and_leaf_nodes();
         tracing::info!("Closing existing clients");
@@ -505,6 +509,9 @@ impl Control {
         const GAP_MAX: Duration = Duration::from_secs(1);
         /// The timer resolution. Below it, clients are closed in batches.
         const GAP_MIN: Duration = Duration::from_millis(1);
+        // Spread the closes over the time that is left, so that the clients do not all reconnect at
+        // once. With 100 s left, 1,000 clients are closed about 100 ms apart, and 1,000,000 clients
+        // in batches of 10 every millisecond.
         let every = (duration.saturating_sub(grace) / count(clients)).min(GAP_MAX);
         let batch_size =
             if every < GAP_MIN { GAP_MIN.as_nanos() / every.as_nanos().max(1) } else { 1 };
@@ -524,11 +531,13 @@ impl Control {
             .broadcast(|| ShardCommand::CloseSome { left: Arc::clone(&left), reason });
     }
 
-    /// Records whether the hub, whose JetStream this server extends, has bound `remote` to the
-    /// hub's account of the same name.
+    /// Records whether `remote` joins accounts of the same name here and on the hub.
     ///
-    /// A *binding* is the pair of accounts that a leaf node connection joins. See `leaf_bindings`
-    /// for why their names matter.
+    /// A *binding* is the pair of accounts that a leaf node connection joins. A leaf node that
+    /// extends its hub's JetStream shares the hub's streams, and both identify an account by its
+    /// name. If the local account `SHOP` logs in to the hub's account `GUESTS`, it must not reach
+    /// the streams of the hub's `SHOP`. So an account with remotes gets JetStream only once the hub
+    /// has confirmed that the names match.
     pub(super) fn record_binding(self: &Rc<Self>, remote: &LeafRemote, is_confirmed: bool) {
         let has_changed = self.derived.borrow_mut().bindings.record(remote, is_confirmed);
         if has_changed {
@@ -545,6 +554,7 @@ impl Control {
         let options = self.options();
         bindings.retain(&[&options.leaf_remotes[..], &options.disabled_leaf_remotes[..]].concat());
         bindings.save();
+        // If an earlier save had failed too, its task is still retrying.
         if bindings.is_unsaved() && !is_retrying {
             let control = Rc::clone(self);
             tokio::task::spawn_local(async move {
@@ -595,7 +605,8 @@ impl Control {
         };
         let changed = self.resolve_changed_accounts();
         let options = self.options();
-        // An import may have failed only because its exporter is not loaded yet.
+        // A changed account may import from an account that is not loaded yet. That import cannot
+        // work until the exporter is loaded, so look the exporter up.
         let failed = changed.iter().flat_map(|index| &options.accounts[*index].imports);
         for import in failed.filter(|import| !self.has_account_jwt(&import.account)) {
             Lookups::start(self, &import.account);
@@ -697,6 +708,7 @@ impl Control {
     fn reload(self: &Rc<Self>, logging: Option<&Logging>) -> Result<(), String> {
         let reloaded = ringmesh_config::reload(&self.loaded.borrow()).and_then(|mut reloaded| {
             let options = &mut reloaded.loaded.options;
+            // Only an embedded server has no `logging`, and it does not support every option.
             if logging.is_none() {
                 super::embedded::check(options)?;
             }

@@ -77,7 +77,8 @@ impl Mode {
         }
     }
 
-    /// Whether a connection in this mode is compressed.
+    /// Whether a connection in this mode uses S2 framing. That includes `Uncompressed`, whose
+    /// frames hold plain data.
     #[must_use]
     pub const fn compresses(self) -> bool {
         match self {

@@ -21,7 +21,8 @@ pub(super) struct Content {
     cached: Vec<u8>,
     /// The bytes that survive a power failure.
     durable: Vec<u8>,
-    /// Dirty sectors, with the number of the mutation that first dirtied each.
+    /// Dirty sectors, each with the number of the *mutation* that first dirtied it. The disk
+    /// numbers all operations that change it, in order.
     dirty: BTreeMap<usize, u64>,
     /// The smallest size since the last sync, if the file was shortened.
     shrunk_to: Option<usize>,
@@ -48,7 +49,8 @@ impl Content {
         self.cached.resize(size, 0);
     }
 
-    /// Persists the size, and the sectors that mutations up to `mutation` dirtied.
+    /// Persists the size, and the sectors that mutations up to `mutation` dirtied. The caller
+    /// passes the mutation at which the fsync began, because an fsync need not cover later writes.
     pub(super) fn sync(&mut self, mutation: u64) {
         if let Some(size) = self.shrunk_to.take() {
             self.durable.truncate(size);
@@ -83,25 +85,29 @@ impl Content {
         }
     }
 
+    /// Keeps a random part of the changes since the last sync, and discards the rest.
     pub(super) fn lose_power(&mut self, rng: &mut Rng) {
         if let Some(size) = self.shrunk_to.take()
             && rng.happens(HALF)
         {
             self.durable.truncate(size);
         }
-        // With one fixed rate, a long write would never survive whole or vanish whole.
+        // The chance that a sector survives, in 10,000. With one fixed chance, a long write would
+        // practically never survive whole or vanish whole.
         let rate = [0, HALF, 9_500, 10_000][rng.below(4)];
         for sector in std::mem::take(&mut self.dirty).into_keys() {
             if rng.happens(rate) {
                 self.persist(sector);
             }
         }
+        // The new size can reach the disk without the data. The file then ends in zeros.
         if self.durable.len() < self.cached.len() && rng.happens(HALF) {
             self.durable.resize(self.cached.len(), 0);
         }
         self.cached.clone_from(&self.durable);
     }
 
+    /// Injects damage: flips one bit of the byte at `at`, in both versions.
     pub(super) fn flip(&mut self, at: usize) {
         self.cached[at] ^= 0x40;
         if let Some(byte) = self.durable.get_mut(at) {

@@ -162,8 +162,9 @@ pub fn reload(current: &Loaded) -> Result<Reloaded, String> {
     };
     let mut loaded =
         read_again(current, &path.to_string_lossy()).map_err(|text| text.trim_end().to_owned())?;
+    // Port 0 means any free port. For each listener that is configured that way, keep the port that
+    // is already bound, so that the comparison sees no change.
     if loaded.options.port == 0 {
-        // Keep the ephemeral port that is already bound.
         loaded.options.port = current.options.port;
     }
     keep_route_listener(current, &mut loaded)?;
@@ -488,7 +489,8 @@ impl Changes {
 
     /// As in nats-server, the storage limits can only grow.
     fn jetstream(&mut self, old: &JetStreamConfig, new: &JetStreamConfig) -> Result<(), String> {
-        // No `..`, so that a new option has to be classified here.
+        // The pattern has no `..`, so that whoever adds an option must decide here whether a reload
+        // may change it. A reload may change the options that are bound to `_`.
         let JetStreamConfig {
             store_dir,
             domain,
@@ -584,14 +586,16 @@ fn require_unchanged<T: PartialEq + fmt::Display>(
     Err(format!("config reload not supported for {field}: old={old}, new={new}"))
 }
 
-/// Operator mode can be neither entered nor left.
+/// Rejects a reload that enters or leaves operator mode. `has_operator` says whether the new
+/// configuration is in that mode.
 fn require_same_trust(old: &Options, has_operator: bool) -> Result<(), String> {
     let has_only_keys = old.operator.as_ref().is_some_and(|operator| operator.operators.is_empty());
     let field = if has_only_keys { "TrustedKeys" } else { "TrustedOperators" };
     require_unchanged(field, old.operator.is_some(), has_operator)
 }
 
-/// `no_auth_user` can only be removed, and only together with its user.
+/// Rejects a change of `no_auth_user`. The one exception is a reload that removes both the option
+/// and the user that it names.
 fn no_auth_user(old: &Options, new: &Options) -> Result<(), String> {
     let gone = new.no_auth_user.is_none()
         && !new.users().any(|(_, user)| Some(&user.user) == old.no_auth_user.as_ref());
@@ -601,7 +605,8 @@ fn no_auth_user(old: &Options, new: &Options) -> Result<(), String> {
     require_unchanged("NoAuthUser", text(&old.no_auth_user), text(&new.no_auth_user))
 }
 
-/// The error for a key whose values are structured or secret. `field` is nats-server's name.
+/// The error for an option that only a restart can change, without the old and new values, which
+/// may be structured or secret. `field` is nats-server's name for the configuration's `key`.
 fn needs_restart(field: &str, key: &str) -> String {
     format!("config reload not supported for {field}: a change of {key} needs a restart")
 }

@@ -5,8 +5,13 @@
 //! removal that bypassed it would, for example, leave the message pending in a consumer and its
 //! bytes charged to the account.
 //!
-//! The messages are stored in a *partition*, which also has a key-value *table* for state such as
-//! TTLs. The *ledger* counts each account's stored bytes against its limits.
+//! The storage engine keeps a stream's messages in a *partition*, which also has a key-value
+//! *table* for state such as TTLs. The *ledger* counts each account's stored bytes against its
+//! limits.
+//!
+//! `core.charge` has nothing to do with the ledger. It counts CPU work, so that the shard can stop
+//! and serve its other connections in time. Its unit is a *visit*, the cost of looking at one
+//! subject.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -27,8 +32,7 @@ use crate::core::Core;
 use crate::limits::Admission;
 use crate::time::span;
 
-/// The cost of removing a message from the partition, in subject visits: the unit in which a shard
-/// meters its work.
+/// The cost of removing a message from the partition, in visits.
 const REMOVAL_VISITS: usize = 12;
 /// Keys that one step of [`Contents::load_step`] visits.
 const KEYS_PER_STEP: usize = 16;
@@ -141,9 +145,9 @@ impl Contents<'_> {
     /// Like [`evict`](Self::evict), for the oldest message of a subject, whose sequence is `seq`.
     /// It does not read the message unless a waiting consumer needs a copy of it.
     pub(super) fn evict_oldest(&mut self, core: &mut Core, subject: &[u8], seq: u64) -> bool {
-        // Use the ordinary path if a consumer needs the copy, and for a memory stream. Reading from
-        // memory is cheap, and such a stream may have no table in which to look up the message's
-        // TTL.
+        // `evict` reads the message. That is necessary if a consumer waits for the message's
+        // commit, and so needs a copy. It is also necessary in a memory stream, which may have no
+        // table in which to look up the message's TTL. Reading from memory is cheap anyway.
         if !self.log.messages.is_durable() || self.log.readers.is_awaited(seq) {
             return self.evict(core, seq);
         }
@@ -167,6 +171,8 @@ impl Contents<'_> {
         if is_copied {
             let evicted = Rc::new(Evicted { meta, body });
             let visits = self.consumers.for_each_matching(&evicted.meta.subject, |consumer| {
+                // Only a consumer that would deliver this message next, and has someone to deliver
+                // it to, gets the copy.
                 if consumer.state.cursor.next == seq && consumer.has_demand() {
                     consumer.state.cursor.evicted = Some(Rc::clone(&evicted));
                 }
@@ -176,7 +182,8 @@ impl Contents<'_> {
         true
     }
 
-    /// Removes a message unless a consumer needs it.
+    /// Removes a message unless a consumer still needs it, as interest and work queue retention
+    /// require.
     pub(super) fn release_one(&mut self, core: &mut Core, meta: &Meta) {
         let (is_needed, visits) = self
             .consumers
@@ -212,8 +219,9 @@ impl Contents<'_> {
         self.schedules.arm(core, self.log);
     }
 
-    /// Loads a few of the table's entries for message ids, TTLs and schedules. It starts behind the
-    /// key `after`, and advances that key. Returns whether there may be more.
+    /// Loads a few of the table's entries for message ids, TTLs and schedules. It starts with the
+    /// first key greater than `after`, and sets `after` to the last key read. Returns whether there
+    /// may be more.
     pub(super) fn load_step(&mut self, core: &Core, after: &mut Vec<u8>) -> bool {
         let entries = self.log.messages.values_after(&[PER_MESSAGE], after, KEYS_PER_STEP);
         let has_more = entries.len() == KEYS_PER_STEP;

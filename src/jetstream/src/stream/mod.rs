@@ -13,13 +13,18 @@
 //! | [`Batches`], [`FastBatches`], [`Sources`] | open batches and links to origins | [`Appender`] |
 //!
 //! A change that spans several parts borrows them together, in layers. [`Contents`] adds or removes
-//! one message, and updates the consumers, those three indexes, and the *ledger*, which counts the
-//! storage that each account uses. On top of it, [`Reaper`] applies retention and [`Runner`] runs
-//! tasks. [`Appender`] uses all three to store a message that its
-//! [`Validator`](validate::Validator) has accepted.
+//! one message. It also updates the consumers, the TTLs, schedules and message ids, and the
+//! *ledger*, which counts the storage that each account uses. On top of `Contents`, [`Reaper`]
+//! applies retention and [`Runner`] runs tasks. [`Appender`] uses `Contents`, `Reaper` and `Runner`
+//! to store a message that its [`Validator`](validate::Validator) has accepted.
 //!
 //! A publish enters at `Stream::ingest`. The *catalog* is the cluster's replicated list of streams,
-//! and a stream's *definition* is its configuration and version as the catalog has them.
+//! and a stream's *definition* is its configuration and version as the catalog has them. The
+//! storage engine keeps the stream's messages in a *partition*, which also has a key-value *table*
+//! for state such as the consumers.
+//!
+//! A replica that is not the leader can have a `Stream` too, a *reader*, which only serves direct
+//! gets.
 
 pub(super) mod atomic_batch;
 pub(super) mod bodies;
@@ -184,8 +189,9 @@ impl Stream {
         let permit = core.quotas.charge(identity.account, Resource::MetadataBytes, 0);
         let log = MessageLog::new(core, identity, partition, definition, &permit);
         let digest_key = table::digest_key(log.table(), &mut core.secrets);
-        // A publish can wait in a stalled route while its stream is deleted and created again. The
-        // new stream must not store it, so a cluster also fences streams with one replica.
+        // See the field `fence`. A stream with one replica never changes its leader, but needs the
+        // queue group in a cluster too: a publish can wait in a stalled route while the stream is
+        // deleted and created again, and the new stream must not store it.
         let is_fenced = match identity.role {
             Role::ReplicatedLeader => true,
             Role::Leader => core.options.is_replicated,
@@ -256,6 +262,8 @@ impl Stream {
                 Some(_) | None => return Err(InvalidState::UnknownKey),
             }
         }
+        // `Intents` lists the bulk removals, such as purges, that an earlier leader has not
+        // finished.
         self.runner().resume_tasks(core, &table.value(&Key::Intents.encode()).unwrap_or_default())
     }
 
@@ -264,7 +272,8 @@ impl Stream {
         if new.version <= self.log.version {
             return;
         }
-        // The response to a finished restore has waited for this change, which reveals the stream.
+        // After a restore, the stream stays hidden until the catalog clears `is_restoring`. The
+        // response to the restore has waited for that, so send it now.
         if !new.is_restoring {
             bus.on_catalog_commit(&mut self.log.commits.after_restore);
         }
@@ -311,6 +320,8 @@ impl Stream {
         if must_resubscribe {
             self.subscribe(bus, core.options.requires_domain_prefix);
         }
+        // With `mirror_direct`, a mirror also answers direct gets for its origin. Stop that if the
+        // new configuration no longer asks for it.
         if !self.log.config.mirror_direct || self.log.config.mirror.is_none() {
             self.inputs.sources.serve_origin_gets(core, bus, &self.log, false);
         }
@@ -393,6 +404,8 @@ impl Stream {
                 }
             }
         }
+        // If the cluster has members of another domain, requests must carry the domain prefix,
+        // which these subjects lack.
         if self.log.config.allow_direct && !requires_domain_prefix {
             for subject in direct_get_subjects(&self.log.config.name) {
                 let queue = Some(ringmesh_base::subject::RESERVED_QUEUE);
@@ -470,11 +483,14 @@ impl Stream {
             let accepted = accepted.map_err(|error| dead_letter::recode(error, account, &reply));
             self.intake.send_pub_ack(core, bus, &self.log, &reply, accepted);
         }
+        // If the disk has failed, no commit will come, so send the error response at once.
         bus.flush_if_failed(core, &self.log);
     }
 
     /// Updates the ledger and the consumers if messages were dropped because they were corrupt.
     pub(crate) fn check_for_losses(&mut self, core: &mut Core) {
+        // Every ordinary removal also lowers `charged_bytes`. So if the two sizes differ, the
+        // storage engine has dropped messages by itself.
         if !self.log.is_reader && self.log.charged_bytes != self.log.messages.bytes() {
             self.log.charge_bytes(core);
             self.runner().recount_all(core);

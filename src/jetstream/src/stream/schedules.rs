@@ -92,6 +92,7 @@ impl Pattern {
     }
 
     fn parse(text: &str, zone: Option<TimeZone>) -> Option<Self> {
+        // Only a cron pattern may have a time zone.
         if let Some(time) = text.strip_prefix("@at ") {
             if zone.is_some() {
                 return None;
@@ -257,7 +258,11 @@ impl Schedules {
         self.check_scheduler(log, headers, subject)
     }
 
-    /// Publishers may set `Nats-Scheduler` only to cancel a schedule.
+    /// Checks `Nats-Scheduler` and `Nats-Schedule-Next`, which the server sets on the messages that
+    /// it fires.
+    ///
+    /// A publisher may set them only to cancel a schedule: `Nats-Scheduler` is the schedule's name,
+    /// and `Nats-Schedule-Next` is `purge`.
     fn check_scheduler(
         &self,
         log: &MessageLog,
@@ -275,6 +280,7 @@ impl Schedules {
         if !log.config.allow_msg_schedules {
             return Err(SCHEDULES_DISABLED);
         }
+        // Cancelling purges the subject `name`, so refuse if that subject holds ordinary messages.
         let exists = log.messages.of_subject(name).is_some();
         let is_schedule = self.by_subject.contains_key(name);
         if exists && !is_schedule { Err(SCHEDULER_INVALID) } else { Ok(()) }
@@ -289,6 +295,9 @@ impl Schedules {
         let headers = PublishHeaders::of(&body[..header_len as usize]);
         let scheduler = headers.scheduler.unwrap_or_default();
         let pattern = Pattern::of(&headers).ok().flatten();
+        // A new schedule replaces the subject's old schedule. An ordinary message cancels it too,
+        // but a message with `Nats-Scheduler`, such as one that another schedule has fired, does
+        // not.
         if let Some(at) = pattern.and_then(|pattern| pattern.next(time, time)) {
             self.cancel(log, subject);
             self.set(log, subject, Schedule { seq, at });
@@ -370,6 +379,8 @@ pub(super) fn fire(core: &mut Core, bus: &mut GatedBus<'_>, target: &mut Appende
         .take(FIRED_PER_TURN)
         .filter_map(|(_, name)| Some((schedules.by_subject.get(name)?.seq, name.clone())))
         .collect();
+    // Fire in the order in which the schedules were stored. The first always fires, so that there
+    // is progress even if the turn has used up its budget of work.
     due.sort_unstable();
     for (index, (_, name)) in due.into_iter().enumerate() {
         if index > 0 && core.is_budget_spent() {
@@ -397,8 +408,9 @@ pub(super) fn fire(core: &mut Core, bus: &mut GatedBus<'_>, target: &mut Appende
             privilege: None,
             is_trace_only: false,
         };
-        // Advance the schedule below even though storing the message also does, because interest
-        // retention may drop the message instead.
+        // Storing the message advances the schedule, in `Schedules::index`. But with interest
+        // retention, the message may be accepted without being stored. So the schedule is advanced
+        // below as well.
         let accepted = target.accept(core, bus, arrival);
         let Contents { log, schedules, .. } = &mut target.contents;
         match (accepted, next) {

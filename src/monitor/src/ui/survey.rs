@@ -5,8 +5,9 @@
 //! server.
 //!
 //! One hung server must not freeze the whole dashboard. The response therefore waits at most 500 ms
-//! from when a question was asked. For a server that has not answered by then, it has the previous
-//! answer, with that answer's age and the time for which the question has been waiting.
+//! from when a question was asked. If a server has not answered by then, the response contains that
+//! server's previous answer, the age of that answer, and the time for which the question has been
+//! waiting.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -111,6 +112,7 @@ impl Monitor {
             // `actual` is the number of routes to the member.
             let is_connected = member.actual > 0;
             let is_replaced = servers.iter().any(|server| server.name == member.name);
+            // List a disconnected member only if it has a name that is not listed yet.
             if is_connected || !(is_replaced || member.name.is_empty()) {
                 let is_ringmesh = member.ringmesh;
                 servers.push(Server {
@@ -162,6 +164,7 @@ fn row(server: &Server, entry: Entry, room: &mut usize) -> String {
         "error": answer.as_ref().and_then(|answer| answer.as_ref().err()).map(|text| &**text),
     });
     let data = answer.as_ref().and_then(|answer| answer.as_deref().ok()).unwrap_or("null");
+    // Insert the answer as text, which saves parsing it and encoding it again.
     let head = head.to_string();
     let members = head.strip_prefix('{').expect("the head is an object");
     format!("{{\"data\":{data},{members}")

@@ -4,11 +4,16 @@
 //! JetStream ack subject, so that the client's acknowledgement can be passed on to the consumer.
 //! There are at most 65,535 ids, and consumers also limit each subscription to `max_ack_pending`.
 //!
-//! A client recognizes a repeated QoS 2 message by its packet id, until it gets the PUBREL. Two
-//! rules therefore prevent duplicates, also if the client moves to another server. A persistent
-//! session saves the id before the packet is sent, and PUBREL waits until the consumer has
-//! confirmed the acknowledgement of the message. The PUBREL is itself *stored* in a stream first,
-//! from where a consumer delivers it, so that it survives the connection:
+//! A QoS 2 message must reach the application only once, even if the client moves to another
+//! server. The client recognizes a repeated message by its packet id, but only until it gets the
+//! PUBREL. That leads to three rules.
+//!
+//! First, a redelivery must have the same id, so a persistent session saves the id before the
+//! packet is sent. Second, no redelivery may follow the PUBREL. So we acknowledge the message to
+//! its consumer, and send PUBREL only when the consumer has confirmed that. Third, the PUBREL must
+//! survive the connection, because the message will not come again to prompt it. So before we
+//! acknowledge the message, we *store* the PUBREL in a stream, from which another consumer delivers
+//! it until the client sends PUBCOMP.
 //!
 //! ```text
 //! Published ─ PUBREC ─▶ Received ─ PUBREL is stored ─▶ Acking ─ confirmed ─▶ Released ─ PUBCOMP
@@ -32,8 +37,11 @@ pub struct MqttLink {
     /// The consumer of each QoS 2 message in flight, by stream sequence and packet id. A retained
     /// message has the sequence 0 and an empty name.
     qos2: BTreeMap<(u64, u16), Box<[u8]>>,
-    /// The ack subjects of QoS 2 messages whose PUBCOMP has overtaken their stored PUBREL.
+    /// The ack subjects of QoS 2 messages for which the client has sent PUBCOMP before the consumer
+    /// has delivered the stored PUBREL to us. That delivery is then discarded.
     completed: BTreeMap<u16, Box<[u8]>>,
+    /// How far each consumer is known to have got, by which `is_stale` recognizes a late copy of a
+    /// delivery.
     positions: Positions,
     /// The last packet id that was allocated.
     last: u16,
@@ -134,6 +142,8 @@ impl MqttLink {
         let id = match known.map(|id| (id, self.in_flight[&id].step)) {
             Some((id, Step::Published)) => id,
             Some((id, Step::Received | Step::Acking | Step::Released)) => {
+                // The client has the message already, so send nothing. Only note the ack subject of
+                // this latest delivery.
                 self.in_flight.get_mut(&id)?.ack = ack.into();
                 return None;
             }
@@ -185,6 +195,7 @@ impl MqttLink {
 
     /// Handles PUBREC.
     pub(crate) fn on_pubrec(&mut self, id: u16) -> OnPubrec {
+        // Answer an unknown id too, because the client keeps an id until it gets the PUBREL.
         let Some(pending) = self.in_flight.get_mut(&id) else { return OnPubrec::Release };
         match pending.step {
             // A retained message is not redelivered, so its PUBREL has nothing to wait for.
@@ -218,8 +229,10 @@ impl MqttLink {
         (pending.step == Step::Acking).then_some(&pending.ack)
     }
 
-    /// Notes that the consumer has confirmed the acknowledgement of a message. The consumer reports
-    /// its `consumer_seq` if it may have redelivered the message meanwhile.
+    /// Notes that the consumer has confirmed the acknowledgement of a message.
+    ///
+    /// If the consumer may have redelivered the message meanwhile, it reports its `consumer_seq`,
+    /// so that `is_stale` can recognize that redelivery.
     pub(crate) fn on_confirmed(&mut self, id: u16, consumer_seq: Option<u64>) {
         if let Some(pending) =
             self.in_flight.get(&id).filter(|pending| pending.step == Step::Acking)
@@ -249,6 +262,8 @@ impl MqttLink {
                         pending.ack = ack.into();
                         OnRelease::AckMessage
                     }
+                    // The consumer has delivered the PUBREL a second time, and the client still has
+                    // not sent PUBCOMP.
                     Step::Released if is_repeated => OnRelease::Resend,
                     Step::Acking | Step::Released => OnRelease::Wait,
                 }
@@ -256,7 +271,8 @@ impl MqttLink {
             // The id now belongs to another message. Only a PUBCOMP frees an id, so the client has
             // completed this PUBREL already.
             Some(_) if !ack.is_empty() => OnRelease::Discard,
-            // The id is busy. The consumer repeats this PUBREL later.
+            // A nats-server stored this PUBREL, and another message with the same id is reserved or
+            // past its PUBREC. The consumer repeats this PUBREL later.
             Some(pending) if pending.step != Step::Published => OnRelease::Wait,
             // The PUBREL is from an earlier connection. If that connection was to a nats-server,
             // which saves no ids, we may have given the id to another message. The client has then
@@ -278,6 +294,8 @@ impl MqttLink {
             // every id in the last save.
             self.mark_ids_unsaved();
         }
+        // The stored PUBREL has yet to be delivered. A retained message, whose `ack` is empty, has
+        // no stored PUBREL.
         if !pending.ack.is_empty() && pending.release.is_none() {
             self.completed.insert(id, pending.ack);
         }

@@ -1,18 +1,18 @@
 //! Links to the shards of other servers: send queues and failure detection.
 //!
-//! All Raft groups between two shards share one *link*. A shard *watches* a link if one of its
-//! groups has a member at the other end. Every frame on the link counts as a heartbeat, and an idle
-//! link sends an empty frame every 100 ms. Detecting a failed server therefore costs the same for
-//! 10,000 groups as for one, and idle groups need no heartbeats of their own.
+//! All Raft groups between two shards share one *link*, which carries their messages in batches
+//! called *frames*. A shard *watches* a link if one of its groups has a member at the other end.
+//! Every frame counts as a heartbeat, and an idle link sends an empty frame every 100 ms. Detecting
+//! a failed server therefore costs the same for 10,000 groups as for one, and idle groups need no
+//! heartbeats of their own.
 //!
 //! A watched link is *down* after a silence of the failure timeout, by default 700 ms. The silence
 //! is counted in *ticks* of 50 ms, and not read from the clock. If this shard is descheduled for 2
 //! s, that makes only one tick, so it does not blame its peers for its own pause. Its own
 //! heartbeats do go by the clock, so a shard that rarely runs sends a heartbeat whenever it does.
 //!
-//! A *frame* is one batch of Raft messages on a link. A server's *credit* is the number of bytes
-//! that the transport takes for it per turn of the event loop, and is 0 while the transport is
-//! backlogged.
+//! A server's *credit* is the number of bytes that the transport takes for that server per *turn*,
+//! one iteration of the event loop. It is 0 while the transport is backlogged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -69,7 +69,8 @@ struct PeerLink {
     sent_at: Time,
 }
 
-/// The longest gaps between the frames of a link, in the current and the previous period.
+/// The longest gap between two frames of a link, in the current and the previous period of 5 s.
+/// Long gaps show that a machine is overloaded, and lengthen the link's failure timeout.
 #[derive(Default)]
 struct Gaps {
     current_ticks: u32,
@@ -155,6 +156,7 @@ impl Links {
     }
 
     pub(super) fn set_credit(&mut self, node: NodeId, bytes: usize) {
+        // When a backlog ends, resume the links that have messages queued.
         if self.nodes.entry(node).or_default().credit.replace(bytes) == Some(0) && bytes > 0 {
             self.is_relieved = true;
             let waiting =
@@ -243,13 +245,17 @@ impl Links {
             link.gaps.record(gap_ticks);
         }
         let health = previous.map_or(DiskHealth::Ok, |previous| previous.health);
+        // A lower value is a healthier disk.
         self.is_relieved |= header.health < health;
         // A change between `Ok` and `Congested` is no reason to wake all of the server's groups.
+        // `max` makes those two compare as equal.
         let has_new_health =
             health.max(DiskHealth::Congested) != header.health.max(DiskHealth::Congested);
         if mem::take(&mut link.is_down) || !is_in_order || has_new_health {
             self.changed.insert(from.node);
         }
+        // Answer at once if a new or restarted sender watches this link. Our frame tells it our
+        // shard count and the state of our disk.
         if header.wants_heartbeats
             && previous.is_none_or(|previous| previous.boot_id != header.boot_id)
         {
@@ -299,8 +305,8 @@ impl Links {
 
     pub(super) fn take_frames(&mut self, now: Time, frames: &mut Vec<(Address, Gather)>) {
         for address in mem::take(&mut self.pending) {
-            // Without credit only control messages are sent, so that heartbeats and votes still
-            // flow.
+            // `classes` is how many priorities may send, from the highest down. Without credit only
+            // control messages are sent, so that heartbeats and votes still flow.
             let (classes, credit) = match self.credit(address.node) {
                 0 => (1, usize::MAX),
                 credit => (PRIORITIES, credit),
@@ -341,6 +347,8 @@ impl PeerLink {
         self.queues[..classes].iter().map(Queue::bytes).sum()
     }
 
+    /// Marks the link as down, and drops its queued log entries and snapshot chunks. Control
+    /// messages stay queued.
     fn go_down(&mut self) {
         self.is_down = true;
         self.queues[Priority::Entries as usize] = Queue::default();

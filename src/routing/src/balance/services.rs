@@ -9,8 +9,9 @@
 //! the group has become empty, so that they survive a restart of the members and are scraped once
 //! more.
 //!
-//! Only `SERVICES_MAX` services can have statistics. At that limit, a service of an account that
-//! has few of them takes the place of a service of the account that has the most.
+//! Only `SERVICES_MAX` services can have statistics. At that limit, accounts share them fairly: if
+//! account A has statistics for 900 services and account B for 3, a new service of B gets
+//! statistics, and a service of A loses them.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
@@ -39,8 +40,8 @@ pub(crate) struct ServiceKey<'a> {
     pub(crate) account: AccountId,
     pub(crate) filter: &'a [u8],
     pub(crate) queue: &'a [u8],
-    /// Whether the member's responses count in the statistics. They do for a client of this shard,
-    /// and not for another shard or server, which counts them itself.
+    /// Whether the member's responses count in this shard's statistics. That is so if the member is
+    /// a client of this shard. Another shard or server counts the responses of its own clients.
     pub(crate) is_measured: bool,
 }
 
@@ -271,7 +272,7 @@ impl Services {
     }
 }
 
-/// The first multiple of the check interval after `now`.
+/// The first multiple of the check interval after `now`, so that all shards check at the same time.
 fn check_after(now: Time) -> Time {
     let interval = CHECK_INTERVAL.as_secs();
     Time::ZERO + Duration::from_secs(((now - Time::ZERO).as_secs() / interval + 1) * interval)

@@ -5,7 +5,8 @@
 //! records who may publish to a subject and which subscribers may receive it. Denials are not
 //! cached.
 //!
-//! A link's *guard* enforces its user's permissions. A link without a guard may do anything.
+//! A *link* is the router's record of a connection, and its *guard* enforces the permissions of the
+//! connection's user. A link without a guard may do anything.
 //!
 //! Invariant: a change of permissions calls [`Router::invalidate`] before the next message.
 
@@ -47,6 +48,7 @@ impl Router {
         let Self { sublists, subscriptions, .. } = self;
         sublists[message.account].cache_permissions(|member, queue| {
             let owner = subscriptions.get(member.id.index()).map(|subscription| subscription.owner);
+            // Only the subscriptions of clients are checked here. All others count as permitted.
             let Some(Owner::Client(slot)) = owner else { return true };
             let guard = links.at(slot).and_then(|link| link.guard.as_ref());
             guard.is_none_or(|guard| !guard.withholds(message.subject, queue))

@@ -240,7 +240,8 @@ impl Node {
         &self.text.as_slice()[..self.token_len as usize]
     }
 
-    /// The rest of the only filter that passes through this node, unless it ends here.
+    /// The tokens that follow this node's token in the only filter that passes through the node.
+    /// `None` if the node stores just one token.
     fn tail(&self) -> Option<&[u8]> {
         self.text.as_slice().get(self.token_len as usize + 1..)
     }
@@ -277,6 +278,9 @@ impl Walk {
             self.visited += 1;
             let node = trie.node(at);
             let span = self.spans.get_mut(depth as usize);
+            // The node's own token has matched on the way here. `span` is the subject's next token,
+            // if there is one. A node with a tail matches if the tail matches the rest of the
+            // subject. A node without a tail matches if the subject ends here.
             if let Some(tail) = node.tail() {
                 if span.is_some_and(|span| matches(tail, &subject[span.start as usize..])) {
                     visit(node);

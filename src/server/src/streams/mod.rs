@@ -98,8 +98,12 @@ fn lock(directory: &Path, domain: &str) -> Result<Lock, String> {
 /// directory itself. Each other one gets a subdirectory for its domain, which it keeps across
 /// restarts.
 fn acquire(store_dir: &Path, domain: &str) -> Result<(PathBuf, StoreLock), String> {
+    // Only a domain that is one plain path component can name a subdirectory. An empty domain
+    // cannot, for example.
     let is_name = Path::new(domain).components().eq([Component::Normal(domain.as_ref())]);
     let subdir = is_name.then(|| store_dir.join(DOMAINS).join(domain));
+    // `other` is the domain of the server that holds `store_dir` itself. A server that already has
+    // a subdirectory does not try `store_dir`, because its data is in the subdirectory.
     let other = match subdir.as_ref().filter(|subdir| subdir.exists()) {
         Some(_) => None,
         None => match lock(store_dir, domain)? {
@@ -107,6 +111,7 @@ fn acquire(store_dir: &Path, domain: &str) -> Result<(PathBuf, StoreLock), Strin
             Lock::Busy { domain } => Some(domain),
         },
     };
+    // A second server of the same domain gets no subdirectory, and fails below.
     if let Some(subdir) = subdir
         && other.as_deref() != Some(domain)
         && let Lock::Acquired(held) = lock(&subdir, domain)?
@@ -116,7 +121,8 @@ fn acquire(store_dir: &Path, domain: &str) -> Result<(PathBuf, StoreLock), Strin
     Err(startup_error(store_dir, &"another server stores there: give each its own store_dir"))
 }
 
-/// Keeps servers out of `directory` while the result lives. Fails if one is running there.
+/// Keeps servers out of `directory` while the result lives. Fails if a server is running there.
+/// Returns `None` if the lock file cannot be opened, as when no server has ever run there.
 fn lock_stopped(directory: &Path) -> Result<Option<File>, String> {
     let Ok(file) = File::open(directory.join(LOCK)) else { return Ok(None) };
     match flock(&file, FlockOperation::NonBlockingLockShared) {
@@ -196,6 +202,8 @@ impl StoreDir {
         import::at_startup(&options, encryption).map_err(cannot_start)?;
         let (path, lock) = acquire(&home(&options.store_dir), &options.domain)?;
         tracing::info!("  Store Directory: \"{}\"", path.display());
+        // `options.store_dir` is the `jetstream` subdirectory of the configured directory. Warn if
+        // the configured directory itself also holds a store.
         if let Some(other) = options.store_dir.parent().map(home).filter(|other| has_store(other)) {
             tracing::warn!(
                 "There is another store in \"{}\", which is not used. To use it instead, stop the \

@@ -12,11 +12,11 @@ use ringmesh_ring::Token;
 
 use crate::owners::{Connections, Context};
 
-/// What a connection's session and account ask of the pipeline, whatever it publishes.
+/// The stages that a connection's session and account require for every message that it publishes.
 ///
-/// Only CONNECT, a login or a reload changes this, and none happens between consecutive messages.
-/// The value is computed anew for each sequence of consecutive messages and is never stored, so it
-/// cannot be out of date.
+/// Only CONNECT, a login or a reload changes these facts. The value is computed anew for each
+/// unbroken run of publishes in the input, during which none of those can happen. It is never
+/// stored, so it cannot be out of date.
 #[expect(clippy::struct_excessive_bools, reason = "the stages are independent")]
 pub(crate) struct Stages {
     pub(crate) sender: Sender,

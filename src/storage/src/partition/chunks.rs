@@ -1,8 +1,8 @@
 //! The messages of a volatile partition, in chunks of up to 256 consecutive sequences.
 //!
 //! A *volatile partition* holds a stream that is kept only in memory. The gaps that removed
-//! messages leave take no space. Nearly all inserts are appends, so the newest chunk is outside the
-//! map.
+//! messages leave take no space. Nearly all inserts are appends, so the newest chunk has a field of
+//! its own, which saves a lookup in the map of chunks.
 //!
 //! Invariants: the newest chunk has a higher number than all others, and only it may be empty.
 
@@ -110,7 +110,8 @@ impl Chunks {
         if chunk.is_empty() {
             self.others.remove(&number);
         } else if chunk.len() * 8 <= chunk.capacity() {
-            // A few long-lived keys must not pin whole chunks.
+            // Otherwise one long-lived message, such as the value of a KV key, would keep the
+            // memory for 256 messages allocated.
             chunk.shrink_to_fit();
         }
         slot
@@ -169,7 +170,8 @@ impl Chunks {
         None
     }
 
-    /// Frees the oldest chunk. Returns whether any but the newest remain.
+    /// Frees the oldest chunk, unless that is the newest chunk. Returns whether another call would
+    /// free one too.
     pub(super) fn free_one(&mut self) -> bool {
         self.others.pop_first();
         !self.others.is_empty()

@@ -1,9 +1,10 @@
 //! The shard's redb database of subjects, as a series of immutable snapshots. Everything here
 //! blocks.
 //!
-//! The database maps each subject of each partition to the sequences of its messages. It changes
-//! only in checkpoints, and each checkpoint stores its `Root` in the *manifest*, the file from
-//! which recovery starts.
+//! The database maps each subject of each *partition* (the stored messages of one stream) to the
+//! sequences of its messages. It changes only in *checkpoints*, in which the shard saves its state
+//! to disk. Each checkpoint stores the database's `Root` in the *manifest*, the file from which
+//! recovery starts.
 //!
 //! The shard must be able to read the last checkpoint while a worker writes the next one, and that
 //! write can fail, for example on a full disk. A redb instance is unusable after a failed commit.
@@ -11,11 +12,13 @@
 //! snapshot. If the commit succeeds, that instance becomes the next `Snapshot`. If it fails, the
 //! parent goes on serving reads.
 //!
-//! The database has two tables. `partitions` has one `Record` for each partition. `rows` has the
-//! rows of all partitions: *blocks*, each with one range of subjects, and *pages* of sequences,
-//! which are not the pages of redb's file. Each key starts with the *generation* from the
-//! partition's record. Clearing a partition just gives it a new generation. Its old rows are
-//! garbage until the live rows are copied to a new file.
+//! The database has two tables. `partitions` has one `Record` for each partition. `rows` has two
+//! kinds of row, for all partitions. A *block* holds the subjects of one alphabetical range. A
+//! *page* holds a run of one subject's sequences, and is unrelated to the pages of redb's file.
+//!
+//! Each row's key starts with a number from its partition's record, the *generation*. Clearing a
+//! partition just gives it a new generation. Its old rows are garbage until the live rows are
+//! copied to a new file.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -57,9 +60,9 @@ pub(super) struct Root {
     pub(super) generation: u64,
     /// The size of the rows that no record refers to.
     pub(super) garbage_bytes: u64,
-    /// The number of commits since a secure erasure took a subject out of the index, including that
-    /// commit. The file may still hold the subject's name in a free redb page. 0 if there is no
-    /// such subject.
+    /// For how many commits the name of a securely erased subject may have lingered in a free redb
+    /// page; 0 if there is no such subject. The higher it gets, the sooner the live rows are copied
+    /// to a new file.
     pub(super) erasure_age: u64,
     len: u64,
     /// redb's own header, which points to its tree. It is stored here and not in the file, so that
@@ -164,6 +167,8 @@ impl Snapshot {
     }
 }
 
+// redb commits when it is dropped, by which time a later commit may have reused this snapshot's
+// pages. `detach` refuses that I/O.
 impl Drop for Snapshot {
     fn drop(&mut self) {
         self.backend.detach();
@@ -258,6 +263,7 @@ impl Transaction {
 
 /// Reads every row of the index that a manifest's `root` names.
 pub(crate) fn verify(fs: &Fs, directory: &Path, codec: &Codec, root: &[u8]) -> Result<()> {
+    // The manifest names no index.
     if root.is_empty() {
         return Ok(());
     }
@@ -272,7 +278,10 @@ pub(crate) fn is_encrypted(root: &[u8]) -> bool {
     postcard::from_bytes::<Root>(root).is_ok_and(|root| root.fingerprint != 0)
 }
 
-/// The block that covers `subject`.
+/// The block whose range contains `subject`.
+///
+/// A block's key has the lower bound of its range, so this is the last block with a key up to
+/// `subject`. The ranges have no gaps. If that block ends before `subject`, a row has been lost.
 pub(super) fn read_block(
     rows: &impl ReadableTable<Bytes, Bytes>,
     generation: u64,
@@ -298,8 +307,8 @@ pub(super) fn block_key(generation: u64, low: &[u8]) -> Vec<u8> {
     [&generation.to_be_bytes()[..], &[0], low].concat()
 }
 
-/// The key of the page that begins with `first`. A sequence has only one subject, so the key need
-/// not include it.
+/// The key of the page whose first sequence is `first`. A sequence belongs to only one subject, so
+/// the key need not include the subject.
 pub(super) fn page_key(generation: u64, first: u64) -> Vec<u8> {
     [&generation.to_be_bytes()[..], &[1], &first.to_be_bytes()].concat()
 }

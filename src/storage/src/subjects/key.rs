@@ -4,8 +4,8 @@ use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::ops::Deref;
 
-/// Bytes that are inline if they are short, which saves an allocation per subject and a cache miss
-/// per comparison.
+/// The bytes of a subject. Up to 30 bytes are stored inline, with their length, which saves an
+/// allocation per subject and a cache miss per comparison.
 #[derive(Clone, Debug)]
 pub(super) enum Key {
     Inline(u8, [u8; INLINE_MAX]),

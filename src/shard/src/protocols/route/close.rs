@@ -1,11 +1,14 @@
 //! Shutdown of routes.
 //!
 //! A route to another Ringmesh server need not close when its connection fails. It can go *away*
-//! instead: it keeps its interest and its messages in case the peer returns, but nobody waits for
-//! it. Either event is reported to the *control plane*, the thread that manages cluster membership.
+//! instead: the route keeps the peer's subscriptions and the messages for the peer, in case the
+//! peer returns, but nobody waits for it. Both a close and going away are reported to the *control
+//! plane*, the thread that manages cluster membership.
 //!
-//! A *barrier round* is a set of clients whose PONG waits until every route has answered a PING. A
-//! route that closes or goes away will not answer, so it must leave its rounds.
+//! A client that subscribes and then sends a PING expects the subscription to be in effect once it
+//! gets the PONG. So that PONG may wait until every route has answered a PING of ours. The clients
+//! that wait for the same PINGs form a *barrier round*. A route that closes or goes away will not
+//! answer, so its rounds must stop waiting for it.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
@@ -42,6 +45,8 @@ pub(crate) fn unregister(closer: &mut Closer<'_>, slot: ConnSlot) {
     closer.peers.routes.registered.retain(|other| *other != slot);
     let ids = closer.routing.router.detach_interest(|owner| owner.is_behind(slot));
     let rounds = route.pings.iter().filter_map(|ping| ping.round);
+    // Rounds also wait for a route that is still being sent our existing subscriptions. `end_sync`
+    // returns those rounds.
     for round in rounds.chain(route.interest.end_sync()) {
         closer.barriers().leave_barrier_round(round);
     }
