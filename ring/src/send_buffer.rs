@@ -34,8 +34,9 @@ impl SendBuffers {
         let target = rate
             .and_then(|rate| Some((rate, socket::round_trip(socket)?)))
             .and_then(|(rate, round_trip)| bytes_for(rate, round_trip))
-            // Never shrink below what is already queued. A socket is writable only below two thirds
-            // of its buffer size, so it would otherwise show no progress for a long time.
+            // Never shrink below what is already queued. The kernel reports a socket as writable
+            // only while its buffer is less than two thirds full. With 100 KB queued in a buffer of
+            // 21 KB, the writer would see no progress until 86 KB had drained.
             .map(|bytes| bytes.max(socket::queued_bytes(socket)));
         let current = self.sizes.get(&socket).copied();
         if is_significant(current, target) && socket::set_send_buffer(socket, target).is_ok() {

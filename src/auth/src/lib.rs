@@ -397,6 +397,8 @@ impl Authenticator {
         }
         match verdict {
             Verdict::Accepted(identity) => {
+                // A client goes to the callout only if `allowed_accounts` covers its account. A
+                // leaf node goes there whatever its account.
                 [ConnectionTypes::LEAFNODE, ConnectionTypes::LEAFNODE_WS]
                     .contains(&presented.connection)
                     || delegation.covers(identity.account)
@@ -405,6 +407,7 @@ impl Authenticator {
             // the hash.
             Verdict::Hash(job) => delegation.covers(job.identity.account),
             Verdict::Rejected | Verdict::Unsigned(_) | Verdict::Untrusted(_) => true,
+            // The service cannot overrule the listener's requirements for certificates.
             Verdict::Uncertified(_) => false,
         }
     }
@@ -480,7 +483,8 @@ impl Authenticator {
     ///
     /// As in nats-server, a named user stays connected only if it is in [`AuthMethod::Users`], or
     /// is the single user that replaces the list. A reload without authentication changes
-    /// disconnects no one. For a certificate-mapped client, `credentials.user` is the mapped user.
+    /// disconnects no one. If the client's certificate has selected its user, the caller must pass
+    /// that user as `credentials.user`.
     #[must_use]
     pub fn recheck(
         &self,
@@ -513,9 +517,14 @@ impl Authenticator {
         let name = earlier.key_of(&credentials).or(credentials.user).unwrap_or_default();
         let kind = credentials.connection;
         let is_allowed = self.rule.user(name).is_none_or(|entry| entry.connections.allow(kind));
+        // The secret that the client has proved is still the right one, so skip the check, which
+        // may cost a bcrypt comparison.
         if is_allowed && self.rule.requires_same_credentials(&earlier.rule, name) {
             return self.keep(earlier, name);
         }
+        // A named user must still be in a user list, with the same account. The exception is a
+        // reload that replaces the list with a single user, against whom `check` then tests the
+        // client.
         let is_only_user = matches!((&self.rule, &earlier.rule), (Rule::User(..), Rule::Users(_)));
         if !name.is_empty() && !is_only_user && !self.rule.has_user(name, account) {
             return Recheck::Moved;
@@ -870,7 +879,9 @@ impl Rule {
 
 /// The identity of a client without credentials.
 enum Anonymous {
+    /// The `no_auth_user`.
     User(Box<str>),
+    /// No user, in the global account; see `AuthConfig::allows_anonymous`.
     Global,
 }
 

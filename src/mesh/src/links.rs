@@ -4,6 +4,9 @@
 //! dedicated route for each pinned account. A route is *registered* once its handshake is complete.
 //! It is *away* while its connection has failed and its shard is still trying to resume it. Servers
 //! without routes are found among the *targets*, the configured and gossiped addresses to dial.
+//!
+//! A configured hostname has one target for each of its IP addresses. A target's `endpoint` is the
+//! address to dial, and `named()` is the host and port as they were configured or gossiped.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -138,6 +141,8 @@ impl Mesh {
         if target.is_self || self.remote_at(target).is_some() {
             return false;
         }
+        // A server that we know only from gossip is no longer expected once it has announced its
+        // shutdown.
         if !id.is_configured() {
             return !target.has_shut_down;
         }
@@ -149,6 +154,8 @@ impl Mesh {
             |other: &TargetId| other.endpoint == id.endpoint && other.named() != id.named();
         let has_dialled_us = self.is_claimed(id.named())
             || (self.is_claimed(&id.endpoint) && !self.targets.keys().any(is_shared));
+        // A spare address is presumably a second address of a server that we know already, such as
+        // the IPv6 address of a hostname whose IPv4 address works.
         !has_dialled_us && !self.is_spare_address(id, target)
     }
 
@@ -203,9 +210,10 @@ impl Mesh {
         }
     }
 
-    /// How well a peer is connected; `None` until it has accepted one of our routes. If routes
-    /// counted before that, a wrong password would look like a peer that comes and goes every
-    /// second.
+    /// How well a peer is connected; `None` until it has accepted one of our routes.
+    ///
+    /// We register a route that we have dialled before the peer checks our credentials. If such a
+    /// route counted, a wrong password would look like a peer that comes and goes every second.
     fn state_of(&self, remote: &Remote) -> Option<LinkState> {
         let mut conns = remote.conns().filter_map(|id| self.conns.get(&id));
         if remote.status.is_none() && !conns.any(Conn::is_confirmed) {

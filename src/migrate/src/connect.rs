@@ -111,6 +111,7 @@ impl Access {
             (Some(user), Some(password), _) => {
                 options = options.user_and_password(user.clone(), literal_secret(password)?);
             }
+            // A user name without a password is a token, as in `nats://token@host`.
             (Some(token), None, _) | (None, _, Some(token)) => {
                 options = options.token(literal_secret(token)?);
             }

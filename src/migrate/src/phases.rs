@@ -1,8 +1,11 @@
 //! The two runs: the copy while the applications run, and the cutover.
 //!
 //! Streams move from the *origin* system to the *destination*. The first run creates or updates the
-//! *live* copies, which follow their streams while those change, and can be repeated. All other
-//! streams are copied *whole* by the cutover. Until a copy is opened, it normally has no subjects.
+//! *live* copies, which follow their streams while those change, and can be repeated. A live copy
+//! gets its messages through a temporary stream, its *feed*. All other streams are copied *whole*
+//! by the cutover. An unfinished copy is *marked* as such in its metadata, and normally lacks the
+//! stream's subjects, so that no application can publish to it.
+//!
 //! The cutover runs after the applications have stopped:
 //!
 //! 1. It waits until the origin is quiet.
@@ -17,8 +20,11 @@
 //!
 //! A `Move`, usually named `step`, is the plan for one stream. Its `target` is the configuration
 //! that the copy gets in the end. Its `level` is higher than the levels of its *upstreams*, the
-//! streams that it mirrors or sources. `check_consent` fails if the report lists something that is
-//! not carried over, unless the operator has passed `--accept-loss`.
+//! streams that it mirrors or sources. `Method::Done` means that an earlier cutover has already
+//! opened the copy.
+//!
+//! `check_consent` fails if the report lists something that is not carried over, unless the
+//! operator has passed `--accept-loss`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -125,6 +131,8 @@ async fn copy_live(migration: &Migration, step: &Move) -> Result<()> {
     let (destination, name) = (&migration.destination, step.name());
     persist(migration, name, async || {
         let copy = destination.find_stream(name).await?;
+        // The watermark is the sequence up to which a live copy has been verified. If there is
+        // none, the destination has no live copy of this stream that we could continue.
         if copy.is_none_or(|copy| live::watermark(&copy, &step.origin.info).is_none()) {
             live::start(migration, step).await?;
         }
@@ -192,6 +200,7 @@ async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
     quiet::compare(migration, &before, &migration.survey().await?).await?;
     copied?;
     migration.report.check_consent()?;
+    // Open the copies, upstreams first.
     for level in levels {
         let updates = at(level).map(|step| async {
             if step.method == Method::Done {
@@ -237,7 +246,8 @@ async fn remove_replaced_consumers(
     // A killed run may have deleted some replaced consumers already.
     let deleted = consumers::find_deleted(&step.origin.consumers, &all).count();
     for consumer in &unused {
-        // Delete only if there are as many new consumers as restored consumers to replace.
+        // Delete only if there are as many new consumers as restored consumers to replace. With
+        // fewer, a mirror or source may still come to use this consumer.
         if deleted + unused.len() == created.len() {
             if destination.is_nats_server() && !is_standalone {
                 sleep_until(copied_at + RESTORE_CHECK).await;
@@ -251,6 +261,8 @@ async fn remove_replaced_consumers(
             migration.report.note(name, text);
         }
     }
+    // In a work queue, the deleted consumers may leave messages behind that their mirror or source
+    // has already copied. The new consumers start after those and would never remove them.
     consumers::remove_copied_jobs(migration, step).await
 }
 
@@ -287,6 +299,7 @@ async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move
     }
     let copied = match finished {
         Some(copied) => copied,
+        // An idle copy does not read from any upstream until it is opened, so it is safe to retry.
         None if whole::is_idle(migration, step) => {
             persist(migration, name, async || whole::copy(migration, step).await).await?
         }
@@ -299,7 +312,8 @@ async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move
     Ok((step, copied))
 }
 
-/// Waits until an opened stream has resumed its mirror or its sources, at the origin's positions.
+/// Waits until an opened stream has resumed its mirror or its sources, at the origin's positions. A
+/// *link* is the entry for the mirror, or for one source, in the stream's info.
 async fn await_links(migration: &Migration, step: &Move) -> Result<()> {
     let (name, origin) = (step.name(), &step.origin.info);
     let is_left_behind =
@@ -307,6 +321,7 @@ async fn await_links(migration: &Migration, step: &Move) -> Result<()> {
     let is_broken = |link: &Config| {
         // A full stream has resumed its sources too. They wait for room, as they did at the origin.
         let is_full = link.get("error")["err_code"] == STORE_FAILED;
+        // `active` is -1 while the link has never heard from its upstream.
         !is_full && (link.has("error") || link.get("active").as_i64() == Some(-1))
     };
     // Do not wait if an upstream is not part of this migration, or if the stream could not reach an

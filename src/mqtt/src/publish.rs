@@ -269,6 +269,7 @@ impl Session {
         };
         let block = stored.headers();
         let header = |name: &str| headers::value(&block, name.as_bytes()).unwrap_or_default();
+        // `stage` writes "25" for a retained message, and otherwise "24".
         let is_retained = header(QOS_HEADER).ends_with(b"5");
         if digest(header(SUBJECT_HEADER), is_retained, &stored.payload()) != staging.digest {
             self.await_next_request(staging);
@@ -315,6 +316,7 @@ impl Session {
             return;
         }
         self.inbound.loading.pop_front();
+        // If the load of the next message has been answered already, that answer was dropped above.
         if let Some((next, load)) = self.inbound.loading.front_mut()
             && !self.requests.waits_for(load)
         {
@@ -354,8 +356,8 @@ impl Session {
         Request::purge("$MQTT_qos2in", &self.staging_subject(packet), seq)
     }
 
-    /// Sends PUBCOMP. That frees the packet id, so the removal of the staged message must have
-    /// committed.
+    /// Sends PUBCOMP, after which the client may reuse the packet id. The removal of the staged
+    /// message must have committed, or the next message with that id would collide with it.
     pub(crate) fn complete(&mut self, env: &mut Env<'_>, packet: u16) {
         self.inbound.staged.remove(&packet);
         env.send(|out| acknowledge(out, AckKind::Completed, packet));

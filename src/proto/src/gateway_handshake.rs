@@ -45,7 +45,9 @@ impl RouteInfo {
             version: COMPATIBLE_VERSION.to_owned(),
             proto: MESSAGE_TRACES,
             go: LANGUAGE.to_owned(),
+            // "New reply prefix": replies across gateways use `_GR_.`.
             gateway_nrp: true,
+            // "Interest-only mode", for all accounts from the start.
             gateway_iom: true,
             ..Self::default()
         }

@@ -1,9 +1,9 @@
 //! Unix sockets: the files of listeners, and the dial of a leaf node remote.
 //!
 //! A server that is killed leaves its socket file behind, and the next server must replace that
-//! file. It takes a file for stale if connecting to it is refused. But a server that has bound its
-//! socket and does not listen yet refuses connections too. So that a second server does not remove
-//! that socket, a server holds a lock on `PATH.lock` from before it binds until it listens.
+//! file. A file counts as stale if connecting to it is refused. But a server that has bound its
+//! socket and does not listen yet refuses connections too, and a second server must not remove that
+//! socket. So a server holds a lock on `PATH.lock` from before it binds until it listens.
 
 use std::fs::{self, File, Metadata, Permissions, TryLockError};
 use std::io::{self, ErrorKind};

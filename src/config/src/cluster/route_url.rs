@@ -106,7 +106,8 @@ impl RouteUrl {
         matches!(self.scheme.as_str(), "http" | "https")
     }
 
-    /// Host, port and path. A proxy can lead each path to another server.
+    /// Host, port and path. The path is included because behind a proxy, two URLs that differ only
+    /// in their paths can lead to different servers.
     #[must_use]
     pub fn location(&self) -> String {
         if self.is_unix() {

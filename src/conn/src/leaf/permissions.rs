@@ -8,6 +8,10 @@
 //! - **Local subjects.** If both ends run their own JetStream, a request to `$JS.API.>` that
 //!   crossed would be executed twice. So JetStream's subjects and MQTT's session state normally
 //!   stay on their side.
+//!
+//! `connect` is the leaf node's CONNECT, and its `deny_pub` is the leaf node's `deny_imports`. In
+//! the hub's INFO, `import` says what the leaf node may subscribe to, and `export` what it may
+//! publish.
 
 use std::sync::Arc;
 
@@ -98,19 +102,21 @@ pub(super) fn may_publish_to(
     permissions: Option<&Permissions>,
     key: &InterestKey<'_>,
 ) -> bool {
-    // The subscription that detects loops of leaf nodes must cross whatever the permissions. So
-    // must the subscription to gateway replies: each reply is authorized by itself, without its
-    // `_GR_.` prefix.
+    // Two subscriptions must cross whatever the permissions say: the subscription that detects
+    // loops of leaf nodes, and the subscription to gateway replies. The latter opens no hole,
+    // because each reply is checked when it arrives, by its subject without the `_GR_.` prefix.
     if key.subject.starts_with(LOOP_PREFIX) || key.subject.as_bytes() == GATEWAY_REPLIES.as_bytes()
     {
         return true;
     }
     let is_granted = |granted: &Permissions| {
         let queue = fence::for_permissions(key.queue.map(Name::as_bytes));
+        // A wildcard such as `>` may not be granted as a whole, and still match granted subjects.
         subject::has_wildcard(key.subject) || granted.may_subscribe_as_leaf(key.subject, queue)
     };
-    // `replicates` exempts the JetStream replication traffic that crosses this connection.
-    // `leaf.granted` is set if the peer is a hub whose permissions name queue groups.
+    // JetStream's replication traffic may cross even if other JetStream subjects stay local.
+    // `permissions` ignores queue groups, so if the peer is a hub that has granted us an entry such
+    // as `orders.* workers`, `leaf.granted` checks the subscription's group too.
     (!is_local_only(leaf, key.account, key.subject) || leaf.replicates(key.subject))
         && permissions.is_none_or(|permissions| permissions.may_publish_to_some(key.subject))
         && leaf.granted.as_deref().is_none_or(is_granted)
@@ -163,6 +169,9 @@ pub fn deny_list_trigger(session: &Session, options: &EngineOptions) -> Option<&
 
 /// The lists without their queue groups: the subjects that a subscription in at least one queue
 /// group may receive.
+///
+/// An allow entry `orders.* workers` becomes `orders.*`. The same entry in the deny list is
+/// dropped, because other groups may still receive those subjects.
 fn without_queues(lists: &Lists) -> Lists {
     Lists {
         allow: lists.allow.iter().map(|entry| Entry::parse(entry).filter.to_owned()).collect(),

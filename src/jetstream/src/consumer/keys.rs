@@ -58,6 +58,8 @@ impl OrderBy {
         let tokens: Vec<&[u8]> =
             tokens.map(|token| if token == b">" { &b"*"[..] } else { token }).collect();
         let exact = tokens.join(&b'.');
+        // With a prefix of two tokens, the key `a.b` also covers `a.b.>`. The key `a` is shorter
+        // than the prefix, so it can only come from the subject `a`.
         let has_longer = matches!(self, Self::Prefix(count) if tokens.len() == usize::from(count));
         let longer = has_longer.then(|| [&exact[..], b".>"].concat());
         std::iter::once(exact).chain(longer).map(Into::into).collect()
@@ -220,9 +222,11 @@ impl Keys {
         }
     }
 
-    /// Handles the removal of a matching message below the cursor. Returns whether it was skipped.
+    /// Handles the removal of a matching message below the cursor. Returns whether the cursor had
+    /// skipped that message, so that it was still undelivered.
     pub(super) fn on_removed(&mut self, seq: u64, subject: &[u8]) -> bool {
         let Some(backlog) = self.backlog_of(subject) else { return false };
+        // If the backlog was to continue with this very message, look for the message after it.
         if backlog.search_from.unwrap_or(backlog.from) == seq {
             self.search_from(self.key_of(subject), seq + 1);
         }
@@ -321,12 +325,14 @@ impl Consumer {
         }
         let keys = self.state.keys.as_mut().expect("the consumer orders by key");
         if let Some((seq, key)) = keys.deliverable.first().cloned() {
+            // If the backlog's first message has been removed, search for the next.
             let Some(stored) = messages.get(seq)? else {
                 keys.search_from(&key, seq + 1);
                 return Ok(Pick::Skipped);
             };
             return Ok(Pick::Message { seq, deliveries: 1, stored });
         }
+        // No backlog can be delivered, so look at the next message from the cursor on.
         let stored = match messages.search(self.state.cursor.next, &self.filters, SEARCH_EFFORT_MAX)
         {
             Scan::Found(stored) => stored,
@@ -352,7 +358,9 @@ impl Consumer {
         match keys.states.get(key).map(|state| state.backlog) {
             // The account's quota has no room for another key.
             None => return Ok(Pick::Blocked),
+            // The key is busy, and this message begins its backlog.
             Some(None) => self.record(core, Change::Blocked { seq, key }),
+            // The key is busy, and this message belongs to the backlog that it already has.
             Some(Some(_)) => self.skip_backlogs(messages),
         }
         Ok(Pick::Skipped)
@@ -382,6 +390,8 @@ impl Consumer {
         let Some((key, from)) = keys.searches.first_key_value() else { return Ok(false) };
         let key = Rc::clone(key);
         core.charge(MESSAGE_VISITS);
+        // Skipped messages are below the cursor, and count in `num_pending` (the undelivered
+        // messages). Otherwise there is nothing to find.
         let scanned = if *from < self.state.cursor.next && self.state.cursor.num_pending > 0 {
             messages.search(*from, &keys.order_by.filters_of(&key), SEARCH_EFFORT_MAX)
         } else {
@@ -389,6 +399,7 @@ impl Consumer {
         };
         let (resume_at, result) = match scanned {
             Scan::Found(stored) if stored.seq < self.state.cursor.next => {
+                // The search may also find other keys, and ignores the consumer's own filters.
                 if *keys.key_of(&stored.subject) == *key && self.matches(&stored.subject) {
                     self.on_backlog_found(core, &key, stored.seq);
                     return Ok(true);
@@ -399,6 +410,7 @@ impl Consumer {
             Scan::Pending(next) if next < self.state.cursor.next => {
                 (next, Err(Pending::UNSPECIFIED))
             }
+            // The search has reached the cursor without a match, so the backlog is empty.
             Scan::Found(_) | Scan::Pending(_) | Scan::End => {
                 self.record(core, Change::Unblocked { key: &key });
                 return Ok(true);

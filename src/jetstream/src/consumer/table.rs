@@ -1,9 +1,11 @@
 //! The consumers of one stream, indexed by slot, name and subject filter.
 //!
 //! A consumer's *slot* is its index in this table, and is reused after its deletion. The index of
-//! filters lets the stream notify only the consumers that match a stored or removed message. Those
-//! methods return their cost in *subject visits*, the unit of the work budget of an event loop
-//! turn.
+//! filters lets the stream notify only the consumers that match a stored or removed message.
+//!
+//! One iteration of the event loop may do only so much work, so the methods that search the index
+//! return their cost. Its unit is the *subject visit*: the work of looking at one subject, or here
+//! at one consumer.
 //!
 //! Invariant: a consumer's filters change only through this table, which keeps the indexes in step.
 
@@ -41,7 +43,8 @@ pub(crate) struct Consumers {
     by_filter: Option<Box<RefCell<Sublist>>>,
     /// Consumers without filters.
     unfiltered: BTreeSet<u32>,
-    /// Consumers with dead letters, so that monitoring need not visit the others.
+    /// Consumers with the option `ringmesh.dead_letter`, so that monitoring need not visit the
+    /// others.
     with_dead_letters: BTreeSet<u32>,
     /// The number of consumers with the option `direct`, which mirrors and sources use. They are
     /// hidden from clients.
@@ -51,8 +54,8 @@ pub(crate) struct Consumers {
     seed: u64,
     /// Subscriptions to acknowledgements and flow control, from the first consumer on.
     ack_subscriptions: Vec<SubscriptionId>,
-    /// The durable consumers of a memory stream are also defined in the cluster's metadata. Some
-    /// did not fit there the last time, and a warning was logged.
+    /// Whether we have warned that some consumers are missing from the cluster's metadata. A memory
+    /// stream keeps the definitions of its durable consumers there too, as far as they fit.
     pub(super) has_omitted: bool,
 }
 
@@ -262,8 +265,10 @@ impl Consumers {
         })
     }
 
-    /// Handles the removal of a message; a purge causes no advisories. Returns the cost in subject
-    /// visits.
+    /// Handles the removal of a message. Returns the cost in subject visits.
+    ///
+    /// A consumer that awaits the message's acknowledgement queues a "terminated" advisory, unless
+    /// the message `is_purged`.
     pub(crate) fn on_removed(
         &mut self,
         core: &mut Core,
@@ -274,12 +279,16 @@ impl Consumers {
     ) -> usize {
         self.for_each_matching(subject, |consumer| {
             let is_terminated = !is_purged && consumer.note_terminated(seq);
+            // True if the message was unacknowledged. Its removal then frees a place under
+            // `max_ack_pending`, so a waiting client may get another message.
             if consumer.state.on_removed(seq, subject) {
                 consumer.log_removed(core, seq);
                 if is_terminated || consumer.has_demand() {
                     consumer.wake(core, stream);
                 }
             }
+            // Some work needs no waiting client, such as the search for a key's next message with
+            // `order_by`.
             if consumer.state.has_own_work(core.now) {
                 consumer.wake(core, stream);
             }
@@ -314,9 +323,11 @@ impl Consumers {
     pub(crate) fn align_replicas(&mut self, core: &Core, log: &MessageLog) {
         let (replicas, retention) = (log.config.num_replicas, log.config.retention);
         let is_invalid = |config: &ConsumerConfig| {
-            // The client of an ordered consumer has asked for one replica, whatever the retention.
+            // Direct and ordered consumers need not match. For example, the client of an ordered
+            // consumer asks for one replica whatever the retention.
             let must_match =
                 retention != Retention::Limits && !config.direct && !config.is_ordered();
+            // A `num_replicas` of 0 inherits the stream's, and so always matches.
             config.num_replicas > replicas
                 || (must_match && (1..replicas).contains(&config.num_replicas))
         };

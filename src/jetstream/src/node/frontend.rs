@@ -112,16 +112,20 @@ impl Frontend {
         let Some((op, request)) = Request::parse(&message) else { return };
         let is_admin = message.account == AccountId::SYSTEM;
         let stream: Box<str> = request.stream().into();
+        // Ignore a request that another account has sent into the system account through an import,
+        // because it would run with the rights of the system account.
         if is_admin && !admin::is_own_request(&message, ctx) {
             return;
         }
         if let Err(error) = admin::check_owner(op, message.account, ctx) {
             return ctx.respond(&message, Err(error), bus);
         }
+        // An ordinary account must have JetStream, and we must support the request's API level.
         if !is_admin && let Err(error) = ctx.streams.admit(&request) {
             return ctx.respond(&message, Err(error), bus);
         }
         match route_of(op) {
+            // `META.RESCUE` is for this very server, whichever server leads.
             Route::Server => return rescue::handle(&message, ctx, bus),
             Route::Membership | Route::StepDown if !ctx.is_clustered() => {
                 return ctx.respond(&message, Err(NOT_CLUSTERED), bus);
@@ -164,6 +168,8 @@ impl Frontend {
     ) {
         let prefix = format!("$JS.{}.API.", ctx.options().domain);
         let Some(rest) = message.subject.strip_prefix(prefix.as_bytes()) else { return };
+        // A write to a bucket is no API request. Publish it without the prefix, for the bucket's
+        // stream to store.
         if rest.starts_with(b"$KV.") || rest.starts_with(b"$OBJ.") {
             message.subject = rest.into();
             return republish(&message, bus);
@@ -171,6 +177,8 @@ impl Frontend {
         message.subject = [b"$JS.API.", rest].concat().into();
         message.subscription = Subscription::Api.id();
         let Some(call) = api::resolve(message.account, &message.subject) else { return };
+        // A stream or consumer subscribes by itself to pull requests, consumer resets and direct
+        // gets, so these three are not queued here. The code below takes them to their stream.
         if !call.jetstream().is_some_and(JsOp::is_served_by_asset) {
             return self.handle(message, ctx, bus);
         }
@@ -180,16 +188,20 @@ impl Frontend {
         } else if call.jetstream() == Some(JsOp::DirectGet) {
             gets::route(message, ctx, bus);
         } else if !ctx.options().requires_domain_prefix {
-            // Publish the request in its account. That way it cannot overtake the interest in its
-            // reply subject.
+            // The stream is not on this shard. Publish the request without the prefix, as the
+            // client could have done. It then follows the same path as the client's subscription to
+            // the reply subject, and cannot overtake that subscription.
             republish(&message, bus);
         } else if let Some(group) = find(message.account, name, ctx) {
-            // The client repeats a pull request that gets no response.
+            // The cluster has members of another domain, so a request must not be published without
+            // the prefix. Send it straight to the stream's leader. A failure is ignored, because
+            // the client repeats a pull request that gets no response.
             _ = forward_with_reply(message, group, Owner::Nobody, ctx);
         }
     }
 
-    /// Whether the request can skip routing: a standalone server leads the stream on this shard.
+    /// Whether the request can skip routing: a standalone server leads the stream on this shard,
+    /// and no earlier request for the stream is queued or in flight.
     fn is_local(&self, message: &Delivered, name: &str, ctx: &Context) -> bool {
         let tenant = self.tenants.get(&message.account);
         !ctx.is_clustered()
@@ -247,6 +259,8 @@ impl Frontend {
                 self.in_flight.insert(id, routed);
                 return;
             }
+            // The stream has been deleted while the request was on its way. Ask the metadata
+            // leader, which knows whether a stream of that name exists now.
             Outcome::Retry(_) if matches!(route_of(routed.op), Route::Stream | Route::StepDown) => {
                 let call = routed.to_call(id, None, ctx.now + HOLD, ctx);
                 ctx.with_calls(|calls, network| calls.start(call, network));
@@ -327,11 +341,15 @@ impl Tenant {
             }
             return;
         };
+        // A change of the stream goes through the metadata leader, and could take effect before the
+        // earlier requests that are on their way to the stream's leader.
         let would_overtake =
             queue.in_flight > 0 && !name.is_empty() && route_of(next.op) == Route::Catalog;
         // A stream may have only as much in flight as its account has left, in requests and in
-        // bytes. Alone, it gets 64 of the 128 requests. A stream that does not respond thus cannot
-        // block the account's other streams.
+        // bytes. For example, a stream alone stops at 64 of the 128 requests, because 64 are left
+        // then. (The account's totals include the stream's own part, so the sums below count that
+        // part twice.) A stream that does not respond thus cannot block the account's other
+        // streams.
         let has_its_bytes = queue.responses.as_ref().is_some_and(|responses| {
             responses.amount() + responses.account_total() >= Resource::ResponseBytes.limit()
         });

@@ -59,6 +59,7 @@ impl SubjectScan {
             self.page.load_next(messages, filter, VISITS_PER_STEP)?;
         }
         while let Some((subject, state)) = self.page.get(self.next) {
+            // A subject that an earlier filter matches too has been visited already.
             let is_new = !any_matches(&self.filters[..self.current], subject);
             let flow = if is_new { visit(subject, state)? } else { ControlFlow::Continue(()) };
             self.next += 1;
@@ -105,8 +106,9 @@ impl MessageScan {
         if let (0, [filter]) = (self.from, &*self.filters)
             && !subject::has_wildcard(filter)
         {
-            // Jump to the subject's first message, so that a roll-up of one subject need not load
-            // the start of the stream.
+            // This is the first step of a scan for one literal subject, as in a roll-up. Jump to
+            // the subject's first message, to avoid loading the start of the stream. If the subject
+            // has no message, `u64::MAX` makes the next step return `Done`.
             self.from = messages.subject(filter)?.map_or(u64::MAX, |state| state.first);
             return Ok(Scanned::Paused);
         }

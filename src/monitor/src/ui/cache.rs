@@ -96,6 +96,7 @@ impl Cache {
             drop(sender);
             sleep(RETENTION).await;
             let mut entries = entries.borrow_mut();
+            // If the question has been asked again meanwhile, that later task removes the entry.
             let is_unused = |sender: &watch::Sender<Entry>| {
                 let entry = sender.borrow();
                 entry.asked_at.is_none() && entry.answered_at == answered_at

@@ -198,7 +198,9 @@ pub fn next(bytes: &[u8], accounts_in_lines: bool) -> Step<'_> {
 }
 
 /// Like [`next`], for a route to nats-server up to 2.10.22, which lacks the capability `lnocu`.
-/// Such a server's `LS-` names no origin cluster, and so is parsed as `RS-`.
+///
+/// Such a server names the origin cluster of a leaf node in `LS+`, but not in `LS-`. Its `LS-`
+/// therefore has the arguments of `RS-`, and is parsed as `RS-`.
 pub fn next_of_merged_route(bytes: &[u8], accounts_in_lines: bool) -> Step<'_> {
     const UNSUBSCRIBE: VerbName<Verb> = (b"LS-", Verb::Interest { add: false, leaf: false }, true);
     if bytes.get(..3).is_some_and(|verb| verb.eq_ignore_ascii_case(UNSUBSCRIBE.0)) {
@@ -259,6 +261,8 @@ fn canonical_arguments(
     let subject_end = space_after_word(bytes, subject_start)?;
     let subject = &bytes[subject_start..subject_end];
     let at = subject_end + 1;
+    // After the subject come the sizes alone, or a reply subject and the sizes, or a queue list.
+    // `sizes_at` succeeds only where the rest of the line is nothing but the sizes.
     let (target, sizes) = match sizes_at(bytes, at) {
         Some(sizes) => (Target::default(), sizes),
         None => {
@@ -273,7 +277,7 @@ fn canonical_arguments(
     Some((target.of(None, account, subject, header_len, size), line_len))
 }
 
-/// Parses a queue list whose indicator is at offset `at`.
+/// Parses a queue list whose indicator is `bytes[at..end]`, and the sizes that end the line.
 #[inline]
 fn canonical_queues(
     bytes: &[u8],

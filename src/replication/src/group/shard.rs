@@ -33,9 +33,9 @@ pub(super) struct Shard {
     /// The bytes that the current poll may still apply, install from a snapshot, or send in a
     /// snapshot.
     pub(super) budget: u64,
-    /// Bytes of applied entries in memory.
+    /// Bytes of Raft log entries that are applied, but still in memory.
     pub(super) cache: Meter,
-    /// Bytes of entries that are not applied.
+    /// Bytes of Raft log entries that are not applied yet.
     pub(super) backlog: Meter,
     /// Bytes of unacknowledged chunks.
     pub(super) catchup: Meter,

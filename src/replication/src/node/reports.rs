@@ -20,8 +20,9 @@ use crate::protocol::{BATCH_MAX, Control, Kind, Report};
 pub(super) enum Topic {
     /// The replica that the shard runs for a group.
     Replica(GroupId),
-    /// What an *abandoned* replica holds, by its partition id. Its group has continued without it,
-    /// but its data is kept, because it may be the only copy of acknowledged writes.
+    /// What an *abandoned* replica holds. Its group has continued without it, but its data is kept,
+    /// because it may be the only copy of acknowledged writes. The number is the id of the
+    /// replica's *partition*, its part of the shard's store.
     Abandoned(u64),
     /// An operator's decision about the replica with this partition id.
     Decision(u64),
@@ -52,6 +53,7 @@ impl Reports {
     }
 
     fn insert(&mut self, topic: Topic, report: (GroupId, Report), is_urgent: bool) {
+        // A report that is already pending unchanged waits for the next retry.
         if self.pending.insert(topic, report.clone()) != Some(report) && is_urgent {
             self.unsent.insert(topic);
         }
@@ -82,6 +84,7 @@ impl Reports {
         let topics = std::iter::from_fn(|| self.unsent.pop_first()).take(BATCH_MAX);
         let batch: Vec<_> = topics.filter_map(|topic| self.pending.get(&topic).cloned()).collect();
         if !batch.is_empty() {
+            // The controller runs on the first shard of its server.
             shard.send(Address { node: leader, shard: 0 }, Kind::Control, &Control::Reports(batch));
         }
     }

@@ -31,12 +31,16 @@ struct Entry {
     sum: Sum,
 }
 
-/// The subscriber counts of one key.
+/// The subscriber counts of one key, in two parts.
+///
+/// Where the line between the parts runs depends on the table. For clients, it is between this
+/// shard and the other shards. For leaf nodes, it is between this server and the servers behind its
+/// routes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sum {
-    /// Subscribers on this shard.
+    /// Subscribers on this shard, or on this server.
     pub own: u32,
-    /// Subscribers on other shards.
+    /// Subscribers on other shards, or on other servers.
     pub others: u32,
 }
 

@@ -77,7 +77,8 @@ impl Shadows {
     /// Looks up the shadow `id`, and translates the message's subject into the importing account.
     /// Returns `None` if the message is not imported.
     fn rename(&self, id: SubscriptionId, message: &Message<'_>) -> Option<(&Shadow, SubjectBuf)> {
-        // Imported service requests, recognized by their reply subject, are not exported again.
+        // A reply subject under `_R_.` marks a request that has entered the exporting account
+        // through a service import. Such a request is not passed on through stream imports.
         if message.reply.is_some_and(|reply| reply.starts_with(b"_R_.")) {
             return None;
         }
@@ -85,8 +86,8 @@ impl Shadows {
         Some((shadow, shadow.import.rename(message.subject)?))
     }
 
-    /// Like [`rename`](Self::rename), for a stream or leaf node. Excludes trace-only messages and
-    /// reserved subjects.
+    /// Like [`rename`](Self::rename), for a stream or leaf node. Returns `None` also for a message
+    /// that is only traced and not delivered, and if the new subject is reserved.
     fn rename_for_server(
         &self,
         id: SubscriptionId,
@@ -112,7 +113,9 @@ impl Router {
         let subject = import.wanted_by(&own.subject)?;
         let account = self.accounts.find(import.exporter.as_bytes())?;
         // A stream subscribes in a *fence group*, a queue group of which its leader is the only
-        // member. A group gets a message only once, so each import needs a group of its own.
+        // member. A group gets a message only once, but a stream that imports the message under two
+        // subjects must store it twice. So each import gets a group of its own. The same goes for a
+        // stream behind a leaf node.
         let queue = own.queue.as_deref().map(|name| match importer {
             Importer::Stream(_) => fence::imported_group(name, import),
             Importer::Leaf(..) if fence::is_group(name) => fence::imported_group(name, import),
@@ -170,6 +173,7 @@ impl Publication<'_> {
         match importer {
             Importer::Client(slot) => self.publish_to_importing_client(id, slot, message),
             Importer::Leaf(slot, _) => self.select_importing_leaf(id, slot, message),
+            // This subscription only makes other servers send us the message. It receives nothing.
             Importer::Stream(InternalId::INTEREST_ONLY) => false,
             Importer::Stream(subscription) => {
                 let Some((shadow, subject)) = self.router.shadows.rename_for_server(id, message)
@@ -196,6 +200,8 @@ impl Publication<'_> {
         let Some((shadow, subject)) = self.router.shadows.rename(id, message) else { return false };
         let message = Message { subject: &subject, ..*message };
         let is_delivered = self.publish_to_client(shadow.of, slot, &message, false);
+        // `publish_to_client` has recorded the attempt for the trace, under the client's own
+        // subscription. Make the trace show the import instead.
         if message.traced.is_some()
             && let Some(offer) = self.outcome.offers.last_mut()
         {

@@ -44,14 +44,18 @@ const RESPONSE_BYTES_MAX: usize = 256 << 10;
 pub(super) struct Revocations {
     pub(super) cache: Rc<Cache>,
     requests: RefCell<Requests>,
+    /// Limits the connections to responders that are open at once.
     connections: Semaphore,
     client: Client,
 }
 
-/// The requests in progress, by the fingerprint of their certificate and by policy, which decides
-/// how long a request may take and whether its response is current.
+/// The requests in progress, by certificate fingerprint and policy.
+///
+/// Checks with different policies cannot share a request, because the policy decides how long the
+/// request may take and whether its response is current.
 type Requests = BTreeMap<(String, OcspPolicy), Rc<OnceCell<Fetched>>>;
 
+/// An `Assertion` is the verified content of a responder's response.
 type Fetched = Result<Assertion, Failure>;
 
 /// Why a certificate is not cleared.
@@ -143,6 +147,8 @@ impl Revocations {
             let start = format!(
                 "Failed to obtain OCSP CA response for [{subject}] but AllowWhenCAUnreachable set"
             );
+            // The other case is `OnceRevoked`: an expired response said that the certificate is
+            // revoked. An outage of the responder must not let that certificate back in.
             if matches!(cached, cache::Lookup::Missing) {
                 tracing::warn!("{start}; no cached revocation so allowing");
                 return Ok(());

@@ -55,7 +55,7 @@ const RATE_WINDOW: Duration = Duration::from_secs(1);
 /// A fixed-window handshake rate limiter, shared by all shards.
 #[derive(Debug, Default)]
 pub struct HandshakeRate {
-    /// The window's start in milliseconds and its count, packed.
+    /// The window's start in milliseconds, and in the low 20 bits its number of handshakes.
     window: AtomicU64,
     /// Connections rejected since the last warning.
     refused: AtomicU32,
@@ -224,6 +224,8 @@ impl Handshaker<'_> {
         if let HandshakeFirst::Within(delay) = tls.first {
             self.conns.timers.schedule(self.cx.now + delay, token, Timer::TlsFirstFallback);
         }
+        // If TLS is optional, the client may never start a handshake, so `begin_handshake` applies
+        // the rate limit instead.
         if !tls.is_optional {
             self.reject_if_rate_limited(slot, &tls);
         }
@@ -265,6 +267,7 @@ impl Handshaker<'_> {
     pub(crate) fn on_tls_timeout(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let Some(entry) = self.logins.handshakes.entries.get(&slot) else { return };
+        // The client has done its part, and the revocation check has a timeout of its own.
         if matches!(entry.stage, Stage::Checking { .. }) {
             return;
         }
@@ -331,6 +334,8 @@ impl Handshaker<'_> {
             return TlsProgress::Pending;
         };
         let is_plaintext = bytes.first() != Some(&HANDSHAKE_RECORD);
+        // With `handshake_first`, plaintext is allowed only once we have fallen back to sending
+        // INFO.
         if is_plaintext && options.is_optional && entry.has_sent_info {
             self.continue_plaintext(token);
             return TlsProgress::Plaintext;
@@ -397,8 +402,8 @@ impl Handshaker<'_> {
         let has_output = match &error {
             // A peer that does not use TLS gets no alert.
             Some(error) => *error != TlsError::NotTls,
-            // If the handshake is complete, its last records are sent later, together with the
-            // session's first output.
+            // If the handshake is complete, or waits only for the revocation check, its last
+            // records are sent later, together with the session's first output.
             None => tls.is_handshaking() && !tls.awaits_clearance(),
         };
         if has_output {
@@ -469,12 +474,13 @@ impl Handshaker<'_> {
     ) -> TlsProgress {
         let slot = ConnSlot::of(token);
         self.logins.handshakes.remove(slot);
-        // A reload may have changed the pins during the handshake.
+        // A reload may have changed `pinned_certs` (the *pins*) during the handshake.
         if self.tls_at(slot).is_some_and(|options| !satisfies_pins(&tls, &options.pins)) {
             return self.fail_handshake(slot, &TlsError::NotPinned);
         }
         let Some(link) = self.conns.links.known_mut(slot) else { return TlsProgress::Pending };
-        // A well-behaved client cannot complete the handshake while output is still queued.
+        // From here on, whatever is in the queue gets encrypted, so no handshake record may be left
+        // there. A well-behaved client cannot have finished without receiving them all.
         if link.queue.has_work() {
             self.closer().close(slot, CloseReason::TlsHandshakeFailure.into());
             self.closer().abort(slot);

@@ -27,12 +27,14 @@ pub(crate) struct Requests {
 impl Requests {
     /// Registers a request that is posted to this many shards.
     pub(crate) fn register(&mut self, shards: u32) -> RequestId {
+        // The first report is also the last, so there is nothing to count.
         if shards == 1 {
             return RequestId::SingleShard;
         }
         if self.open.len() == REQUESTS_MAX {
             self.open.pop_front();
         }
+        // When the ids wrap around, forget all requests, because `open` must hold consecutive ids.
         self.last = self.last.checked_add(1).unwrap_or_else(|| {
             self.open.clear();
             1
@@ -44,6 +46,8 @@ impl Requests {
     /// Records that a shard has no responder. Returns whether it was the last to report.
     pub(crate) fn count_report(&mut self, id: RequestId) -> bool {
         let RequestId::Tracked(id) = id else { return true };
+        // The last entry of `open` belongs to request `last`. If `last` is 10, request 8 is two
+        // entries before it. A request that would be before the first entry has been forgotten.
         let since = self.last.wrapping_sub(id.get()) as usize;
         let at = self.open.len().checked_sub(since + 1);
         let Some(open) = at.and_then(|at| self.open.get_mut(at)) else { return false };

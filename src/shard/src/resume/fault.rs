@@ -73,6 +73,7 @@ impl Resumer<'_> {
                 log(self.cx, self.conns, slot, format_args!("Peer is back"));
                 self.closer().announce_away(slot, None);
             }
+            // A rival is a different server that has answered one of our attempts.
             Some(Due::Expiry(reason)) if has_rival => {
                 self.closer().give_up(slot, reason, "another server has taken the peer's place");
             }
@@ -125,6 +126,7 @@ impl Closer<'_> {
                 format_args!("Session given up with {bytes} unacknowledged bytes"),
             );
         }
+        // A new connection may be waiting for the I/O on the session's old connection to end.
         if let Some(arriving) = self.conns.resumptions.arriving.remove(&slot) {
             self.conns.close_socket(self.cx, arriving.connection.socket);
         }

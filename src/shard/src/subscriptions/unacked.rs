@@ -58,6 +58,8 @@ impl Pipeline<'_> {
             principal: Policy::CLIENT.principal,
             traced: None,
         };
+        // Like any publish, the message goes to the services that the account imports, and to the
+        // account's own subscribers. `false`: nobody waits for a "no responders" status.
         self.import(slot, false, &message);
         self.deliver(crate::pipeline::NO_PUBLISHER, false, &message);
     }
@@ -85,7 +87,8 @@ impl Connections {
         }
     }
 
-    /// Forgets a delivery once its recipient has sent anything but `+WPI` to its ack subject.
+    /// Forgets a delivery once its recipient has sent anything to its ack subject, except `+WPI`
+    /// ("work in progress"), which leaves the message unacknowledged.
     pub(crate) fn note_ack(&mut self, slot: ConnSlot, message: &Message<'_>) {
         if let Some(unacked) = self.links.at_mut(slot).and_then(|link| link.unacked.as_mut())
             && message.body[message.headers().len()..] != *b"+WPI\r\n"

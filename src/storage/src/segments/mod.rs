@@ -1,5 +1,8 @@
 //! The messages of a durable partition, by sequence, in segment files.
 //!
+//! A *partition* is one stream's part of a shard's store. Each change to it is an *entry* of its
+//! log, and is written to the shard's write-ahead log (WAL).
+//!
 //! Each *segment* is a file that covers one range of sequences. It has three kinds of content:
 //!
 //! - A *batch* is a run of messages, by default up to 16 KiB, and is the unit of reading.
@@ -14,7 +17,8 @@
 //! to find its batch, and then loads that batch.
 //!
 //! Writes are asynchronous, and are durable only once a [`Checkpoint`] says so. Until then,
-//! recovery would repeat them from the WAL. The file format is described in `docs/storage.md`.
+//! recovery would repeat them from the WAL. The store saves the state of a checkpoint in its
+//! *manifest* file. The file formats are described in `docs/storage.md`.
 
 mod batch;
 mod cache;
@@ -85,7 +89,8 @@ impl Segments {
         self.read(|state| Ok(state.next(seq)?.map(|(_, seq)| seq)))
     }
 
-    /// A sequence up to which there is no gap after the live `seq`. Finding it needs no I/O.
+    /// Given a live `seq`, returns a sequence up to which all later messages are live too. It needs
+    /// no I/O, and so may stop short of the first gap.
     pub(crate) fn dense_until(&self, seq: u64) -> u64 {
         self.0.borrow().dense_until(seq)
     }
@@ -182,9 +187,11 @@ impl Segments {
         self.0.borrow().settings
     }
 
-    /// Whether a segment file may still hold an erased message. An erasure advances only through
-    /// checkpoints, so the caller should take a checkpoint soon whenever both this and
-    /// [`needs_checkpoint`](Self::needs_checkpoint) are true.
+    /// Whether a segment file may still hold an *erased* message: a removed message whose bytes
+    /// must also be overwritten.
+    ///
+    /// An erasure advances only through checkpoints, so the caller should take a checkpoint soon
+    /// whenever both this and [`needs_checkpoint`](Self::needs_checkpoint) are true.
     pub(crate) fn has_pending_erasure(&self) -> bool {
         self.0.borrow().is_erasing()
     }
@@ -225,7 +232,8 @@ impl Segments {
 
     /// Captures the state, and starts to make what it refers to durable.
     ///
-    /// `keep_references` must be set if the log has unapplied entries with a [`Reference`].
+    /// `keep_references` must be set if the log has unapplied entries with a [`Reference`]. Such an
+    /// entry points to its messages in a segment file, so the checkpoint then releases no files.
     pub(crate) fn checkpoint(&self, keep_references: bool) -> Checkpoint {
         self.0.borrow_mut().checkpoint(keep_references)
     }
@@ -268,9 +276,11 @@ impl Segments {
         state.shared.allows_direct_writes.get().then_some(bytes)
     }
 
-    /// Starts to sync the messages from `first` on, and returns their location for a log entry. The
-    /// entry must not be logged before the mark is durable. Returns `None` if some of the messages
-    /// are no longer in any file.
+    /// Starts to sync the messages from `first` on, and returns their location for a log entry.
+    ///
+    /// The `SyncMark` tells when that sync has completed. The entry must not be logged earlier, or
+    /// a crash could leave it pointing to nothing. Returns `None` if some of the messages are no
+    /// longer in any file.
     pub(crate) fn reference(&self, first: u64) -> Option<(Reference, SyncMark)> {
         self.0.borrow_mut().reference(first)
     }
@@ -296,6 +306,7 @@ impl Segments {
             match read(&mut state) {
                 Ok(value) => return Ok(value),
                 Err(miss) if !state.has_completed_loads() => return Err(state.request(miss)),
+                // A load has completed, and may have what is missing. Cache it and try again.
                 Err(_) => state.poll_loads(),
             }
         }

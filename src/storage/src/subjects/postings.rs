@@ -21,8 +21,11 @@ use ringmesh_base::varint;
 
 use crate::types::Footprint;
 
-/// Ascending integers in frame-of-reference encoding: their number and the first as varints, then
-/// a width in bytes and the offsets of the others from the first.
+/// Ascending integers in frame-of-reference encoding.
+///
+/// The count and the first value are varints. If there are more values, a byte with a width
+/// follows, and then each value's offset from the first, in that many bytes. For example, 100, 105,
+/// 130 is encoded as 3, 100, 1, 5, 30.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Packed<'a> {
     len: usize,
@@ -71,7 +74,7 @@ impl<'a> Packed<'a> {
         }
     }
 
-    /// How many of `values` have offsets that fit in `bytes`.
+    /// The length of the longest prefix of `values` whose encoded offsets fit in `bytes`.
     pub(super) fn fitting(values: &[u64], bytes: usize) -> usize {
         partition_point(values.len(), |at| at * width_of(values[at] - values[0]) <= bytes)
     }

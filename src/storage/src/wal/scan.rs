@@ -1,9 +1,10 @@
 //! Finds the chain of blocks at recovery, and distinguishes a torn tail from corruption.
 //!
-//! Each block has a consecutive number and the checksum of its predecessor, so the blocks form a
-//! chain. Several can be in flight at once, and a power failure can leave any subset of their
-//! sectors. An unreadable block followed by valid ones is therefore normal, and must not be taken
-//! for damage. Nor may damage be taken for the end, which would silently drop acknowledged writes.
+//! A *block* is one write to the write-ahead log (WAL). Each block has a consecutive number and the
+//! checksum of its predecessor, so the blocks form a chain. Several can be in flight at once, and a
+//! power failure can leave any subset of their sectors. An unreadable block followed by valid
+//! blocks is therefore normal, and must not be taken for damage. Nor may damage be taken for the
+//! end, which would silently drop acknowledged writes.
 //!
 //! Each block also says which block was durable when it was written. The scanner searches on past
 //! an unreadable block, and keeps the valid ones that it finds as *orphans*:
@@ -40,7 +41,7 @@ pub(super) struct Gap {
     pub(super) error: Error,
     /// An upper bound on the bytes of the blocks.
     pub(super) bytes: u64,
-    /// The partitions that had records in them, if known.
+    /// The partitions (the stores of single streams) that had records in the blocks, if known.
     pub(super) partitions: Option<Vec<PartitionId>>,
 }
 
@@ -53,7 +54,7 @@ pub(super) struct Scanner<'a> {
     location: &'a Location,
     codec: &'a Codec,
     emit: &'a mut dyn FnMut(Found),
-    /// The end of the chain.
+    /// The end of the chain. `cursor.block` is the number of the block that must come next.
     pub(super) cursor: Cursor,
     pub(super) blocks: VecDeque<BlockLocation>,
     /// The last block that a later one confirms as durable.
@@ -67,7 +68,7 @@ pub(super) struct Scanner<'a> {
     assembler: Assembler,
 }
 
-/// The verified frame of a block.
+/// The verified *frame* of a block: its checksummed content.
 struct BlockFrame {
     /// The length of the block.
     len: usize,
@@ -128,9 +129,11 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    /// Reports a gap if the chain would continue with a corrupt block in this file. Call it for
-    /// each file after all have been scanned. An erasure makes the WAL leave a file before it is
-    /// full, so the next block could be in any later file.
+    /// Reports a gap if the chain would continue with a corrupt block in this file.
+    ///
+    /// Call it for each file after all have been scanned. The next block need not be in the file
+    /// where the chain ends: to erase a message, the WAL moves on to a new file before the current
+    /// file is full.
     pub(super) fn check_tail(&mut self, file: &WalFile) -> Result<()> {
         if file.number < self.cursor.file {
             return Ok(());
@@ -138,8 +141,9 @@ impl<'a> Scanner<'a> {
         let offset = self.end_in(file);
         let mut page = Pages::zeroed(PAGE);
         let (mut len, mut is_corrupt) = (0, false);
-        // A block that was durable has no unwritten sector, so it must end before the first page
-        // that has such a sector.
+        // The block's header cannot be trusted, so its length is unknown. But a block that was
+        // durable has no unwritten sector. So look for corrupt sectors only up to the first page
+        // that has an unwritten sector.
         while len < BLOCK_BYTES_MAX as u64 && offset + len < file.size {
             file.file.read_into(offset + len, &mut page)?;
             let place = self.location.place(file.number, offset + len);
@@ -207,6 +211,8 @@ impl<'a> Scanner<'a> {
             self.orphans.clear();
             self.accept(&block, parts)?;
         } else {
+            // The block is an orphan. It proves a gap if it says that the missing block was
+            // durable.
             let is_gap = block.header.durable >= self.cursor.block;
             self.orphans.push((block, parts.to_vec()));
             if is_gap {
@@ -240,11 +246,14 @@ impl<'a> Scanner<'a> {
             } else {
                 count * BLOCK_BYTES_MAX as u64
             },
+            // A header lists the partitions of only the one block before it.
             partitions: if count == 1 { first.header.previous_partitions.clone() } else { None },
         }));
         chain.iter().try_for_each(|(block, parts)| self.accept(block, parts))
     }
 
+    /// Appends a block to the chain, and emits the records that end in it. A record can span
+    /// blocks, so a block holds `parts` of records.
     fn accept(&mut self, block: &Block, parts: &[u8]) -> Result<()> {
         let Block { ref header, file, offset, len, checksum } = *block;
         let last =
@@ -260,6 +269,7 @@ impl<'a> Scanner<'a> {
         let record = last.as_ref().map_or(at.record, |part| part.record.number + 1);
         let bytes_before =
             self.blocks.back().map_or(0, |block| block.bytes_before + block.len as u64);
+        // `after` is how much of the block's last record is left for later blocks.
         let is_complete = last.is_none_or(|part| part.after == 0);
         self.blocks.push_back(BlockLocation {
             at,

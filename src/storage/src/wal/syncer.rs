@@ -1,9 +1,12 @@
 //! The fsyncs of a WAL with a [`sync_interval`](crate::Options::sync_interval).
 //!
-//! Such a WAL writes its blocks only to the page cache, and this module syncs them later. One sync
-//! runs at a time, and covers the blocks whose writes had completed when it began. If blocks 5 to 9
-//! are written when a sync starts, and 10 and 11 follow while it runs, then its completion makes 9
-//! the last durable block. Blocks 10 and 11 wait for the next sync.
+//! A *block* is one write to the write-ahead log (WAL), and holds records of any number of
+//! *partitions*, the stores of single streams.
+//!
+//! With a sync interval, the WAL writes its blocks only to the page cache, and this module syncs
+//! them later. One sync runs at a time, and covers the blocks whose writes had completed when it
+//! began. If blocks 5 to 9 are written when a sync starts, and 10 and 11 follow while it runs, then
+//! its completion makes 9 the last durable block. Blocks 10 and 11 wait for the next sync.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,9 +19,10 @@ use crate::{Options, PartitionId};
 
 pub(super) struct Syncer {
     interval: Duration,
-    /// Writes pause when this many bytes are unsynced. A quarter of this amount starts a sync
-    /// early, so that a checkpoint or a replicated partition never has to wait for a very long
-    /// sync.
+    /// Writes pause when this many bytes are unsynced.
+    ///
+    /// A quarter of this amount starts a sync early, which keeps each sync short. That matters
+    /// because checkpoints and replicated partitions wait for syncs.
     bytes_max: u64,
     /// The blocks that no sync covers yet.
     waiting: Option<Blocks>,
@@ -82,9 +86,9 @@ impl Syncer {
         if blocks.files.last().is_none_or(|last| last.path() != written.file.path()) {
             blocks.files.push(written.file.clone());
         }
-        // An empty block is written to record that the earlier blocks are durable, or to test
-        // whether the disk works. It does neither while it is in the page cache, so it is synced at
-        // once.
+        // A block without partitions is empty. The WAL writes such a block to record that the
+        // earlier blocks are durable, or to test whether the disk works. The block serves neither
+        // purpose while it is in the page cache, so it is synced at once.
         if written.partitions.is_empty() || blocks.bytes >= self.bytes_max / 4 {
             blocks.due_at = Time::ZERO;
         }

@@ -89,9 +89,11 @@ impl LeafDriver<'_> {
             }
             RouteOp::Ping => self.barriers().on_ping(slot),
             RouteOp::Pong => {
-                // After a stream has elected a leader, we may send an extra PING to a *hub*, a
-                // server that we connect to as a leaf node. The hub's messages after the PONG were
-                // routed after the election. That PONG must not count as the answer to a keepalive.
+                // A newly elected stream leader must not store a delayed message that the previous
+                // leader may have stored already. To tell old messages from new ones (*fencing*),
+                // we may send an extra PING to a *hub*, a server that we connect to as a leaf node:
+                // what the hub sends after its PONG was routed after the election. Such a PONG must
+                // not count as the answer to a keepalive.
                 let is_for_fences = self.conns.confirm_hub_fences(self.cx, slot);
                 if !is_for_fences {
                     self.responder().on_pong(slot);
@@ -103,6 +105,7 @@ impl LeafDriver<'_> {
             }
             RouteOp::Away(notice) => self.subscriptions().on_away_notice(slot, *notice),
             RouteOp::Backlog(fill) => self.flow_control().on_peer_backlog(slot, *fill),
+            // `read_operation` handles `Message` and `Session` itself.
             RouteOp::Ok | RouteOp::Ignored | RouteOp::Message(_) | RouteOp::Session(_) => {}
         }
         Ok(())

@@ -1,8 +1,9 @@
 //! Runs the steps of opening and closing connections, at once or in a later turn.
 //!
 //! The *steps* are greeting an accepted socket, reading its CONNECT, and closing a socket. Each is
-//! expensive, so `scheduling::churn` allows only a few per turn. When a thousand clients connect at
-//! once, the other steps wait, and established connections are served in between.
+//! expensive, so `scheduling::churn` allows only a few per *turn*, one iteration of the event loop.
+//! When a thousand clients connect at once, the other steps wait, and established connections are
+//! served in between.
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::ReadState;
@@ -43,6 +44,7 @@ impl Reader<'_> {
             Step::Connect(token) if self.conns.links.is_live(token) => {
                 self.resume(ConnSlot::of(token))
             }
+            // The connection has closed while its CONNECT waited.
             Step::Connect(_) => {}
             Step::Close(socket) => self.conns.close_socket(self.cx, socket),
         }
