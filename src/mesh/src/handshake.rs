@@ -10,8 +10,12 @@
 //!     ├── INFO ────────────────────────▶│   registers the route
 //! ```
 //!
-//! If the two agree on compression, they exchange another pair of INFO lines, the second one
-//! compressed, before either registers. The shard pauses a connection after each line, until the
+//! If the two agree on compression, they exchange another pair of INFO lines before either
+//! registers. The solicitor's is its last uncompressed line, and the acceptor's its first
+//! compressed line.
+//!
+//! The `Mesh` does no I/O. The *shard*, the thread that owns the socket, passes it each line, and
+//! executes the actions that it adds to `step`. After each line the shard stops reading, until the
 //! mesh tells it to continue, registers the route, or closes it.
 
 use std::net::SocketAddr;
@@ -107,6 +111,8 @@ impl Mesh {
         let key = key.clone();
         let gossip_mode = self.targets.get(&key.target).map_or(0, |target| target.gossip_mode);
         let auth = self.auth_for(&key.target);
+        // The peer has refused this account's dedicated route before. Keep the retries out of the
+        // normal log.
         let is_retry = self.is_refused(&key);
         if is_retry {
             tracing::debug!("{peer} - rid:{rid} - Route connection created");
@@ -366,6 +372,7 @@ impl Mesh {
     ) -> Result<Next, Refusal> {
         let own = self.options.mode();
         let Some(conn) = self.conns.get_mut(&id) else { return Ok(Next::Wait) };
+        // The first INFO has settled the compression, so this INFO is the peer's second.
         if conn.compression.is_some() {
             return Ok(Next::Register);
         }
@@ -489,6 +496,7 @@ fn check_credentials(
     authenticator: &ringmesh_auth::Authenticator,
     connect: &RouteConnect,
 ) -> Result<Option<ringmesh_auth::HashJob>, Refusal> {
+    // These fields are obsolete: a route cannot log in to an account.
     if !connect.account.is_empty() || connect.new_account {
         return Err(Refusal::authorization());
     }

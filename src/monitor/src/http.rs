@@ -129,6 +129,7 @@ impl Monitor {
             () = permit.evicted() => return,
         };
         let Ok(Ok(stream)) = accepted else { return };
+        // With `ocsp_peer`, a client's certificate must not have been revoked.
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let is_cleared = tokio::select! {
             is_cleared = self.source.check_revocation(chain) => is_cleared,
@@ -171,6 +172,8 @@ impl Monitor {
                 .header_read_timeout(self.limits.header_timeout)
                 .max_buf_size(HEAD_BYTES_MAX)
                 .title_case_headers(true)
+                // `Lenient` escapes characters such as the `>` in `?test=foo.>`, which hyper
+                // rejects.
                 .serve_connection(TokioIo::new(Lenient::new(stream)), service)
         );
         loop {
@@ -191,7 +194,8 @@ impl Monitor {
         timeout(self.limits.response_timeout, access).await.ok()
     }
 
-    /// Serves a request that lacks the required login. Only health probes succeed.
+    /// Serves a request that lacks the required login. Only a *probe* succeeds: a request for
+    /// `/healthz` that asks for no details and names no account, stream or consumer.
     async fn respond_to_probe(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         let info = self.source.details();
         let path = Body::Healthz.path();

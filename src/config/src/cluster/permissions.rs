@@ -63,6 +63,8 @@ pub(crate) fn route_permissions(
     let mut responses = false;
     for (key, value) in node.entries() {
         match key.to_lowercase().as_str() {
+            // What the other server may publish to us is what we import, and what it may subscribe
+            // to is what we export.
             "pub" | "publish" | "import" => {
                 permissions.import = rules(reader, value, Side::Import);
             }
@@ -132,6 +134,7 @@ pub(crate) fn rules(reader: &mut ConfigReader, node: &Node, side: Side) -> Optio
 
 /// Parses a subject or a list of subjects, none of which may name a queue group.
 pub(crate) fn subjects_without_queues(node: &Node) -> Result<Vec<String>, ConfigError> {
+    // Any side that takes no queue group would do.
     subjects(node, Side::Import, |text| node.error(text))
 }
 
@@ -162,7 +165,10 @@ fn subjects(
     Ok(subjects)
 }
 
-/// Like nats-server, accepts a queue group in an export here; [`check_queues`] rejects it later.
+/// Checks one entry of a rule: a subject, or a subject and a queue group.
+///
+/// A route's `export` must not name a queue group, but such an entry passes here. `check_queues`
+/// rejects it afterwards, so that the error has nats-server's text and position.
 fn check(subject: &str, side: Side) -> Result<(), String> {
     if is_valid_filter(subject.as_bytes()) {
         return Ok(());

@@ -39,7 +39,8 @@ pub struct Advertiser {
     len: usize,
     /// The connections that have yet to receive part of the existing interest.
     syncs: VecDeque<SyncCursor>,
-    /// The [`implicit_interest`] that is part of the total; `None` until it is first needed.
+    /// The subjects that are advertised without subscribers (`implicit_interest`), as they were
+    /// last added to the total. `None` until they are first needed.
     implicit: Option<Vec<(AccountId, FilterBuf)>>,
 }
 
@@ -89,9 +90,11 @@ impl<'a> Recipient<'a> {
     /// Whether the peer may learn of this interest.
     ///
     /// A *fence group* is a queue group with a random name, in which a stream's leader subscribes
-    /// after its election. A delayed copy of a message does not name that group, so a new leader
-    /// does not store the message a second time. Only a hub needs to know these groups: it sends a
-    /// copy to each member of this cluster, whereas a leaf node sends only one copy.
+    /// after its election. It keeps a message from being stored twice. Say a hub sends a copy of a
+    /// message to servers A and B, and the leader on A stores its copy. If B becomes the leader
+    /// before its own copy arrives, that copy names only A's group, so B does not store it.
+    ///
+    /// Only a hub needs to know these groups. A leaf node sends just one copy to this cluster.
     fn may_see(&self, key: &InterestKey<'_>) -> bool {
         key.account == self.account
             && (!key.is_fence() || (self.is_hub && self.leaf.connect.ringmesh_fences))
@@ -228,7 +231,9 @@ pub fn implicit_interest(options: &EngineOptions) -> Vec<(AccountId, FilterBuf)>
     let accounts = options.accounts.iter();
     accounts
         .flat_map(|(id, account)| {
-            // A server that extends JetStream applies its own imports of these subjects.
+            // An imported service on a JetStream subject is not advertised, unless the account lets
+            // `$JS.API` cross its leaf node connections. A peer that shares our JetStream applies
+            // its own imports of these subjects.
             let is_offered = move |subject: &&str| {
                 account.shares_jetstream_api() || !is_jetstream_subject(id, subject.as_bytes())
             };
@@ -300,6 +305,9 @@ fn refusal(
     leaf: &Leaf,
 ) -> Option<InterestVerdict<'static>> {
     let Interest { subject, queue, .. } = *interest;
+    // Each server advertises a unique `$LDS.` subject. If our own comes back, the leaf node
+    // connections form a loop. The subjects of other servers bypass the permissions, because a loop
+    // is detected only if every server passes them on.
     if subject.starts_with(LOOP_PREFIX) {
         let is_own = leaf.loop_subject.as_ref().is_some_and(|own| own.as_bytes() == subject);
         return is_own.then_some(InterestVerdict::Loop);

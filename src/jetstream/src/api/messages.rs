@@ -147,13 +147,16 @@ const NOT_FOUND: NoResult = NoResult::Status("404 Message Not Found");
 const TOO_MANY_REQUESTS: &str = "429 Too Many Requests";
 
 impl Stream {
-    /// The subject scan that a request needs, unless a lookup or a short search suffices.
+    /// The subject scan that a request needs. `None` if a lookup or a short search suffices. A get
+    /// that gets `None` finds its messages when it is served.
     fn plan(&self, params: &GetRequest) -> Result<Option<Selection>, Pending> {
         let (filters, query) = if !params.multi_last.is_empty() {
             let mut filters: Vec<Box<[u8]>> =
                 params.multi_last.iter().map(|filter| filter.as_bytes().into()).collect();
             filters.sort_unstable();
             filters.dedup();
+            // The wildcards would cost too much. `serve_get` rejects a `multi_last` request that
+            // comes without the result of a scan.
             if check_scans(&filters).is_err() {
                 return Ok(None);
             }
@@ -161,6 +164,7 @@ impl Stream {
             (filters, Query::LastPerSubject { from, up_to, max: RESULTS_MAX })
         } else if subject::has_wildcard(params.last_by_subj.as_bytes()) && params.batch <= 0 {
             let filter = params.last_by_subj.as_bytes();
+            // No scan is needed if one of the newest few messages matches.
             if self.messages.recent_matching(filter)?.is_some() {
                 return Ok(None);
             }
@@ -261,6 +265,8 @@ impl Stream {
             reply: to.subject.into(),
             stream: (self.slot, self.id),
             seqs,
+            // The change that must have committed before a response leaves. If all messages have
+            // committed, only a removal can still be undone.
             change_id: if is_committed {
                 self.commits.removed_at
             } else {
@@ -286,12 +292,15 @@ impl Stream {
     ) -> Result<(), NoResult> {
         let meta = self.find(params, selected)?.ok_or(NOT_FOUND)?;
         core.charge(MESSAGE_VISITS);
+        // The account's output has filled a route, so the response would only pile up in memory.
         if bus.is_backlogged(to.account) {
             core.send_status(bus, to, TOO_MANY_REQUESTS, "");
             return Ok(());
         }
         // If several messages could have matched, the choice of this message may reveal that
-        // another was removed. The response must then wait for the last removal to commit.
+        // another was removed. Say a subject has messages 5 and 9, and 9 was just deleted.
+        // Returning 5 as its last message reveals the deletion, so the response must wait for the
+        // stream's last removal to commit.
         let key = params.last_by_subj.as_bytes();
         let is_only_candidate = if key.is_empty() {
             params.seq > 0 && params.next_by_subj.is_empty()
@@ -301,6 +310,8 @@ impl Stream {
         let removals =
             if is_only_candidate { ChangeId::default() } else { self.commits.removed_at };
         let visible = self.visible(meta.seq, removals);
+        // Held responses take memory. Once the stream holds too many, we park the request instead,
+        // and start it again after the commit.
         if visible.is_none() && !self.may_hold_get() {
             return Err(NoResult::Wait(Wait::Commit));
         }
@@ -390,6 +401,8 @@ impl Stream {
         let response = self.encode_message(&mut core.scratch, found, get.no_headers, progress);
         let to = Destination::response(get.account, &get.reply);
         let is_slow = self.send_get_response(bus, to, &response, visible);
+        // This response is held until all changes so far have committed. The rest of the batch must
+        // wait as long, or it would overtake this response.
         if visible.is_none() {
             get.change_id = self.messages.change_id();
             get.has_held = true;
@@ -429,10 +442,12 @@ impl Stream {
                         Next::Pause(_) | Next::End => break,
                     }
                 }
+                // `may_wait` is the account's quota of waiting requests.
                 Some(Err(wait)) if core.may_wait(self.account) => {
                     return self.log.park(core, wait, Reader::Batched(get));
                 }
-                // A partial batch reports the rest as pending.
+                // We can neither send nor wait. If a part of the batch has been sent, we end the
+                // batch and report the rest as pending. Otherwise we refuse the request.
                 Some(Err(_)) | None if get.batch.last_seq > 0 => break,
                 Some(Err(_)) | None => {
                     let to = Destination::response(get.account, &get.reply);
@@ -534,7 +549,7 @@ fn encode_end(get: &BatchedGet) -> Encoded {
     encode_status("204 EOB", &lines)
 }
 
-/// The size of a message as counted against `max_bytes`.
+/// The size of a message as counted against `max_bytes`, which excludes the final CR LF.
 fn counted_size(stored: &Meta) -> usize {
     stored.subject.len() + stored.body_len as usize - 2
 }
@@ -656,6 +671,8 @@ impl Streams {
         let body = request.body.trim_ascii();
         let params = json::read_lenient::<GetRequest>(body).ok();
         let block = &request.message.body[..request.message.header_len as usize];
+        // `key` is the tail of `DIRECT.GET.<stream>.<key>`, which asks for the last message on that
+        // subject. The body of such a request may set only `no_hdr`.
         let params = match (key, params) {
             _ if !has_level(block, LEVEL) => {
                 self.core.send_status(bus, to, "412 Required Api Level", "");
@@ -754,6 +771,8 @@ pub(super) fn delete(mut handle: StreamHandle<'_>, request: &Request<'_>) -> Api
     if stream.config.deny_delete {
         return Err(ApiError::new(500, 10057, "message delete not permitted"));
     }
+    // A file stream has errors of its own for a sequence outside its range. A memory stream reports
+    // those sequences as not found, below.
     if params.seq > stream.messages.last_seq() && stream.messages.is_durable() {
         return Err(ApiError::new(500, 10057, "stream store EOF"));
     }

@@ -43,7 +43,9 @@ impl Pace {
         stored_at: WallTime,
     ) -> Option<Time> {
         let mut at = if config.rate_limit_bps > 0 { self.until } else { now };
-        // Messages stored after the consumer was created are not delayed.
+        // The `original` policy repeats the gaps between the messages: if two were stored 3 s
+        // apart, the second is due 3 s after the delivery of the first. It does not delay messages
+        // that were stored after the consumer was created.
         if config.replay_policy == ReplayPolicy::Original
             && stored_at <= created
             && let Some((previous, sent_at)) = self.last
@@ -65,6 +67,8 @@ impl Pace {
             self.last = Some((stored_at, now));
         }
         let (bits, rate) = (u128::from(bytes) * 8, u128::from(config.rate_limit_bps));
+        // `taken` is the time that the message takes at the limit: 1,000 bytes at 8,000 bit/s hold
+        // back the next delivery for 1 s. Without a limit the rate is 0, and the division fails.
         if let Some(taken) = (bits * u128::from(SECOND)).checked_div(rate) {
             let taken = Duration::from_nanos(u64::try_from(taken).unwrap_or(u64::MAX));
             self.until = self.until.max(now.saturating_sub(CREDIT)) + taken;

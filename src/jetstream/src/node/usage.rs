@@ -25,7 +25,8 @@ use crate::stream::messages::{index_bytes, stored_bytes};
 /// How often a shard in a cluster counts the bytes of the replicas that it does not lead, and a
 /// server reports its usage.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
-/// An entry of a report: the hash of an account's name, a cell of its [`Table`], and the bytes.
+/// The size of a report's entry: the hash of an account's name (8 bytes), the index of a cell in
+/// its `Table` (1 byte), and the value of that cell (8 bytes).
 const ENTRY_BYTES: usize = 17;
 /// The limit of [`ringmesh_replication::Usage::report`].
 const REPORT_BYTES_MAX: usize = 256 << 10;
@@ -53,6 +54,9 @@ impl ShardUsage {
         let core = &ctx.streams.core;
         for stream in ctx.streams.of_account(account) {
             core.charge(1);
+            // Without tiered limits, all consumers count towards their stream's replica count. With
+            // them, a consumer may have a tier of its own, so we must visit each. Either way,
+            // `direct` consumers are internal and do not count.
             if core.ledger.tiers(account).is_none() {
                 usage.consumers[replicas(&stream.config)] += stream.consumers.visible();
                 continue;
@@ -110,6 +114,8 @@ pub(super) fn account_info(account: AccountId, replies: &[Listed], ctx: &Context
         |field: &dyn Fn(&ShardUsage) -> u64| shards.iter().map(field).fold(0, u64::saturating_add);
     let catalog =
         ctx.index.account(ctx.account_name(account)).map(|entry| entry.tiers).unwrap_or_default();
+    // Sums the tier `only`, or all tiers. A tier's number is its replica count, and only leaders
+    // report bytes, so 10 MB in tier 3 count as 30 MB.
     let usage = |limits, only: Option<i64>| {
         let tiers = || {
             (1..=REPLICAS_MAX)
@@ -184,7 +190,10 @@ impl Reporter {
         let (followed, index_bytes) = followed_bytes(ctx);
         ctx.streams.core.ledger.set_followed(followed);
         ctx.streams.core.ledger.set_followed_index_bytes(index_bytes);
+        // A stream that has just changed its leader is for a while in the reports of both servers,
+        // and the ledger subtracts it once. End the subtractions that are no longer needed.
         ctx.streams.core.ledger.end_inheritances(ctx.now);
+        // A server sends one report for all its shards.
         if ctx.address().shard == 0 {
             exchange(ctx);
         }

@@ -99,7 +99,8 @@ pub(super) fn replicas<'a>(
             } else {
                 member.is_some_and(|member| member.current && member.voter)
             },
-            // Only the leader reports a member as offline that it has never heard from.
+            // Followers do not normally hear from each other, so a member that was never heard from
+            // counts as offline only in the leader's view.
             offline: !is_own
                 && silence
                     .map_or_else(|| leads && member.is_some(), |silence| silence >= OFFLINE_AFTER),

@@ -5,6 +5,10 @@
 //! per `flow` messages, the *ack interval*. A stream divides 500 messages among its open batches,
 //! so with 10 batches the interval of each is at most 50.
 //!
+//! The publisher numbers the messages of a batch from 1, with the *batch sequence*. A skipped
+//! number is a *gap*, which means that a message was lost. The stream reports the gap, and then
+//! continues the batch if `<gap>` is `ok`, or ends it if `<gap>` is `fail`.
+//!
 //! Batches are limited in idle time, and in number per stream and per account.
 
 use std::collections::BTreeMap;
@@ -86,7 +90,8 @@ struct BatchReply<'a> {
     operation: Operation,
 }
 
-/// Flow messages sent to the publisher before the final PubAck.
+/// What the publisher is told while its batch is open. `Ack` confirms the batch sequences up to
+/// `seq`, and announces the ack interval `msgs`. `Gap` says that `last_seq..seq` are missing.
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
 enum FlowMessage<'a> {
@@ -112,6 +117,8 @@ impl<'a> BatchReply<'a> {
             _ => return None,
         };
         let seq = number(tokens.next()?).filter(|seq| (1..u64::MAX).contains(seq))?;
+        // A batch starts at 1, so `Append` and `End` need an earlier message. A batch of a single
+        // message begins with `Commit`.
         let fits = match operation {
             Operation::Start => seq == 1,
             Operation::Append | Operation::End => seq > 1,
@@ -156,6 +163,7 @@ impl FastBatches {
         reply: &[u8],
         message: Delivered,
     ) -> Result<(), ApiError> {
+        // Reject the message before it can open a batch, if the stream is sealed or has no room.
         check_staged(core, target.log(), &message.subject, message.header_len, &message.body)?;
         if !target.log().config.allow_batched {
             return Err(FAST_DISABLED);
@@ -186,6 +194,7 @@ impl FastBatches {
         Ok(())
     }
 
+    /// Finds the batch that `part` belongs to, or opens it if `part` is its first message.
     fn open_batch(
         &mut self,
         core: &mut Core,
@@ -209,7 +218,8 @@ impl FastBatches {
         }
         let batch = FastBatch {
             _slot: slot,
-            // Slow start when other batches are open.
+            // If other batches are open, the new batch starts with an interval of 1, and `progress`
+            // doubles that with each acknowledgement.
             flow: if others > 0 { 1 } else { part.flow.min(FLOW_MAX) },
             flow_max: part.flow,
             allows_gaps: part.allows_gaps,
@@ -237,6 +247,8 @@ impl FastBatches {
         let is_missing = if is_ping { part.seq >= expected } else { part.seq != expected };
         if is_missing {
             let seq = if is_ping { part.seq + 1 } else { part.seq };
+            // Gap mode `ok` lets the batch skip forward. A sequence that goes back ends the batch
+            // in either mode.
             let fits = batch.allows_gaps && part.seq >= expected;
             batch.last = if fits { part.seq - u64::from(!is_ping) } else { batch.last };
             to.send_flow_message(bus, &FlowMessage::Gap { last_seq: expected, seq });
@@ -258,6 +270,7 @@ impl FastBatches {
             }
             Operation::Start | Operation::Append | Operation::Commit => batch.last = part.seq,
         }
+        // Tell the publisher at once which ack interval its new batch has.
         if part.seq == 1 && part.operation != Operation::Commit {
             let update = batch.ack();
             to.send_flow_message(bus, &update);
@@ -282,6 +295,7 @@ impl FastBatches {
             batch.stored = accepted.seq;
         }
         batch.is_duplicate = is_duplicate;
+        // If the last message was stored, the final PubAck takes the place of an acknowledgement.
         let update = if is_last && !accepted.is_duplicate { None } else { batch.progress(share) };
         if let Some(update) = update {
             to.send_flow_message(bus, &update);
@@ -358,7 +372,10 @@ impl FastBatches {
 }
 
 impl FastBatch {
-    /// Returns an acknowledgement if one is due, and adapts the interval.
+    /// Returns an acknowledgement if a whole interval of messages has arrived since the last.
+    ///
+    /// The interval then moves towards its maximum, the lower of `share` and the publisher's limit,
+    /// by at most a factor of two. With a maximum of 50, it goes 16, 32, 50, or 200, 100, 50.
     fn progress(&mut self, share: u64) -> Option<FlowMessage<'static>> {
         let steps = (self.last - self.acked) / self.flow;
         if steps == 0 {

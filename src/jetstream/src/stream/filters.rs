@@ -118,6 +118,7 @@ pub(crate) fn check_scans<T: AsRef<[u8]>>(filters: &[T]) -> Result<(), ApiError>
     let mut prefixes: Vec<_> =
         filters.iter().filter_map(|filter| wildcard_prefix(filter.as_ref())).collect();
     prefixes.sort_unstable();
+    // The prefixes that the current prefix starts with. Their filters all visit its subjects.
     let mut nested: Vec<&[u8]> = Vec::new();
     for prefix in prefixes {
         nested.retain(|outer| prefix.starts_with(outer));
@@ -135,8 +136,12 @@ fn wildcard_prefix(filter: &[u8]) -> Option<&[u8]> {
     memchr::memchr2(b'*', b'>', filter).map(|at| &filter[..at])
 }
 
-/// The filters that may match `path`: first the filters that have a wildcard along it, then the
-/// filters that equal it or, if `is_prefix`, start with it.
+/// The filters that may match `path`, which is a subject or, if `is_prefix`, the part of a filter
+/// before its first wildcard.
+///
+/// For `a.b`, it first yields the filters that begin with `*` or `>`, and narrows `rest` to those
+/// that begin with `a.`. Then it yields those that continue with `*` or `>`, and narrows `rest` to
+/// `a.b`. Finally it yields the filters that equal `a.b` or, if `is_prefix`, all of `rest`.
 fn candidates<'a, T: AsRef<[u8]>>(
     sorted: &'a [T],
     path: &'a [u8],
@@ -147,6 +152,7 @@ fn candidates<'a, T: AsRef<[u8]>>(
     let ranges = std::iter::from_fn(move || {
         let range = Some(std::mem::take(&mut rest)).filter(|range| !range.is_empty())?;
         let Some(token) = tokens.next() else {
+            // All of `range` starts with `path`, and the filters that end there sort first.
             let end = range.partition_point(|filter| is_prefix || filter.as_ref().len() == offset);
             return Some([&range[..end], &[]]);
         };

@@ -1,8 +1,8 @@
 //! The JetStream event of a message trace, which a publisher requests with `Nats-Trace-Dest`.
 //!
 //! A traced message first makes a *dry run* through the publish checks, which stores nothing. The
-//! outcome becomes the trace event. Unless the message is trace-only, it is then published for
-//! real.
+//! outcome becomes the trace event. The message is then published for real, unless it is
+//! *trace-only*: its publisher has set `Nats-Trace-Only` to see where the message would go.
 
 use ringmesh_base::report::Step;
 use ringmesh_proto::headers::{self, TRACE_DEST, TRACE_DISABLED};
@@ -15,7 +15,8 @@ use crate::core::Core;
 use crate::error::{ApiError, Cause, MESSAGE_TOO_LARGE, SEALED};
 use crate::operation::GatedBus;
 
-/// Records the outcome of a dry run. Returns the message to store, unless it is trace-only.
+/// Makes the dry run, and leaves its outcome in `core.trace_event`. Returns the message for the
+/// caller to publish, or `None` if it is trace-only.
 pub(super) fn dry_run(
     core: &mut Core,
     bus: &mut GatedBus<'_>,
@@ -33,6 +34,7 @@ pub(super) fn dry_run(
         body: body.clone(),
         origin: Origin::Publisher,
         privilege: None,
+        // Every dry run sets this, so that `accept` stores nothing.
         is_trace_only: true,
     };
     let accepted = target.accept(core, bus, arrival);
@@ -57,6 +59,9 @@ pub(super) fn dry_run(
             headers::with(&incoming.body, incoming.header_len, TRACE_DEST, TRACE_DISABLED);
         return Some(Delivered { header_len, body: body.into(), traced: None, ..incoming });
     }
+    // No real publish follows that could answer the publisher. So an error or a duplicate is
+    // reported here. A message that has passed the checks gets no PubAck, which would confirm a
+    // sequence that was never stored.
     if !would_be_stored && let Some(reply) = incoming.reply {
         target.intake.send_pub_ack(core, bus, target.log(), &reply, accepted);
     }
@@ -79,9 +84,9 @@ fn rejection(
             format!("last msgid mismatch: {:?} vs {found:?}", text(headers.last_msg_id))
         }
         Some(Cause::WrongLastSequence(found)) => {
-            // The error does not say whether the expected sequence of the stream or of the subject
-            // was wrong. Repeat the check without the stream's: if it passes now, that was the
-            // wrong expectation.
+            // A publisher can expect a last sequence of the whole stream (`last_seq`), and a last
+            // sequence of the subject (`last_subject_seq`). Both fail with the same error. So
+            // repeat the check without `last_seq`: if it passes now, `last_seq` was wrong.
             let of_stream = text(headers.last_seq);
             let rest = PublishHeaders { last_seq: None, source: None, ..headers };
             if validator.check_sequences(&rest, subject, 0, false).is_ok() {

@@ -98,7 +98,8 @@ impl Question {
             || names.iter().any(|name| name.to_lowercase().contains(&self.search))
     }
 
-    /// The options of `CONNZ`. nats-server ignores `search`, so the page filters its rows.
+    /// The options of the system request `CONNZ`. nats-server ignores `search`, so the dashboard's
+    /// page filters the returned rows itself. A lookup by `cid` also finds a closed connection.
     pub(super) fn connz_options(&self) -> Value {
         const OPEN: u8 = 0;
         const ALL: u8 = 2;

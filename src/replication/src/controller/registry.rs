@@ -37,8 +37,10 @@ impl Controller<'_> {
     /// The membership that the metadata group should have.
     pub(crate) fn metadata_target(&self) -> Target {
         let voters = self.choose_voters();
-        // A server whose replicas were given up stays a learner while it is online. It keeps
-        // serving its old replicas until it learns from the catalog that they are gone.
+        // All servers that do not vote are learners. A server is *gone* if it was replaced, or
+        // removed while offline, so that the cluster no longer counts on its replicas. If it comes
+        // online, it is a learner too: it would keep serving its old replicas unless the catalog
+        // told it to stop.
         let learners = self
             .catalog()
             .records()
@@ -64,6 +66,8 @@ impl Controller<'_> {
         self.update_header();
         let servers = self.catalog().servers().map(|server| server.id);
         let writable: Vec<_> = servers.filter(|node| peers.is_writable(*node)).collect();
+        // A server that has become writable may take replicas that had no place. So review all
+        // assignments again.
         self.state.needs_scan |= writable.iter().any(|node| !self.state.writable.contains(node));
         self.state.writable = writable;
     }
@@ -137,8 +141,9 @@ impl Controller<'_> {
             Some(_) | None if self.claim_name(heartbeat) => announced,
             // A former member whose name is taken stays out.
             Some(known) => Server { metadata: theirs.metadata, ..known },
-            // A wiped server may be back before its old identity counts as offline. Its catalog is
-            // empty, so it reports 0 servers. We do not refuse it, but try again later.
+            // A wiped server may be back before its old identity counts as offline, so its claim
+            // has failed. We recognize it by its empty catalog, which has 0 servers. We do not
+            // refuse it, but try again later.
             None if heartbeat.servers == 0 && self.is_in_holders_cluster(heartbeat) => return,
             // A new server whose name is taken is refused, by recording it as replaced.
             None => Server { state: ServerState::Replaced, is_gone: true, ..announced },
@@ -184,8 +189,11 @@ impl Controller<'_> {
         })
     }
 
-    /// Gives up a removed server that was wiped while its replicas were still being moved away. Its
-    /// name now refers to the new member, so no operator could give up the old identity by name.
+    /// Marks a removed server as gone if it has come back with an empty store.
+    ///
+    /// Say an operator removes `n2`, and wipes it while its replicas are still being moved away.
+    /// The cluster would wait for the old store. The operator could not end that wait, because the
+    /// name `n2` now refers to the new member.
     fn replace_removed_servers(&mut self) {
         let is_replaced = |old: &&Server| {
             let has_successor = self.holder_of(&old.profile.name).is_some_and(|new| {
@@ -232,8 +240,9 @@ impl Controller<'_> {
         } else if header.phase == Phase::Forming && self.has_formed() {
             header.phase = Phase::Unused;
         }
-        // A new cluster starts at the highest format level that all its servers support, because it
-        // has no earlier version to return to. After that, only an operator raises the level.
+        // The *format level* says which storage and message formats the servers may use. A new
+        // cluster starts at the highest level that all its servers support, because it has no
+        // earlier version to return to. After that, only an operator raises the level.
         if header.format_level == 0 && header.phase.is_open(self.state.is_clustered) {
             let levels = self.catalog().servers().map(|server| server.profile.format_level);
             header.format_level = levels.min().unwrap_or(0);
@@ -271,6 +280,10 @@ impl Controller<'_> {
         let (absent, mut voters): (Vec<_>, Vec<_>) =
             voting.into_iter().partition(|server| is_absent(server.id));
         spare.retain(|server| self.peers.is_writable(server.id));
+        // `best` is the learner whose NATS cluster has the fewest voters. Once all places are
+        // taken, it replaces `worst`, a voter of the cluster with the most, but only if the two
+        // clusters differ by at least two voters: 9 and 6 become 8 and 7, and stay so. Among
+        // equals, another server gives way before this one, the leader.
         while let Some(best) =
             (0..spare.len()).min_by_key(|at| voters_in_cluster(&voters, spare[*at]))
         {
@@ -288,6 +301,7 @@ impl Controller<'_> {
             }
             voters.push(spare.remove(best));
         }
+        // Voters that are offline keep only the places that no online server has filled.
         voters.extend(absent);
         voters.truncate(VOTERS_MAX);
         let mut voters: Vec<_> = voters.into_iter().map(|server| server.metadata).collect();

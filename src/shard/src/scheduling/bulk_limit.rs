@@ -1,4 +1,5 @@
-//! How much bulk work a turn may do before it sends its output and looks for new input.
+//! How much *bulk work*, the handling of large inputs, the event loop may do before it sends its
+//! output and looks for new input.
 //!
 //! A *turn* is one iteration of the event loop. A small message has to wait for the turn in
 //! progress, so it needs short turns. Bulk traffic needs long turns, which spread the cost of each

@@ -52,10 +52,11 @@ impl Teardowns {
 }
 
 impl Closer<'_> {
-    /// Starts the turn's budget and spends its first part on teardowns.
+    /// Resets the work budget for a new turn, and spends its first part on teardowns.
     pub(crate) fn continue_teardowns(&mut self) {
         let work = self.cx.options.work_per_turn;
         let bulk_work = self.flow.bulk_work(self.cx);
+        // How many subscriptions and unacknowledged deliveries the teardowns may handle.
         let mut limit =
             self.flow.budget.begin_turn(work, bulk_work, self.telemetry.counters.out_msgs);
         while limit > 0
@@ -90,6 +91,7 @@ impl Closer<'_> {
             return self.finish_teardown(teardown);
         }
         if let Some(link) = self.conns.links.known_mut(slot) {
+            // Keeps the slot from being freed, even if the socket closes before the teardown ends.
             link.is_tearing_down = true;
         }
         self.routing.teardowns.0.push_back(teardown);

@@ -1,4 +1,5 @@
-//! The partition as a replicated state machine: the methods with which Raft drives it.
+//! The methods with which Raft drives a *partition*, which is one replica of a stream's state. A
+//! partition is *durable* (on disk) or *volatile* (in memory).
 //!
 //! - A leader has already changed its partition. `take_changes` turns those changes into a log
 //!   entry, and `commit` reports that a quorum has stored the entry. Each mutation has a *change
@@ -67,6 +68,8 @@ impl Partition {
         let entry = state.changes.take();
         state.history.propose(state.mark(index), entry.len() as u64);
         state.messages.mark_changed();
+        // No other replica will read the entry. So it may point to its messages in the partition's
+        // own files, which saves writing them a second time to the WAL.
         if !state.is_replicated
             && let Some(durable) = state.messages.as_durable()
         {
@@ -84,6 +87,9 @@ impl Partition {
         let state = &mut *self.state_mut();
         let was_recording = state.is_recording();
         state.is_replicated = is_replicated;
+        // A volatile partition starts or stops building entries. Either way, its current state
+        // becomes the committed state. When it stops, the new `generation` cancels the transfers of
+        // its state to other replicas.
         if state.is_recording() != was_recording && state.cursor.is_none() {
             state.generation += u64::from(was_recording);
             state.commit_all(state.history.applied);
@@ -310,6 +316,8 @@ impl PartitionData {
             Effect::Remove(first, last) => return Ok(self.remove_range(first, last, false, budget)),
             Effect::RemoveKnown(seq, subject, footprint) => {
                 if let Some(durable) = self.messages.as_durable() {
+                    // Called only to load the segment's bitmap in the background. Otherwise
+                    // `remove_known` would block the shard on that read.
                     if durable.segments.contains(seq).is_err() {
                         return Ok(Applied::Pending);
                     }
@@ -325,8 +333,10 @@ impl PartitionData {
                 self.erasures += u64::from(applied == Applied::Done);
                 return Ok(applied);
             }
-            // Until the whole entry is applied, a snapshot must not see this change. The change id
-            // gives it an undo record, which makes views of the table treat it as uncommitted.
+            // These effects change the partition's key-value table. A snapshot that is taken while
+            // the entry is half applied must not include them. So each gets a change id and an undo
+            // record, like a leader's uncommitted change, and snapshots see the old value until the
+            // entry is done.
             Effect::Put(key, _) | Effect::Extend(key, _) | Effect::Delete(key) => {
                 self.table.report(key);
                 self.change_id.0 += 1;
@@ -354,9 +364,12 @@ impl PartitionData {
                 Ok(_) => break,
                 Err(Pending { .. }) => return Applied::Pending,
             };
+            // Remove at least one message per call, so that the entry makes progress.
             if *budget == 0 && from > first {
                 return Applied::More;
             }
+            // `remove` reads the message, and would block if it is not cached. `get` starts that
+            // read in the background instead.
             if self.messages.is_durable() && self.messages.get(seq).is_err() {
                 return Applied::Pending;
             }
@@ -370,8 +383,8 @@ impl PartitionData {
             durable.log.erase();
             durable.segments.erase_lost(first, last);
         }
-        // The range no longer counts as lost, or a repair that is under way could bring the
-        // messages back.
+        // Messages of the range may be recorded as *lost* to corruption, to be fetched again from
+        // another replica. Clear that record, or such a repair could bring removed messages back.
         self.messages.clear_lost(first, last);
         Applied::Done
     }

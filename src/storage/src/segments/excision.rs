@@ -32,7 +32,8 @@ use super::state::SegmentList;
 use crate::frame::FILE_HEADER;
 use crate::io::{Queue, Task};
 
-/// The excision state of a partition. An excision and a compaction never run at the same time.
+/// The excision state of a partition (one replica of a stream). An excision and a compaction never
+/// run at the same time.
 #[derive(Default)]
 pub(super) struct Excision {
     running: Option<Running>,
@@ -80,6 +81,8 @@ impl SegmentList {
                 None => {}
             }
         }
+        // The excision has ended, its segment is gone, or it was waiting for a read. We decide
+        // afresh below. Compaction could not start meanwhile, so it gets another chance too.
         if self.excision.is_busy() {
             self.excision.running = None;
             self.excision.is_loading = false;
@@ -107,7 +110,8 @@ impl SegmentList {
             && segment.summary.live_bytes() > self.usable_bytes()
     }
 
-    /// The disk space that one erasure may take. Half of the reserved space is left for removals.
+    /// The disk space that one erasure may take: half of what is free, after setting aside half of
+    /// the store's reserve for removals. With 100 MiB free and a reserve of 40 MiB, that is 40 MiB.
     fn usable_bytes(&self) -> u64 {
         self.shared.free_bytes.get().saturating_sub(self.shared.options.reserve_bytes / 2) / 2
     }
@@ -117,6 +121,8 @@ impl SegmentList {
     pub(super) fn release_excised(&mut self, before: u64) {
         let is_due = |running: &mut Running| running.task.is_none() && running.epoch < before;
         let Some(mut running) = self.excision.running.take_if(is_due) else {
+            // A checkpoint that began before the footer was written does not help. If an excision
+            // still waits, ask for another checkpoint.
             self.needs_checkpoint |=
                 self.excision.running.iter().any(|running| running.task.is_none());
             return;
@@ -137,14 +143,18 @@ impl SegmentList {
         self.excision.running = Some(running);
     }
 
-    /// Replaces the batches of as many erasures as are cached and fit on the disk.
+    /// Steps 1 and 2: appends the new batches and the footer, and requests a checkpoint.
+    ///
+    /// It takes as many erasures as have their batches in the cache and fit on the disk. `Miss`
+    /// names a part of the segment that must be read first.
     fn replace_batches(&mut self, index: usize) -> Result<(), Miss> {
         let live = self.live_set(index)?.to_bitmap();
         let directory = self.directory(index)?;
         let (count, batches) = self.erased_batches(index, &directory)?;
         if count == 0 {
+            // Not even the first batch fits. Space may be freed later.
             self.excision.retry_at = Some(self.io.now() + RETRY_DELAY);
-            // Called for its side effect: it requests a turn at the time of the retry.
+            // Called for its side effect: it wakes the event loop at the time of the retry.
             self.shared.is_due(&mut self.excision.retry_at);
             return Ok(());
         }
@@ -155,16 +165,20 @@ impl SegmentList {
         // The bitmap of the segment's remaining messages may be stored in the file, where it would
         // be overwritten with the gaps. So move it to memory.
         segment.set_live(live.clone());
+        // Go from back to front, because replacing a batch can shift the positions behind it.
         for (at, (records, bodies)) in batches.into_iter().rev() {
             let bodies = bodies.expect("a sealed segment has no open batch");
             let kept = records.messages(&bodies).filter(|message| live.contains(message.seq));
             self.splice(index, at..at + 1, kept, live.clone());
         }
+        // The batch that was read last may be one of the old batches.
         self.shared.caches.borrow_mut().recent = None;
         let segment = &mut self.segments[index];
         let key = segment.key;
         let end = segment.summary.len;
         let gaps = gaps(segment.directory_mut(), end);
+        // From now on, no new log entry may point to this segment's messages instead of containing
+        // them.
         self.retired_seq = self.retired_seq.max(segment.summary.last);
         self.write_footer(index);
         let Part::Stored(footer) = self.segments[index].directory else { unreachable!("sealed") };
@@ -189,6 +203,8 @@ impl SegmentList {
         while let Some(seq) =
             self.segments[index].erasures.get(count).and_then(|erasure| erasure.seq)
         {
+            // An erasure needs no work of its own if no batch covers its sequence any more, or if
+            // an earlier erasure has already selected the batch.
             let at = position(directory, seq);
             let entry =
                 directory.get(at).filter(|entry| entry.first <= seq && !batches.contains_key(&at));

@@ -1,9 +1,11 @@
 //! An entry of a partition's segment list: all that is kept in memory about every segment.
 //!
-//! A segment is one file with the messages of a range of sequences. Its *directory* says where each
-//! batch of messages is, and its *bitmap* says which sequences are *live*, meaning not removed.
-//! Each of the two is either in memory or in the file, from where it is loaded into a cache on
-//! demand.
+//! A *partition* is one replica of a stream, and a segment is one file with its messages of a range
+//! of sequences. A *checkpoint* saves the list, and recovery applies the later log entries to it.
+//!
+//! A segment's *directory* says where each batch of messages is, and its *bitmap* says which
+//! sequences are *live*, meaning not removed. Each of the two is either in memory or in the file,
+//! from where it is loaded into a cache on demand.
 
 use std::sync::Arc;
 
@@ -25,7 +27,8 @@ pub(super) struct Segment {
     pub(super) directory: Part<Directory>,
     /// `None` if every sequence in the range is live.
     pub(super) bitmap: Option<Part<RoaringTreemap>>,
-    /// A checkpoint or a log entry may name the file.
+    /// A checkpoint or a log entry may name the file, so recovery may need it. If the segment is
+    /// dropped, its file must stay until a later checkpoint has finished.
     pub(super) is_referenced: bool,
     /// A read failed. Reads and removals wait until a worker thread has checked the whole file, and
     /// the corrupt messages have been dropped.
@@ -37,8 +40,8 @@ pub(super) struct Segment {
 
 /// A message that was removed, and whose bytes must also be destroyed.
 ///
-/// A checkpoint does not store these, so after a restart one default value stands for all earlier
-/// erasures.
+/// A checkpoint stores only `Summary::needs_wipe`. After a restart, a segment with that flag gets a
+/// single default `Erasure`, which stands for all its earlier erasures.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Erasure {
     /// The erasure's serial number in its partition.
@@ -57,6 +60,7 @@ pub(super) struct Summary {
     pub(super) first: u64,
     /// The highest sequence stored, which may have been removed.
     pub(super) last: u64,
+    /// The timestamp of message `last`.
     pub(super) last_time: u64,
     /// The live messages.
     pub(super) usage: Usage,
@@ -78,12 +82,16 @@ pub(super) enum Phase {
     /// The last segment, which takes appends. Its range includes the newest messages, which are
     /// still collecting in memory.
     Active,
-    /// The segment was active in the checkpoint that the partition was opened from. Log entries
-    /// that are yet to be applied may refer to bytes beyond its valid length. Nothing is therefore
-    /// written to it until a checkpoint after `epoch` has finished.
+    /// The segment was active in the checkpoint that the partition was opened from.
+    ///
+    /// Say the checkpoint has a length of 1 MiB. Messages may have been written behind that before
+    /// the restart, and log entries that are yet to be applied may refer to them. An append at 1
+    /// MiB would destroy them. So nothing is written to the file until a new checkpoint has
+    /// finished. `epoch` is the number of checkpoints that had begun before.
     Recovered {
         epoch: u64,
     },
+    /// The segment takes no more messages.
     Sealed,
 }
 
@@ -119,7 +127,7 @@ impl Segment {
     /// The number of the first erasure that cannot complete while this file exists as it is.
     pub(super) fn blocked_erasure(&self) -> Option<u64> {
         // The bytes beyond the valid length of a recovered segment may hold a copy of any erased
-        // message.
+        // message. So 0 blocks all erasures.
         if matches!(self.phase, Phase::Recovered { .. }) {
             return Some(0);
         }
@@ -147,6 +155,7 @@ impl Segment {
 }
 
 impl Summary {
+    /// Whether every sequence from `first` to `last` is live, so that no bitmap is needed.
     pub(super) const fn is_dense(&self) -> bool {
         self.usage.messages == self.last - self.first + 1
     }

@@ -4,8 +4,9 @@
 //!
 //! A partition that has something to do, such as a write to start or a load to complete,
 //! *schedules* itself. The store polls only the scheduled partitions, so idle partitions cost
-//! nothing per turn of the event loop. Only one *compaction*, which rewrites segments without their
-//! removed messages, runs at a time, and the partitions that have asked for it take turns.
+//! nothing in a *turn*, an iteration of the event loop. Only one *compaction*, which rewrites
+//! segments without their removed messages, runs at a time, and the partitions that have asked for
+//! it are served round-robin.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +36,7 @@ pub(crate) struct SegmentStore {
     /// The running compaction holds a clone of this. Only one may run, because checkpoints use the
     /// same worker queue, and would otherwise wait behind many compactions.
     compaction_permit: Rc<()>,
-    /// Partitions take turns at compaction.
+    /// The partition that was offered a compaction last. Requests are served round-robin from here.
     last_compacted: PartitionId,
     /// Reads all segments at a slow pace, to find corruption.
     scrubber: Scrubber,
@@ -150,6 +151,8 @@ impl SegmentStore {
     pub(crate) fn end_turn(&mut self) {
         self.shared.deadline.set(None);
         self.scrubber.poll(&self.shared, &self.partitions);
+        // Many partitions with small write buffers add up. Once they take half as much memory as
+        // the cache, write them all, however small.
         if self.shared.buffered_bytes.get() > self.shared.options.cache_bytes / 2 {
             self.partitions.values().for_each(|segments| segments.0.borrow_mut().writer.flush());
         }
@@ -217,6 +220,8 @@ impl SegmentStore {
     }
 
     fn start_compaction(&mut self) {
+        // While no compaction holds the permit, offer it to the next id after `last_compacted`,
+        // wrapping around. A partition that has nothing to compact does not keep the permit.
         while Rc::strong_count(&self.compaction_permit) == 1 {
             let mut requests = self.shared.compaction_requests.borrow_mut();
             let next = requests.range(self.last_compacted..).find(|id| **id != self.last_compacted);

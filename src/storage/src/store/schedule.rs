@@ -1,10 +1,11 @@
 //! Decides when to start a checkpoint, and tidies up the WAL afterwards.
 //!
-//! A checkpoint saves the state of the shard's partitions, so that recovery no longer needs their
-//! earlier WAL entries. That bounds the size of the WAL, and the time that recovery takes. With the
-//! default options, a checkpoint starts:
+//! A checkpoint saves the state of the shard's *partitions* (its stream replicas), so that recovery
+//! no longer needs their earlier WAL entries. That bounds the size of the WAL, and the time that
+//! recovery takes. With the default options, a checkpoint starts:
 //!
-//! - under load, after 64 MiB of WAL growth, or earlier if the WAL's blocks are small;
+//! - under load, after 64 MiB of WAL growth, or earlier if the WAL's *blocks*, the units in which
+//!   it is written, are small;
 //! - when a change is a minute old;
 //! - when the store goes idle, so that the WAL can shrink and its memory be freed;
 //! - on request, for example for a snapshot, an erasure or a shutdown.
@@ -27,7 +28,8 @@ use super::durable::Durable;
 use crate::Pending;
 use crate::wal::Log;
 
-/// The pause after a checkpoint that left work undone.
+/// The pause after a checkpoint that failed, left out a partition's changes, or did not relieve a
+/// full disk or an overlong WAL. Repeating it at once would only spin.
 const BACKOFF: Duration = Duration::from_millis(100);
 /// After this many idle timeouts, even a small change is checkpointed.
 const LONG_IDLE: u32 = 10;
@@ -122,6 +124,8 @@ impl Durable {
             // A scrub of the WAL can start only when the records written so far are durable.
             self.wal.request_sync();
         }
+        // A checkpoint that is copying the partitions' state waits for their entries to become
+        // durable, and a relocation waits for its copies. Nobody else may ask for that sync.
         if self.checkpointer.is_collecting() || self.schedule.relocation.is_some() {
             self.wal.request_sync();
         }
@@ -158,8 +162,9 @@ impl Durable {
             .wal
             .bytes_since(self.checkpointer.shard.start)
             .saturating_sub(self.schedule.needed_bytes);
-        // The *debt* counts like WAL growth. It consists of direct writes to segment files, which
-        // recovery would replay too, and of changed bitmaps that stay in memory until a checkpoint.
+        // Two other things wait for a checkpoint, and count like WAL growth (`checkpoint_debt`):
+        // messages that were written straight to segment files, which recovery would replay too,
+        // and the changed bitmaps that say which messages are removed, which stay in memory.
         replayed + self.segments.checkpoint_debt() >= 3 * self.space.checkpoint_bytes()
     }
 
@@ -256,11 +261,13 @@ impl Durable {
 
     /// The WAL growth that starts a checkpoint.
     ///
-    /// A new WAL file must be filled with zeros before use, and a lone publish can get stuck behind
-    /// those writes. Only a checkpoint frees files that can be recycled instead. If the WAL's
-    /// blocks are small, they are mostly padding, so a checkpoint has little to do and is started
-    /// early. Each changed partition may cost the checkpoint an fsync, so the threshold grows with
-    /// their number.
+    /// A lone publisher that waits for each PubAck gets an earlier checkpoint. Each of its messages
+    /// is a block of its own, which is padded to a whole page, so it uses up WAL files quickly. A
+    /// new file must first be filled with zeros, and a publish can get stuck behind those writes. A
+    /// recycled file needs no zeros, but only a checkpoint frees files for recycling.
+    ///
+    /// Such a checkpoint is cheap, because most of the growth is padding. But it may cost an fsync
+    /// for each changed partition, so the threshold is `early_checkpoint_bytes` per partition.
     fn checkpoint_growth(&self) -> u64 {
         let usual = self.space.checkpoint_bytes();
         if !self.wal.has_small_blocks() {
@@ -270,9 +277,11 @@ impl Durable {
         usual.min(self.options.early_checkpoint_bytes * partitions)
     }
 
-    /// The largest WAL file to prepare. Files should be small enough that one checkpoint frees
-    /// several. While checkpoints lag, the files grow instead of multiplying, because each takes
-    /// two descriptors.
+    /// The largest WAL file to prepare: a quarter of the growth between checkpoints, so that one
+    /// checkpoint frees several files.
+    ///
+    /// If checkpoints fall behind, the WAL keeps growing. We then make the files larger, because
+    /// each additional file would take two descriptors.
     pub(super) fn wal_file_bytes_limit(&self) -> u64 {
         let replayed = self.wal.bytes_since(self.checkpointer.shard.start);
         self.checkpoint_growth().max(replayed / 2).min(self.space.checkpoint_bytes()) / 4
@@ -338,6 +347,7 @@ impl Durable {
         }
         let is_stuck =
             report.is_partial || !report.is_published || self.is_full() || self.is_backlogged();
+        // The last checkpoint of a shutdown does not pause.
         let is_final_due = self.schedule.is_closing && self.wal.is_checkpoint_requested();
         if is_stuck && !is_final_due {
             self.schedule.not_before = Some(now + BACKOFF);
@@ -393,6 +403,8 @@ impl Durable {
         } else if (is_forced || is_wasteful) && !self.schedule.is_closing {
             self.schedule.relocation = Some(Relocation {
                 logs: logs.into_iter().map(|log| (log, 0)).collect(),
+                // To get rid of all old files, every entry so far must move. Otherwise only those
+                // move that were already there when the last checkpoint began.
                 before: if is_renewing {
                     self.wal.next_record()
                 } else {

@@ -97,6 +97,9 @@ impl Election {
 }
 
 impl Replica {
+    /// Resets the election state, and asks the other replicas whether one of them leads. If none
+    /// does, `preferred` campaigns at once, and the others wait 1.5 s longer than their place in
+    /// the order.
     pub(super) fn schedule_first_election(
         &mut self,
         preferred: Option<&Member>,
@@ -204,8 +207,9 @@ impl Replica {
             election.countdown = election.countdown.saturating_sub(1);
         }
         let ticks = election.leaderless_ticks;
-        // We wait until a deposed leader has rolled back its uncommitted changes, because this
-        // crate's caller may read the partition after `QuorumLost`.
+        // If the links to a quorum are down, we report the loss early, but not within `VOTE_TICKS`.
+        // A deposed leader may keep its uncommitted changes for that long. It must have rolled them
+        // back before the report, because this crate's caller may then read the stream's state.
         let is_cut_off = ticks > VOTE_TICKS + 1 && !self.reaches_quorum(shard);
         if (is_cut_off || ticks >= QUORUM_LOST_TICKS)
             && self.hard.has_joined
@@ -224,6 +228,7 @@ impl Replica {
         }
     }
 
+    /// Whether the link to the leader is down, or the leader's server has restarted.
     fn is_leader_gone(&self, shard: &Shard) -> bool {
         self.remote_leader().is_some_and(|leader| {
             let peer = shard.links.peer(&leader);
@@ -232,6 +237,7 @@ impl Replica {
         })
     }
 
+    /// Gives up the leader, but remembers it for `recall_leader`.
     fn suspect_leader(&mut self, shard: &mut Shard) {
         let leader = self.consensus.leader();
         self.forget_leader(shard);
@@ -253,6 +259,8 @@ impl Replica {
         }
     }
 
+    /// Gives up the leader, and schedules a campaign according to this replica's place in the
+    /// order.
     pub(super) fn forget_leader(&mut self, shard: &mut Shard) {
         let rank = self.rank(self.id(), self.consensus.leader());
         self.consensus.step_down();
@@ -277,6 +285,9 @@ impl Replica {
         if !self.hard.has_joined {
             return;
         }
+        // We vote only while we have no leader, so first see whether ours is still there. A leader
+        // that asks for votes in a later term has stepped down. If we lead ourselves, the sender
+        // has lost track of us, and we wake up to send it heartbeats.
         if is_from_leader {
             self.forget_leader(shard);
         } else if self.is_leader_gone(shard) {
@@ -287,14 +298,15 @@ impl Replica {
         if !self.consensus.step_vote_request(message) {
             return;
         }
-        // If two pre-candidates supported each other, both would campaign and split the vote. The
-        // pre-candidate that comes later in the order yields.
+        // We have granted the request. If two pre-candidates supported each other, both would
+        // campaign and split the vote. So the pre-candidate that comes later in the order yields.
         if self.consensus.role() == RaftRole::PreCandidate {
             if self.rank(self.id(), NO_LEADER) < self.rank(from, NO_LEADER) {
                 return;
             }
             self.consensus.step_down();
         }
+        // Give the candidate time to win before we campaign ourselves.
         self.election.countdown = self.election.countdown.max(2 * STAGGER_TICKS);
     }
 

@@ -1,16 +1,16 @@
 //! Handles the messages that a replica receives from other replicas of its group.
 //!
-//! A message for another replica id or another epoch is dropped. Raft's own messages go to the
-//! `Consensus`, after the checks here. The others are our additions, for hibernation, follower
-//! reads and snapshot transfers, and go to the modules for those.
+//! Raft's own messages go to the `Consensus`, after the checks here. The others are our additions,
+//! for follower reads, snapshot transfers and *hibernation*, in which an idle group stops its
+//! timers until a message wakes it. They go to the modules for those.
 //!
 //! A sender need not be in the membership that this replica knows. A new replica, for example,
 //! knows no members at all until it has a snapshot. Such a sender is remembered as a *guest*, so
 //! that responses can reach it.
 //!
-//! A group starts a new *epoch* when it continues without its lost quorum, and the replicas that it
-//! has left behind must not disturb it. An idle group *hibernates*: it stops its timers until a
-//! message wakes it. A sender is *foreign* if the hash of its log shows a different history.
+//! A message for another replica id or another *epoch* is dropped. A group starts a new epoch when
+//! it continues without its lost quorum, and the replicas that it has left behind must not disturb
+//! it.
 
 use bytes::Bytes;
 
@@ -51,6 +51,8 @@ impl Replica {
                 message.from = from.replica.0;
                 message.to = to.0;
                 message.term = term;
+                // A vote or an acknowledgement must not count if the hash of the sender's log shows
+                // a different history.
                 if !self.is_foreign(&from, &message, shard) {
                     self.handle_raft(message, header.boot_id, shard);
                 }
@@ -62,6 +64,7 @@ impl Replica {
             Body::NotLeader if is_from_leader && term >= self.consensus.term() => {
                 self.forget_leader(shard);
             }
+            // The leader has found that our log is not part of its history.
             Body::Diverged if is_from_leader && term == self.consensus.term() => {
                 self.fail(Failure::Diverged, shard);
             }
@@ -142,6 +145,8 @@ impl Replica {
             consensus.follow(message.term, message.from);
             self.observe_role(shard);
         }
+        // We want the leader's own commit index. A heartbeat has it in `index`, because Raft caps a
+        // heartbeat's `commit` at what this follower has acknowledged.
         let is_append = message.kind == Kind::Append;
         self.election
             .on_leader_contact(boot_id, if is_append { message.commit } else { message.index });
@@ -154,6 +159,7 @@ impl Replica {
                 message.position = None;
                 self.consensus.step(message)?;
             }
+            // Until the snapshot is installed, we can neither append entries nor campaign.
             _ if self.needs_snapshot() => {}
             Kind::Snapshot => self.handle_snapshot_offer(&message)?,
             Kind::TimeoutNow => self.election.on_timeout_now(),

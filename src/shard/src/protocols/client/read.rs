@@ -23,6 +23,8 @@ impl ClientDriver<'_> {
             client::Step::Op { op: ClientOp::Publish(publish), line_len } => {
                 self.on_publish(slot, publish, line_len, bytes)
             }
+            // A repeated CONNECT first removes the client's subscriptions. If that takes several
+            // iterations of the event loop, the line stays unread until they are gone.
             client::Step::Op { op: ClientOp::Connect(_), .. } if !self.may_connect(slot) => Ok(0),
             client::Step::Op { op, line_len } => {
                 self.conns.tracer(self.cx).line(slot, &bytes[..line_len]);
@@ -45,6 +47,7 @@ impl ClientDriver<'_> {
                 self.on_unsubscribe(slot, sid, max);
                 self.flow.budget.spend_change();
             }
+            // The PONG may have to wait until the client's earlier operations have taken effect.
             ClientOp::Ping => self.barriers().on_ping(slot),
             ClientOp::Pong => self.responder().on_pong(slot),
             ClientOp::Err(text) => {
