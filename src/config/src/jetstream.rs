@@ -194,8 +194,8 @@ impl Options {
             && self.system_remotes().any(|system| locations(system) == locations(remote))
     }
 
-    /// Rejects `will_extend` if the configuration has no remote over which the server could join a
-    /// hub, or has several, or otherwise rules out an extension.
+    /// Rejects `will_extend` unless exactly one remote can carry replication to the hub. It also
+    /// rules out a gateway, and an empty `default_js_domain`.
     pub(super) fn validate_extension(&self) -> Result<(), String> {
         let obstacle = if !self.extends_jetstream() {
             return Ok(());

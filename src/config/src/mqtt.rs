@@ -154,8 +154,9 @@ impl MqttSettings {
             return Err("mqtt js_domain must be a single subject token".into());
         }
         let has_domain = !self.js_domain.is_empty() || !options.default_js_domain.is_empty();
-        // With leaf node connections, MQTT can work without local JetStream: a mapping can send its
-        // requests to the streams of another server.
+        // MQTT keeps its sessions in streams, which need not be on this server. Its requests can
+        // reach them over routes, in another JetStream domain, or through a subject mapping over a
+        // leaf node connection in either direction.
         let has_hub = !options.leaf_remotes.is_empty() || options.leafnodes.is_some();
         if options.jetstream.is_none() && !has_routes && !has_domain && !has_hub {
             return Err("mqtt requires JetStream to be enabled if running in standalone mode: \

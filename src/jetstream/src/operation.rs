@@ -122,7 +122,8 @@ impl GatedBus<'_> {
         self.staged.responses.push_tagged(message, ());
     }
 
-    /// Sends committed data at once. The leader is not confirmed, so the data may be outdated.
+    /// Sends committed data at once. No quorum confirms the leader first, so the data may be
+    /// outdated. `Visible` is the stream's proof that the data has committed.
     pub(crate) fn send_visible(&mut self, _: Visible, message: Outgoing<'_>) -> PublishOutcome {
         message.publish(self.bus)
     }
@@ -170,12 +171,17 @@ impl GatedBus<'_> {
 
     /// Moves the responses so far to an outbox that waits for a commit of the *catalog*, the
     /// replicated list of all streams, instead of a commit of the stream.
+    ///
+    /// The response to a restore needs this: the client must not get it before the catalog has made
+    /// the restored stream visible.
     pub(crate) fn await_catalog(&mut self, outbox: &mut Outbox) {
         outbox.append(&mut self.staged.responses, Gate::default());
     }
 
-    /// Sends everything in `outbox`, because a commit of the catalog has superseded the changes
-    /// that the outbox was waiting for.
+    /// Sends everything in `outbox`, because a commit of the catalog has ended its wait.
+    ///
+    /// For example, the catalog has made a restored stream visible. Or it has deleted the stream,
+    /// whose own uncommitted changes then no longer matter.
     pub(crate) fn on_catalog_commit(&mut self, outbox: &mut Outbox) {
         outbox.send_all(self.bus);
     }
@@ -188,7 +194,8 @@ impl GatedBus<'_> {
         }
     }
 
-    /// See [`MessageBus::await_relay`].
+    /// Whether another shard or server has forwarded the request, and will publish the response to
+    /// `reply`. If so, `waiter` is woken once it has. See [`MessageBus::await_relay`].
     pub(crate) fn await_relay(&mut self, account: AccountId, reply: &[u8], waiter: Waiter) -> bool {
         self.bus.await_relay(account, reply, waiter)
     }
@@ -208,7 +215,8 @@ impl GatedBus<'_> {
         self.bus.unsubscribe(id);
     }
 
-    /// See [`MessageBus::has_get_responder`].
+    /// Whether a server of this cluster answers direct gets on `subject`, apart from this shard's
+    /// subscription `except`. See [`MessageBus::has_get_responder`].
     pub(crate) fn has_get_responder(
         &mut self,
         account: AccountId,
@@ -218,9 +226,11 @@ impl GatedBus<'_> {
         self.bus.has_get_responder(account, subject, except.id())
     }
 
-    /// Whether `subject` has a subscriber that is not behind a link that is *away*: a link to
-    /// another server that has failed, and may still resume. A delivery over such a link would wait
-    /// for its ack timeout, while other workers are idle.
+    /// Whether a message on `subject` can reach a subscriber now.
+    ///
+    /// A subscriber does not count if it is behind a link that is *away*: a connection to another
+    /// server that has failed, and may still resume. A message delivered there would not be
+    /// redelivered before its ack timeout, although other workers could have handled it at once.
     pub(crate) fn is_reachable(&mut self, account: AccountId, subject: &[u8]) -> bool {
         self.bus.has_interest(account, subject, None) && !self.bus.is_only_away(account, subject)
     }

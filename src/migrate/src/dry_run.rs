@@ -100,6 +100,10 @@ pub(crate) async fn remove_leftovers(destination: &System) -> Result<()> {
 }
 
 /// Checks that the origin permits the subjects with which the cutover finds pending deliveries.
+///
+/// The cutover reads them from a snapshot. Where a snapshot omits them, it needs the consumer's ack
+/// subjects and advisories instead. A *legacy* origin is nats-server before 2.15, and a consumer's
+/// *open jobs* are its unacknowledged deliveries.
 async fn check_origin_permissions(origin: &System, steps: &[&Move]) -> Result<()> {
     let (mut subjects, mut filters) = (Vec::new(), Vec::new());
     for step in steps {
@@ -186,6 +190,7 @@ fn check_account(
     let mut pools: BTreeMap<(bool, u64), Vec<&Move>> = BTreeMap::new();
     for step in steps {
         let replicas = replicas(&step.target);
+        // On nats-server, a replicated copy may be restored with one replica and scaled up later.
         let starts_alone = ScaleUp::new(&migration.destination, step, &step.target).is_some();
         if starts_alone && account.tier(1).is_none() {
             report.obstacle(step.name(), "its copy begins with one replica: allow the tier R1");
@@ -204,12 +209,15 @@ fn check_account(
         let Some(limit) = tier.limits.get(setting).as_u64() else { continue };
         let mut total = used;
         for step in &steps {
+            // Add the stream's full size. What an earlier run has copied is part of `used` already,
+            // so subtract that.
             let copy = existing.iter().find(|copy| copy.name() == step.name());
             total += step.origin.info.state.bytes * replicas(&step.target);
             total = total
                 .saturating_sub(copy.map_or(0, |copy| copy.state.bytes * replicas(&copy.config)));
         }
-        // The limit of a tier counts one replica.
+        // `total` counts every replica, but a tier's limit counts each stream once: 1 GB with three
+        // replicas takes 1 GB of the tier R3. Without tiers, `weight` is 1.
         let total = total.div_ceil(weight);
         if total > limit {
             let names: Vec<&str> = steps.iter().map(|step| step.name()).collect();
@@ -243,6 +251,8 @@ fn check_neighbours(migration: &Migration, step: &Move, moves: &[Move], existing
             report.obstacle(name, text);
         }
     }
+    // A server rejects a mirror or source whose `max_msg_size` is below that of its upstream, the
+    // stream that it copies. 0 stands for no limit, and is accepted on either side.
     let own = step.target.number("max_msg_size");
     for link in step.target.upstreams().filter(|link| !link.has("external")) {
         let upstream = moves.iter().find(|upstream| upstream.name() == link.name());
@@ -333,6 +343,8 @@ fn refusal(
     Some(format!("has a subject that {error}: delete it"))
 }
 
+/// Reports an obstacle if the streams together have more message ids in their duplicate windows
+/// than one Ringmesh shard keeps. It names the stream with the most ids.
 fn check_message_ids(migration: &Migration, steps: &[&Move], contents: &[Contents]) {
     let total: u64 = contents.iter().map(|contents| contents.recent_ids).sum();
     let largest = steps.iter().zip(contents).max_by_key(|(_, contents)| contents.recent_ids);
@@ -369,8 +381,8 @@ fn stand_in(
     let mut config = whole::config(migration, step, contents.bookmarks);
     config.set("name", &*name);
     config.remove(&["subject_transform"]);
-    // Point the mirror and the sources at streams that do not exist. Links to the real streams
-    // would copy messages, and take them out of work queues.
+    // Point the mirror and the sources at streams that do not exist. With its real upstreams, the
+    // stand-in would copy their messages, and take them out of work queues.
     let absent = |mut link: Config| {
         link.set("name", format!("{}_ABSENT", stand_in_name(link.name())));
         json!(link)
@@ -382,8 +394,9 @@ fn stand_in(
         config.set("sources", step.target.sources().map(absent).collect::<Vec<_>>());
     }
     // Reserve the stream's size with `max_bytes`. A server refuses a reservation that it has no
-    // room for, and reveals its free space in no other way. An existing copy with a limit has made
-    // its reservation already.
+    // room for, and reveals its free space in no other way. If the stream has a `max_bytes` and a
+    // copy exists, that copy has made the reservation already, so the stand-in reserves only one
+    // byte.
     let is_limited = config.number("max_bytes") > 0;
     let bytes = step.origin.info.state.bytes;
     if is_limited && has_copy {
@@ -416,6 +429,8 @@ async fn try_stand_in(migration: &Migration, step: &Move, config: Config, has_co
         }
     }
     let consumers = step.origin.consumers.iter();
+    // Leave out the consumers that end with their client, and the consumers that mirrors and
+    // sources have created for themselves.
     let consumers = consumers.filter(|info| !info.is_transient() && !info.is_sourcing());
     let config = &config;
     let creations = stream::iter(consumers).for_each_concurrent(PIPELINE / 4, |info| async move {

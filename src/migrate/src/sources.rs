@@ -9,9 +9,9 @@
 //! queue, the migrated stream would take old messages from the upstream again. The tool then
 //! restores a *bookmark*, an empty message with just that header, and deletes it afterwards.
 //!
-//! nats-server before 2.15 does not report positions, so the tool infers them. A source that has
-//! caught up has copied at least the last matching message of its upstream, and the migrated stream
-//! need skip no more than that.
+//! A *legacy* origin, which is nats-server before 2.15, does not report positions, so the tool
+//! infers them. Say the last matching message of the upstream is 90, and the source has caught up.
+//! Its position is then at least 90, and resuming there copies nothing twice and skips nothing.
 
 use std::collections::BTreeMap;
 
@@ -79,6 +79,7 @@ impl Positions {
         if !migration.origin.is_legacy() {
             return Ok(Self { seqs, is_exact: true });
         }
+        // The number of messages that the stream has ever stored.
         let stored =
             (stream.state.last_seq + 1).saturating_sub(stream.config.number("first_seq").max(1));
         for source in stream.config.sources().filter(|source| !source.has("consumer")) {
@@ -105,6 +106,8 @@ impl Positions {
     /// The positions that the stream's messages do not show, and that therefore need a bookmark.
     /// `recorded` gives the position in the last message from a source, or 0 if there is none.
     pub(crate) fn unrecorded(&self, recorded: impl Fn(&Key) -> u64) -> Vec<(Key, u64)> {
+        // An inferred position is only a lower bound, so a message with a later position is better
+        // than a bookmark.
         let lacking = self.seqs.iter().filter(|(key, seq)| {
             if self.is_exact { recorded(key) != **seq } else { recorded(key) < **seq }
         });
@@ -125,7 +128,8 @@ async fn infer(
     let Some(last) = last_to_copy(&migration.origin, source).await? else { return Ok(Some(0)) };
     let (config, state) = (&stream.config, &stream.state);
     let exceeds = |limit, used| (1..used).contains(&config.number(limit));
-    // A full stream reports no lag if it has refused only the last message.
+    // If a full stream has refused only the upstream's last message, it reports no lag, although it
+    // lacks that message. So infer nothing for a stream that may have had no room for it.
     let is_full = config.text("discard") == "new"
         && (exceeds("max_msgs", state.messages + 1)
             || exceeds("max_bytes", state.bytes + last.size() as u64 + 1024)
@@ -135,10 +139,13 @@ async fn infer(
     else {
         return Ok(None);
     };
-    // The lag says nothing about messages that were stored while the link was down.
+    // The lag says nothing about messages that the upstream stored while the link was down. So the
+    // source must also have heard from the upstream since `last` was stored. `ts` is the time of
+    // the stream's info.
     let heard_at = nanos(&stream.ts).unwrap_or(0).saturating_sub(silence);
     let has_caught_up = !link.has("lag") && heard_at >= last.time;
-    // The applications are still running during a dry run.
+    // During a dry run the applications still publish, so some lag is normal. Assume that the
+    // source will have caught up by the real run.
     Ok((has_caught_up || migration.options.dry_run).then_some(last.seq))
 }
 
@@ -149,6 +156,8 @@ async fn infer(
 async fn last_to_copy(origin: &System, source: &Config) -> Result<Option<Message>> {
     let Some(upstream) = origin.find_stream(source.name()).await? else { return Ok(None) };
     let (mut last, mut low) = (None, upstream.state.start().max(source.number("opt_start_seq")));
+    // `low` carries over from one filter to the next, because only a later match can replace
+    // `last`.
     for filter in source.filters() {
         // No match is at `end` or later.
         let mut end = upstream.state.last_seq + 1;
@@ -203,6 +212,8 @@ impl Trail {
     pub(crate) fn bookmarks(self, stream: &StreamInfo, positions: &Positions) -> Vec<Message> {
         let last = |key: &Key| self.last.get(key).copied().unwrap_or_default();
         let mut needed = positions.unrecorded(|key| last(key).seq_in_source);
+        // Free sequences are handed out from the highest down. The source with the newest last
+        // message goes first, because the fewest of them lie behind that message.
         needed.sort_by_key(|(key, _)| std::cmp::Reverse(last(key).seq));
         let mut end = stream.state.last_seq;
         let mut holes = (1..=end).rev().filter(|seq| !self.used.contains(*seq)).peekable();

@@ -89,7 +89,9 @@ impl Registry {
         let queue = self.queues.get(key);
         let position = queue.and_then(|queue| queue.iter().position(|queued| *queued == conn));
         let ahead = position.unwrap_or_else(|| queue.map_or(0, VecDeque::len));
-        // A connection that is refused a place in the queue goes straight to `claim`.
+        // A new connection does not join the queue if the queue is full, or if the session was just
+        // taken over. It goes straight to `claim`, which in the second case rejects it as
+        // `Flapping`.
         let is_refused = position.is_none() && (is_flapping || ahead >= QUEUED_MAX);
         if is_refused || (ahead == 0 && !is_protected) {
             self.leave_queue(key, conn);
@@ -157,6 +159,8 @@ impl Registry {
             return false;
         }
         self.holders.remove(key);
+        // Forget the oldest release. Its session may have been claimed and released again since,
+        // and the entry of that newer holder must stay.
         if self.releases.len() == RELEASED_MAX
             && let Some((oldest, holder)) = self.releases.pop_front()
             && self.released.get(&oldest) == Some(&holder)
@@ -168,13 +172,15 @@ impl Registry {
         true
     }
 
-    /// Keeps packet ids so that redeliveries after a reconnect reuse them.
+    /// Keeps the packet ids of a closed connection's unacknowledged deliveries, which `link` holds,
+    /// so that redeliveries after a reconnect reuse them.
     pub(crate) fn keep_ids(&mut self, key: &SessionKey, link: Box<MqttLink>) {
         if link.is_idle() {
             return;
         }
         let offline = self.offline.entry(key.account).or_default();
         if offline.len() >= OFFLINE_MAX {
+            // The map is ordered by hash, so this drops the ids of an arbitrary session.
             offline.pop_first();
         }
         offline.insert(key.hash.clone(), link);

@@ -65,7 +65,8 @@ pub enum Error {
     Unwritable,
 }
 
-/// Derives the definition of a group from one of its partitions.
+/// Derives a stream's name and configuration from its stored data, for a replica that the catalog
+/// does not know.
 pub type Describe = fn(&Partition) -> Option<Create>;
 
 /// The abandoned replicas as of the server's last run. Replicas in other stores are included if
@@ -91,7 +92,8 @@ pub fn list(directory: &Directory, describe: Describe) -> Result<Vec<Item>, Erro
             let item =
                 item(record.member.partition, &assignment.namespace, &assignment.name, standing);
             // A `Blank` replica has no known message, and the group has all committed entries of a
-            // `Copied` replica. List those only if they are in this store.
+            // `Copied` replica. Neither holds anything to rescue, so list them only if they take up
+            // space in this store, in which case they have `totals`.
             let is_dispensable = matches!(record.standing, Standing::Blank | Standing::Copied);
             items.extend((item.totals.is_some() || !is_dispensable).then_some(item));
         }
@@ -103,8 +105,8 @@ pub fn list(directory: &Directory, describe: Describe) -> Result<Vec<Item>, Erro
     Ok(items)
 }
 
-/// Makes a replica's group continue from it once the server runs. The group's replicas at that time
-/// are abandoned in turn, so another restore can undo this.
+/// Makes the replica `id` the data of its stream, once the server runs. The replicas that the
+/// stream has at that time are abandoned in turn, so another restore can undo this.
 ///
 /// # Errors
 /// If the store has no such replica in a usable state, or cannot be written.
@@ -145,6 +147,8 @@ pub fn discard(directory: &Directory, id: u64) -> Result<(), Error> {
         let (decision, _) = contents.decide(id, |epoch| Action::Discard { epoch })?;
         return contents.submit(directory, decision);
     }
+    // The catalog does not know the replica, so it can be deleted right here. First withdraw any
+    // earlier decision to restore it.
     contents.replace_decision(directory, id, None)?;
     let partition = PartitionId(id);
     change(directory, partition.shard(directory.shards()), |store| store.remove(partition))
@@ -167,6 +171,8 @@ impl Contents {
         let identity: Identity = identity.ok_or(Error::NoCatalog)?;
         let mut contents = Self { stores, identity, catalog: Catalog::default() };
         let membership = contents.identity.membership.ok_or(Error::NoCatalog)?;
+        // The catalog is stored as the key-value table of this server's replica of the metadata
+        // group. It is of no use if it is still empty, or if a snapshot was only partly received.
         let table = (contents.partition(membership.metadata.partition))
             .filter(|table| table.applied() > 0 && !table.has_partial_snapshot())
             .ok_or(Error::NoCatalog)?;
@@ -185,13 +191,18 @@ impl Contents {
         Some(partition)
     }
 
-    /// The stored partitions whose ids the catalog has not issued.
+    /// The stored partitions whose ids the catalog has not issued. The partitions with the server's
+    /// identity and with the catalog itself do not count.
     fn unknown(&self) -> impl Iterator<Item = u64> {
         let ids = self.stores.iter().flat_map(Store::partitions).map(|partition| partition.id().0);
         ids.filter(|id| is_managed(*id) && !self.catalog.header().ids.is_allocated(*id))
     }
 
     /// A decision about a replica that the catalog records, and the name of the replica's server.
+    ///
+    /// `action` gets the last *epoch* that the replica belonged to. A group's epoch increases
+    /// whenever the group is forced onto one replica or restarts empty. The decision applies only
+    /// while the catalog's record has that epoch, so it cannot be carried out twice.
     fn decide(&self, id: u64, action: fn(u64) -> Action) -> Result<(Decision, &str), Error> {
         let found = self.catalog.assignments().find_map(|assignment| {
             let record =

@@ -115,7 +115,8 @@ pub enum Action {
         /// Headers and payload.
         body: Vec<u8>,
     },
-    /// Close the clients of an account that exceed its connection limit.
+    /// Close as many of this server's clients as the account has above its connection limit.
+    /// Another server has reported connections that put the account over that limit.
     CloseExcess(AccountId),
     /// Another server announced shutdown or lame duck mode.
     PeerShutdown {
@@ -185,14 +186,14 @@ pub enum ClaimsRequest {
     },
     /// Store an account's JWT.
     Update {
-        /// The expected JWT subject, if the request has one.
+        /// The account that the request's subject names, if any. The JWT must be for that account.
         account: Option<String>,
         /// The JWT.
         jwt: String,
     },
     /// List the stored accounts.
     List,
-    /// Return all JWTs, unless the requester's digest matches.
+    /// Return all JWTs, unless the requester has the same JWTs already, as shown by its digest.
     Pack {
         /// The requester's digest; may be empty.
         digest: Vec<u8>,

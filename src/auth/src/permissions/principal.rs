@@ -45,9 +45,10 @@ pub enum Privilege {
     /// write its session's state before it can acknowledge anything, so a backlog that fills the
     /// store could otherwise never drain.
     StorageReserve,
-    /// If the message has the id of a QoS 2 message that was stored to await its PUBREL, the stream
-    /// remembers that id beyond its duplicate window. An MQTT publisher can repeat its message days
-    /// later.
+    /// The stream remembers the message's id beyond its duplicate window, if that id belongs to a
+    /// QoS 2 message that was stored to await its PUBREL.
+    ///
+    /// An MQTT publisher can repeat such a message days later, and it must not be stored twice.
     LastingMessageId,
 }
 
@@ -97,6 +98,8 @@ impl Principal {
                     namespace == Namespace::FlowControl
                 }
             }
+            // Parts of the server make requests of their own, and these namespaces hold their reply
+            // subjects.
             Self::Response => matches!(
                 namespace,
                 Namespace::MqttResponse | Namespace::MqttInbox | Namespace::DeadLetterAck

@@ -51,7 +51,9 @@ type Step = Result<Option<Spanned>, LexError>;
 
 /// The lexer state between tokens.
 ///
-/// `Block` is inside a brace in key position, such as the outermost brace of JSON.
+/// `Block` is inside a brace in key position, such as the outermost brace of JSON. It is unrelated
+/// to a block string, which is a value in parentheses. A state that ends in `KeyEnd` or `ValueEnd`
+/// follows a key or a value, and looks for the separator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LexState {
     Top,
@@ -238,6 +240,8 @@ impl Lexer<'_> {
         }
     }
 
+    /// Lexes an unquoted key. `then` is the state that follows it: `MapKeyEnd` inside a map, and
+    /// `KeyEnd` elsewhere.
     fn bare_key(&mut self, then: LexState) -> Step {
         self.mark_here();
         self.bump();
@@ -260,6 +264,7 @@ impl Lexer<'_> {
         loop {
             match self.peek() {
                 c if c == quote => break,
+                // Outside a map, an opening quote at the very end of the text is not an error.
                 END if then == LexState::KeyEnd && self.at == self.mark => return self.finish(),
                 END if then == LexState::KeyEnd => return self.fail("Unexpected EOF.".into()),
                 END if quote == '\'' => {
@@ -282,6 +287,9 @@ impl Lexer<'_> {
         if !self.marked().eq_ignore_ascii_case(b"include") {
             return self.emit_key(then);
         }
+        // The include's path is emitted like a value, which pops `outer`. Outside a map,
+        // `start_key` has pushed the state to return to. In a map, `map_value` would push it, but
+        // an include does not pass through there.
         if then == LexState::MapKeyEnd {
             self.outer.push(LexState::MapValueEnd);
         }
@@ -332,6 +340,7 @@ impl Lexer<'_> {
                 '\n' | '\r' | END | ';' | '}' | ' ' | '\t' => {
                     return self.emit(Token::Include);
                 }
+                // A single quote ends a bare path, although none has opened it, as in `bare_text`.
                 '\'' => return self.emit_and_close(Token::Include),
                 _ => self.bump(),
             };
@@ -430,12 +439,14 @@ impl Lexer<'_> {
         }
     }
 
+    /// Emits the start of an array or map, and continues in `state`.
     fn open(&mut self, token: Token, state: LexState) -> Step {
         self.mark_here();
         self.state = state;
         Ok(Some(self.spanned(token)))
     }
 
+    /// Emits the end of an array or map, and returns to the outer state.
     fn close(&mut self, token: Token) -> Step {
         self.mark_here();
         let spanned = self.spanned(token);
@@ -474,7 +485,8 @@ impl Lexer<'_> {
         }
     }
 
-    /// Lexes an unquoted boolean, variable or string, starting at the mark.
+    /// Lexes an unquoted boolean, variable or string, starting at the mark. Text that has an escape
+    /// or that ends at a single quote is always a string.
     fn bare_text(&mut self) -> Step {
         let mut text = self.marked().to_vec();
         let mut escaped = false;
@@ -521,8 +533,9 @@ impl Lexer<'_> {
             }
         };
         text.push(byte);
-        // `unexpected_end` fails only if there is text after the mark. So a file that ends right
-        // after an escape gives no "Unexpected EOF" error.
+        // Move the mark past the escape. This only matters for a file that ends right here, inside
+        // a quoted string: `unexpected_end` then finds no text after the mark, and ends the file
+        // without an error.
         self.mark = self.at;
         Ok(())
     }
@@ -733,6 +746,7 @@ impl<'a> Lexer<'a> {
         &self.input[self.mark..self.at]
     }
 
+    /// Switches state, and discards the text that has been consumed since the mark.
     fn goto(&mut self, state: LexState) -> Step {
         self.mark_here();
         self.state = state;
@@ -805,7 +819,8 @@ impl<'a> Lexer<'a> {
         Spanned { token, line: self.line, column }
     }
 
-    /// Handles EOF, which is an error inside a token.
+    /// Handles EOF, or a lone `/` where a key should begin. It is an error if any text follows the
+    /// mark, such as an unterminated string or that slash.
     fn unexpected_end(&mut self) -> Step {
         if self.mark < self.input.len() {
             return self.fail("Unexpected EOF.".into());

@@ -90,8 +90,8 @@ impl Budget<'_> {
         result
     }
 
-    /// Counts new nodes against `NODES_MAX`. Returns the count before them, which serves as the
-    /// `order` of the new value.
+    /// Counts new nodes against `NODES_MAX`. Returns the count before them, which serves as the new
+    /// value's `order`: its rank among all values, in the order of their definition.
     fn add_nodes(&mut self, nodes: usize) -> Result<usize, String> {
         let order = self.nodes;
         self.nodes = self.nodes.saturating_add(nodes);
@@ -121,8 +121,9 @@ struct Parser<'t, 'b, 'w> {
     /// Keys that await a value.
     ///
     /// If a value is skipped, such as a number with an unknown suffix, its key stays on the stack
-    /// and ends up naming the enclosing map. nats-server has the same quirk, and we keep it so that
-    /// both servers compute the same configuration digest for such a file.
+    /// and ends up naming the enclosing map: `a { b: 1kbb }` is read as `b {}`. nats-server has the
+    /// same quirk, and we keep it so that both servers compute the same configuration digest for
+    /// such a file.
     keys: Vec<Key>,
     /// The nesting depth at which this source is included.
     depth: usize,
@@ -142,6 +143,8 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
     }
 
     fn run(mut self) -> Result<Map, String> {
+        // Whether the previous token was a key, which is an error if the text ends before its
+        // value.
         let mut key_is_last = false;
         loop {
             let spanned = self
@@ -155,7 +158,8 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
                 }
                 return Ok(self.into_root());
             }
-            // A trailing brace is allowed: it closes a JSON file.
+            // The lexer reports a stray closing brace as the key `}`. That is allowed at the end of
+            // the text, where it closes a JSON file.
             key_is_last = matches!(&spanned.token, Token::Key(name) if name != "}");
             self.take(spanned)?;
         }
@@ -251,6 +255,8 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
         let extent = node.extent();
         self.check_depth(extent.levels, line)?;
         node.order = self.budget.add_nodes(extent.nodes)?;
+        // The mark belongs to the variable's definition. The key that gets this copy must still be
+        // reported if it is an unknown field.
         node.used = false;
         node.position = Position { file: self.file.clone(), line, column };
         self.store(node)
@@ -267,6 +273,8 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
             if let Context::Map(map) = context
                 && let Some(node) = map.get_mut(name)
             {
+                // Mark the key as a variable's definition, so that it is not reported as an unknown
+                // field.
                 node.used = true;
                 return Ok(Some(node.clone()));
             }

@@ -1,4 +1,4 @@
-//! What the leaf node state machines ask of their shard.
+//! What the leaf node state machines ask of their shard, the thread that serves the connection.
 //!
 //! The state machines do no I/O. They push `Action`s, and the shard that owns the connection
 //! carries them out. A *hub* is a server to which this server connects as a leaf node. A leaf
@@ -63,7 +63,8 @@ pub enum Action {
         /// The delivery rules, to which the shard adds the origin cluster.
         link: Box<LeafLink>,
     },
-    /// Send the loop detection subject, and then the interest of the account.
+    /// Send our interest in the loop detection subject (`$LDS.…`), which reveals a cycle of leaf
+    /// nodes if it comes back to us. Then send the interest of the account.
     Advertise,
     /// The leaf node now extends its hub's JetStream. Let these subjects cross the connection, and
     /// send the interest in them that was withheld so far.

@@ -1,7 +1,9 @@
 //! Administrative requests: moving streams, removing servers and peers, and leader step-downs.
 //!
-//! The metadata leader decides most of them, in `decide`. The step-down of a stream or consumer
-//! goes to the stream's own leader, in `step_down`.
+//! The metadata leader decides most of them, in `decide`, by changing the *catalog*: the cluster's
+//! list of servers and streams. A stream's entry there is its *assignment*, and its id is the id of
+//! its Raft group. The step-down of a stream or consumer goes to the stream's own leader, in
+//! `step_down`.
 
 use ringmesh_base::api::{JsOp, Object};
 use ringmesh_base::ids::AccountId;
@@ -75,8 +77,10 @@ pub(super) fn decide(request: Request<'_>, ctx: &mut Context) -> Result<Decision
 }
 
 /// Refuses a request that changes the whole cluster, unless it comes from the system account or the
-/// server has no accounts configured. Only the global account needs this check: the table of API
-/// subjects does not offer such requests to any other account.
+/// server has no accounts configured.
+///
+/// The table of API subjects offers such requests only to the system account and the global
+/// account, so in practice this check refuses the global account.
 ///
 /// Both the client's server and the metadata leader check, because their accounts may differ.
 pub(super) fn check_owner(op: JsOp, account: AccountId, ctx: &Context) -> Result<(), ApiError> {
@@ -207,6 +211,8 @@ fn replace_peer(group: GroupId, body: &[u8], may_give_up: bool, ctx: &mut Contex
     }
 }
 
+/// Moves one replica of a stream off the server that the request names. Without a name, it moves
+/// the first replica that is not leaving already. The response is the stream's info.
 fn move_stream(group: GroupId, body: &[u8], ctx: &mut Context) -> Result<Decision, ApiError> {
     let request: MoveRequest = json::read(body, ctx.options())?;
     let catalog = ctx.node.catalog();
@@ -286,6 +292,7 @@ pub(super) fn step_down(
     let members = ctx.node.status(group).map(|status| status.members).unwrap_or_default();
     let voters: Vec<_> =
         members.iter().filter(|peer| peer.voter).map(|voter| voter.member.node).collect();
+    // With a single voter nobody could take over, so the request succeeds without effect.
     if voters.len() > 1 {
         if moves_others {
             reject_preferred_leader(request.body, ctx)?;

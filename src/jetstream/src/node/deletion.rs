@@ -1,9 +1,10 @@
 //! Decides when the deletion of a stream may be reported as a success.
 //!
-//! A stream keeps serving without the metadata leader. If a majority of its replicas has not
-//! learned of the deletion, they go on acknowledging publishes. A client that was told of a success
-//! might create the stream again, and take those PubAcks for the new stream's. As in nats-server,
-//! the client therefore gets no success while such a majority may still be running.
+//! The metadata leader deletes a stream, but the stream's replicas need no metadata leader to keep
+//! running. If a majority of them has not learned of the deletion, they go on acknowledging
+//! publishes. A client that was told of a success might create the stream again, and believe that
+//! those PubAcks come from the new stream. As in nats-server, the client therefore gets no success
+//! while such a majority may still be running.
 //!
 //! For example, a stream has replicas on A, B and C. If A and B confirm the deletion, C alone is no
 //! majority, and the response is a success. If only A confirms while B and C are connected but
@@ -82,7 +83,10 @@ impl Deletion {
     }
 }
 
-/// Whether `servers` could be a majority: each may be a voter, and only `voters` certainly are.
+/// Whether `servers` could be a majority of the stream's voters.
+///
+/// During a reconfiguration, only `voters` are certain to vote. So assume the worst: all of
+/// `servers` vote, and of the other replicas only those in `voters` do.
 fn may_be_quorum(servers: &[NodeId], voters: &[NodeId]) -> bool {
     servers.len() > voters.iter().filter(|voter| !servers.contains(voter)).count()
 }

@@ -64,7 +64,9 @@ pub(super) enum Method {
     /// Replaces the consumers in a stream's definition with the payload, if the definition still
     /// has this version.
     SaveConsumers { group: GroupId, version: u64 },
-    /// A client's request to the leader of a stream whose definition has at least this version.
+    /// A client's request to the leader of a stream, to be answered once that leader has at least
+    /// `version` of the stream's definition.
+    ///
     /// `from_catalog` is what the request needs of the catalog, which only first shards have: the
     /// alternates of a stream, or the servers that match a step-down.
     Stream { group: GroupId, version: u64, from_catalog: Value, request: Forwarded },
@@ -77,9 +79,9 @@ pub(super) enum Method {
     Usage(String),
     /// Replies once a shard has removed a stream, and all servers have dropped its interest.
     AwaitRemoval(GroupId),
-    /// Follows the response to the creation of a push consumer of this stream, to the shard that
-    /// passes that response on to the client. The shard replies once the response is queued for the
-    /// client.
+    /// Asks the shard that passes a response on to the client to reply once that response is queued
+    /// for the client. It is sent right behind the response that creates a push consumer of this
+    /// stream.
     AwaitRelay(GroupId),
     /// Asks a server's first shard how many bytes the whole cluster stores towards one storage
     /// limit of an account.

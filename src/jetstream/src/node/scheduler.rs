@@ -21,9 +21,11 @@ pub(super) const FRAGMENT: u8 = 3;
 /// turn.
 const QUANTUM_MIN: usize = 4 << 10;
 const QUANTUM_MAX: usize = 64 << 10;
-/// Once an account has this many bytes queued, its further large packets are dropped. Callers
-/// reserve quota for half of this amount, so it is reached only by replies that they have
-/// underestimated or given up on.
+/// Once an account has this many bytes queued, its further large packets are dropped.
+///
+/// A caller reserves room for the reply that it expects, and all its reservations stay within half
+/// of this amount. So the limit is reached only if replies are larger than expected, or their
+/// callers have stopped waiting.
 const QUEUE_BYTES_MAX: usize = 128 << 20;
 /// How long an incomplete packet is kept after its last fragment.
 const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -75,8 +77,11 @@ impl Scheduler {
         true
     }
 
-    /// Passes about `credit` bytes to `send`, each packet or fragment with its shard. The last part
-    /// of a reply comes with the call that it answers.
+    /// Passes about `credit` bytes to `send`, as packets or fragments, each with its destination
+    /// shard.
+    ///
+    /// When a reply leaves, or its last fragment, `send` also gets the call that the reply answers,
+    /// so that it can mark the call as finished.
     pub(super) fn send(
         &mut self,
         credit: usize,

@@ -5,9 +5,10 @@
 //! count towards one such limit. A shard's *allowance* is what it may add to a pool without asking.
 //! To renew it, the shard needs a *survey*: the pool's size, summed over all shards.
 //!
-//! The shard asks the first shard of its server, which has the catalog of streams and asks every
-//! shard with a replica of the account's streams. The metadata leader takes no part. Replies are
-//! merged by stream, so that each counts once, also while its leader changes.
+//! The shard asks the *first shard* (shard 0) of its server, which alone has the *catalog*, the
+//! cluster's list of streams. The first shard asks every shard with a replica of the account's
+//! streams. The metadata leader takes no part. Replies are merged by stream, so that each stream's
+//! size is taken from one replica, also while its leader changes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -104,6 +105,9 @@ impl Sizes {
     }
 
     /// What the streams count towards a pool, with the replica counts that the catalog has now.
+    ///
+    /// A stream of 1 MB with three replicas counts 3 MB if the account has no tiers. With tiers it
+    /// counts 1 MB in the pool of tier 3, and nothing in the other pools.
     fn total(&self, pool: Pool, ctx: &Context) -> u64 {
         let weighted = self.0.iter().filter_map(|(group, (_, bytes))| {
             let assignment = ctx.node.catalog().get(*group)?;
@@ -190,8 +194,9 @@ pub(super) fn holdings(name: &PoolName, groups: &[GroupId], ctx: &Context) -> By
     let core = &ctx.streams.core;
     core.charge(groups.len());
     let replica = |&group: &GroupId| {
-        // A reader only serves direct gets from a follower's replica. Any other stream here is led
-        // by this shard.
+        // A follower can have a stream object too, marked `is_reader`, to serve direct gets. Any
+        // other stream object means that this shard is the leader. A follower's size is taken from
+        // its stored data.
         if let Some(stream) = ctx.streams.stream(group).filter(|stream| !stream.is_reader) {
             return Some((group, true, stream.charged_bytes));
         }
@@ -218,6 +223,8 @@ pub(super) fn request(ctx: &mut Context) {
 pub(super) fn renew(pool: Pool, reply: &[u8], ctx: &mut Context) {
     let survey = serde_json::from_slice(reply).ok();
     let Address { node, shard } = ctx.address();
+    // When the claims of several shards do not fit together, each shard pauses for a random time
+    // before it tries again. The address makes the pauses differ.
     let random =
         SipHasher13::new_with_keys(node.0, shard.into()).hash(&ctx.now.nanos().to_le_bytes());
     ctx.streams.core.ledger.allowances.renew(pool, survey, ctx.now, random);
@@ -256,6 +263,8 @@ pub(super) fn check_scaling(
     }
     let own = sizes.0.remove(&group).map_or(0, |(_, bytes)| bytes);
     let wanted = own.saturating_mul(pool.weight(replicas(new)));
+    // More replicas of an empty stream add no bytes, so allow them even if the pool is already over
+    // its limit.
     if own == 0 || sizes.total(pool, ctx).saturating_add(wanted) <= max {
         return Ok(());
     }

@@ -25,12 +25,15 @@ use super::scheduler::{FRAGMENT, Packet, Reassembly, Scheduler};
 use super::window::Window;
 use crate::bus::{self, MessageBus, Subscription};
 
-/// The first byte of a packet.
+/// The first byte of a packet says what follows: a frame, an envelope or a `FRAGMENT` of an
+/// envelope.
 const FRAME: u8 = 1;
 const ENVELOPE: u8 = 2;
 
-/// The calls and replies for a server are dropped when its window has been full for this long. The
-/// server is probably gone, and must not get requests that have long failed when it returns.
+/// The calls and replies for a server are dropped when its window has been full for this long.
+///
+/// The server is probably gone. If it returns, it must not carry out requests whose callers have
+/// long given up.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What one shard sends to others.
@@ -87,7 +90,8 @@ impl Transport {
         }
     }
 
-    /// Subscribes to the packets from other servers.
+    /// Subscribes to the packets that other servers address to this shard. Shard 0 also takes the
+    /// broadcasts to all servers.
     pub(super) fn listen(&mut self, bus: &mut dyn MessageBus) {
         self.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
         let all = (self.address.shard == 0).then(|| format!("{}.all.*", self.prefix));
@@ -140,6 +144,8 @@ impl Transport {
         self.last_packet = self.last_packet.wrapping_add(1);
         let packet = Packet { id: self.last_packet, shard: to.shard, answers, bytes };
         let is_queued = self.flows.entry(to.node).or_default().scheduler.push(account, packet);
+        // The account's queue is full, so the reply was dropped. Forget the call, so that the
+        // caller's next inquiry reports it as lost.
         if !is_queued && let Some(caller) = answers {
             self.unanswered.remove(&caller);
         }
@@ -217,6 +223,8 @@ impl Transport {
     pub(super) fn flush(&mut self, now: Time, node: &mut Node, bus: &mut dyn MessageBus) {
         let mut frames = std::mem::take(&mut self.frames);
         node.take_frames(&mut frames);
+        // `send_frame` appends to `local` too. Set the envelopes for other shards aside, so that
+        // they end up behind the frames.
         let envelopes = std::mem::take(&mut self.local);
         frames.drain(..).for_each(|frame| self.send_frame(frame, bus));
         self.local.extend(envelopes);
@@ -277,9 +285,11 @@ impl Transport {
         bus::publish_gathered(bus, destination(&subject), &packet);
     }
 
-    /// Sends the probes that are due, and tells the node how much it may send to each probed
-    /// server. Forgets the flow to a server that does not respond and that the node no longer
-    /// knows.
+    /// Sends the probes that are due, and tells the `Node` how much it may send to each probed
+    /// server.
+    ///
+    /// If a server leaves its probe unanswered and the `Node` no longer knows that server, its flow
+    /// is removed. It would otherwise be probed for ever.
     fn probe(&mut self, now: Time, node: &mut Node) {
         self.flows.retain(|id, Flow { window, shard, scheduler, .. }| {
             let is_retry = window.retry_at().is_some_and(|at| at <= now);
@@ -290,8 +300,8 @@ impl Transport {
             if let Some(bytes) = window.poll_probe(now) {
                 let envelope =
                     Envelope { head: Head::Probe(self.address, bytes), payload: Bytes::new() };
-                // Repeat a probe to shard 0, because the server may have restarted with fewer
-                // shards.
+                // A repeated probe goes to shard 0, which always exists. The server may have
+                // restarted with fewer shards, and so without the shard that we probed first.
                 let shard = if is_retry { 0 } else { *shard };
                 self.remote.push((Address { node: *id, shard }, envelope));
                 node.set_credit(*id, window.credit());

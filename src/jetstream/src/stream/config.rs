@@ -252,6 +252,8 @@ impl StreamConfig {
         }
     }
 
+    /// Validates `duplicate_window`, and fills in its default of two minutes, capped by
+    /// `window_max` and `max_age`. A mirror or a stream with sources gets no default.
     fn check_window(&mut self, pedantic: bool, window_max: i64) -> Result<(), ApiError> {
         if self.duplicate_window == 0 && self.mirror.is_none() && self.sources.is_empty() {
             self.duplicate_window = DUPLICATE_WINDOW;
@@ -304,6 +306,9 @@ impl StreamConfig {
         Ok(())
     }
 
+    /// Validates `subject_delete_marker_ttl`. A delete marker is a roll-up message with a TTL, so
+    /// this enables both features, and the purges that roll-ups need. In `pedantic` mode it fails
+    /// instead.
     fn check_markers(&mut self, pedantic: bool) -> Result<(), ApiError> {
         let text = match self.subject_delete_marker_ttl {
             0 => return Ok(()),
@@ -371,8 +376,9 @@ impl StreamConfig {
             }
             republish.src = ">".into();
         }
-        // If the transform's source is the stream's only subject, republishing `>` to `>` is short
-        // for republishing the transform's destination to itself.
+        // Say the stream's only subject is `in.>`, and its transform stores those messages as
+        // `out.>`. Republishing `>` to `>` then means `out.>` to `out.>`. Taken literally, the
+        // destination `>` would overlap `in.>`, and be rejected below as a cycle.
         if let Some(transform) = &self.subject_transform
             && (republish.src == ">" && republish.dest == ">")
             && self.subjects == std::slice::from_ref(&transform.src)
@@ -419,6 +425,7 @@ impl StreamConfig {
         } else if before.persist_mode != self.persist_mode {
             "stream configuration update can not change persist mode"
         } else {
+            // `first_seq` cannot change either, but a new value is ignored rather than rejected.
             self.first_seq = before.first_seq;
             if self.sealed {
                 self.max_age = 0;
@@ -503,6 +510,9 @@ pub(crate) fn unlimited(name: &str, limit: &mut i64, pedantic: bool) -> Result<(
 }
 
 /// The error text if capturing `filter` requires `no_ack`.
+///
+/// A stream that captures API requests would send a PubAck to each request's reply subject, and the
+/// client could take that for the API's response.
 fn needs_no_ack(filter: &str) -> Option<&'static str> {
     let overlaps = |other: &[u8]| subject::overlap(filter.as_bytes(), other);
     let is_below = |prefix: &str| filter.starts_with(prefix);

@@ -53,6 +53,7 @@ impl StreamConfig {
                 let text = "message scheduling cannot be set if roll-ups are disabled";
                 return Err(ApiError::config(text));
             }
+            // A roll-up purges messages, so it cannot be combined with `deny_purge`.
             (self.allow_rollup_hdrs, self.deny_purge) = (true, false);
         }
         Ok(())

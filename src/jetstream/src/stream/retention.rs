@@ -41,7 +41,11 @@ const EVICTED_AT_ONCE_MAX: usize = 256;
 pub(super) struct Expiry {
     /// The deadline and sequence of each message with a TTL.
     ttls: BTreeSet<(WallTime, u64)>,
-    /// Lower bounds on the timestamp and the sequence of the messages that `max_age` applies to.
+    /// Where expiry by `max_age` continues: a time and a sequence. No message is due before that
+    /// time plus `max_age`, and the search starts at that sequence. `None` if no message can expire
+    /// by age.
+    ///
+    /// Both may be too low, which only costs a lookup: `expire_one` then corrects them.
     oldest: Option<(WallTime, u64)>,
     /// After expiry has found that a message must first be read from disk, it pauses until then.
     resumes_at: Time,
@@ -164,8 +168,9 @@ impl<'a> Reaper<'a> {
     /// Enforces the limits after a message was stored on `subject`.
     pub(crate) fn enforce(&mut self, core: &mut Core, subject: &[u8]) {
         if let Some(max) = self.contents.log.config.subject_limit() {
-            // Evict the subject's oldest messages until it is within the limit. The last condition
-            // saves another lookup once the eviction has been enough.
+            // Evict the subject's oldest messages until it is within the limit. `state.count - 1`
+            // is the count after the eviction, so the usual case of one excess message ends the
+            // loop without a second lookup.
             while let Some(state) = self.contents.log.messages.of_subject(subject)
                 && state.count > max
                 && self.contents.evict_oldest(core, subject, state.first)
@@ -189,7 +194,8 @@ impl<'a> Reaper<'a> {
         }
     }
 
-    /// Removes the oldest messages until `max_msgs` and `max_bytes` hold.
+    /// Removes the oldest messages until `max_msgs` and `max_bytes` hold. A restore uses this.
+    /// Unlike `enforce`, it ignores the discard policy and leaves nothing to a task.
     pub(crate) fn enforce_totals(&mut self, core: &mut Core) {
         while is_over_limits(self.contents.log, 0, 0)
             && self.contents.evict(core, self.contents.log.messages.first_seq())
@@ -238,9 +244,9 @@ impl<'a> Reaper<'a> {
                     self.remove_expired(core, &meta)?;
                     Some((time, meta.seq + 1))
                 }
-                // Cap the bound at the current date. A message with a timestamp in the future may
-                // be removed before it expires, and the messages behind it must not then wait for
-                // its date.
+                // The oldest message is not due yet, so wait for it, but for no longer than
+                // `max_age`. Say the clock was a year ahead when the message was stored. If the
+                // message is then deleted, the messages behind it must not wait for that year.
                 Some(meta) => Some((stored_at(&meta).min(core.date()), meta.seq)),
             };
             return Ok(true);
@@ -255,6 +261,7 @@ impl<'a> Reaper<'a> {
 
     /// Removes a message. If it was the last of its subject, a delete marker may replace it.
     fn remove_expired(&mut self, core: &mut Core, meta: &Meta) -> Result<(), Pending> {
+        // An expired marker gets no marker of its own, or its subject would never disappear.
         let needs_marker = self.contents.log.config.subject_delete_marker_ttl > 0
             && meta.flags & MARKER == 0
             && self
@@ -276,6 +283,7 @@ impl<'a> Reaper<'a> {
             "NATS/1.0\r\nNats-Marker-Reason: MaxAge\r\nNats-TTL: {seconds}s\r\nNats-Rollup: sub\r\n\r\n"
         );
         let bytes = message_size(log.config.storage, subject.len(), headers.len(), headers.len());
+        // If the storage limits leave no room for the marker, the subject goes without one.
         let Ok(mut admission) = log.admit(core, Demand { bytes, ids: 0 }) else {
             return;
         };
@@ -301,6 +309,7 @@ impl<'a> Reaper<'a> {
                 Ok(meta) if index < RELEASED_AT_ONCE_MAX => {
                     meta.inspect(|meta| self.contents.release_one(core, meta));
                 }
+                // Enough messages have been handled at once, or this message needs a disk read.
                 Ok(_) | Err(Pending { .. }) => {
                     return self.runner().release_later(core, &seqs[index..]);
                 }

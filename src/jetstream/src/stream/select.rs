@@ -78,6 +78,9 @@ impl Selected {
                 }
             }
             Query::Next { from, max } => {
+                // `seqs` keeps the `max` lowest sequences of all subjects so far. Once it is full,
+                // a lower sequence displaces the highest. A subject's sequences ascend, so stop at
+                // the first that is too high.
                 let mut next = messages.next_of(subject, state, from)?;
                 while let Some(seq) = next
                     && (self.seqs.len() < max || self.seqs.last().is_some_and(|last| seq <= *last))

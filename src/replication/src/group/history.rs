@@ -65,8 +65,8 @@ impl Lineage {
         }
     }
 
-    /// Whether our entry at `position.index` was appended by another leadership than
-    /// `position.hash` names. That index must be applied. False if the lineage does not reach back
+    /// Whether our entry at `position.index` comes from a different leadership than the one in
+    /// `position.hash`. We must have applied that index. False if the lineage does not reach back
     /// that far.
     pub(super) fn contradicts(&self, position: Position) -> bool {
         let own = self.0.iter().rfind(|(first, _)| *first <= position.index);

@@ -17,7 +17,7 @@ use crate::drivers::{BarrierDriver, Responder};
 use crate::owners::Connections;
 use crate::subscriptions::cluster_barrier::BarrierWaiter;
 
-/// The capacity reserved for a response. A longer one grows its block.
+/// The bytes reserved in the outbound buffer for a response. A longer response grows the buffer.
 const RESPONSE_CAPACITY: usize = 512;
 
 impl Responder<'_> {
@@ -26,7 +26,8 @@ impl Responder<'_> {
         self.conns.tracer(self.cx).control(slot, "PONG");
         self.conns.send_static(slot, encode::PONG);
         let Some(client) = self.conns.sessions.known_mut(slot) else { return };
-        // The first PONG after CONNECT completes the client's handshake.
+        // The first PONG after CONNECT completes the client's handshake. A client that accepts INFO
+        // at any time can now be told its account and its payload limit.
         if client.handshake == HandshakeProgress::Connected {
             client.handshake = HandshakeProgress::Complete;
             if client.options.async_info {
@@ -38,6 +39,8 @@ impl Responder<'_> {
     pub(crate) fn on_pong(&mut self, slot: ConnSlot) {
         let Some(client) = self.conns.sessions.known_mut(slot) else { return };
         client.pings.outstanding = 0;
+        // A client can send a PONG before we have sent any PING. There is no round trip to measure
+        // then.
         if client.pings.sent_at > ringmesh_ring::Time::ZERO {
             client.pings.rtt = round_trip(self.cx.now - client.pings.sent_at);
         }
@@ -84,7 +87,10 @@ impl Responder<'_> {
 
 impl BarrierDriver<'_> {
     /// Handles PING. The PONG waits until the client's earlier operations have reached all affected
-    /// shards and, with `sub_barrier: cluster`, all routes.
+    /// shards.
+    ///
+    /// With the option `sub_barrier: cluster`, it also waits until the other servers of the cluster
+    /// know of the client's new subscriptions.
     pub(crate) fn on_ping(&mut self, slot: ConnSlot) {
         let token = self.conns.links.token(slot);
         let Some(client) = self.conns.sessions.known_mut(slot) else { return };

@@ -55,7 +55,8 @@ impl Churn {
         self.connects.is_empty() && self.sockets.is_empty()
     }
 
-    /// Counts a step that runs at once. Returns false if it must be [deferred](Self::defer).
+    /// Whether a new step may run at once, in which case it is counted against this turn. If the
+    /// turn allows no more steps, or others are waiting, the caller must [defer](Self::defer) it.
     pub(crate) fn admit(&mut self) -> bool {
         let is_admitted = self.left > 0 && self.is_empty();
         self.left -= u64::from(is_admitted);

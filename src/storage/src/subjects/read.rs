@@ -69,8 +69,8 @@ const READ_AHEAD: usize = 32;
 const EMPTIED_MAX: usize = 4096;
 /// How many ranges of emptied subjects are remembered.
 const EMPTY_RANGES_MAX: usize = 8;
-/// After a seek, the scan steps over at most this many subjects before it searches for its position
-/// anew.
+/// When the visitor asks to skip ahead, the scan steps over at most this many subjects. If the
+/// target is further away, the scan searches for it instead.
 const STEPS_MAX: usize = 8;
 /// The most blind changes that one call for the subject count looks up.
 const COUNTED_MAX: usize = 1024;
@@ -117,6 +117,8 @@ impl<'a> Stack<'a> {
             let Some(delta) = position.delta(depth, layer) else { continue };
             changes[count] = delta.changes();
             count += 1;
+            // This layer removes every older sequence of the subject, so the lower layers and the
+            // base need not be read.
             if delta.is_complete() {
                 return self.with_view(None, &changes[..count], read);
             }
@@ -126,6 +128,10 @@ impl<'a> Stack<'a> {
     }
 
     /// The number of sequences of the subject at `position`, if that needs no read.
+    ///
+    /// It sums the changes from the newest layer down, and stops at the first layer that knows how
+    /// many sequences the subject has `below` that layer. If no layer knows, the base must be
+    /// cached.
     pub(super) fn cached_count(self, position: &mut Position) -> Option<u64> {
         let mut added = 0;
         let mut removed = 0;
@@ -148,7 +154,8 @@ impl<'a> Stack<'a> {
         Some((below.unwrap_or(0) + added).saturating_sub(removed))
     }
 
-    /// The footprint of a sequence of `view`, if the index has it.
+    /// The sizes with which the message `seq` counts towards the stream's totals, if the index has
+    /// them. The caller can then remove the message without reading it.
     pub(super) fn footprint(self, view: &View<'_>, seq: u64) -> Option<Footprint> {
         let added = self.layers().find_map(|layer| layer.footprints.get(seq));
         added.or_else(|| view.base.footprints().find(|(other, _)| *other == seq)?.1)
@@ -189,6 +196,8 @@ impl Layers {
         let mut scan =
             Scan { stack: self.stack(), layers: Vec::new(), position: from, emptied: None };
         let result = scan.run(self, visit);
+        // The scan was interrupted within a run of emptied subjects. Remember the run, so that the
+        // retry jumps over it.
         if let (Err(Pending { .. }), Some((start, _))) = (result, scan.emptied) {
             let mut ranges = self.empty_ranges.borrow_mut();
             ranges.retain(|range| range.start != start);
@@ -206,7 +215,10 @@ impl Layers {
         (self.uncounted() == 0).then(|| base.saturating_add_signed(net + self.top.net_subjects))
     }
 
+    /// The number of subjects. It is `Pending` until all blind changes have been looked up.
     pub(super) fn subject_count(&mut self) -> Result<u64, Pending> {
+        // Count a failed attempt only if new blind changes have arrived since the last call.
+        // Working through a large backlog also takes many calls, but ends without blocking.
         if self.uncounted() > self.left_uncounted {
             self.count_attempts = self.count_attempts.saturating_add(1);
         }
@@ -224,6 +236,8 @@ impl Layers {
                 return Ok(count);
             }
             if is_starving { blocking(|| Ok(self.resolve_some())) } else { self.resolve_some() }?;
+            // The batch is done, but more subjects remain. No disk read is outstanding that would
+            // wake the caller, so wake it ourselves.
             if !is_blocking() && self.uncounted() > 0 {
                 self.loader.wake(self.source.partition);
                 return Err(Pending::UNSPECIFIED);
@@ -242,6 +256,8 @@ impl Layers {
         let mut budget = COUNTED_MAX;
         let mut result = Ok(());
         let mut position = Position::default();
+        // Layers are numbered from the oldest frozen layer, and `top` is the number of the top
+        // layer. Skip the layers that the stack hides because a later layer clears the index.
         for layer in top - self.stack().frozen.len()..=top {
             let uncounted = self.uncounted_of(layer);
             let batch: Vec<Key> = uncounted.drain(..budget.min(uncounted.len())).collect();
@@ -322,9 +338,12 @@ impl<'a> Scan<'a> {
         let layers = self.stack.layers().map(|layer| layer.iter_from(&self.position).peekable());
         self.layers.clear();
         self.layers.extend(layers);
+        // A run of emptied subjects can span many blocks. Any other scan may need just one block.
         if self.emptied.is_some() { READ_AHEAD } else { 0 }
     }
 
+    /// Visits the subjects in the range of `block`, merged with the subjects that the layers have
+    /// in that range.
     fn run_block(
         &mut self,
         state: &Layers,
@@ -340,6 +359,9 @@ impl<'a> Scan<'a> {
                 .iter_mut()
                 .filter_map(|layer| layer.peek().map(|&(subject, _)| subject))
                 .min();
+            // Take whichever sorts first: the block's next subject, or the next subject that a
+            // layer has changed. A changed subject beyond the block's range waits for a later
+            // block.
             let (subject, stored) = match (cursor.entry(), changed) {
                 (Some((stored, value)), changed) if changed.is_none_or(|next| stored <= next) => {
                     (stored, Some(value))
@@ -348,6 +370,7 @@ impl<'a> Scan<'a> {
                 _ => return Ok(self.leave(block)),
             };
             let is_complete = self.take_changes(subject, &mut changes);
+            // The visitor has asked to skip to a later subject, which the scan has yet to reach.
             if subject < &self.position[..] {
                 skipped += 1;
                 if skipped == STEPS_MAX {
@@ -388,6 +411,7 @@ impl<'a> Scan<'a> {
         is_complete
     }
 
+    /// Moves past a visited subject as the visitor has asked. Returns an exit if the scan must end.
     fn pass(&mut self, subject: &[u8], visit: Visit) -> Option<Exit> {
         self.emptied = None;
         match visit {
@@ -420,9 +444,11 @@ impl<'a> Scan<'a> {
     fn move_past(&mut self, subject: &[u8]) {
         self.position.clear();
         self.position.extend_from_slice(subject);
+        // The subject followed by a zero byte is the smallest key that sorts after the subject.
         self.position.push(0);
     }
 
+    /// Moves to the start of the next block, unless the scan's position is beyond that already.
     fn leave(&mut self, block: &Block) -> Exit {
         let Some(high) = block.high() else { return Exit::Stop };
         if *high > *self.position {

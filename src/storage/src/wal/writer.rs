@@ -1,16 +1,23 @@
-//! Group commit: the WAL's *records*, such as the log entries of partitions, are queued during a
-//! turn of the event loop. At its end they are packed into checksummed *blocks*, one per write.
+//! Writes the write-ahead log (WAL), with group commit.
+//!
+//! The streams of a shard share one WAL, so that they can share fsyncs. Each *record* of the WAL,
+//! such as a log entry, belongs to a *partition*: the stored data of one stream replica. Records
+//! are queued during a *turn* (one iteration) of the event loop. At the end of the turn they are
+//! packed into checksummed *blocks*, one per write. A large record can span several blocks.
 //!
 //! At most two blocks are in flight. With a lone publisher there is always room, so its record is
 //! written at once. Under load, both writes are still in flight when a turn ends, and the records
 //! of several turns collect in the queue. They then leave as one block, and share its fsync.
 //!
-//! Each block's header says which earlier block was durable, so that recovery can tell a corrupt
-//! block from a torn write. The last block has no successor to say that. When the store goes idle,
-//! it therefore *confirms* that block by writing an empty block behind it.
+//! After a crash, recovery may find a block with a bad checksum. If that block was never durable,
+//! it is a torn write and can be dropped. If it was durable, acknowledged records are lost. Each
+//! block's header therefore names the last block that was durable when the header was written. The
+//! newest block has no successor to name it, so when the store goes idle, it *confirms* that block
+//! by writing an empty block behind it.
 //!
-//! Invariants: records are written in order and become durable in order. Without a [`Syncer`],
-//! every write includes an fsync, so a record that is written is durable.
+//! Invariants: records are written in order and become durable in order. A store with a sync
+//! interval has a [`Syncer`], which runs the fsyncs separately. Without it, every write includes an
+//! fsync, so a record that is written is durable.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -96,11 +103,14 @@ pub(super) struct Writer {
     pub(super) files: Files,
     /// Adds the checksum to each block, and encrypts it if there is a key.
     sealer: Sealer,
-    /// Random for each start, so that no block has the checksum of a torn block that it replaces.
+    /// Random for each start, and part of each block's header. A block that overwrites a torn block
+    /// then has a different checksum. Blocks are chained by checksum, so a stale successor of the
+    /// torn block cannot pass for the successor of the new block.
     session: u32,
     block_bytes: usize,
     queue: VecDeque<Record>,
-    /// The bytes of the first queued record that are in earlier blocks.
+    /// How many bytes of the first queued record have already been put into blocks. It is above 0
+    /// only while a record is split between blocks.
     sent: usize,
     pub(super) queued_bytes: u64,
     pub(super) next_record: u64,
@@ -118,6 +128,7 @@ pub(super) struct Writer {
     /// Counts the completions that show a working disk.
     pub(super) progress: u64,
     durable_block: u64,
+    /// Where the next block goes.
     pub(super) cursor: Cursor,
     pub(super) blocks: VecDeque<BlockLocation>,
     /// The total size of all blocks that were replayed or written since the WAL was opened.
@@ -133,6 +144,7 @@ pub(super) struct Writer {
     is_in_use: bool,
     pub(super) has_failed: bool,
     pub(super) registered: RegisteredPool,
+    /// Heap buffers of completed writes, for reuse.
     spare: Vec<Pages>,
     stats: WriteStats,
     /// The submission times of writes that completed since the clock was last read.
@@ -252,6 +264,7 @@ impl Writer {
         self.poll_files();
         self.retry_refused();
         let now = self.io.now();
+        // Start the delay of the queued records. Once it has passed, they all become urgent.
         if self.is_delaying() && *self.delayed_until.get_or_insert(now + WRITE_DELAY) <= now {
             self.urgent_record = self.next_record - 1;
         }
@@ -267,8 +280,8 @@ impl Writer {
 
     pub(super) fn poll_files(&mut self) {
         self.files.poll(self.is_in_use);
-        // The store has asked to move on to files that never held a block. Switch as soon as such a
-        // file is ready, even though the active file is not full.
+        // The store wants to delete the current files, to destroy erased messages or to free disk
+        // space. Switch as soon as a new file is ready, even though the active file is not full.
         if self.files.is_renewing() {
             self.rotate(0);
         }
@@ -281,6 +294,8 @@ impl Writer {
         if self.is_unconfirmed && self.is_flushed() && !self.has_failed {
             self.write_block();
         }
+        // If the WAL is still flushed, the empty block was either not needed or could not be
+        // written, because the WAL has failed or no file has space. Do not try it again.
         self.is_unconfirmed &= !self.is_flushed();
     }
 
@@ -294,6 +309,8 @@ impl Writer {
                 self.on_written(index, pages, result);
             }
         }
+        // The second write can complete before the first. It then waits here, so that records are
+        // reported in order.
         while self.in_flight.front().is_some_and(|write| matches!(write.state, WriteState::Done)) {
             let Some(write) = self.in_flight.pop_front() else { break };
             let Write { block, record, submitted_at, .. } = write;
@@ -422,6 +439,8 @@ impl Writer {
             && !self.syncer.as_ref().is_some_and(Syncer::is_full)
     }
 
+    /// Continues in the next file, if one is ready. `blocks` is the number of blocks that filled
+    /// the active file, or 0 if that file is left before it is full.
     fn rotate(&mut self, blocks: u64) -> bool {
         let has_rotated = self.files.rotate(blocks);
         if has_rotated {
@@ -432,7 +451,8 @@ impl Writer {
         has_rotated
     }
 
-    /// Seals and submits a block, unless no file has space.
+    /// Packs queued records into a block, adds its checksum and submits it. Returns false if no
+    /// file has space.
     fn write_block(&mut self) -> bool {
         if self.cursor.offset >= self.files.active().size
             && !self.rotate(self.blocks_in_file.max(1))
@@ -482,6 +502,8 @@ impl Writer {
         debug_assert!(self.in_flight.len() < WRITES_MAX, "at most two blocks are in flight");
         self.in_flight.push_back(Write {
             block: at.block,
+            // If the last record continues in the next block, this block completes only the records
+            // before it.
             record: last_record - u64::from(self.sent > 0),
             partitions,
             state: submit(&self.io, &file, at.offset, pages, durable),
@@ -563,6 +585,8 @@ impl Writer {
         };
         let error = Error::io(write.file.path(), "write", errno);
         write.state = WriteState::Refused(pages, self.io.now() + RETRY_INTERVAL);
+        // A lack of memory or of disk space can pass, so `retry_refused` repeats the write. Any
+        // other error stops the WAL for good.
         if error.is_out_of_memory() {
             return tracing::warn!("Storage waits for memory: {error}");
         }

@@ -27,6 +27,8 @@ impl GatewayDriver<'_> {
         interest: &Interest<'_>,
     ) -> Result<(), Disconnect> {
         let Some(gateway) = gateway_mut(&mut self.conns.sessions, slot) else { return Ok(()) };
+        // Only an outbound gateway receives interest. The form for a leaf node's interest (`LS+`,
+        // `LS-`) is not valid on any gateway.
         if !gateway.handshake.accepts_interest() || interest.leaf {
             self.conns
                 .log(self.cx)
@@ -44,6 +46,8 @@ impl GatewayDriver<'_> {
                     key,
                     is_subscribed.into(),
                 );
+                // 1 for a new subscription and -1 for a removed one. A repeated `RS+` or `RS-`
+                // gives 0.
                 let change = i32::from(is_subscribed) - before.cast_signed();
                 if change != 0 {
                     gateway.interest.count(&key, change);
@@ -115,8 +119,9 @@ pub(crate) fn send_interest(
         return;
     };
     if is_subscribed {
-        // Other clusters may not know this interest yet. For 2 s, a request with a matching reply
-        // subject therefore names this server in a prefix, so that the response finds its way back.
+        // Other clusters may not know this interest yet, and would drop a response to it. So for 2
+        // s, a request whose reply subject matches gets a prefix on that subject. The prefix names
+        // this server, so that the response finds its way back.
         subscriptions.routing.router.replies.note_interest(
             key.account,
             key.subject,
@@ -139,7 +144,9 @@ pub(crate) fn send_interest(
     }
 }
 
-/// Queues `RS+` or `RS-`, preceded by the switch to interest-only mode for a new account.
+/// Queues `RS+` or `RS-`. The first update of an account is preceded by the switch to
+/// *interest-only mode*, in which the other cluster sends only the messages that match our
+/// interest.
 fn write_interest(
     links: &mut LinkTable,
     options: &EngineOptions,

@@ -184,11 +184,14 @@ impl MqttDriver<'_> {
                     MqttAdapter::attach(link, ids, self.services.mqtt.follow_ups.clone());
                 }
             }
+            // A resumed session gets a stored subscription back only if its permissions still allow
+            // the filter.
             Action::Reauthorize { filter, qos } => {
                 if self.authorize_filter(slot, &filter) {
                     self.drive(slot, |session, env| session.restore(env, &filter, qos));
                 }
             }
+            // A QoS 2 message is published only now that the client has sent its PUBREL.
             Action::Publish(released) => self.publish_released(slot, &released),
             Action::Deliver(retained) => self.deliver_retained(slot, account, &retained),
             Action::ReadRetained => self.read_retained(slot),
@@ -242,7 +245,8 @@ fn account_at(conns: &Connections, slot: ConnSlot) -> Option<AccountId> {
 
 /// Locks the registry, which knows for all shards which connection holds each session.
 ///
-/// No action may be applied meanwhile, because closing a session locks it too.
+/// Do not apply an action while the lock is held. The action may close a session, which takes the
+/// same lock and would deadlock.
 fn registry(shared: &Shared) -> MutexGuard<'_, Registry> {
     shared.mqtt.lock().unwrap_or_else(PoisonError::into_inner)
 }
