@@ -1,5 +1,5 @@
-//! Decides when a ring registers its buffer pool with the kernel, and which sends and file writes
-//! use the pool.
+//! Decides when a ring (the I/O backend of one thread) registers its buffer pool with the kernel,
+//! and which sends and file writes use the pool.
 //!
 //! The pool is one mapping, which io_uring knows as a *fixed buffer* while it is registered.
 //! Callers keep large payloads in pieces of the pool, called *extents*. A send can use the fixed
@@ -141,9 +141,12 @@ impl FixedSend {
 /// memory.
 fn check_idle(arena: &Arena, table: &mut impl BufferTable) -> bool {
     let mut allocator = arena.lock();
+    // Let the next send or write try again to register the pool.
     if allocator.state == PoolState::Refused {
         allocator.state = PoolState::Idle;
     }
+    // Using the pool sets `Recent`, and a check turns that into `Earlier`. So a check that finds
+    // `Earlier` knows that a whole interval has passed without use.
     match allocator.activity {
         Activity::Released => return false,
         Activity::Recent => allocator.activity = Activity::Earlier,

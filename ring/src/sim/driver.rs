@@ -1,4 +1,7 @@
-//! The simulation driver: runs the rings and advances time when all are asleep.
+//! The simulation driver: runs the event loops, and advances time when all are asleep.
+//!
+//! Each event loop is a *node*, and does its I/O through a simulated *ring*. A *turn* is one
+//! iteration of the loop: it waits on the ring, and handles the operations that have completed.
 
 use std::fmt;
 use std::io;
@@ -152,7 +155,8 @@ impl<N> fmt::Debug for Simulation<N> {
 }
 
 impl World {
-    /// Randomly partitions two servers for a limited time.
+    /// At the configured fault rate, cuts the network between two random servers for a limited
+    /// time.
     fn inject_partition(&mut self) {
         if self.servers.len() < 2 || !self.network.happens(self.options.faults.partition) {
             return;
@@ -189,7 +193,8 @@ impl World {
         true
     }
 
-    /// Whether a ring does not sleep, or would be woken at once.
+    /// Whether a ring is not asleep, or has work that would wake it at once. An expired timeout
+    /// does not count here.
     fn is_awake(&mut self, ring: usize) -> bool {
         self.rings[ring].asleep_until.is_none() || self.is_runnable(ring, false)
     }

@@ -1,4 +1,5 @@
-//! The notifications of zero-copy sends.
+//! Simulates the notifications by which the kernel says that it no longer needs the memory of a
+//! zero-copy send.
 //!
 //! A kernel refers to the memory of such a send until the peer has acknowledged the bytes. The
 //! notification therefore comes a round trip after the send, and not at all while packets are
@@ -21,6 +22,7 @@ pub(super) struct Unreleased {
     token: Token,
     batch: Batch,
     bytes: usize,
+    /// Whether the notification reports that the kernel has copied the bytes after all.
     copied: bool,
     /// When the acknowledgement arrives, unless packets are dropped.
     due_at: Time,
@@ -29,7 +31,8 @@ pub(super) struct Unreleased {
 }
 
 impl World {
-    /// Keeps a clone of `batch`, of which `end` has just transmitted `bytes`.
+    /// Schedules the notification for a send of `bytes` bytes from `batch`, on one `end` of a
+    /// connection. Until then a clone of `batch` stands for the kernel's reference to the memory.
     pub(super) fn await_notification(
         &mut self,
         (ring, token): (usize, Token),
@@ -37,11 +40,13 @@ impl World {
         batch: &Batch,
         bytes: usize,
     ) {
+        // The acknowledgement sets out when the last packet arrives at the peer.
         let mut due_at = self.end_ref(end.other()).arrival_last + self.latency();
         if self.network.happens(self.options.faults.zero_copy_late) {
             due_at = due_at + self.random_span(self.options.faults.zero_copy_late_max);
         }
-        // Linux reports a copy for a send that has joined the packet of its predecessor.
+        // Linux reports a copy if it has appended a send to the packet of the previous send. We
+        // assume that for half of the sends whose predecessor is still unacknowledged.
         let has_joined = self.unreleased.contains_key(&end) && self.network.below(2) == 0;
         let copied = has_joined || self.network.happens(self.options.faults.zero_copy_copied);
         let abandoned_at = due_at + self.options.give_up;

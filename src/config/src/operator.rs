@@ -186,6 +186,8 @@ impl ConfigReader {
             .iter()
             .filter_map(|(name, node)| Some((node, self.take(account(name, node))?)))
             .collect();
+        // The server is not in operator mode, so report any setting that only makes sense in that
+        // mode.
         if keys.operators.is_empty() && keys.trusted.is_empty() {
             let unused = keys.unused_without_operator();
             self.lacks_operator = unused.is_some();
@@ -320,12 +322,14 @@ impl OperatorOptions {
     }
 
     /// A system account without limits, for a full resolver that does not have the account's JWT
-    /// yet.
+    /// yet. `key` is the account's public key.
     ///
     /// The account admits the users that were signed with `key` itself, so that such a user can
     /// push the JWT.
     #[must_use]
     pub fn bootstrap_account(&self, key: &str) -> Option<CheckedAccount> {
+        // The JWT that we make up below has no signature. `check_account` only requires a trusted
+        // issuer, so any signer will do.
         let issuer = self.signers.keys().next()?;
         if !jwt::is_public_key(key, &['A']) {
             return None;
@@ -656,6 +660,7 @@ fn options_of(jwt: &Jwt<jwt::Account>) -> Result<AccountOptions, String> {
         storage: storage_limits(jetstream),
         tiers: tiers.collect(),
         limits: AccountLimits {
+            // A negative limit means unlimited, and becomes `None`.
             connections: u32::try_from(claims.limits.conn).ok(),
             leafs: u32::try_from(claims.limits.leaf).ok(),
             ..AccountLimits::default()
@@ -737,6 +742,9 @@ fn latency(claims: &jwt::Export) -> Result<Option<LatencyTracking>, String> {
 fn import(claims: &jwt::Import, is_activated: bool) -> Import {
     let jwt::Import { subject, to, local_subject, .. } = claims;
     let kind = Kind::of(&claims.r#type);
+    // `local_subject` wins if it is set. The older field `to` depends on the kind. For a stream it
+    // is a prefix: `to: a` imports `b` as `a.b`. For a service it is the exporter's subject, and
+    // `subject` is then the local subject.
     let local = match (kind, &**local_subject, &**to) {
         (Kind::Stream, "", "") | (Kind::Service, "", _) => subject.clone(),
         (Kind::Stream, "", prefix) => format!("{}.{subject}", prefix.trim_end_matches('.')),

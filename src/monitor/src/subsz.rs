@@ -91,6 +91,8 @@ impl Params {
             }
             total += 1;
         };
+        // A *shadow* is the subscription that the server adds in the exporting account when a
+        // client subscribes to an imported subject.
         gather::subscriptions_and_shadows(source, &mut visit).await;
         // As in nats-server, a service import counts as a subscription in the importing account.
         let accounts = source.accounts();
@@ -106,6 +108,8 @@ impl Params {
         (total, page)
     }
 
+    /// Whether a subscription is in the requested account, and would receive a message that is
+    /// published to the subject `test`. An empty parameter selects all.
     fn selects(&self, subscription: &SubscriptionReport) -> bool {
         (self.account.is_empty() || subscription.account == self.account)
             && (self.test.is_empty() || matches(&subscription.subject, &self.test))
@@ -119,8 +123,12 @@ pub(super) fn merged(reports: &[ShardReport]) -> SublistStats {
     sum
 }
 
-/// Merges one account's sublist statistics. The sublists also hold cross-shard interest, so the
-/// subscription count is taken from the account reports instead.
+/// Merges the statistics of one account's sublists (subscription tables), of which each shard has
+/// one.
+///
+/// A sublist also has entries that stand for the subscribers on other shards. Adding up the
+/// sublists would count those subscribers again, so the subscription count comes from the account
+/// reports instead.
 pub(super) fn of_account(reports: &[ShardReport], account: AccountId) -> SublistStats {
     let mut sum = SublistStats::default();
     let tables = reports.iter().filter_map(|report| report.account_sublists.get(account.index()));

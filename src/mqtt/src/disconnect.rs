@@ -81,6 +81,8 @@ impl Session {
         let naks =
             link.suspend().into_iter().filter_map(|ack| Request::nak(account, ack)).collect();
         let mut jobs = Vec::new();
+        // A persistent session's next connection must redeliver each unacknowledged message under
+        // the same packet id, so the registry keeps the ids.
         if !self.record.is_clean {
             registry.keep_ids(&key, link);
         } else if held_session {

@@ -43,11 +43,14 @@ pub fn has_nats_directives(block: &[u8]) -> bool {
     has_line_with(block, is_nats_directive)
 }
 
+/// Whether `is_match` accepts the first 7 bytes of any line after the version line.
 #[inline]
 fn has_line_with(block: &[u8], is_match: impl Fn(&[u8; 7]) -> bool) -> bool {
     memchr::memchr_iter(b'\n', block).filter_map(|end| block[end + 1..].first_chunk()).any(is_match)
 }
 
+/// Whether a line may be a header such as `Nats-Trace-Dest`, `Nats-Request-Info`, `Nats-Rollup` or
+/// `Nats-Schedule`. The test for the dash is a shortcut that rejects most other lines.
 #[inline]
 fn is_nats_directive(start: &[u8; 7]) -> bool {
     start[4] == b'-'
@@ -137,7 +140,8 @@ fn rewrite_message(
     (header_len, out)
 }
 
-/// Writes a well-formed block, which every parser reads the same way.
+/// Copies `block` to `out`, with `value` as the only header called `name`, or without that header
+/// if `value` is `None`. The copy is well-formed, so that every parser reads it the same way.
 fn rewrite(out: &mut Vec<u8>, block: &[u8], name: &str, mut value: Option<&[u8]>) {
     let mut write_line = |parts: &[&[u8]]| {
         parts.iter().for_each(|part| single_line(out, part));

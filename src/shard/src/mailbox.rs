@@ -51,8 +51,10 @@ pub(super) struct Incoming {
     requesters: BTreeMap<ShardId, Box<Requester>>,
     /// The client of the message that is being delivered, if its shard has described it.
     pub(super) requester: Option<Box<Requester>>,
-    /// Until this time the mailboxes count as a source of bulk traffic. Turns are kept short for
-    /// the sake of low-rate sources, but not for bulk sources.
+    /// Until this time the mailboxes count as a source of bulk traffic.
+    ///
+    /// A shard shortens its turns while a connection sends only a little, to keep that connection's
+    /// latency low. It does not shorten them for a source of bulk traffic.
     bulk_until: Time,
     /// How many option updates this shard has applied. Every shard gets the same updates, in the
     /// same order.
@@ -85,7 +87,8 @@ const MESSAGES_PER_TURN: usize = 256;
 const BATCHES_PER_TURN: usize = 8;
 /// Mailboxes get the turn's budget divided by this.
 const BUDGET_DIVISOR: u64 = 2;
-/// The extra redirections of a queue message, for members that leave while it is in flight.
+/// The extra *hops* (redirections) of a queue message, for members that leave while it is in
+/// flight.
 ///
 /// If 3 other shards have members, a message is passed among them until it has made more than 3 + 6
 /// hops, and then goes to another server. On a server with 4 shards, it is dropped after 4 + 2 * 6
@@ -95,6 +98,8 @@ const SPARE_HOPS: usize = 6;
 impl MailboxDriver<'_> {
     /// Delivers messages of a batch until the budget is spent, but at least one.
     fn on_batch(&mut self, from: ShardId, batch: &mut MessageBatch) {
+        // Nothing of the batch has been read yet. A batch that takes several turns is counted only
+        // once.
         if (batch.read, batch.bodies_read) == (0, 0) {
             self.routing.incoming.requester = self.routing.incoming.requesters.remove(&from);
             self.telemetry.counters.mailbox_in_msgs += u64::from(batch.messages);
@@ -108,6 +113,9 @@ impl MailboxDriver<'_> {
         let mut at = batch.read;
         let mut bodies_at = batch.bodies_read;
         self.routing.router.load.clear();
+        // A run stores its subject once, and its bodies back to back. `at` is the position of the
+        // current run in the batch, and `bodies_at` is how many bytes of that run's bodies have
+        // been delivered.
         while let Some((mut batched, run)) = batch.message(at, self.cx.mail.shard) {
             let source = (batched.source, batched.message.origin.provenance() != Provenance::Local);
             // The publisher changes, so report whether the previous publisher's recipients keep up.
@@ -116,7 +124,8 @@ impl MailboxDriver<'_> {
             }
             let rest = Run { bodies: &run.bodies[bodies_at..], ..run };
             batched.message.body = &rest.bodies[..batched.message.body.len()];
-            // `deliver_run` is the fast path, and returns 0 if it cannot deliver the message.
+            // `deliver_run` is the fast path. It returns how many bytes of bodies it has delivered,
+            // or 0 if the next message needs the general path.
             bodies_at += match self.pipeline().deliver_run(&mut last_run, &batched.message, &rest) {
                 0 => self.deliver_batched(from, &batched),
                 used => used,
@@ -142,6 +151,8 @@ impl MailboxDriver<'_> {
     /// Delivers one message of a batch. Returns the length of its body.
     fn deliver_batched(&mut self, from: ShardId, batched: &BatchedMessage<'_>) -> usize {
         let message = &batched.message;
+        // A response from another cluster may only be passing through, because this shard has the
+        // route to the requester's server.
         if crate::protocols::gateway::forward_reply(&mut self.pipeline(), message) {
             return message.body.len();
         }
@@ -187,6 +198,7 @@ impl MailboxDriver<'_> {
         let batched = &BatchedMessage { source: batched.source, message };
         let mut redirected = false;
         for group in names(groups).chain(names(route_groups)) {
+            // A member here has taken the message.
             if outcome.is_served(group) {
                 continue;
             }
@@ -195,6 +207,8 @@ impl MailboxDriver<'_> {
             if let Some((shard, groups)) =
                 target.and_then(|target| GroupLists::remote(target, group))
             {
+                // The publisher's PONG must not overtake the message. So note in `relays` that the
+                // next barrier from `from` must also be passed on to `shard`.
                 self.cx.mail.redirect(shard, batched, groups);
                 self.routing
                     .relays
@@ -245,6 +259,7 @@ impl MailboxDriver<'_> {
             reply: reply.into(),
             id,
         };
+        // `home` is the publisher's shard. A redirection may have brought the request back there.
         if source.home == self.cx.mail.shard {
             self.on_no_responders(&request);
         } else {
@@ -252,6 +267,8 @@ impl MailboxDriver<'_> {
         }
     }
 
+    /// Handles one shard's report that a request of ours has found no subscriber there. Once all
+    /// the shards that got the request have reported, the client gets "no responders".
     fn on_no_responders(&mut self, request: &UnansweredRequest) {
         let UnansweredRequest { publisher, account, subject, reply, id } = request;
         if self.routing.requests.count_report(*id) && self.conns.links.is_live(*publisher) {

@@ -109,6 +109,8 @@ struct SealingKey {
 impl Codec {
     pub(crate) fn new(encryption: Option<&Encryption>) -> Self {
         Self(encryption.map(|encryption| {
+            // The fingerprint comes from the tag of an empty message under a fixed salt and nonce.
+            // So it depends only on the key and the algorithm, and does not reveal the key.
             let key = derive(&encryption.key, Salt::default(), encryption.algorithm);
             let tag = key.seal_in_place_separate_tag(nonce(0), Aad::empty(), &mut []);
             // The lowest bit is set because 0 means that there is no key.
@@ -157,6 +159,8 @@ impl Codec {
         if len < FRAME_HEADER + TRAILER {
             return Err(FrameError::Invalid);
         }
+        // An unencrypted frame gets here only if the codec has a key. Its cipher byte of 0 names no
+        // algorithm, so it is rejected.
         let algorithm = algorithm_of(frame[5]).ok_or(FrameError::Invalid)?;
         let keys = self.0.as_ref().ok_or(FrameError::WrongKey { has_key: false })?;
         let is_outdated = keys.decrypt(algorithm, place, frame);
@@ -166,7 +170,8 @@ impl Codec {
 }
 
 impl Keys {
-    /// Returns whether the frame's key is outdated, or `None` if no key fits.
+    /// Decrypts a frame in place, with the current key or else the previous key. Returns whether
+    /// the frame's key or algorithm is outdated, or `None` if no key fits.
     fn decrypt(&self, algorithm: Algorithm, place: Place, frame: &mut [u8]) -> Option<bool> {
         let salt: Salt = array_at(frame, frame.len() - TRAILER + TAG);
         let cached = || self.cached.lock().unwrap_or_else(PoisonError::into_inner);
@@ -216,8 +221,8 @@ impl Sealer {
         self.seal(&mut out[start..], kind, place);
     }
 
-    /// Turns a payload into its frame, and returns the checksum. The payload is copied only if it
-    /// must be encrypted.
+    /// Turns a payload that lies in several slices into its frame, and returns the checksum. The
+    /// payload is copied only if it must be encrypted.
     pub(crate) fn seal_gathered(&self, payload: &mut Gather, kind: u8, place: Place) -> u32 {
         let len = payload.len() + self.overhead();
         if self.0.is_some() {

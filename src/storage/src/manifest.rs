@@ -1,10 +1,12 @@
-//! The manifest: the last checkpoint of each partition of a shard, and the place in the WAL where
-//! recovery starts.
+//! The manifest: the last checkpoint of each partition of a shard, and the place in the write-ahead
+//! log (WAL) where recovery starts.
 //!
-//! A *partition* holds one stream. The file is a series of transactions, each in one *frame*, the
-//! unit of checksums and encryption. The first transaction holds the whole state, and each
-//! checkpoint appends a transaction with its changes. When the file has doubled, it is rewritten as
-//! one transaction.
+//! A *partition* holds one replica of a stream. A *checkpoint* saves the partition's state, so that
+//! recovery need not replay the WAL entries before it.
+//!
+//! The file is a series of transactions, each in one *frame*, the unit of checksums and encryption.
+//! The first transaction holds the whole state, and each checkpoint appends a transaction with its
+//! changes. When the file has doubled, it is rewritten as one transaction.
 //!
 //! Without the manifest the shard's data cannot be found, so there are two copies. They are written
 //! and synced one after the other, so a crash tears at most one copy. For example, after a crash
@@ -133,6 +135,7 @@ impl Manifest {
         let mut copies = [None, None];
         let mut is_clean = sequences[0] == sequences[1];
         for (index, loaded) in loaded.into_iter().enumerate() {
+            // A copy that is behind or unreadable stays `None`, until it is rewritten.
             if sequences[index] != sequences[newest] {
                 continue;
             }
@@ -180,10 +183,11 @@ impl Manifest {
             }
             newest => newest.ok(),
         };
-        // A crash can tear only the last transaction of one copy. Any other invalid tail is
-        // corruption.
         let sequence =
             loaded.iter().flatten().map(|copy| copy.contents.sequence).max().unwrap_or(0);
+        // Say the newest copy ends with transaction 41. A crash can leave an invalid tail after 41
+        // (a torn 42), or after 40 in the other copy (a torn 41). An invalid tail after 39 is
+        // corruption. So is any invalid tail if `choose` has found no usable copy.
         errors.extend(loaded.iter().filter_map(|copy| {
             match copy {
                 Err(error) => Some(error.clone()),
@@ -285,6 +289,9 @@ impl Manifest {
         let temporary = self.directory.join(TEMPORARY);
         for &index in copies {
             let path = self.directory.join(COPIES[index]);
+            // The checksum of each frame covers the file's id. The id differs between the two
+            // copies and changes with the sequence, so stale frames of an earlier file are invalid
+            // in this file.
             let id = self.contents.shard.wal_id ^ (self.contents.sequence << 1 | index as u64);
             let written = Copy::create(fs, &self.codec, &temporary, id, &payload);
             let copy = written.and_then(|copy| fs.rename(&temporary, &path).map(|()| copy));
@@ -366,6 +373,8 @@ impl Copy {
             Place { file: self.id, offset: self.len },
             payload,
         );
+        // Cut off whatever a failed write has left, so that the copy still ends with a whole
+        // transaction.
         if let Err(error) = self.file.write(self.len, &frame) {
             self.file.truncate(self.len)?;
             self.file.sync()?;

@@ -33,15 +33,19 @@ pub(super) struct Drive {
     pub(super) counts: DiskCounts,
     /// Free space in bytes; `None` is unlimited.
     pub(super) free_space: Option<u64>,
+    /// The share of operations that fail with an I/O error, per ten thousand.
     pub(super) error_rate: u32,
     /// The share of pages that are in the page cache, per ten thousand.
     pub(super) cached_rate: u32,
     /// Chooses those pages.
     cache_seed: u64,
+    /// Selects the paths whose syncs succeed without making anything durable.
     pub(super) ignored_syncs: Option<PathFilter>,
     /// The mutations that complete before the power is cut.
     pub(super) power_left: Option<u64>,
+    /// The power has been cut, and operations fail until `restart`.
     pub(super) is_off: bool,
+    /// No operation that was submitted to a ring completes while this is set.
     pub(super) is_stalled: bool,
 }
 
@@ -105,7 +109,10 @@ impl Drive {
         }
     }
 
-    /// Executes an operation other than a job. A flush covers the mutations up to `started`.
+    /// Executes an operation other than a `FileOp::Job`, which is a closure for a worker thread.
+    ///
+    /// `started` is the mutation count at the time when the operation was submitted. A flush makes
+    /// only the writes up to that count durable.
     pub(super) fn run(&mut self, op: FileOp, started: u64) -> FileOutcome {
         let done = |result| FileOutcome::Done { result };
         let opened = |result| FileOutcome::Opened { result };
@@ -168,11 +175,15 @@ impl Drive {
         }
     }
 
+    /// Closes all files, as the end of a process does. If the power fails or was cut before,
+    /// anything that was not synced may also be lost.
     pub(super) fn restart(&mut self, power_fails: bool) {
         while let Some((&file, _)) = self.open.first_key_value() {
             self.close(file);
         }
         if power_fails || self.is_off {
+            // The power failure can drop files, bring removed files back and change sizes. So the
+            // references and the free space are worked out anew from what survives.
             let used = |drive: &Self| drive.files().iter().map(|(_, size)| size).sum::<u64>();
             let before = used(self);
             self.names.lose_power(&mut self.rng);
@@ -252,6 +263,8 @@ impl Drive {
         let was_off = self.is_off;
         let end = at + bytes.len();
         let admitted = self.mutate().and_then(|()| self.resize(inode, end.max(self.size(inode))));
+        // A write that fails, or during which the power is cut, may still have reached some
+        // sectors. If the power was off before, nothing is written.
         if admitted.is_err() && !was_off {
             self.tear(inode, at, bytes);
         }
@@ -267,6 +280,7 @@ impl Drive {
 
     /// Writes a random subset of the sectors, as far as there is space.
     fn tear(&mut self, inode: u64, mut at: usize, mut bytes: &[u8]) {
+        // Each sector has a chance of 50 % or, in half of the calls, of 100 %.
         let rate = [HALF, 10_000][self.rng.below(2)];
         let mutation = self.counts.mutations;
         while !bytes.is_empty() {
@@ -286,6 +300,8 @@ impl Drive {
         if admitted.is_ok() && self.syncs_inode(inode) {
             self.inode(inode).content.sync(started);
         } else if admitted.is_err() && !self.is_off {
+            // As on Linux, a failed fsync marks all dirty sectors as clean although only some have
+            // reached the disk. A retry then succeeds without writing the others.
             let mut rng = Rng::new(self.rng.any());
             self.inode(inode).content.fail_sync(&mut rng);
         }
@@ -311,6 +327,8 @@ impl Drive {
         self.link_durably(path, bytes).map(drop)
     }
 
+    /// Creates or replaces the file at `path`, and syncs both its contents and the directory
+    /// entries that lead to it.
     fn link_durably(&mut self, path: &Path, bytes: &[u8]) -> Result<u64, Errno> {
         self.allocate(bytes.len())?;
         self.counts.written_bytes += bytes.len() as u64;
@@ -391,6 +409,8 @@ impl Drive {
         if self.syncs(path) {
             self.names.sync(path);
         }
+        // Finding the unreachable inodes takes a pass over all files, so wait until enough have
+        // been unlinked.
         if self.unlinks * 8 > self.inodes.len() {
             self.drop_unreachable();
         }
@@ -461,6 +481,8 @@ impl Drive {
         }
     }
 
+    /// Frees the inodes of removed files. An inode stays while its removal is not durable, because
+    /// a power failure could bring the file back.
     fn drop_unreachable(&mut self) {
         let reachable: BTreeSet<_> = self.names.reachable().collect();
         self.inodes.retain(|number, inode| inode.references > 0 || reachable.contains(number));

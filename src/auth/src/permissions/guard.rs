@@ -111,8 +111,10 @@ impl Guard {
         if permissions.withholds(topic.unwrap_or(&subject), queue) {
             return true;
         }
-        // MQTT's session state and JetStream responses can contain messages of any topic. With
-        // strict enforcement, a user that has any deny list therefore sees none of them.
+        // MQTT's session state and JetStream responses can contain messages of any topic. So with
+        // strict enforcement, a user that has any deny list gets nothing under `$MQTT.`. A user
+        // with only an allow list gets the alias of a topic only if it may subscribe to the topic
+        // itself.
         self.enforcement == Enforcement::Strict
             && namespace::has_mqtt_prefix(&subject)
             && (!permissions.rules().subscribe.deny.is_empty()
@@ -161,6 +163,7 @@ impl Guard {
     /// the user could also receive on the reply subject. Otherwise a client could gain the right to
     /// publish anywhere, by naming that subject as the reply of its own request.
     pub fn note_own_request(&mut self, reply: &[u8], now: Time) {
+        // A client cannot choose a reserved reply subject such as `_R_.…`, so a server has set it.
         if subject::is_reserved_reply(reply) || self.permissions.may_subscribe(reply, None) {
             self.note_request(reply, now);
         }

@@ -46,7 +46,8 @@ impl Bounds {
         } else if has_space_or_control(bytes) {
             Err(SubjectError::Character)
         } else if bytes.len() < self.tokens {
-            // Too short to break either bound, so the publish path counts no tokens.
+            // A subject of n bytes has at most n + 1 tokens, so this one is too short to break
+            // either bound. That spares the publish path from counting tokens.
             Ok(())
         } else {
             self.check_size(bytes)
@@ -319,6 +320,9 @@ const fn has_space_or_control(mut bytes: &[u8]) -> bool {
     const fn marks(chunk: [u8; 8]) -> u64 {
         let word = u64::from_le_bytes(chunk);
         let low = word & (ONES * 0x7f);
+        // `low` has only the lower 7 bits of each byte, so no sum carries into the next byte.
+        // Adding 0x5f leaves the top bit clear for 0x20 and below, and adding 1 sets it only for
+        // 0x7f. `!word` excludes the bytes from 0x80 up.
         (!(low + ONES * 0x5f) | (low + ONES)) & !word & (ONES * 0x80)
     }
     /// Branch-free, so that it compiles to vector comparisons.

@@ -146,6 +146,8 @@ impl ConfigReader {
         users
     }
 
+    /// Parses one entry of a user list. An error about the entry as a whole, such as a missing
+    /// name, is reported at the position of its last value.
     fn user(&mut self, node: &Node) -> Option<User> {
         if !matches!(node.value, Value::Map(_)) {
             let text = format!("Expected user entry to be a map/struct, got {}", node.value);

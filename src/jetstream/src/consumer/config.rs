@@ -127,8 +127,11 @@ pub(crate) struct ConsumerConfig {
     pub(crate) num_replicas: i64,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) mem_storage: bool,
+    /// Marks an internal push consumer, such as a mirror reads its origin with. It is never durable
+    /// or persisted.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) direct: bool,
+    /// Marks a consumer that a mirror or a source has created on its origin stream.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) sourcing: bool,
     #[serde(skip_serializing_if = "is_default")]
@@ -197,6 +200,9 @@ impl ConsumerConfig {
     }
 
     /// Applies defaults and validates the configuration against its stream.
+    ///
+    /// With the request's `pedantic` flag, several values that the server would otherwise adjust,
+    /// such as a negative `max_waiting`, are errors.
     pub(crate) fn check(mut self, stream: &StreamConfig, pedantic: bool) -> Result<Self, ApiError> {
         // A configuration from a backup has not passed the request parser.
         check_len("filter_subjects", self.filter_subjects.len(), LIST_MAX)?;
@@ -231,6 +237,8 @@ impl ConsumerConfig {
     }
 
     fn normalize_negatives(&mut self, pedantic: bool) -> Result<(), ApiError> {
+        // `unlimited` turns 0 and all negative numbers into -1. A `max_ack_pending` of 0 must stay,
+        // because it asks for the default.
         unlimited("max_deliver", &mut self.max_deliver, pedantic)?;
         if self.max_ack_pending < 0 {
             unlimited("max_ack_pending", &mut self.max_ack_pending, pedantic)?;
@@ -285,6 +293,8 @@ impl ConsumerConfig {
         if self.ack_wait < 0 {
             return Err(ACK_WAIT_NEGATIVE);
         }
+        // The first backoff replaces `ack_wait`. In pedantic mode it must equal the `ack_wait` that
+        // the consumer would have had without a backoff.
         if let Some(first) = self.backoff.first() {
             let has_default = self.ack_wait == 0 && self.ack_policy != AckPolicy::None;
             if pedantic && *first != if has_default { ACK_WAIT } else { self.ack_wait } {
@@ -333,6 +343,7 @@ impl ConsumerConfig {
 
     fn check_push(&self, stream: &StreamConfig) -> Result<(), ApiError> {
         let deliver = self.deliver_subject.as_bytes();
+        // If the stream stored the deliveries, it would deliver them again, in an endless loop.
         let is_captured =
             |filter: &String| subject::overlap(filter.as_bytes(), deliver) && filter != ">";
         if subject::has_wildcard(deliver) {
@@ -379,9 +390,13 @@ impl ConsumerConfig {
         Ok(())
     }
 
+    /// Sets the defaults of `max_ack_pending` and `inactive_threshold`, and enforces the stream's
+    /// `consumer_limits` on both.
     fn fill_limits(&mut self, stream: &StreamConfig, pedantic: bool) -> Result<(), ApiError> {
         let limits = &stream.consumer_limits;
         let has_acks = self.ack_policy != AckPolicy::None;
+        // Inherit the stream's limit, except in a push consumer without acks, for which
+        // `check_push` rejects any `max_ack_pending`.
         if self.max_ack_pending == 0 && limits.max_ack_pending > 0 && (has_acks || !self.is_push())
         {
             if pedantic {
@@ -395,6 +410,7 @@ impl ConsumerConfig {
             self.max_ack_pending = MAX_ACK_PENDING;
         }
         let max = limits.max_ack_pending;
+        // A request for "unlimited" gets the stream's limit instead of an error.
         if max > 0 && self.max_ack_pending < 0 && has_acks {
             self.max_ack_pending = max;
         }
@@ -434,6 +450,8 @@ impl ConsumerConfig {
             if !subject::is_valid_filter(filter) {
                 return Err(ApiError::config("invalid subject"));
             }
+            // Each filter covers itself, so a count of 2 means that another filter includes it, as
+            // `a.*` includes `a.b`.
             if index.count_covering(filter)? > 1 {
                 return Err(FILTERS_OVERLAP);
             }
@@ -488,6 +506,8 @@ impl ConsumerConfig {
         }
         if !self.sample_freq.is_empty() {
             let number = self.sample_freq.strip_suffix('%').unwrap_or(&self.sample_freq);
+            // The texts are nats-server's, which prints Go's parse error, or `<nil>` if there is
+            // none.
             let reason = match number.parse::<i64>() {
                 Ok(0..) => None,
                 Ok(_) => Some("<nil>".to_owned()),

@@ -1,8 +1,10 @@
-//! nats-server's encryption at rest.
+//! Decrypts the files of a nats-server store that uses encryption at rest.
 //!
-//! Each stream, consumer and message block has a random key, in a key file beside its data. That
-//! key is sealed with a second key, which derives from the configured key, the account and the name
-//! of the data. Small files are sealed as a whole, and blocks are combined with a key stream.
+//! Each stream, consumer and message block (a file of messages) has a random key, in a key file
+//! beside its data. That key is *sealed* (encrypted and authenticated) with a second key, which
+//! derives from the configured key, the account and the name of the data. Small files are sealed as
+//! a whole. A block is instead encrypted with a stream cipher, so any range of it can be decrypted
+//! on its own.
 
 use std::path::Path;
 use std::rc::Rc;

@@ -3,7 +3,8 @@
 //! The *catalog* is the replicated list of all streams, and the *metadata leader* is the one server
 //! that may change it. A stream's entry has its *definition* (chiefly the configuration) and the id
 //! of its Raft group. This module validates a request against the account's limits and other
-//! streams, and proposes the change. The caller holds the response until the change has committed.
+//! streams, and proposes the change. The caller sends the response only after the change has
+//! committed.
 
 use ringmesh_base::ids::AccountId;
 use ringmesh_replication::{Create, Error, GroupId, Spec};
@@ -228,6 +229,8 @@ fn check_config(
     Ok(config)
 }
 
+/// Checks that a stream may have this many replicas. An account with separate limits per replica
+/// count must have limits for this count, and more than one replica needs a cluster.
 fn check_replicas(
     account: AccountId,
     config: &StreamConfig,
@@ -247,6 +250,8 @@ fn check_resources(
 ) -> Result<(), ApiError> {
     check_account_limits(account, config, own, ctx)?;
     if let Some(streams) = ctx.index.account(ctx.account_name(account)) {
+        // Comparing wildcard subjects can take long. The budget fails a search that takes too many
+        // steps, and `charge` counts the steps towards this iteration of the shard's event loop.
         let budget = Budget::new();
         let checked = config.subjects.iter().try_for_each(|subject| {
             let found = streams.overlapping(subject.as_bytes(), &budget)?;
@@ -298,6 +303,8 @@ fn check_account_limits(
     if others + metadata_size(config) > Resource::MetadataBytes.limit() {
         return Err(ACCOUNT_MAX);
     }
+    // The account's streams and reserved bytes, indexed by replica count. For an update, take out
+    // the stream's old configuration, because `demand` adds the new configuration.
     let mut tiers = streams.map(|streams| streams.tiers).unwrap_or_default();
     if let Some(old) = own.and_then(|group| ctx.index.get(group)) {
         let tier = &mut tiers[replicas(&old.config)];

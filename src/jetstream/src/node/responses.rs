@@ -6,8 +6,10 @@
 //! request therefore gets a private reply subject, and [`Intercept`] captures what the handler
 //! publishes to that subject. The captured response returns to A as the reply to its call.
 //!
-//! Some responses are first *held* for a *barrier*: a round trip through all shards and routes,
-//! after which those shards and servers know of the subscriptions that the request has added.
+//! A request may add subscriptions: a new stream subscribes to its subjects, for example. A client
+//! that publishes as soon as it has the response must find those subscriptions in place. So such a
+//! response is *held* back until a *barrier* completes: a round trip through all shards and routes,
+//! after which those shards and servers know of the subscriptions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,7 +37,7 @@ const BARRIERS_MAX: u32 = 1 << 23;
 /// A forwarded request in progress.
 pub(super) struct Inbound {
     pub(super) caller: Caller,
-    /// Its stream; `None` for a request to the metadata leader.
+    /// The Raft group of the request's stream; `None` for a request to the metadata leader.
     pub(super) group: Option<GroupId>,
     /// The cluster of the client's server.
     pub(super) cluster: String,
@@ -199,13 +201,17 @@ impl Responses {
         })
     }
 
+    /// Sends the replies that were waiting for the barrier that has now completed.
     pub(super) fn on_barrier(&mut self, number: u32, transport: &mut Transport) {
         for reply in self.held.remove(&number).unwrap_or_default() {
             self.relayed.extend(reply.send(transport));
         }
     }
 
+    /// Fails the requests that have timed out, and sends the held replies whose barrier is overdue.
     pub(super) fn expire(&mut self, now: Time, transport: &mut Transport) {
+        // Requests are numbered as they arrive and have the same timeout, so the first entry
+        // expires first.
         while let Some(oldest) = self.inbound.first_entry()
             && let (_, deadline) = oldest.get()
             && *deadline <= now
@@ -237,7 +243,8 @@ fn id_of(prefix: &[u8], account: AccountId, subject: &[u8]) -> Option<RequestId>
     Some(RequestId { number, account })
 }
 
-/// The bus of the request handlers.
+/// The bus of the request handlers. It captures what they publish to a private reply subject, and
+/// passes everything else on to the real bus.
 pub(super) struct Intercept<'a> {
     bus: &'a mut dyn MessageBus,
     prefix: &'a [u8],

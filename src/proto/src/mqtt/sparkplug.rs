@@ -11,7 +11,7 @@ use ringmesh_base::varint;
 
 /// The subject prefix under which the latest birth of each node and device is retained.
 pub const CERTIFICATES: &str = "$sparkplug.certificates.";
-/// The topic level `spBv1.0`, as a subject prefix.
+/// The topic level `spBv1.0`, as a subject prefix. A dot in a topic becomes `//` in the subject.
 const NAMESPACE: &[u8] = b"spBv1//0.";
 /// The protobuf key of a payload's `timestamp`: field 1, a varint.
 const TIMESTAMP_KEY: u8 = 1 << 3;

@@ -47,6 +47,7 @@ pub struct Pool {
     medium: Vec<Vec<u8>>,
     large: Vec<Vec<u8>>,
     shared: Vec<Arc<Block>>,
+    /// Empty vectors for the *segments* of a `Batch`: the pieces of memory that one send writes.
     lists: Vec<Vec<Segment>>,
     /// The emptied `Arc`s of thawed blocks. `freeze` reuses them, and so need not allocate.
     thawed: Vec<Arc<Block>>,
@@ -143,7 +144,10 @@ impl Pool {
         }
     }
 
-    /// Excludes a block from memory accounting until [`count`](Self::count) is called.
+    /// Excludes a block from `shared_bytes_in_use` until [`count`](Self::count) is called.
+    ///
+    /// This is for a payload that is still being received. If it counted, a peer that never
+    /// finishes its payloads could push the server to its memory limit.
     pub fn set_aside(&mut self, block: &Arc<Block>) {
         self.shared_bytes_in_use = self.shared_bytes_in_use.saturating_sub(block.capacity());
     }

@@ -80,7 +80,8 @@ impl Replies {
         }
     }
 
-    /// The prefixed form of a reply subject; `None` if it needs no prefix.
+    /// The prefixed form of a reply subject. `None` if no subscription of the last 2 s matches it,
+    /// or if it has a prefix already.
     pub(super) fn with_prefix(
         &mut self,
         account: AccountId,
@@ -102,7 +103,9 @@ impl Replies {
     /// Records the mapping of a prefixed reply subject that is being delivered.
     pub(super) fn expect(&mut self, account: AccountId, reply: &[u8], now: Time) {
         let Some(unprefixed) = subject::without_gateway_prefix(reply) else { return };
-        // Clients see an ack subject without its `@subject` suffix.
+        // JetStream routes a delivery with the reply `<ack subject>@<original subject>`. The client
+        // sees and responds to only the ack subject, so cut the rest from both sides of the
+        // mapping.
         let (_, unprefixed) = subject::delivered_as(b"", Some(unprefixed));
         let Some(unprefixed) = unprefixed else { return };
         self.expire_mappings(now);

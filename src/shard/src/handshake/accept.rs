@@ -94,18 +94,24 @@ impl Handshaker<'_> {
         if self.cx.options.accepts_proxy_protocol && profile.allows_proxy_header {
             self.logins.proxied.await_header(slot);
         }
+        // INFO is put off if the protocol has the peer speak first, or if TLS comes first
+        // (`handshake_first`).
         if !self.cx.defers_info(kind) {
             self.send_info(slot);
         }
         if self.cx.options.tls_of(kind).is_some()
             && let Some(link) = self.conns.links.known_mut(slot)
         {
+            // Receive in small pieces, which bounds the memory that a peer can take before it has
+            // authenticated.
             link.receive_mode = ReceiveMode::HANDSHAKE;
         }
+        // Start receiving.
         self.conns.arm(slot);
         if is_over_limit {
             return self.closer().close(slot, CloseReason::MaxConnectionsExceeded.into());
         }
+        // Without TLS there is no handshake to wait for. The `false` says not to send INFO again.
         if !self.expect_handshake(token) {
             self.on_transport_ready(token, false);
         }
@@ -129,9 +135,11 @@ impl Handshaker<'_> {
 }
 
 impl Reader<'_> {
-    /// Passes an accepted connection to `shard`, or closes it if it may not have a file descriptor.
-    /// A shard that has many new connections spreads them over several iterations of its event
-    /// loop.
+    /// Passes an accepted connection to `shard`, or closes it if its file descriptor is one of
+    /// those that the server reserves for its own needs.
+    ///
+    /// A shard that has many new connections spreads them over several iterations of its event loop
+    /// (`pace`).
     pub(crate) fn assign_connection(
         &mut self,
         shard: ShardId,

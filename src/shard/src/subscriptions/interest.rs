@@ -19,9 +19,12 @@
 //! connections. The tables of all shards therefore converge. A change that several tables may store
 //! is first turned into a [`SharedKey`], so that its subject is copied once per server.
 //!
-//! A table entry has two *parts*. In the table `local`, `Own` counts this shard's clients and
-//! `Others` the clients of other shards. In `total` and `leafs`, `Own` counts what is connected to
-//! this server, and `Others` what was learnt from routes or gateways.
+//! The tables count interest per subject and queue group. Each entry has two *parts*, `Own` and
+//! `Others`. The table `local` decides what routes are told. There, `Own` counts this shard's
+//! clients and `Others` the clients of other shards. The table `total` decides what leaf nodes and
+//! gateways are told, and `leafs` is the share of `total` that comes from leaf nodes. In these two,
+//! `Own` counts what is connected to this server, and `Others` what was learnt from routes or
+//! gateways.
 
 use ringmesh_base::ids::{ConnSlot, ShardId, ShardSet};
 use ringmesh_base::subject::Name;
@@ -41,6 +44,7 @@ impl Subscriptions<'_> {
     /// caught up with their mailboxes before the client gets its next PONG.
     pub(crate) fn announce(&mut self, key: InterestKey<'_>, change: i32) -> ShardSet {
         let others = self.cx.mail.others();
+        // With one shard and no routes, only leaf nodes and gateways can need to know.
         if others.is_empty() && !self.cx.options.routes.enabled {
             self.update_total_interest(key, change, InterestSource::Clients);
             return ShardSet::NONE;
@@ -72,6 +76,10 @@ impl Subscriptions<'_> {
     }
 
     /// Sends the other shards the new *weight* of an interest: this shard's total count for `key`.
+    ///
+    /// While a link is away, all shards have a copy of its interest, which they subtract from the
+    /// weights. `withdraw_outdated` first takes back the copies of interest that has ended or
+    /// shrunk. The shards would otherwise subtract such a copy from somebody else's interest.
     fn post_interest(&mut self, side: Side, key: &SharedKey, weight: u32) {
         self.withdraw_outdated();
         self.flow.backpressure.note_interest();
@@ -100,6 +108,8 @@ impl Subscriptions<'_> {
             Side::Clients => (Owner::Shard(from), InterestSource::Clients),
             Side::Routes => (Owner::ShardRoutes(from), InterestSource::Routes(None)),
         };
+        // Outside queue groups, a shard reports only its first and its last subscribed client, so
+        // the weight means just yes or no. Queue groups and routes are counted exactly.
         let now = if key.queue.is_some() || side == Side::Routes { weight } else { weight.min(1) };
         let (before, _) = self.routing.router.update_interest(owner, key, |_| now);
         let change = now.cast_signed().wrapping_sub(before.cast_signed());
@@ -132,6 +142,7 @@ impl Subscriptions<'_> {
         };
         let update = |weight: u32| weight.wrapping_add_signed(change);
         let (before, after) = self.routing.router.update_interest(owner, key, update);
+        // Of the three owners above, only a gateway has no origin cluster.
         let Some(cluster) = owner.leaf_cluster() else {
             return self.update_total_interest(key, change, InterestSource::Gateways);
         };
@@ -251,6 +262,8 @@ impl Subscriptions<'_> {
     pub(crate) fn retain_total_interest(&mut self, before: &EngineOptions) {
         let tables = &mut self.routing.interest;
         tables.retains_total |= before.has_leafs_or_gateways();
+        // The table exists already, or is still not needed. Once built, it is maintained even if a
+        // later reload removes all leaf nodes.
         if tables.retains_total || !self.cx.options.has_leafs_or_gateways() {
             return;
         }
@@ -262,6 +275,8 @@ impl Subscriptions<'_> {
             };
             tables.total.change(part, key, weight.cast_signed());
         }
+        // Leaf nodes are also told of subjects without subscribers, such as imported services and
+        // the sources of mappings.
         for (account, subject) in self.peers.leafs.imports().to_vec() {
             let key = InterestKey { account, subject: &subject, queue: None };
             self.update_total_interest(key, 1, InterestSource::Accounts);
@@ -277,6 +292,9 @@ impl Subscriptions<'_> {
         source: InterestSource,
     ) {
         let key = stored.as_key();
+        // A stream's new leader subscribes in a *fence* group, a queue group with a random name, so
+        // that it gets only messages that were routed after its election. A nats-server peer does
+        // not name such groups in its messages, so the connection to that peer needs extra care.
         if let (InterestSource::Clients, Some(group)) = (source, key.queue)
             && key.is_fence()
         {

@@ -101,6 +101,8 @@ impl Connections {
         error: ParseError,
         bytes: &[u8],
     ) -> Disconnect {
+        // If protocol tracing is on, trace the line first, unless its operation is unknown or it is
+        // too long.
         match error {
             ParseError::UnknownOperation | ParseError::ControlLineTooLong { .. } => {}
             ParseError::BadArguments
@@ -139,6 +141,8 @@ impl Monitor<'_> {
         let jetstream_metrics = page.and_then(|page| self.jetstream().jetstream_metrics(page));
         let pages = |slots: &Slots| slots.from as usize..slots.to as usize;
         let reporter = Reporter::new(self.cx, self.conns, self.routing);
+        // The totals take a pass over all connections, so only the first page has them. The
+        // `*_slots` fields below tell the caller how long each table is.
         let totals = if request.is_continuation() { ShardReport::default() } else { self.totals() };
         ShardReport {
             shard: self.cx.mail.shard,
@@ -202,7 +206,8 @@ impl Monitor<'_> {
     /// The counters and gauges of a report.
     fn totals(&self) -> ShardReport {
         // Count only the clients' own subscriptions, by subtracting remote and internal interest
-        // from the router's total.
+        // from the router's total. The `teardowns` are closed connections whose subscriptions have
+        // not all been removed yet.
         let foreign =
             self.routing.router.remote_len() + self.routing.teardowns.routed_subscriptions();
         let own = (self.routing.router.subscriptions.len()
@@ -214,6 +219,7 @@ impl Monitor<'_> {
         let reporter = Reporter::new(self.cx, self.conns, self.routing);
         let impaired: Vec<_> =
             self.conns.links.iter().filter_map(|(slot, _)| reporter.impairment(slot)).collect();
+        // The number of links of one protocol, without those that are away.
         let present = |all: usize, protocol| {
             let away = impaired.iter().filter(|link| link.health == LinkHealth::Away);
             (all - away.filter(|link| link.protocol == protocol).count()) as u64

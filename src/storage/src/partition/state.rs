@@ -37,9 +37,10 @@ pub(super) struct PartitionData {
     /// The change id of the last mutation.
     pub(super) change_id: ChangeId,
     /// The change id of the leader's last mutation of messages or settings, as opposed to the
-    /// table.
+    /// table. If that mutation has committed, a rollback has only the table to undo.
     pub(super) messages_change_id: ChangeId,
-    /// The change id of the leader's last removal.
+    /// The change id of the leader's last removal. It tells the sender of a snapshot whether the
+    /// data may lack a message whose removal has not committed yet.
     pub(super) removal_change_id: ChangeId,
     /// Changes when the state is replaced, which cancels the transfers of that state to and from
     /// other replicas.
@@ -81,8 +82,8 @@ impl PartitionData {
         }
     }
 
-    /// Whether mutations are recorded in log entries. In an unreplicated volatile partition they
-    /// are not, and commit at once.
+    /// Whether mutations are recorded in log entries. An unreplicated volatile partition has no
+    /// log, so its mutations commit at once.
     #[inline]
     pub(super) fn is_recording(&self) -> bool {
         self.is_replicated || self.messages.is_durable()
@@ -132,6 +133,7 @@ impl PartitionData {
 
     /// Like [`remove`](Self::remove), without reading the message. Returns whether it existed.
     pub(super) fn remove_known(&mut self, seq: u64, subject: &[u8], footprint: Footprint) -> bool {
+        // A volatile partition has the message in memory, so there is no read to avoid.
         let Some(durable) = self.messages.as_durable() else {
             return self.remove(seq, false).is_some();
         };
@@ -165,6 +167,8 @@ impl PartitionData {
             }
             Effect::Put(..) | Effect::Extend(..) | Effect::Delete(_) => {}
         }
+        // This is the first effect of a new log entry. Ask the shard to write that entry at the end
+        // of this iteration of its event loop.
         if self.changes.is_empty() {
             self.signals.mark_dirty(self.id);
         }
@@ -210,6 +214,7 @@ impl PartitionData {
         self.cursor = None;
         self.expanded = None;
         self.history.reset(self.mark(index));
+        // Include the partition in the next checkpoint.
         self.messages.mark_changed();
         self.trim_undo();
     }

@@ -5,8 +5,10 @@
 //! has the *directory*, which lists the batches. The *bitmap* says which messages have not been
 //! removed, and is stored twice in a row.
 //!
-//! A `Reader` can be sent to a worker thread. Recent writes to the file may still be in the
-//! partition's queue, so the reader takes a copy of them along, and lays them over what it reads.
+//! A segment file holds a range of the messages of one *partition*, which is one replica of a
+//! stream. The partition queues its writes, so the latest may not have reached the file yet. A
+//! `Reader`, which can be sent to a worker thread, therefore takes a copy of the queued writes
+//! along, and lays them over what it reads.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -55,6 +57,8 @@ impl Reader {
         }
     }
 
+    /// The messages of a segment that have not been removed. Reads the bitmap unless it is in
+    /// memory.
     pub(super) fn live_set(&self, segment: &Segment) -> Result<LiveSet> {
         Ok(segment.live_set(match &segment.bitmap {
             None => None,
@@ -71,8 +75,9 @@ impl Reader {
     pub(super) fn bitmap(&self, extent: Extent) -> Result<RoaringTreemap> {
         let first = self.parse(Kind::Bitmap, extent, parse_bitmap);
         first.or_else(|error| match self.parse(Kind::Bitmap, extent.next(), parse_bitmap) {
-            // An I/O error may be transient. If the first copy had such an error, we must report
-            // that and not the second copy's corruption, or the segment would be given up.
+            // The first copy may have failed with an I/O error, which can be transient. So report
+            // the first copy's error. If we reported the second copy's corruption, the caller would
+            // give the segment up, although a retry might succeed.
             Err(Error::Corruption { .. }) => Err(error),
             second => second,
         })
@@ -101,8 +106,10 @@ impl Reader {
         let end = |entry: &Entry| entry.offset + entry.len(with_bodies);
         while let Some(first) = entries.first() {
             let is_close = |pair: &&[Entry]| {
-                // One read covers only batches that are directly adjacent. A gap between two
-                // batches may include a bad sector, which would fail the read.
+                // One read covers only batches that are directly adjacent. The space between other
+                // batches may include a bad sector, which would fail the read. Without
+                // `with_bodies`, the read also passes over the unwanted bodies of `pair[0]`, which
+                // the second condition limits.
                 pair[0].end() == pair[1].offset
                     && pair[1].offset - end(&pair[0]) <= GAP_BYTES_MAX
                     && end(&pair[1]) - first.offset <= READ_BYTES_MAX

@@ -73,6 +73,8 @@ impl Deflate {
                 uncompressed.truncate(from);
                 return Err(too_large());
             }
+            // Go on as long as a step consumes input or produces output. A step that does neither
+            // means that the message is truncated, and would repeat forever.
             match done {
                 Ok(Status::StreamEnd) => return Ok(()),
                 Ok(Status::Ok | Status::BufError)
