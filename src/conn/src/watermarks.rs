@@ -46,6 +46,7 @@ const SERVER_DEADLINES_MAX: u32 = 3;
 /// The watermarks for these limits.
 pub fn marks(limits: &OutboundLimits) -> PendingWatermarks {
     let max = limits.max_pending;
+    // A limit of 64 MiB pauses at 48 MiB, a limit of 16 MiB at 8 MiB, and 4 MiB at 2 MiB.
     let pause = max - (max / 4).max(HEADROOM_MIN.min(max / 2));
     PendingWatermarks {
         high_water: (max / 16).min(HIGH_WATER_MAX),
@@ -93,10 +94,14 @@ impl EngineOptions {
             && link.pending_bytes() > self.marks_of(link).high_water_of(link)
     }
 
-    /// Whether a client exceeds `max_pending`, including protocol responses. A link to a server
-    /// overflows only while it is away, when it no longer makes its publishers wait.
+    /// Whether a link has queued more than it may. For a client that is `max_pending`, including
+    /// protocol responses.
+    ///
+    /// A link to a server normally bounds its queue by making publishers wait. It stops doing so
+    /// while it is away, so only then can it overflow.
     pub fn is_overflowed(&self, link: &Link) -> bool {
         if link.is_away() {
+            // Retained bytes have been sent, but are kept until the peer acknowledges them.
             let bytes = link.pending_bytes() + link.retained_bytes();
             return link.closing == Closing::No && bytes >= self.marks_of(link).max;
         }

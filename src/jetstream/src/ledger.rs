@@ -105,7 +105,8 @@ struct AccountUsage {
     /// The account may not use JetStream. Its streams are kept, but suspended.
     is_disabled: bool,
     limits: StorageLimits,
-    /// Limits by replica count. If any exist, they replace `limits`.
+    /// Limits by replica count: a *tier* is the limits for the streams with one replica count, such
+    /// as R3. If any tiers exist, they replace `limits`.
     tiers: Tiers,
     used: Table<Share>,
     shared: Arc<SharedAccount>,
@@ -343,6 +344,9 @@ impl Ledger {
     pub(crate) fn release(&mut self, account: AccountId, stream: &StreamConfig, bytes: u64) {
         self.subtract(account, stream, bytes);
         if let Some(terms) = self.allowance_terms(account, stream) {
+            // The bytes may also be gone for good. Forget how much room the last poll of all shards
+            // has found, so that a message that exceeds the allowance waits for a new poll instead
+            // of failing.
             self.allowances.forget_survey(terms.pool);
         }
     }
@@ -439,6 +443,9 @@ impl Ledger {
         let Some(max) = both.into_iter().filter(|max| *max > 0).min() else { return Ok(()) };
         let has_acks = config.ack_policy != AckPolicy::None;
         if config.max_ack_pending == 0 && has_acks {
+            // The default is the stream's limit if it has one, and otherwise `MAX_ACK_PENDING`.
+            // Either is capped at `max`. If the stream's limit is within `max`, the field stays 0
+            // here, and `ConsumerConfig::check` fills it in.
             match stream.consumer_limits.max_ack_pending {
                 ..=0 => config.max_ack_pending = max.min(MAX_ACK_PENDING),
                 inherited if inherited > max => config.max_ack_pending = max,
@@ -481,6 +488,8 @@ impl Ledger {
         let Ok(max) = u64::try_from(bytes_max(&self.limits_of(account, stream)?, storage)) else {
             return Ok(());
         };
+        // A stream of 10 MB with three replicas counts as 30 MB towards an untiered limit, and as
+        // 10 MB towards the limit of the tier R3.
         let wanted = if usage.tiers.is_empty() {
             let tiers = (1..=REPLICAS_MAX)
                 .map(|replicas| usage.used(replicas, storage).saturating_mul(replicas as u64));

@@ -81,7 +81,7 @@ pub(crate) struct Streams {
     pub(super) streams: Slab<Stream>,
     /// Stream slots by group.
     groups: BTreeMap<GroupId, u32>,
-    /// Streams whose account is not known yet, by group.
+    /// Streams whose account is not known yet, by group. `set_accounts` tries to start them again.
     dormant: BTreeMap<GroupId, (Partition, Definition, Role)>,
     /// Indexed by account id.
     pub(crate) accounts: Vec<Account>,
@@ -161,6 +161,7 @@ impl Streams {
         if self.core.options.requires_domain_prefix != is_required {
             Arc::make_mut(&mut self.core.options).requires_domain_prefix = is_required;
             self.apply_to_all(bus, |stream, core, bus| {
+                // Reopen the stream, so that it subscribes under the new prefixes.
                 stream.suspend(core, bus, LEADERSHIP_CHANGE);
                 stream.open(core, bus);
             });
@@ -174,6 +175,7 @@ impl Streams {
         }
         self.core.margin.set_health(&health);
         self.core.health = health;
+        // Let the streams that wait for the disk try again under its new state.
         for slot in &self.core.busy {
             self.streams[*slot as usize].tasks.is_waiting = false;
         }
@@ -244,10 +246,13 @@ impl Streams {
             return Err(error.into());
         }
         let (stream, core) = (&mut self.streams[slot as usize], &mut self.core);
+        // The former leader may still report these bytes as its own. Tell the ledger, so that they
+        // do not count twice towards the account's limit.
         if role == Role::ReplicatedLeader && stream.charged_bytes > 0 {
             core.ledger.inherit(account, &stream.config, stream.charged_bytes, core.now);
         }
         self.apply(slot, bus, Stream::open);
+        // The stream was loaded with the definition in its partition, which may be older.
         self.update(group, definition, bus);
         Ok(())
     }
@@ -360,6 +365,8 @@ impl Streams {
     /// operation then sends the PubAcks and other output that the commit has made safe.
     pub(crate) fn on_commit(&mut self, group: GroupId, bus: &mut dyn MessageBus) {
         self.apply_to_group(group, bus, |stream, core, _| {
+            // A stream holds only a limited size of direct get responses per commit, and parks
+            // further gets. Start the count for the next commit.
             stream.log.commits.held_get_bytes = 0;
             stream.log.readers.on_commit(core);
         });
@@ -374,7 +381,9 @@ impl Streams {
         });
     }
 
-    /// Handles the confirmation of an [`Event::ReadBarrier`].
+    /// Handles the confirmation of an [`Event::ReadBarrier`]: a quorum has confirmed that this
+    /// shard still leads the group, so the responses that waited for barrier `number` are not
+    /// stale.
     pub(crate) fn on_read_confirmed(
         &mut self,
         group: GroupId,
@@ -389,6 +398,8 @@ impl Streams {
 
     /// The requests to the replication layer since the last call.
     pub(crate) fn take_events(&mut self) -> Vec<Event> {
+        // All reads since the last call share one barrier number. A later read needs a new number,
+        // because the confirmation that is requested now may be older than that read.
         self.core.read_barrier += 1;
         std::mem::take(&mut self.core.events)
     }
@@ -564,6 +575,8 @@ impl Streams {
             }
             (Subscription::Stream(_), Some(stream)) => {
                 stream.ingest(core, bus, message);
+                // The last sequence of a wildcard, if it was looked up for an expected-sequence
+                // header, was valid for this publish only.
                 stream.tasks.condition = None;
             }
             (
@@ -631,6 +644,8 @@ impl Streams {
         let Self { core, streams, .. } = self;
         core.timers.cancel(due);
         match due {
+            // Slots are reused, so `id` tells whether the timer belongs to the stream that has the
+            // slot now.
             Timer::Stream { stream, id } => {
                 if let Some(stream) = streams.get_mut(stream as usize)
                     && stream.id == id
@@ -660,6 +675,7 @@ impl Streams {
             return;
         };
         if consumer.on_timer(core, bus, parent, stream_slot) {
+            // The consumer has been inactive for longer than its threshold.
             return stream.remove_consumer(core, bus, slot);
         }
         if !consumer.is_paused(core.date()) && std::mem::take(&mut consumer.was_paused) {

@@ -27,9 +27,10 @@ pub(crate) struct Placement<'a> {
 }
 
 impl Placement<'_> {
-    /// Extends `kept`, the servers on which the group stays, to `count` servers of `cluster`. As in
-    /// nats-server, offline servers are chosen last, and only if a majority of the result is online
-    /// or was kept.
+    /// Extends `kept`, the servers on which the group stays, to `count` servers of `cluster`.
+    ///
+    /// As in nats-server, offline servers are chosen last, and only if a majority of the result is
+    /// online or was kept. A new group of three may thus include one offline server, but not two.
     pub(crate) fn select(
         &self,
         cluster: &str,
@@ -124,8 +125,11 @@ impl Placement<'_> {
         }
     }
 
-    /// Whether a server has the space for a replica, and is below its `max_ha_assets`, where 0
-    /// means no limit. If not, adds the reason to `error`.
+    /// Whether a server has the space for a replica, and is below its `max_ha_assets`. If not, adds
+    /// the reason to `error`.
+    ///
+    /// `max_ha_assets` counts only the replicas of groups with more than one replica, and 0 means
+    /// no limit.
     fn has_capacity(&self, server: &Server, error: &mut PlacementError) -> bool {
         let limit = server.profile.ha_assets_max;
         if self.spec.reserved_bytes > self.available_bytes(server) {
@@ -141,13 +145,18 @@ impl Placement<'_> {
         }
     }
 
-    /// The sort key of a candidate; lower is better. Usage reports arrive late, so the replica
-    /// count comes before free space, which spreads a burst of requests.
+    /// The sort key of a candidate; lower is better.
+    ///
+    /// The replica count comes before free space, because servers report their usage with a delay.
+    /// Going by free space, a burst of new streams would all land on the server that was emptiest
+    /// at its last report.
     fn rank(&self, server: &Server) -> impl Ord + use<> {
         let load = self.catalog.load(server.id);
         let available = self.available_bytes(server);
         let ha_assets = if self.spec.replicas > 1 { load.ha_assets } else { 0 };
+        // A suspect server has missed a heartbeat, or cannot write.
         let is_unusable = (!self.peers.is_online(server.id), self.peers.is_suspect(server.id));
+        // An operator has moved the replicas off this server, probably to retire it.
         let is_evacuated = server.state == ServerState::Evacuated;
         let usage = (ha_assets, load.replicas, u64::MAX - available, load.leaders);
         (is_unusable, is_evacuated, available == 0, usage)

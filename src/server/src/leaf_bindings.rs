@@ -58,6 +58,8 @@ impl Bindings {
         let tenants = remotes.filter(|remote| remote.account != options.system_account);
         let mut accounts: BTreeSet<_> = tenants.clone().map(|remote| &remote.account).collect();
         for remote in tenants {
+            // Only the hub whose JetStream this server extends can confirm an account. A remote
+            // that leads to any other hub does not count.
             if options.is_extension_remote(remote) && self.confirmed.contains(&key(remote)) {
                 accounts.remove(&remote.account);
             }

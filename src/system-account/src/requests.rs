@@ -101,7 +101,8 @@ impl Events {
         }
     }
 
-    /// Handles a response on the server's inbox.
+    /// Handles a response on the server's inbox. It answers the account resolver's request for
+    /// JWTs, a request that `relay_request` has relayed, or a count of `count_everywhere`.
     fn on_inbox(&mut self, now: Time, message: &Delivered, out: &mut Vec<Action>) {
         let Some(name) = topic::token(&message.subject, INBOX_TOKEN) else { return };
         let payload = headers::strip(&message.body, message.header_len);
@@ -347,7 +348,11 @@ impl Events {
         self.queries.submit(query, Purpose::Subscribers(reply.into()), out);
     }
 
-    /// Counts matching system account subscriptions across the cluster.
+    /// Counts matching system account subscriptions across the cluster. The payload is a subject
+    /// and an optional queue group.
+    ///
+    /// Every server, including this one, is asked for its own count. `on_inbox` responds with the
+    /// sum.
     fn count_everywhere(
         &mut self,
         now: Time,

@@ -57,7 +57,8 @@ pub enum RouteEvent {
         /// The JSON argument.
         json: Vec<u8>,
     },
-    /// Interest or a message has followed CONNECT without an INFO, and parsing is paused.
+    /// The peer has sent a subscription or a message after its CONNECT, without having sent INFO.
+    /// Parsing is paused, so that the control plane can register the route from the CONNECT alone.
     InfoOmitted {
         /// The connection.
         conn: ConnId,

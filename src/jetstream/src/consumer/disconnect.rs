@@ -30,8 +30,8 @@ impl Consumer {
     /// The header that tells the recipient's server which connection holds a delivery.
     ///
     /// `None` if the consumer does not have the option, or if the header would take the delivery
-    /// above `max_payload`. A leaf node would then close its connection at every attempt to
-    /// deliver.
+    /// above `max_payload`. A leaf node that received such an oversized delivery would close its
+    /// connection, and do so again at every redelivery.
     pub(super) fn holder_header(&self, stored: &Meta, max_payload: u32) -> Option<HolderHeader> {
         self.options.redeliver_on_disconnect?;
         let value: Cow<'_, str> = match &*self.config.deliver_group {
@@ -40,6 +40,8 @@ impl Consumer {
             group => format!("{HELD_BY_PUSH} {group}").into(),
         };
         let line = HOLDER_HEADER.len() + ": \r\n".len() + value.len();
+        // Such a delivery has a header block anyway, and leaves the payload out, so the size of the
+        // stored message does not matter.
         if self.config.headers_only {
             return Some(HolderHeader { value, len: line });
         }

@@ -140,8 +140,11 @@ impl Blocks {
         self.files.iter().map(|(_, bytes)| bytes).sum()
     }
 
-    /// How advanced this replica is, for comparison with the stream's other replicas. With the same
-    /// last sequence, the replica with fewer messages has applied more removals.
+    /// How advanced this replica is, for comparison with the stream's other replicas: its last
+    /// sequence, and its message count if the index is current.
+    ///
+    /// With the same last sequence, the replica with fewer messages has applied more removals, and
+    /// ranks higher. A replica whose count is unknown ranks lowest.
     pub(super) fn position(&self) -> Result<(u64, Option<std::cmp::Reverse<u64>>)> {
         let index = self.index()?;
         if self.is_current(&index)? {
@@ -194,12 +197,15 @@ impl Blocks {
                 let seq = record.seq();
                 summary.last_seq = summary.last_seq.max(seq);
                 summary.last_time = summary.last_time.max(record.time);
-                // What even an old index lists as removed stays removed.
+                // The index decides for the sequences up to its last, even if it is old, because a
+                // removal is final. A newer message counts as live until the replay removes it.
                 let is_live =
                     (seq > index.last_seq || index.contains(seq)) && !removed.contains(seq);
                 if record.is_tombstone() && is_live && !is_current {
                     emit(Event::Removed(seq))?;
                 } else if record.is_message() && is_live && found.try_push(seq).is_ok() {
+                    // `try_push` has rejected any sequence that is not above all earlier ones, so
+                    // no message is emitted twice.
                     let message = record.to_message();
                     let rollup = if is_current { None } else { rollup(&message) };
                     [Event::Message(message)].into_iter().chain(rollup).try_for_each(&mut *emit)?;
@@ -209,6 +215,7 @@ impl Blocks {
             bytes += len;
             emit(Event::Read(bytes))?;
         }
+        // The blocks end before a message that the index lists as live, so their end is lost.
         if summary.last_seq < index.last_seq && index.contains(index.last_seq) {
             let reason =
                 format!("messages {} to {} are missing", summary.last_seq + 1, index.last_seq);
@@ -249,9 +256,10 @@ impl Blocks {
 
     /// The sequences whose tombstones precede the first message that is newer than `time`.
     ///
-    /// The reader leaves these messages out instead of replaying them. The stream's limits may have
-    /// been higher at that time, so replaying them under today's limits would displace too many
-    /// other messages.
+    /// The reader leaves these messages out instead of replaying them, because the stream's limits
+    /// may have been higher before `time`. Say a bucket had a history of 2, a key got the revisions
+    /// 5 and 6, and 6 was deleted. The history was then lowered to 1. In a replay under that limit,
+    /// 6 would displace 5, although 5 is still live.
     fn tombstones_before(&self, time: u64) -> Result<RoaringTreemap> {
         let mut removed = RoaringTreemap::new();
         let mut is_past = false;

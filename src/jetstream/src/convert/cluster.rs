@@ -146,6 +146,8 @@ impl Cluster {
         else {
             return Ok(Self::default());
         };
+        // A directory with streams must belong to the same cluster as the most up-to-date server,
+        // so their metadata groups must have at least one peer in common.
         for (index, layout) in layouts.iter().enumerate().filter(|(index, _)| *index != latest) {
             let mut peers = servers.get(&index).into_iter().flat_map(|server| &server.peers);
             if !layout.streams.is_empty() && !peers.any(|peer| server.peers.contains(peer)) {
@@ -200,14 +202,18 @@ impl Cluster {
         };
         let (own, latest) = match (server.find(asset), self.servers[&self.latest].find(asset)) {
             (Some(own), Some(latest)) => (own, latest),
+            // The asset exists, but this server's metadata does not list it. The files may belong
+            // to an earlier asset of the same name, so they get the lowest standing.
             (None, Some(_)) => return Ok(Some(Standing::default())),
             // Neither this server's metadata nor the latest lists the stream. Nothing shows that it
             // was deleted, so it may hold live data: let the operator decide.
             (None, None) if asset.consumer.is_none() => {
                 return Err(Error::Refused(directory.into(), UNASSIGNED));
             }
+            // The latest metadata does not list the asset, so it has been deleted.
             (_, None) => return Ok(None),
         };
+        // The asset was deleted and created again, and this server's files belong to the old asset.
         if !own.is_same_asset(latest) {
             return Ok(None);
         }
@@ -298,6 +304,7 @@ impl Server {
                     found.consumers.remove(&name);
                 }
             }
+            // The stream that the command refers to does not exist.
             (UPDATE_STREAM | ASSIGN_CONSUMER | ASSIGN_COMPRESSED_CONSUMER | REMOVE_CONSUMER, _) => {
             }
             _ => return Err(format!("it has the unknown command {operation}")),

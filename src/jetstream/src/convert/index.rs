@@ -1,8 +1,11 @@
 //! `msgs/index.db`: which messages a stream had when nats-server last persisted its state.
 //!
-//! It is current after a clean stop, and up to minutes old after a kill. Even then, what it lists
-//! as removed stays removed. Unless it is encrypted, the file is streamed, because it also lists
-//! every subject.
+//! The file is current after a clean stop, and up to minutes old after a kill. Even an old file is
+//! right about removals, because a removed message never comes back. It describes the stream by
+//! *blocks*, the files in which nats-server stores the messages.
+//!
+//! The file also lists every subject, so it can be large. Unless it is encrypted, it is therefore
+//! parsed without being loaded into memory as a whole.
 
 use std::fs::File;
 use std::io::{self, BufReader, Cursor, Read, Seek};
@@ -98,6 +101,7 @@ impl Index {
             let len = input.varint()?;
             input.0.seek_relative(i64::try_from(len).map_err(|_| io::ErrorKind::InvalidData)?)?;
             let [count, _first_block] = input.varints()?;
+            // Before version 4, a subject with one message has only its first block.
             if count > 1 || version >= 4 {
                 let _last_block = input.varint()?;
             }
@@ -115,6 +119,7 @@ impl Index {
         for _ in 1..version.min(3) {
             input.varint()?;
         }
+        // Leave out a block without messages, whose `first` is 0 or above its `last`.
         if (1..=last).contains(&first) {
             self.ranges.push((first, last));
         }

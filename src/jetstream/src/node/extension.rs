@@ -1,11 +1,13 @@
 //! Decides whether a leaf node joins the JetStream of its hub, or has its own.
 //!
 //! A leaf node that *extends* its hub becomes an *observer* in the hub's JetStream cluster, instead
-//! of forming its own. An observer takes stream replicas, but has no vote in the metadata group.
-//! The leaf node handshake, on any shard, records whether the hub accepts that. The first shard
-//! passes the answer to the replication node as part of the topology, and the node decides when it
-//! is safe to become an observer. Only then do the leaf node connections carry JetStream's
-//! subjects.
+//! of forming its own cluster. An observer takes stream replicas, but has no vote in the metadata
+//! group.
+//!
+//! The leaf node handshake, on any shard, records whether the hub accepts the extension. The first
+//! shard passes the answer to `Node`, this server's replication layer ("the node" below, which is
+//! not a leaf node). The node decides when it is safe to become an observer. Only then do the leaf
+//! node connections carry JetStream's subjects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,10 +64,10 @@ impl Access {
 pub(super) struct Extender {
     extends_hub: bool,
     mesh: Topology,
-    /// The node knows that a hub has accepted.
+    /// Whether a hub has accepted this server, as last reported to the node.
     has_hub: bool,
-    /// When to warn if this server is still waiting to join its hub; `None` if that has been done
-    /// for the current mesh.
+    /// When to warn if this server is still waiting to join its hub. `None` once that time has
+    /// passed, until the set of peers changes.
     warn_at: Option<Time>,
     has_warned_of_streams: bool,
 }

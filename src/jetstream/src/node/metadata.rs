@@ -88,6 +88,7 @@ impl Metadata {
         if !ctx.node.is_metadata_leader() {
             return ctx.finish(&message, redirect(ctx));
         }
+        // A request that is no longer registered has been failed meanwhile, and needs no response.
         let Some(cluster) = ctx.responses.find(&message).map(|inbound| inbound.cluster.clone())
         else {
             return;
@@ -106,7 +107,9 @@ impl Metadata {
         self.hold(Subject::Request(message, decision), ctx, bus);
     }
 
-    /// Reveals a restored stream, or deletes one whose restore has failed.
+    /// Ends the restore of the stream in `group`. If `is_complete`, clears the stream's
+    /// `is_restoring` flag in the catalog. Otherwise the restore has failed, and the stream is
+    /// deleted.
     pub(super) fn end_restore(
         &mut self,
         caller: Caller,
@@ -204,6 +207,8 @@ impl Metadata {
         self.confirmed = 0;
         for decided in self.decided.drain(..) {
             match decided.subject {
+                // These requests have changed nothing, so the next leader can safely decide them
+                // again.
                 Subject::Request(message, Decision::NotFound | Decision::Proceed(_, 0)) => {
                     ctx.finish(&message, Outcome::Retry(None));
                 }
@@ -245,6 +250,7 @@ fn decide(request: Request<'_>, is_checked: bool, ctx: &mut Context) -> Result<D
         .catalog()
         .find(ctx.account_name(request.account), name)
         .map(|assignment| assignment.group);
+    // These requests are for the stream's leader. The metadata leader only looks the stream up.
     if matches!(route_of(op), Route::Stream | Route::StepDown) {
         return Ok(assigned.map_or(Decision::NotFound, |group| Decision::Proceed(group, 0)));
     }
@@ -255,8 +261,9 @@ fn decide(request: Request<'_>, is_checked: bool, ctx: &mut Context) -> Result<D
             let (group, new) = definitions::check_update(request, ctx)?;
             let old = ctx.index.get(group).map(|stream| &stream.config.consumer_limits);
             let grows = surveys::growing_pool(request.account, group, &new.config, ctx).is_some();
-            // Check first that the stream's consumers and the account's storage limit permit the
-            // update.
+            // Two kinds of update need a check on other shards first. New `consumer_limits` must
+            // suit the stream's existing consumers. And an update that `grows` the account's usage,
+            // as a higher replica count does, must fit the account's storage limit.
             if !is_checked && (grows || old != Some(&new.config.consumer_limits)) {
                 return Ok(Decision::Gather(Query::CheckUpdate(group, Box::new(new.config))));
             }

@@ -51,6 +51,8 @@ impl Stream {
         if needs_recount {
             self.runner().recount(core, slot);
         }
+        // The filters have changed. An interest stream may now have messages that only the old
+        // filters matched, and that no consumer needs any more.
         if let Some(filters) = old_filters {
             self.runner().release_matching(core, filters);
         }
@@ -89,22 +91,28 @@ impl Stream {
         }
     }
 
-    /// Lets a consumer deliver its available messages and dead letters, within the turn's budget.
+    /// Lets a consumer deliver its available messages, within the work budget of this turn. It also
+    /// publishes its *dead letters*: copies of the messages that it has given up on.
     pub(crate) fn serve(&mut self, slot: u32, core: &mut Core, bus: &mut GatedBus<'_>) {
         self.check_for_losses(core);
         let Some(consumer) = self.consumers.get_mut(slot) else { return };
-        // While a scan or its request is unfinished, the consumer waits on a list and is served
-        // afterwards. `is_ready` says that it is queued, so that `wake` does not queue it again.
+        // While the stream has an unfinished scan, or an API request that waits for a scan, the
+        // consumer is put on a waiting list and is served afterwards. `is_ready` marks the consumer
+        // as queued, so that `wake` does not queue it a second time.
         consumer.is_ready = self.tasks.defer_consumer(slot);
         if consumer.is_ready {
             return;
         }
+        // With the ack policy `none`, a delivery counts as an acknowledgement. `None` means that
+        // the account has no JetStream.
         let Some(acked) = consumer.deliver(core, bus, &mut self.log) else { return };
         self.reaper().release(core, &acked);
         // Skip this during a restore, during a handover to another leader, and after a disk
         // failure.
         if self.log.is_complete && !self.log.is_leaving(core) && !self.log.has_failed(core) {
             let consumer = &mut self.consumers[slot];
+            // With `ringmesh.order_by`, find the next message of each key whose messages the
+            // consumer has had to skip.
             consumer.search_backlogs(core, &mut self.log);
             let acked = consumer.send_dead_letters(core, bus, &mut self.log);
             self.reaper().release(core, &acked);
@@ -125,8 +133,10 @@ impl Stream {
         let Some(pull) = consumer.admit_pull(core, bus, self.log.account, body, reply) else {
             return;
         };
-        // Record the reply subject so that a new leader can end the request. Only a replicated
-        // stream can get a new leader while the client stays connected.
+        // If this leader crashes, the next leader must end the request, so that the client pulls
+        // again. The next leader needs the reply subject for that and, for an ordered consumer, the
+        // size of the request (see `consumer::failover`). Only a replicated stream can get a new
+        // leader while the client stays connected.
         let is_recorded = self.log.commits.is_replicated && pull.is_recorded();
         if self.log.commits.is_replicated {
             consumer.record_pull_size(&pull);

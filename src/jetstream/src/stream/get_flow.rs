@@ -59,6 +59,9 @@ impl Flow {
         if self.capacity_bytes < bytes || self.slow_bytes >= SLOW_BYTES_MAX {
             return Next::End;
         }
+        // A burst ends after 4 MiB, or after 256 KiB that were sent while the recipient was slow.
+        // The smaller of the two counters is the part of this burst since the recipient last kept
+        // up.
         if self.burst_bytes < BURST_BYTES
             && self.burst_bytes.min(self.slow_bytes) < SLOW_BURST_BYTES
         {

@@ -38,7 +38,8 @@ pub(crate) struct PublishHeaders<'a> {
     pub(crate) scheduler: Option<&'a [u8]>,
     pub(crate) schedule_next: Option<&'a [u8]>,
     pub(crate) source: Option<&'a [u8]>,
-    /// Set on delete markers and KV purges, whose expiry produces no further marker.
+    /// Set if the message records a removal: it has `Nats-Marker-Reason`, or `KV-Operation: PURGE`.
+    /// When such a message expires, the stream writes no delete marker for it.
     pub(crate) marker: Option<&'a [u8]>,
 }
 

@@ -44,6 +44,7 @@ impl Inventory {
         let meta =
             self.totals.as_ref().map(|totals| &totals.meta_cluster).filter(|meta| !meta.is_null());
         let field = |key: &str| meta.and_then(|meta| meta[key].as_str()).unwrap_or_default();
+        // A standalone server has no metadata group, and counts as its own metadata leader.
         let leads = meta.is_none() || field("leader") == server_name;
         let labels = [
             ("server_id", server_id),
@@ -97,6 +98,8 @@ impl Inventory {
         self.write_faults(text);
     }
 
+    /// Writes the metrics of the led streams that have a fault or have rejected publishes. These
+    /// streams are selected separately, so that a thousand healthy streams cannot crowd them out.
     fn write_faults(&self, text: &mut Text) {
         let mut streams = Vec::new();
         for stream in &self.faulty {
@@ -206,6 +209,8 @@ impl Inventory {
         for (kind, all, exported) in [
             ("account", totals.accounts, self.server.accounts.len()),
             ("stream", totals.streams, self.streams.len()),
+            // `self.children` counts the consumers and the sources of all led streams, selected or
+            // not.
             ("consumer", self.children[0], led().map(|children| children.consumers.len()).sum()),
             ("source", self.children[1], led().map(|children| children.sources.len()).sum()),
         ] {

@@ -131,6 +131,8 @@ impl Scrape<'_> {
         let sum = |of: fn(&ShardReport) -> u64| self.reports.iter().map(of).sum::<u64>();
         let open = sum(|report| report.connections_open);
         let rows: [(&str, Kind, u64); 10] = [
+            // The exporter reads the first page of `/connz`. This row, `offset` and `limit`
+            // describe that page.
             ("num_connections", Kind::Gauge, open.min(LIST_DEFAULT as u64)),
             ("total", Kind::Gauge, open),
             ("offset", Kind::Gauge, 0),
@@ -211,6 +213,8 @@ impl Scrape<'_> {
             };
             for health in LinkHealth::ALL {
                 let links = match health {
+                    // `open` includes the suspected links, which have just failed or fallen silent.
+                    // It excludes the links that are away, which count as closed.
                     LinkHealth::Connected => open - count(LinkHealth::Suspected),
                     LinkHealth::Suspected | LinkHealth::Away => count(health),
                 };

@@ -2,8 +2,9 @@
 //!
 //! A link is *away* if it has failed, but keeps its subscriptions in case it resumes. Say a leaf
 //! node of server B is away. B still advertises that leaf node's interest to server A, so that no
-//! message is lost. Without these lines, the requests of A's clients would time out, where
-//! nats-server answers "no responders".
+//! message is lost. A request from a client of A thus goes to B, and would time out there. With
+//! nats-server the interest would be gone, and the client would get "no responders" at once. These
+//! lines let A give the same answer.
 //!
 //! ```text
 //! +OK AWAY orders.new ACC     all my subscribers of orders.new in account ACC are away

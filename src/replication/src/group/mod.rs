@@ -182,9 +182,10 @@ impl Groups {
         self.update(group, |replica, _| replica.follower_read())
     }
 
-    /// Marks a group whose followers are read, like the metadata group. Its followers emit
-    /// [`Event::Applied`], its commit index is announced and persisted at once, and it may use the
-    /// reserved space of a full disk.
+    /// Marks a group whose state the host also reads on followers, like the metadata group.
+    ///
+    /// Its followers emit [`Event::Applied`], its commit index is announced and persisted at once,
+    /// and it may use the reserved space of a full disk.
     pub fn watch(&mut self, group: GroupId) {
         self.update(group, |replica, _| replica.watch());
     }
@@ -214,6 +215,9 @@ impl Groups {
         let previous = mem::replace(&mut self.shard.health, health);
         if health != previous {
             self.shard.links.set_condition(health, self.shard.is_leaving);
+            // The disk has become full, stalled or failed, or has recovered from that. Its state
+            // decides whether a leader hands over to another replica, so hibernating leaders must
+            // notice too.
             if health.max(previous) >= DiskHealth::Full {
                 self.wake_leaders();
             }
@@ -294,6 +298,8 @@ impl Groups {
     /// The next event.
     pub fn poll_event(&mut self) -> Option<Event> {
         let event = self.shard.events.pop_front()?;
+        // The host may use the partition until it has seen this event. Only from now on may the
+        // replica roll back uncommitted changes and apply the entries of a new leader.
         if let Event::Stopped(group) = event {
             self.update(group, |replica, _| replica.on_stopped_polled());
         }
@@ -416,6 +422,9 @@ impl Groups {
     fn tick(&mut self) {
         let links = &mut self.shard.links;
         links.tick(self.shard.now);
+        // A *link* is this shard's failure detector and send queue for one other shard. When the
+        // state of that shard changes, for example because it is down, hibernating replicas may
+        // have to wake up.
         let changed = links.take_changed();
         if !changed.is_empty() {
             for (group, replica) in &mut self.replicas {

@@ -207,8 +207,11 @@ impl SharedInterest {
         place
     }
 
-    /// Files the first entry of a new filter. If another filter has its place, both move down to
-    /// the first token in which they differ.
+    /// Files the first entry of a new filter.
+    ///
+    /// If another filter has its place, both move down to the first token in which they differ. Say
+    /// `orders.eu.17.created` is the only filter, and so is filed under `orders`. Adding
+    /// `orders.eu.18.*` moves it to `orders.eu.17`, and files the new filter under `orders.eu.18`.
     fn add_filter(&mut self, hashing: &Hashing, new: u32, place: &Place) {
         let mut depth = place.depth;
         if let Some(other) = self.firsts.find(place.hash, |_| true) {
@@ -225,7 +228,8 @@ impl SharedInterest {
         self.file(hashing, new, depth);
     }
 
-    /// Files a first entry under its leading `depth` tokens, or under all if it has fewer.
+    /// Files the first entry of a filter under the filter's leading `depth` tokens, or under all
+    /// its tokens if it has fewer. Each shorter prefix becomes a branch, or counts one more filter.
     fn file(&mut self, hashing: &Hashing, first: u32, depth: usize) {
         let mut prefix = Prefix::ROOT;
         for token in tokens(&self.entries[first as usize].key.subject).take(depth) {

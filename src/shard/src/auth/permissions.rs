@@ -31,8 +31,8 @@ impl Authorizer<'_> {
         if guard.subscribe(filter, queue) {
             return true;
         }
-        // nats-server would allow this subscription, and only `strict_permissions` denies it. Tell
-        // the operator why.
+        // `Permissions::may_subscribe` applies the laxer rules of nats-server. If those allow the
+        // subscription, only `strict_permissions` has denied it, so tell the operator why.
         if guard.permissions().may_subscribe(filter, queue) {
             self.recorder().log_rule(slot, filter, Rule::WideSubscription);
         }

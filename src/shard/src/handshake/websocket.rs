@@ -49,7 +49,8 @@ impl Upgrades {
 }
 
 impl Handshaker<'_> {
-    /// Waits for the upgrade request.
+    /// Waits for the upgrade request. The connection gets an empty transport, unless TLS has given
+    /// it a transport already, so that the WebSocket framing can be added to it later.
     pub(crate) fn await_upgrade(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let Some(websocket) = self.cx.options.websocket.clone() else { return };
@@ -118,6 +119,7 @@ impl Handshaker<'_> {
                 if is_leaf {
                     self.conns.log(self.cx).notice(slot, "Leafnode connection created");
                 }
+                // MQTT has no INFO: its client speaks first.
                 if !is_mqtt {
                     self.send_info(slot);
                 }
@@ -128,6 +130,9 @@ impl Handshaker<'_> {
 
     /// Verifies the certificate of a tunnelled connection against the CAs and pins of its
     /// protocol's own listener, which may differ from the WebSocket listener's.
+    ///
+    /// A certificate that fails does not close the connection. It only cannot serve as a
+    /// credential.
     fn verify_tunnelled_certificate(&mut self, slot: ConnSlot) {
         let client = self.conns.sessions.get(slot).filter(|client| client.is_tunnelled());
         let native = client.and_then(|client| self.cx.options.tls_of(client.kind.native()));
@@ -162,6 +167,7 @@ impl Handshaker<'_> {
                 return false;
             }
         };
+        // The hub may have sent its first frames right after the HTTP response.
         let behind = response.split_off(len);
         self.logins.upgrades.remove(slot);
         let mut frames =

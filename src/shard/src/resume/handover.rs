@@ -103,8 +103,10 @@ impl Connections {
 }
 
 impl Resumer<'_> {
-    /// Moves the connections on which nothing is in flight any more. It runs after all input of a
-    /// turn, so that input from an old connection is not mistaken for input from its successor.
+    /// Moves on the handovers whose sockets have nothing in flight any more.
+    ///
+    /// It runs after all input of an event loop iteration, so that input from an old connection is
+    /// not mistaken for input from its successor.
     pub(crate) fn continue_handovers(&mut self) {
         if !self.conns.resumptions.has_handovers() {
             return;
@@ -118,6 +120,7 @@ impl Resumer<'_> {
                         self.conns.resumptions.detaching.insert(socket.id(), (leaving, wire));
                         self.conns.ops.push((NO_CONNECTION, Op::Detach { socket }));
                     }
+                    // The socket is still busy. Try again in the next iteration.
                     None => self.conns.resumptions.leaving.push(leaving),
                 },
                 // The connection has failed meanwhile.
@@ -157,6 +160,8 @@ impl Resumer<'_> {
             Purpose::Accepted { claim, identity } => {
                 let shard = ShardId(claim.ticket.shard);
                 let handover = Handover { connection, claim, identity };
+                // The peer has supplied the shard number, so it may be out of range. Such a claim
+                // is checked here, like a claim for this shard.
                 if shard != self.cx.mail.shard && shard.index() < self.cx.mail.shards() {
                     self.cx.mail.post(shard, ShardMessage::Resume(Box::new(handover)));
                 } else {
@@ -174,12 +179,15 @@ impl Resumer<'_> {
         let session = session_of(&mut self.conns.links, slot).filter(|_| is_same_peer);
         match session.map_or(Err(Refusal::Unknown), |session| session.admit(&claim)) {
             Ok(()) => self.arrive(slot, Arriving { connection, offset: None }),
+            // A later attempt of the same peer has been admitted already.
             Err(Refusal::Superseded) => self.conns.close_socket(self.cx, connection.socket),
             Err(Refusal::Unknown) => {
                 let Connection { socket, peer, wire } = connection;
                 tracing::info!(
                     "{peer} - Refused to resume a session that has ended or is not its own"
                 );
+                // The connection has left its own link, and needs a new link to be closed in the
+                // ordinary way.
                 let mut link = Link::new(socket, self.cx.now, false);
                 link.wire = wire;
                 let token = self.conns.links.insert(link);
@@ -188,7 +196,11 @@ impl Resumer<'_> {
         }
     }
 
-    /// Gives up the old connection of a session, which may not have failed on this side.
+    /// Shuts down the old socket of the session in `slot`, and lets the new connection wait until
+    /// that socket is idle.
+    ///
+    /// This server may not have noticed any failure yet, so the old connection is first declared
+    /// lost. If the session can no longer be resumed, the new connection is closed instead.
     fn arrive(&mut self, slot: ConnSlot, arriving: Arriving) {
         if !self.keeper().on_connection_lost(slot, CloseReason::StaleConnection) {
             return self.conns.close_socket(self.cx, arriving.connection.socket);
@@ -215,6 +227,7 @@ impl Resumer<'_> {
         else {
             return self.conns.close_socket(self.cx, connection.socket);
         };
+        // On the accepting side, `line` is the `+OK RESUMED` that tells the peer its offset.
         let line = match session.reconnect(pool, now, offset) {
             Ok(line) => line,
             Err(error) => {
@@ -233,10 +246,13 @@ impl Resumer<'_> {
             session.peer = peer;
         }
         if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
+            // Forget that the old socket has ended or failed, or the link would close once its
+            // buffered input has been executed.
             publisher.has_ended = false;
             publisher.failure = None;
             publisher.last_read_at = now;
         }
+        // Start receiving, unless buffered input must be processed first.
         if !self.conns.sessions.is_behind(slot) {
             self.conns.arm(slot);
         }

@@ -68,6 +68,8 @@ impl Pacing {
                 / saturating_u32(bytes_per_period).max(1)
         };
         if pressure > Pressure::Low {
+            // The publisher pays by bytes or by messages, whichever is cheaper. One message of 1
+            // MiB thus costs 5 ms, not 160 ms.
             let per_message = SLOWED_PERIOD * saturating_u32(added.messages);
             let cost = cost(SLOWED_PERIOD, SLOWED_BYTES).min(per_message);
             self.slowed_until = self.slowed_until.max(now) + cost;

@@ -1,5 +1,6 @@
-//! The sequences of one subject: its list in the database (the *base*), with the changes that
-//! layers in memory have made on top.
+//! The sequences of one subject: its list in the database (the *base*), with the changes that are
+//! still in memory on top. Those changes come in *layers*, each a set of added and a set of removed
+//! sequences.
 //!
 //! The list can have millions of sequences in many pages, so it is never merged in full. Queries
 //! use ranks instead. The *rank* of a sequence is the number of live sequences below it. A layer
@@ -36,6 +37,7 @@ impl View<'_> {
         let (first, last) = match self.changes {
             [] => (self.base.first_of(0), self.base.tail.last()),
             _ if count == 0 => return Ok(None),
+            // Nothing of the base is left, so the only layer has the answer without a read.
             [(added, _)] if count == added.len() => (added.first(), added.last()),
             _ => (self.next_from(0)?, self.prev_from(u64::MAX)?),
         };
@@ -46,6 +48,8 @@ impl View<'_> {
         Ok(self.len().saturating_sub(self.count_below(seq)?))
     }
 
+    /// The lowest live sequence at or after `seq`. Like every query here, it fails with `Pending`
+    /// while a page that it needs is being loaded from disk.
     pub(super) fn next_from(&self, seq: u64) -> Result<Option<u64>, Pending> {
         let Some(candidate) = self.next_candidate(seq)? else { return Ok(None) };
         if self.is_live(candidate) {
@@ -56,7 +60,9 @@ impl View<'_> {
             return Ok(None);
         }
         // A stream's limits remove its oldest messages, so the answer is usually the first sequence
-        // after the highest removed sequence. Try that before the binary search.
+        // after the highest removed sequence. Try that before the binary search. The guess is live,
+        // and it is the answer if it has the same rank as `candidate`, because no live sequence
+        // then lies between the two.
         let removed = self.changes.iter().filter_map(|(_, removed)| removed.last()).max();
         if let Some(guess) = self.next_candidate(removed.unwrap_or(candidate) + 1)?
             && self.count_below(guess)? == rank
@@ -66,6 +72,7 @@ impl View<'_> {
         self.select(rank).map(Some)
     }
 
+    /// The highest live sequence at or before `seq`.
     pub(super) fn prev_from(&self, seq: u64) -> Result<Option<u64>, Pending> {
         let added = self.changes.iter().filter_map(|(added, _)| added.prev_from(seq)).max();
         let Some(candidate) = self.base_prev_from(seq)?.max(added) else { return Ok(None) };
@@ -102,6 +109,8 @@ impl View<'_> {
         let lasts = self.changes.iter().filter_map(|(added, _)| added.last());
         let end = lasts.chain(self.base.tail.last()).max().map_or(0, |last| last + 1);
         let mut high = self.base.first_of(pages).unwrap_or(end);
+        // Find the highest number that has at most `rank` live sequences below it. With the live
+        // sequences 9 and 12 and rank 1, that holds for all numbers up to 12.
         while low + 1 < high {
             let middle = low + (high - low) / 2;
             if self.count_below(middle)? <= rank {
@@ -113,10 +122,12 @@ impl View<'_> {
         Ok(low)
     }
 
+    /// The rank of `seq`, which need not be live itself.
     fn count_below(&self, seq: u64) -> Result<u64, Pending> {
         let pages = self.base.pages_below(seq);
         let base = match pages.checked_sub(1) {
             None => 0,
+            // `seq` begins a page, so the count is known without reading any page.
             Some(_) if self.base.first_of(pages) == Some(seq) => self.base.count_before(pages),
             Some(page) => {
                 self.base.count_before(page) + self.read(page, |seqs| seqs.count_below(seq))? as u64

@@ -38,8 +38,8 @@ pub(crate) struct Progress {
     /// With `ringmesh.order_by`, which allows one pending message per key (a subject or its
     /// prefix): the stream sequence and key of each pending message.
     pub(crate) held_keys: Vec<KeyAt>,
-    /// For each key whose messages the consumer has skipped because of that rule: the sequence from
-    /// which the key's messages are still to be delivered, and the key.
+    /// For each key whose messages the consumer has skipped because the key already had a pending
+    /// message: the sequence from which its messages are still to be delivered, and the key.
     pub(crate) backlogs: Vec<KeyAt>,
     /// The messages that the consumer has given up on, and whose copies in another stream (*dead
     /// letters*) are not stored yet, by stream sequence.
@@ -114,6 +114,8 @@ impl AckState {
         let delayed: Vec<_> = delayed.map(|(seq, _, since)| (*seq, since.since(date))).collect();
         self.restore(progress, clocks);
         for (seq, ahead) in delayed {
+            // A message is due one ack wait after its timestamp. With an ack wait of 30 seconds, a
+            // timestamp 70 seconds from now becomes a delay of 100 seconds.
             self.start_delay(seq, clocks.now, ahead.saturating_add(self.ack_wait(seq)));
         }
     }
@@ -148,6 +150,7 @@ impl AckState {
         self.pending.clear();
         for (seq, consumer_seq, since) in progress.pending {
             let since = past_time_at(clocks, since);
+            // `Due::Queued` is only a placeholder until `start_ack_wait` sets the deadline.
             let pending = Pending { consumer_seq, since, due: Due::Queued, is_delayed: false };
             self.pending.entry(seq).or_insert(pending);
             self.start_ack_wait(seq, since);

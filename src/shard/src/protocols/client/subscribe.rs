@@ -29,6 +29,8 @@ impl ClientDriver<'_> {
         client.publisher.active_at = now;
         let account = client.account;
         let is_restricted = client.permissions.is_some();
+        // The servers' own queue groups and their Raft traffic are closed to every client, even to
+        // a client without any restrictions.
         if queue.is_some_and(is_reserved_group)
             || Namespace::of(account, subject) == Namespace::Replication
             || (is_restricted && !self.authorizer().may_subscribe(slot, subject, queue))

@@ -33,6 +33,8 @@ impl RouteDriver<'_> {
             if before.export != now.export {
                 self.remove_denied_interest(slot);
             }
+            // Only the level can change here. Whether a route has S2 framing at all was settled in
+            // its handshake.
             if now.compression.compresses()
                 && let Some(route) = self.conns.sessions.known_route_mut(slot)
             {
