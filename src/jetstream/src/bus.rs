@@ -52,8 +52,8 @@ pub trait MessageBus {
     fn subscribe(&mut self, key: InterestKey<'_>, id: InternalId) -> SubscriptionId;
     /// Removes a subscription.
     fn unsubscribe(&mut self, id: SubscriptionId);
-    /// Whether another shard or server will publish the response to `reply`, because it has
-    /// forwarded the request here. If so, `waiter` is woken once the response is published.
+    /// Whether the response to a request will be published on `reply` by another shard or server,
+    /// which has forwarded the request here. If so, `waiter` is woken once that has happened.
     ///
     /// Only the wrapper that JetStream puts around the shard's bus overrides this method.
     fn await_relay(&mut self, _account: AccountId, _reply: &[u8], _waiter: Waiter) -> bool {

@@ -7,11 +7,12 @@
 //! each backlog as a `StreamBacklog`, and the shard throttles or rejects only that stream's
 //! publishers.
 //!
-//! The shard cannot tell which stream a request or an acknowledgement is for. Once 16 MiB of those
-//! are in an account's backlogs, the account's whole queue waits. A stream without a quorum would
-//! then block its account for ever, so a backlog that makes no progress for 3 seconds is *stuck*:
-//! its requests no longer hold up the account, and further requests are rejected once it has 16
-//! MiB.
+//! That works only for publishes. For the other messages, such as API calls and acknowledgements
+//! (*requests* here), the shard cannot tell the stream, so it cannot throttle just one stream's
+//! senders. Instead, once an account's backlogs hold 16 MiB of requests, the account's whole queue
+//! waits. A stream without a quorum would then block its account for ever, so a backlog that makes
+//! no progress for 3 seconds is *stuck*. Its requests no longer count towards the account's 16 MiB,
+//! and it rejects further requests once it holds 16 MiB of them itself.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -136,6 +137,8 @@ impl Tally {
 
     pub(crate) fn report(&self, stream: &Stream) -> StreamBacklog {
         let Counts { messages, served, is_stuck, ref queued, .. } = *self.0.borrow();
+        // The account's total includes this backlog, so the midpoint is this backlog plus half of
+        // the others.
         let bytes = queued.amount().midpoint(queued.account_total());
         let subscription = Subscription::Stream(stream.slot).id();
         StreamBacklog { subscription, account: stream.account, messages, bytes, served, is_stuck }
@@ -182,11 +185,13 @@ impl Streams {
             Resource::QueuedBytes.limit().max(options.inbox_limits.bytes.saturating_mul(4));
         quotas.used(account, Resource::QueuedBytes) >= queued_max
             || !quotas.allows(account, Resource::BacklogBytes, 1)
-            // This wait is short: a replica holds direct gets for a round trip, or at most until it
-            // stops serving them.
+            // Direct gets that wait until their replica is known to be up to date have used more
+            // than half of their quota. This passes soon: they wait for a round trip, or at most
+            // until the replica stops serving direct gets.
             || !quotas.allows(account, Resource::HeldGetBytes, Resource::HeldGetBytes.limit() / 2)
             || self.core.is_rationed(account)
-            // Orphans are requests that still waited in a backlog when its stream went away.
+            // Orphans are requests that still waited in a backlog when its stream went away. The
+            // account's later requests must not overtake them.
             || self.backlogs.has_orphans(account)
     }
 

@@ -115,6 +115,8 @@ impl Mesh {
         }
     }
 
+    /// Removes a closed route from its peer's routes. `lane` is the route's place among them: a
+    /// position in the pool, or a pinned account.
     fn unregister(
         &mut self,
         id: ConnId,
@@ -132,6 +134,7 @@ impl Mesh {
             }
         }
         let Some(remote) = self.remotes.get_mut(&conn.remote_id) else { return };
+        // Without a pooled route to the peer, stop advertising the peer's client URLs.
         if remote.first_pooled().is_none() {
             let urls = std::mem::take(&mut remote.client_urls);
             if self.urls.remove(&urls) {
@@ -177,6 +180,8 @@ impl Mesh {
     /// Updates the target's backoff after the loss of a route. Returns an additional delay before
     /// the replacement is dialled, which applies even if there is no backoff.
     fn record_loss(&mut self, conn: &Conn, lifetime: Duration, now: Time) -> Duration {
+        // A route that both servers had accepted, and that lasted, shows that the peer works, so
+        // the backoff of all its addresses ends. Any other route counts as a failed dial.
         if conn.is_confirmed() && lifetime >= STABLE_LIFETIME {
             let targets = self.targets.values_mut();
             for target in targets.filter(|target| target.remote.as_ref() == Some(&conn.remote_id)) {
@@ -189,9 +194,9 @@ impl Mesh {
             }
             self.back_off(&key.target, now);
         }
-        // We may have to redial a route that the peer has dialled, because we had dialled a
-        // duplicate of it. A Ringmesh peer redials such a route at once, so give it a head start.
-        // nats-server waits before it redials, so we need not wait for it.
+        // Both servers may have dialled this route at once, and kept the peer's connection. Then
+        // both redial it when it is lost. A Ringmesh peer does so at once, so we give it a head
+        // start. nats-server waits before it redials, so we need not wait for it.
         let is_ringmesh = self.remotes.get(&conn.remote_id).is_some_and(|peer| peer.is_ringmesh);
         if conn.is_acceptor() && is_ringmesh { self.head_start() } else { Duration::ZERO }
     }
@@ -238,6 +243,7 @@ impl Mesh {
                 target.gossip_mode = 0;
                 wanted.push((target_id.clone(), delay.unwrap_or(head_start)));
             } else if remote.is_lame_duck {
+                // The peer has announced that it stops, so forget its gossiped address.
                 left.push(target_id.clone());
             } else {
                 target.expires_at = step.now + GOSSIP_TARGET_TTL;
@@ -270,8 +276,9 @@ impl Mesh {
             return;
         }
         let tls_name = self.attempts.remove(key).map(|attempt| attempt.tls_name);
-        // The shard has logged a TLS error. A peer that has sent INFO is a server, which gives its
-        // reason in an `-ERR`, or closes a duplicate route as a matter of course.
+        // Log an error only if nothing else explains the failure. The shard has already logged a
+        // failed TLS handshake. A peer that has sent INFO, and so has a `remote_id`, is a NATS
+        // server: it gives its reason in an `-ERR`, or has just closed a duplicate route.
         let is_explained =
             matches!(reason, CloseReason::TlsHandshakeFailure | CloseReason::ServerShutdown);
         if cause == CloseCause::Lost && conn.remote_id.is_empty() && !is_explained {
@@ -367,7 +374,8 @@ impl RouteError {
 /// A route that closes sooner counts as a failed dial.
 const STABLE_LIFETIME: Duration = Duration::from_secs(1);
 
-/// The head start is long enough for a handshake within one region.
+/// How long a dial is held back in favour of another dial: enough for a handshake within one
+/// region.
 const HEAD_START: Duration = Duration::from_millis(200);
 
 /// The gossip mode of a route that must not be announced to other servers.

@@ -1,10 +1,13 @@
 //! Outbound dials: scheduling, retries and backoff.
 //!
-//! A *target* is an address that may be dialled, from the configuration or from gossip. An
-//! *attempt* is one dial of a target, either for a route of the pool or for the dedicated route of
-//! a pinned account. An attempt waits for its time, resolves the hostname if necessary, connects,
-//! and ends with the handshake. A failure puts the target into backoff and schedules the next
-//! attempt.
+//! A server keeps several routes to each peer: a *pool* that most accounts share, and a dedicated
+//! route for each *pinned* account. With a pool of 3 and one pinned account, that is four dials.
+//!
+//! A *target* is an address that may be dialled. It comes from a configured route (a *seed*), or
+//! from *gossip*, the INFO with which a peer tells us of another server. An *attempt* is one dial
+//! of a target, for one route. An attempt waits for its time, resolves the hostname if necessary,
+//! connects, and ends with the handshake. A failure puts the target into backoff and schedules the
+//! next attempt.
 //!
 //! Many events schedule attempts, and it does no harm to schedule too many: `is_needed` checks at
 //! the last moment whether the route is still missing. The routes of a pool are dialled one after
@@ -59,6 +62,8 @@ impl Mesh {
     pub(super) fn schedule_missing(&mut self, id: &str, until: Time) {
         let Some(remote) = self.remotes.get(id) else { return };
         let mut accounts: Vec<_> = self.missing_accounts(remote).into_iter().map(Some).collect();
+        // `None` stands for a pooled route. If a pooled route still waits for its first PONG, that
+        // PONG will trigger the next dial, so we schedule none here.
         if remote.free_slot().is_some() && !self.is_probing(id) {
             accounts.insert(0, None);
         }
@@ -75,6 +80,8 @@ impl Mesh {
         self.ensure_target(id, step.now);
         self.schedule_repair(id, step.now);
         let is_pooled = self.remotes.get(id).is_some_and(|r| r.first_pooled().is_some());
+        // The server that dialled dials the dedicated routes too, once a pooled route exists. The
+        // other server only arms its repair timer, which dials what is still missing later.
         if is_solicitor && is_pooled {
             let Some(remote) = self.remotes.get(id) else { return };
             let mut missing = self.missing_accounts(remote);
@@ -164,6 +171,7 @@ impl Mesh {
     /// to lead to this peer: it is still being dialled, and may reach another server.
     fn ensure_target(&mut self, id: &str, now: Time) {
         let Some(remote) = self.remotes.get(id) else { return };
+        // Port 0 means that the peer's INFO gave no usable address for its route listener.
         if remote.endpoint.port == 0 || self.target_of(id).is_some() || self.is_listed(&remote.info)
         {
             return;
@@ -218,6 +226,10 @@ impl Mesh {
     }
 
     /// The name against which the certificate at a target is verified; `None` without TLS.
+    ///
+    /// A target that is known by hostname is verified against that hostname. For a target that is
+    /// known only by IP address, `choice` decides: `Seed` takes the first hostname among the
+    /// configured routes, if there is one, and `Address` takes the IP address.
     pub(super) fn tls_name_for(&self, id: &TargetId, choice: TlsName) -> Option<String> {
         let named = id.named();
         let name = match choice {
@@ -242,7 +254,7 @@ impl Mesh {
         attempts.chain(names).min()
     }
 
-    /// Begins the attempts that are due.
+    /// Begins the attempts whose waiting time is over, and drops those that are no longer needed.
     pub(super) fn expire_attempts(&mut self, step: &mut Step<'_>) {
         let is_due = |stage: AttemptStage| matches!(stage, AttemptStage::Waiting { until } if until <= step.now);
         let due = self.attempts.iter().filter(|(_, attempt)| is_due(attempt.stage));
@@ -268,6 +280,7 @@ impl Mesh {
             return false;
         }
         match (self.remote_at(target), &key.account) {
+            // As far as we know, no connected peer is at this address, so every route is missing.
             (None, _) => true,
             (Some(remote), None) => remote.free_slot().is_some(),
             (Some(remote), Some(account)) => {
@@ -301,6 +314,8 @@ impl Mesh {
         let dial = self.next_id();
         let target = self.targets.get(&key.target);
         let remote = target.and_then(|target| self.remote_at(target));
+        // The route's position in the pool is the hint for choosing the shard that will own it. A
+        // dedicated route uses the position that its account would have.
         let index = match (&key.account, remote) {
             (Some(account), _) => {
                 route::pool_index(account.as_bytes(), self.options.pool_size.unwrap_or(1))
@@ -368,7 +383,8 @@ impl Mesh {
         self.attempt_failed(key, step.now);
     }
 
-    /// Records that the network or the server has turned away a dial of this target.
+    /// Records that the network or the server has turned away a dial of this target. A starting
+    /// server then no longer waits to hear from this target.
     pub(super) fn mark_refused(&mut self, id: &TargetId) {
         if let Some(target) = self.targets.get_mut(id) {
             target.has_refused = true;
@@ -380,7 +396,8 @@ impl Mesh {
         self.attempts.remove(&key);
         self.refresh_dns(&key.target, now);
         self.back_off(&key.target, now);
-        // Dedicated routes are dialled once the pool connects.
+        // A dedicated route is not retried while a pooled route to the same target is being
+        // attempted. `after_registration` dials the dedicated routes once that route connects.
         if key.account.is_none() || !self.attempts.contains_key(&DialKey::pooled(&key.target)) {
             self.schedule(key, now);
         }
@@ -389,6 +406,9 @@ impl Mesh {
     /// Postpones the dials of a target at which a dial has failed, or a route did not last.
     pub(super) fn back_off(&mut self, id: &TargetId, now: Time) {
         let Some(target) = self.targets.get(id) else { return };
+        // Retries are one second apart at first, and `persistence` says for how many retries; after
+        // those, the delay doubles. It doubles from the start for a *spare* address, on which
+        // presumably nobody listens, such as `::1` for a `localhost` that works over IPv4.
         let persistence = if self.options.connect_backoff || self.is_spare_address(id, target) {
             Persistence::Retries(0)
         } else if id.is_configured() {

@@ -1,7 +1,10 @@
 //! Reads a stream through a snapshot, and creates a stream through a restore.
 //!
-//! Both transfer a backup in acknowledged chunks. A server gives up on a transfer after five
-//! seconds without a chunk or an acknowledgement.
+//! Both transfer a backup, the *archive*, in S2-compressed chunks that the receiver acknowledges.
+//! The archive holds the stream's state, then its consumers, then its messages. A server gives up
+//! on a transfer after five seconds without a chunk or an acknowledgement.
+//!
+//! A `System` is the NATS deployment that we copy from or to.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -45,6 +48,7 @@ impl<'a> Snapshot<'a> {
     /// Starts a snapshot, and reads it up to the first message.
     pub(crate) async fn open(system: &'a System, name: &str, with_consumers: bool) -> Result<Self> {
         let mut download = Download::open(system, name, with_consumers).await?;
+        // Before 2.15, nats-server's snapshots are copies of its files, which begin differently.
         if download.take(MAGIC.len()).await? != MAGIC {
             let role = system.role;
             return Err(Error::failed(format!("{role}: upgrade all servers to 2.15 first")));
@@ -126,6 +130,8 @@ impl<'a> Download<'a> {
         } else {
             let chunk = timeout(PATIENCE / 2, self.chunks.next()).await.ok().flatten();
             let chunk = chunk.ok_or_else(|| self.system.silence("a snapshot"))?;
+            // An empty chunk ends the transfer. Our caller still needs bytes, so it has ended too
+            // early.
             if chunk.payload.is_empty() {
                 return Err(broken(chunk.description.as_deref().unwrap_or("it is incomplete")));
             }
@@ -136,6 +142,7 @@ impl<'a> Download<'a> {
             self.decoder.keep(&chunk.payload);
             tokio::task::yield_now().await;
         }
+        // The input is empty because `keep` has already put the chunk into the decoder's buffer.
         let progress = self.decoder.open(&[], &mut self.uncompressed);
         self.is_paused = progress.map_err(|error| broken(&error.to_string()))? == Progress::Paused;
         Ok(())
@@ -257,6 +264,8 @@ impl<'a> Restore<'a> {
                 let role = self.system.role;
                 return Err(Error::unavailable(format!("{role}: the server has ended a restore")));
             }
+            // An empty response just acknowledges a chunk. Any other is an API response, which may
+            // report an error.
             if response.payload.is_empty() {
                 continue;
             }

@@ -268,6 +268,7 @@ impl<'a> Gateway<'a> {
             urls: info.gateway_urls.get(name).cloned().unwrap_or_else(|| addresses(urls)),
         };
         let remotes = gateway.remotes.iter().map(|remote| (&remote.name, &remote.urls));
+        // This cluster is listed among the gateways too, if the configuration has URLs for it.
         let own = Some((&gateway.name, &gateway.own_urls)).filter(|(_, urls)| !urls.is_empty());
         let advertise = gateway.advertise.as_ref();
         Self {
@@ -315,6 +316,7 @@ impl<'a> Leaf<'a> {
         let remotes = options.leaf_remotes.iter().map(Remote::new).collect();
         let Some(listener) = &options.leafnodes else { return Self { remotes, ..Self::default() } };
         let tls = listener.tls.as_ref();
+        // The default, in seconds, if the listener has no timeout of its own.
         let auth_timeout = tls.map_or(2.0, |tls| tls.timeout.as_secs_f64() + 1.0);
         Self {
             host: &listener.host,

@@ -139,6 +139,8 @@ impl Session {
             Purpose::Step(step) => self.on_step(env, step, reply),
             Purpose::Stage(staging) => self.on_staged(env, staging, reply),
             Purpose::CompareStaged(staging) => self.on_staged_compared(env, staging, reply),
+            // A different message was staged under the client's packet id, and we have asked to
+            // remove it. Close the connection, so that the client sends its own message again.
             Purpose::DiscardStaged => self.fail(env, "a delayed QoS 2 message had the packet id"),
             Purpose::LoadStaged(packet) => self.on_staged_loaded(env, packet, reply),
             Purpose::ReadRetained => self.on_retained(env, reply),
@@ -160,12 +162,15 @@ impl Session {
             // The remaining requests tolerate no error.
             _ if error.is_some() => self.fail(env, error.map_or("", |error| &error.description)),
             Purpose::StoreReleased { packet, staged_seq, writes } => {
+                // Storing a released message can take several requests. The staged copy is removed
+                // only when the last of them has succeeded.
                 if !self.requests.waits_for(&writes) {
                     self.unstage_up_to(env, packet, staged_seq);
                 }
             }
             Purpose::Unstage(packet) => self.complete(env, packet),
             Purpose::StorePubrel { packet, ack } => self.on_pubrel_stored(env, packet, &ack),
+            // Nothing to do here: `next_ack` and `finish_clearing` see that the request has ended.
             Purpose::Store | Purpose::ClearRetained => {}
         }
         self.finish_clearing(env);
@@ -193,7 +198,8 @@ impl Session {
                 None => {}
             },
         }
-        // A phase that has nothing to request ends at once.
+        // When no step is left unanswered, go on to the next phase. That phase may have nothing to
+        // request, and then ends at once too, hence the loop.
         while !self.requests.has_steps() {
             match std::mem::take(&mut self.phase) {
                 Phase::Connecting(handshake) => self.continue_handshake(env, handshake),
@@ -231,6 +237,8 @@ impl Session {
     /// Handles one shard's acknowledgement of a barrier.
     pub fn on_barrier(&mut self, env: &mut Env<'_>) {
         match &mut self.phase {
+            // This CONNECT takes over the session. The barrier shows that the previous connection's
+            // shard has processed our order to close it.
             Phase::Connecting(Handshake::Evicting) => self.prepare(env),
             Phase::Synchronizing { remaining, packet } => {
                 *remaining -= 1;
@@ -260,8 +268,9 @@ impl Session {
     /// Persists the record, unless another connection has changed it.
     pub(crate) fn save(&mut self, env: &mut Env<'_>) {
         let reply = self.requests.begin(env, Purpose::Step(Step::SaveRecord), 0);
-        // Other servers subscribe to reply subjects with the token `SP`. The PubAck shows them that
-        // this connection has taken over the session with this hash.
+        // Put the token `SP` and the session's hash in place of the usual token `AN`. Other servers
+        // subscribe to such reply subjects, so the PubAck also tells them that this connection has
+        // taken over the session.
         let reply = reply.replace(".AN.", &format!(".SP.{}.", self.hash));
         let request = Request::Store {
             subject: self.record_subject(env.domain),
@@ -286,8 +295,12 @@ impl Session {
                 Purpose::AckMessage(packet) if may_repeat => {
                     self.ack_message(env, packet, repeats + 1)
                 }
+                // The repeats are used up. If the stream has lost the message, its ack will never
+                // be confirmed, so check whether the message still exists. If that check times out
+                // too, begin again with the ack.
                 Purpose::AckMessage(packet) => self.find_unconfirmed(env, packet),
                 Purpose::FindUnconfirmed(packet) => self.ack_message(env, packet, 0),
+                // This request only compares replica counts, and the session works without it.
                 Purpose::Inspect(_) => {}
                 _ => return self.fail(env, "timeout: JetStream does not answer"),
             }

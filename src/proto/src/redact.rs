@@ -25,6 +25,8 @@ pub fn connect(json: &[u8]) -> Cow<'_, [u8]> {
     }
     let mut out = Vec::with_capacity(json.len());
     let mut rest = json;
+    // Go from one JSON string to the next, and copy the input unchanged. If a string is the key of
+    // a secret, as in `"pass":"x"`, write `REDACTED` in place of the value that follows.
     while let Some(at) = memchr(b'"', rest) {
         let (string, behind) = rest[at..].split_at(string_len(&rest[at..]));
         let value = match value_of_key(behind) {

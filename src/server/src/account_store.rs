@@ -3,7 +3,8 @@
 //! A JWT arrives by a push (`nsc push`), by a lookup, or by a sync with another server. The store
 //! keeps the most recently issued JWT of each account in memory. The full and cache resolvers also
 //! write it to their directory, as `<public key>.jwt`. An account stays in memory when a cache
-//! evicts its file.
+//! evicts its file. The cache and URL resolvers are *on demand*: they load an account only when it
+//! is first needed.
 //!
 //! Storing a JWT does not yet affect clients. The JWT must also be *resolved*: turned into the
 //! account's entry in `Options`, with its imports checked against the exporters. When an account
@@ -45,8 +46,9 @@ pub(super) struct AccountStore {
     accounts: BTreeMap<Box<str>, Stored>,
     /// Tombstones with the issue time of each deleted JWT, so that a sync cannot restore it.
     deleted: BTreeMap<Box<str>, i64>,
-    /// The signature of each JWT that was deleted since startup. Pushing it again, as a script that
-    /// pushes all accounts does, must not undo the deletion.
+    /// The signature of each JWT that was deleted since startup. A push is checked against this
+    /// instead of `deleted`: a script that pushes all accounts must not undo the deletion by
+    /// pushing the same JWT again, but pushing any other JWT brings the account back.
     withdrawn: BTreeMap<Box<str>, Box<[u8]>>,
     /// Accounts deleted since startup, kept as expired JWTs so that their clients get an expiry
     /// error.
@@ -139,6 +141,7 @@ impl AccountStore {
         evicted
     }
 
+    /// Loads a JWT in place of the account's earlier JWT, and updates `importers` to its imports.
     fn insert(&mut self, stored: Stored) {
         let account = stored.jwt.subject.clone();
         let earlier = self.accounts.get(&account).into_iter();
@@ -220,6 +223,8 @@ impl AccountStore {
                     format!("{account}|{}", stored.text).into_bytes()
                 };
                 let mut pack = Vec::new();
+                // Another server syncs with us, and has sent the hash of its JWTs. If our hash
+                // differs, we send it all our JWTs, the *pack*.
                 if digest != self.digest() {
                     pack.extend(self.accounts.iter().map(line));
                 }
@@ -255,7 +260,8 @@ impl AccountStore {
         }
     }
 
-    /// Stores a pushed JWT. Returns its subject and whether it changed the store.
+    /// Stores a pushed JWT. Returns the JWT's account and whether the store has changed. `named` is
+    /// the account for which the request says that it is, if it names one.
     fn update(
         &mut self,
         operator: &OperatorOptions,
@@ -340,7 +346,8 @@ impl AccountStore {
             self.deleted.insert(account.clone(), jwt.issued_at);
             // Clear the signature so that shards see the JWT as changed.
             self.withdrawn.insert(account.clone(), std::mem::take(&mut jwt.signature));
-            // Any time in the past will do.
+            // Keep the account as an expired JWT, so that its clients get an expiry error. Any time
+            // in the past will do.
             jwt.validity.expires_at = Some(1);
             self.changed.insert(account.clone());
             self.expired.insert(account, operator.check_account(&jwt));
@@ -364,7 +371,8 @@ impl AccountStore {
     }
 
     /// Opens the configured resolver, unless it is the memory resolver, and loads its accounts into
-    /// `options`. Accounts that an `earlier` store has looked up stay loaded.
+    /// `options`. On a reload, `earlier` is the store that this one replaces. If that store loaded
+    /// accounts on demand, they stay loaded, because they may be in no file.
     ///
     /// # Errors
     /// As [`open`](Self::open).

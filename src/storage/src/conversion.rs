@@ -1,5 +1,4 @@
-//! The first start with an encryption key, for a shard whose manifest and WAL are still
-//! unencrypted.
+//! Encrypts a shard's unencrypted manifest and WAL, at the first start with an encryption key.
 //!
 //! The *manifest* is the file with the last checkpoint of each stream, and the WAL has the log
 //! entries since then. This module prepares the logs that recovery has read from the WAL. The

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// messages.
 pub const SEQ_MAX: u64 = 3 << 62;
 
-/// Identifies one replica of a partition on its server. The caller chooses it and never reuses it.
+/// Identifies a partition on its server. The caller chooses it and never reuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PartitionId(pub u64);
 

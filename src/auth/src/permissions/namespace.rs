@@ -59,6 +59,8 @@ impl<'a> Namespace<'a> {
             (b"$JS", b"ACK") => Self::Ack,
             (b"$JS", b"FC") => Self::FlowControl,
             (b"$JS", b"SNAPSHOT") => Self::Snapshot,
+            // `second` may be a domain, as in `$JS.hub.API.…`. A domain can be called `DEAD` too,
+            // so `$JS.DEAD.…` is a dead letter's PubAck only if `API.` does not follow.
             (b"$JS", _) => match tail.strip_prefix(b"API.") {
                 Some(call) if !is_bucket(call) => Self::JetStreamApi(call),
                 None if second == b"DEAD" => Self::DeadLetterAck,
@@ -103,6 +105,8 @@ pub fn strip_gateway_prefix(mut subject: &[u8]) -> &[u8] {
 pub fn split_domain(subject: &[u8]) -> Option<(&[u8], Cow<'_, [u8]>)> {
     let (domain, rest) = split_token(subject.strip_prefix(b"$JS.")?)?;
     let call = rest.strip_prefix(b"API.")?;
+    // `$JS.ACK.API.…` and `$JS.FC.API.…` are an acknowledgement and a flow control response, as in
+    // `classify`. They do not name a domain.
     if matches!(domain, b"ACK" | b"FC") {
         return None;
     }

@@ -1,8 +1,9 @@
 //! A consumer's position in its stream: which messages it has yet to deliver for the first time.
 //!
 //! Usually that is every matching message from the sequence `next` on. A `last_per_subject`
-//! consumer also has a *start list*. If the stream ends at 9 when the consumer is created, and the
-//! last messages of its two subjects are 4 and 9, then the list is 4 and 9, and `next` is 10.
+//! consumer also has a *start list*: the last message of each subject when it was created, which it
+//! delivers first. If the stream then ended at 9, and the last messages of its two subjects were 4
+//! and 9, the list is 4 and 9, and `next` is 10.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -82,8 +83,10 @@ impl Cursor {
         self.listed.first().copied().unwrap_or(self.next)
     }
 
-    /// Moves past `seq`. This drops every listed sequence up to `seq`, because a start list that is
-    /// replayed from the log still contains messages that have been deleted.
+    /// Moves past `seq`, and drops every listed sequence up to `seq`.
+    ///
+    /// Dropping only `seq` would not do. A start list that is replayed from the log still contains
+    /// messages that have since been deleted, and no delivery would ever remove those.
     pub(super) fn advance_past(&mut self, seq: u64) {
         while self.listed.first().is_some_and(|listed| *listed <= seq) {
             self.edit_list(BTreeSet::pop_first);

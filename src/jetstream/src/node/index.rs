@@ -160,12 +160,15 @@ impl AccountIndex {
     /// The sorted subjects serve as a trie. For the filter `a.*.c`, the search looks up `>`, and
     /// follows the branches `a.` and `*.`. The filter's next token is a wildcard, so the search
     /// then compares the filter with every subject in those two branches.
+    ///
+    /// Fails if the search needs more comparisons than `budget` allows for one request.
     pub(super) fn overlapping(
         &self,
         filter: &[u8],
         budget: &Budget,
     ) -> Result<BTreeSet<GroupId>, ApiError> {
         let mut found = BTreeSet::new();
+        // The branches still to search: a prefix of stored subjects, and the rest of the filter.
         let mut paths = vec![(Vec::new(), filter)];
         while let Some((prefix, rest)) = paths.pop() {
             budget.spend(prefix.len())?;
@@ -193,6 +196,7 @@ impl AccountIndex {
         Ok(found)
     }
 
+    /// The stored subjects that begin with `prefix`, each with its stream.
     fn below<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = &'a (Vec<u8>, GroupId)> {
         let from = self.subjects.range((prefix.to_vec(), GroupId(0))..);
         from.take_while(move |(subject, _)| subject.starts_with(prefix))

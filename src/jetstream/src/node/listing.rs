@@ -1,8 +1,8 @@
 //! `STREAM.NAMES` and `STREAM.LIST`, on the metadata leader.
 //!
-//! Names come from the catalog alone. A list also needs each stream's info from its leader, so
-//! `list` returns a query for the module `gather`, and `encode` builds the response from the
-//! replies.
+//! Names come from the *catalog* alone, the replicated definitions of all streams. `STREAM.LIST`
+//! also needs each stream's info from that stream's leader. So `list` returns a query, the module
+//! `gather` sends it to the leaders, and `encode` builds the response from their replies.
 
 use bytes::Bytes;
 use ringmesh_replication::GroupId;
@@ -39,8 +39,10 @@ pub(super) fn names(request: Request<'_>, ctx: &Context) -> ApiResult {
     json_response(&Names { page, streams: Some(names).filter(|names| !names.is_empty()) })
 }
 
-/// Plans a `STREAM.LIST`. It cuts the page by the sizes that the catalog predicts, so that no info
-/// is fetched only to be dropped.
+/// Chooses the streams for one page of a `STREAM.LIST`.
+///
+/// A page also has a limit in bytes. We apply that limit here to the estimated sizes of the infos,
+/// so that we do not fetch infos that will not fit. `encode` applies it again to the real sizes.
 pub(super) fn list(request: Request<'_>, ctx: &Context) -> Result<Query, ApiError> {
     let (mut page, streams) = select(request, INFOS_PER_PAGE, ctx)?;
     let streams = page.fill(streams.into_iter(), |(_, group)| ctx.index.info_bytes(*group));
@@ -65,6 +67,7 @@ fn select<'a>(
             ctx.node.catalog().list(account).map(|assignment| assignment.group).collect()
         }
     };
+    // Count the search towards the work of this iteration of the event loop.
     ctx.streams.core.charge(groups.len() + budget.visits());
     let named = |group| {
         Some((&*ctx.index.get(group).filter(|stream| !stream.is_restoring)?.config.name, group))
@@ -100,6 +103,7 @@ pub(super) fn encode(
         }
     }
     let mut text = json_response(&Head { page, missing })?;
+    // The infos are JSON already. Remove the closing brace, and append them as one more field.
     text.pop();
     Ok([&text, &b",\"streams\":["[..], &infos.join(&b',')[..], b"]}"].concat())
 }

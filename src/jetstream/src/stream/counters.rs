@@ -119,6 +119,7 @@ impl Validator<'_> {
         let meta = blocking(|| self.messages.get(state.last)).ok_or(COUNTER_BROKEN)?;
         let mut body = Vec::new();
         blocking(|| self.messages.read_body(state.last, &mut body));
+        // Count the parsing towards the work of this iteration of the event loop.
         self.messages.charge(body.len() / 16);
         let parts = body.split_at_checked(meta.header_len as usize);
         let count =
@@ -137,6 +138,7 @@ impl Validator<'_> {
         body: &[u8],
         origin: Origin,
     ) -> Result<Rewritten, ApiError> {
+        // `body` ends with CR LF.
         let (header_block, payload) = body[..body.len() - 2].split_at(header_len as usize);
         let increment = headers.increment.filter(|text| !text.is_empty()).ok_or(COUNTER_MISSING)?;
         let mut increment = parse_integer(increment).ok_or(COUNTER_INVALID)?;
@@ -144,6 +146,8 @@ impl Validator<'_> {
             before.map_or_else(|| self.last_count(subject), |before| Ok(before.clone()))?;
         let mut sources = before.sources;
         let mut block = header_block.to_vec();
+        // A message from a source carries that source's total. We add how much the total has
+        // changed since we last saw it, instead of the message's own `Nats-Incr`.
         if matches!(origin, Origin::Source(_))
             && let Some(source) = headers.source
         {

@@ -100,7 +100,9 @@ impl AccountQueues {
         while taken < bytes && idle < self.accounts.len() {
             self.cursor %= self.accounts.len();
             let entry = &mut self.accounts[self.cursor];
-            // Always serve at least one account, or constant control traffic would starve messages.
+            // End the batch if this account's first buffer does not fit, but only if the batch
+            // already has a message. Otherwise control traffic, which takes part of each batch,
+            // could keep a large message waiting for ever.
             if taken > control && entry.queue.first_bytes() > bytes - taken {
                 break;
             }
@@ -112,6 +114,8 @@ impl AccountQueues {
         }
         // Drop empty queues, so that the cost depends only on the number of active accounts.
         if self.accounts.len() > QUEUES_KEPT {
+            // The removal shifts the indices, so the cursor becomes the number of kept queues
+            // before it.
             let passed = self.accounts.iter().take(self.cursor);
             self.cursor = passed.filter(|entry| entry.queue.has_work()).count();
             self.accounts.retain(|entry| entry.queue.has_work());

@@ -1,4 +1,4 @@
-//! The queue groups of a sublist, and the choice of a member.
+//! The queue groups of a *sublist* (a trie of subscriptions), and the choice of a member.
 //!
 //! To NATS, the subscriptions `orders.* workers` and `orders.> workers` are in the same queue
 //! group: a message to `orders.new` goes to only one of them. Here, a `Group` holds the members
@@ -41,6 +41,7 @@ struct Group {
     members: WeightedMembers,
     name: u32,
     node: u32,
+    /// The neighbours in the list of the groups at `node`, as slots in `groups`; `NIL` at the ends.
     next: u32,
     previous: u32,
 }
@@ -221,6 +222,9 @@ impl Groups {
         let shared = || queue.shared().filter(|chosen| (eligible.others)(chosen.member));
         let here: u64 = queue.lists.groups.iter().map(|group| total_weight(*group)).sum();
         let elsewhere: u64 = shared().map(|chosen| u64::from(chosen.member.weight)).sum();
+        // Lay the members' weights end to end, and pick the member on which `at` falls. With
+        // weights 2 and 3, 0 and 1 pick the first, and 2 to 4 the second. A total of 0 yields
+        // `None`.
         let mut at = random.checked_rem(here + elsewhere)?;
         for chosen in shared() {
             if at < u64::from(chosen.member.weight) {

@@ -11,8 +11,9 @@
 //!   the slow client S, P is slowed to the pace of S and nothing is lost. If P also feeds a client
 //!   that keeps up, P runs at full speed, and S is closed when it reaches `max_pending`.
 //!
-//! The shard of a full queue puts a *hold* on each publisher that adds to the queue too fast. The
-//! publisher's own shard then decides whether the hold pauses the connection.
+//! A publisher and its recipient may be on different shards. The recipient's shard sees the full
+//! queue, and puts a *hold*, a request to wait, on each publisher that adds to the queue too fast.
+//! The publisher's own shard then decides whether the hold pauses the connection.
 //!
 //! | module | question |
 //! |---|---|
@@ -30,8 +31,10 @@
 //! Two more [reasons](PauseReason) for a pause are handled here. In both, the publisher waits for
 //! this server rather than for a peer:
 //!
-//! - The publisher has filled another shard's mailbox, and waits until the mailbox has room again.
-//! - The publisher has subscribed or unsubscribed while a mailbox has a backlog.
+//! - The publisher has filled a *mailbox*, the queue from this shard to another shard, and waits
+//!   until the mailbox has room again.
+//! - The publisher has subscribed or unsubscribed while a mailbox has a backlog. Each such change
+//!   is posted to the other shards, so a flood of SUBs would grow that backlog without limit.
 //!
 //! Invariant: a publisher that has recently fed a recipient that keeps up does not wait for a
 //! client.
@@ -55,8 +58,8 @@ use super::{PublisherId, TICK};
 pub(super) const RESUMES_PER_TURN: usize = 16;
 /// What a message takes in a queue besides its payload, roughly.
 const MESSAGE_OVERHEAD: u64 = 32;
-/// Within one read, the queues of a publisher's recipients are assessed again after this many bytes
-/// of its input.
+/// While we process one read from a publisher, we *assess* its recipients, that is, check how full
+/// their queues are, each time that it has published this many more bytes.
 const ASSESS_BYTES: u64 = 4 << 10;
 /// How long a publisher counts as paced after it has had to wait.
 const PACED_FOR: Duration = Duration::from_secs(1);
@@ -136,7 +139,8 @@ impl Backpressure {
         held_at.is_some_and(|at| now - at < PACED_FOR)
     }
 
-    /// Whether a publisher may be waiting: here, on another shard or on another server.
+    /// Whether a publisher may be waiting for this shard's queues to drain. That publisher can be
+    /// on this shard, on another shard or on another server.
     pub(crate) fn is_awaited(&self) -> bool {
         !self.paused.is_empty() || !self.stalls.is_empty()
     }
@@ -160,6 +164,8 @@ impl Backpressure {
         shards: ShardSet,
         queues: &Queues<'_>,
     ) {
+        // Messages that this server publishes itself, mostly from JetStream, are never held for the
+        // slowest recipient. They are held only for links to other servers, below.
         if source != Source::Internal {
             self.feeds.entry(publisher).record(load, shards, queues);
             if let Some(added) = load.to_slowest(queues.links) {
@@ -186,6 +192,9 @@ impl Backpressure {
         };
         self.holds.of(token).any(|cause| {
             let feed = self.feeds.entry(PublisherId { shard: queues.mail.shard, token });
+            // A hold for the slowest recipient does not pause a publisher that also feeds a
+            // recipient that keeps up. Nor does it pause a leaf node, which carries many publishers
+            // and is only told about the slow recipient.
             if cause == HoldCause::Slowest && (session.kind.is_leaf() || feed.keeps_up(queues)) {
                 return false;
             }
@@ -243,6 +252,7 @@ impl Backpressure {
             Some(PauseReason::InterestBacklog) => !queues.mail.has_backlog(),
             Some(PauseReason::FullMailboxes(full)) => queues.full_mailboxes(*full).is_empty(),
             Some(PauseReason::Held) => !self.must_wait(token, queues),
+            // These pauses are begun and ended elsewhere, for example by a timer.
             Some(
                 PauseReason::Cooldown(_)
                 | PauseReason::RateLimit { .. }

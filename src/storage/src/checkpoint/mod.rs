@@ -6,11 +6,11 @@
 //! themselves are in *segment* files. A *capture* is a partition's state at one log index.
 //!
 //! 1. On the shard, the store takes a [`Capture`] of each dirty partition.
-//! 2. The partition syncs its segments. The store holds the capture until that is done, its index
-//!    has committed and the WAL is durable. A capture that waits for a quorum delays no other
-//!    capture.
-//! 3. A worker thread writes the subject index, and appends the index's root and the [`Edit`]s to
-//!    the manifest.
+//! 2. The partition syncs its segments. The store holds the capture until that is done, the
+//!    capture's log index has committed and the WAL is durable. A capture that waits for a quorum
+//!    delays no other capture.
+//! 3. A worker thread writes the subject index, and appends that index's new root and the captures'
+//!    [`Edit`]s to the manifest.
 //! 4. On the shard, [`Participant::end_checkpoint`] reports the outcome.
 //!
 //! A capture that has reached the manifest is *published*. A partition has at most one capture at a
@@ -55,7 +55,8 @@ pub(crate) trait Participant {
     /// include its changes again.
     fn end_checkpoint(&self, is_published: bool);
 
-    /// Does a bounded amount of background work. The store calls it when the partition is ready.
+    /// Does a bounded amount of background work. The store calls it when something that the
+    /// partition may have waited for, such as a disk read, has completed.
     fn poll(&self);
 
     /// The partition's removal is durable: delete its files and index rows.
@@ -67,7 +68,7 @@ pub(crate) trait Participant {
 pub(crate) struct Capture {
     pub(crate) index: u64,
     pub(crate) edits: Vec<Edit>,
-    /// The subject index's frozen changes.
+    /// The changes to the subject index, set aside so that the worker thread can write them.
     pub(crate) subjects: Option<Frozen>,
 }
 

@@ -1,4 +1,5 @@
-//! The partition: messages, a subject index and a key-value table, as a replicated state machine.
+//! A *partition* is one replica of a stream: its messages, an index of their subjects and a
+//! key-value table, as a replicated state machine.
 //!
 //! The leader mutates its partition directly, so that the next request sees the result. The
 //! partition records the *effect* of each mutation, and the effects of one turn of the event loop
@@ -113,13 +114,15 @@ pub struct ChangeId(pub u64);
 pub struct Settings {
     /// Compress new batches.
     pub compress: bool,
-    /// About how many bytes the partition will hold at most. It sizes the segments.
+    /// About how many bytes the partition will hold at most. The size of its *segments*, the files
+    /// that hold its messages, is derived from this.
     pub retained_bytes_hint: Option<u64>,
     /// Messages are mostly read one at a time and in no order, and replaced by subject. New batches
     /// are small, and the subject index keeps [message sizes](crate::Footprint), so that a message
     /// can be removed without reading it.
     pub has_random_reads: bool,
-    /// Nothing waits for a commit, so the unreplicated entries of 10 ms share a write.
+    /// The stream has `persist_mode: async`, so nothing waits for a commit. If it is not
+    /// replicated, its log entries are delayed by up to 10 ms, so that several share one write.
     pub is_async: bool,
 }
 

@@ -1,10 +1,10 @@
 //! The sending side of snapshots, which catch up a whole replica, and of *repairs*, which send only
 //! the messages that a replica has lost to disk corruption.
 //!
-//! A snapshot describes the partition at the commit index at which the transfer began, but the
-//! partition keeps changing while it is sent. The key-value table is read through a copy-on-write
-//! view. Messages need no copy: a committed message never changes, so the sender reads them from
-//! the live state.
+//! A snapshot describes the *partition* (our replica of the stream) at the commit index at which
+//! the transfer began, but the partition keeps changing while it is sent. The key-value table is
+//! read through a copy-on-write view. Messages need no copy: a committed message never changes, so
+//! the sender reads them from the live state.
 //!
 //! A message can be removed, though. For example, the snapshot is at index 90, and entry 95 removes
 //! message 7 before the sender gets to it. The sender then reports message 7 as absent. That is
@@ -96,6 +96,9 @@ impl Partition {
         let request = Request::parse(request)?;
         let state = &mut *self.state_mut();
         let mark = state.committed();
+        // We can serve the request only if we have committed all that the receiver has, and our own
+        // state is usable: it is not halfway through installing a snapshot, or waiting for a
+        // rollback (`is_reopening`). Otherwise the first `poll` returns `Aborted`.
         let is_ahead = mark.index >= request.index && mark.last_seq >= request.last_seq;
         let header = Header {
             is_snapshot: request.is_snapshot,
@@ -132,6 +135,9 @@ impl Partition {
 
 /// The spans to send. The receiver needs the messages of its lost ranges. For a snapshot, it also
 /// needs the messages after its last sequence, and the gaps among the messages that it has.
+///
+/// For example, the receiver ends at 50 and has lost 10 to 19, and we end at 80. A repair sends the
+/// messages 10 to 19. A snapshot also sends 51 to 80, and the gaps within 1 to 9 and 20 to 50.
 fn plan(request: &Request, last_seq: u64) -> VecDeque<Span> {
     let tail = request.is_snapshot.then_some((request.last_seq + 1, last_seq));
     let mut spans = VecDeque::new();
@@ -168,15 +174,18 @@ impl SnapshotSender {
             return SendProgress::Aborted;
         }
         let committed = state.committed().change_id;
+        // Encode another block only if no block is ready to be sent.
         let is_waiting = self.blocks.front().is_none_or(|(change_id, _)| *change_id > committed);
         if is_waiting && !self.has_ended && self.blocks.len() < WAITING_MAX {
             let is_pending = self.fill(&state, max_bytes).is_err();
+            // The partition has dropped corrupt messages since the snapshot began.
             if self.header.is_snapshot && self.losses != state.losses() {
                 self.generation = None;
                 return SendProgress::Aborted;
             }
-            // A block is queued even if it is empty. Its chunk keeps the transfer going while we
-            // pass over messages that the receiver already has.
+            // Queue a block even if it is empty: its chunk keeps the transfer going while we pass
+            // over messages that the receiver already has. The exception is when `fill` has encoded
+            // nothing and waits for the disk.
             if !(is_pending && self.encoded.is_empty()) {
                 let block = std::mem::take(&mut self.encoded).into();
                 self.blocks.push_back((state.removal_change_id, block));
@@ -300,8 +309,9 @@ impl PartitionData {
         } else {
             self.history.applied + u64::from(!self.changes.is_empty())
         };
-        // An earlier snapshot or repair may have brought in removals up to `consistent_from`, and
-        // `cursor` is in an entry that is partly applied.
+        // The state can also hold removals from entries that are not fully applied. A snapshot or
+        // repair that we received may have brought in removals up to the index `consistent_from`,
+        // and `cursor` is our position in an entry that is partly applied.
         index.max(self.consistent_from).max(self.cursor.map_or(0, |cursor| cursor.index))
     }
 }

@@ -113,7 +113,8 @@ impl Table {
         }
     }
 
-    /// Saves what the views need before a key changes. Returns the shared key.
+    /// Before `key` changes, saves its current state in each view that has not saved it yet.
+    /// `is_extension` says that the change only appends. Returns the table's `Rc` of the key.
     fn preserve(&mut self, key: &[u8], is_extension: bool) -> Key {
         let current = self.values.get_key_value(key);
         let key = current.map_or_else(|| key.into(), |(key, _)| Rc::clone(key));
@@ -148,6 +149,8 @@ impl Table {
     fn restore(&mut self, key: Key, before: Before) {
         self.report(&key);
         if let Some(delta) = &mut self.delta {
+            // Whatever the undone change was, keep the key among the changed keys. The next
+            // checkpoint then writes its whole value, or deletes the key if it is gone.
             delta.on_set(&key, true, true);
         }
         match before {
@@ -187,6 +190,8 @@ impl Table {
         let mut differences = Differences::new();
         for (_, key, before) in self.undo.iter().rev() {
             match (differences.get_mut(key), before) {
+                // The value was extended and later replaced. The table no longer has the bytes that
+                // `len` refers to, so cut them from the value that the replacement saved.
                 (Some(Before::Value(later)), Before::Prefix(len)) => later.truncate(*len),
                 (Some(_) | None, _) => drop(differences.insert(Rc::clone(key), before.clone())),
             }
@@ -197,9 +202,10 @@ impl Table {
         View(view)
     }
 
-    /// Visits the first key after `after`, and returns that key. A key that was created after the
-    /// view is visited with the value `None`. Skipping such keys instead could make one call take
-    /// unbounded time.
+    /// Visits the first key that sorts after `after`, with its value in `view`. Returns that key.
+    ///
+    /// A key that was created since the view was taken is visited with the value `None`. Skipping
+    /// such keys instead could make one call take unbounded time.
     pub(super) fn visit_next(
         &self,
         view: &View,

@@ -1,11 +1,13 @@
 //! The format of WAL blocks.
 //!
-//! A *block* is one write to the WAL, which all partitions of a shard share. It consists of one
-//! *frame*, the checksummed and optionally encrypted unit of all storage files, padded with zeros
-//! to whole pages of [`sectors`]. Its payload is a [`BlockHeader`] and a series of *parts*, each a
-//! [`PartHeader`] and data. A part carries a *record*, which is one write of one partition, such as
-//! a log entry. A record that does not fit is split into several parts, and continues in the next
-//! block. Headers are encoded with `postcard`.
+//! A *block* is one write to the WAL, which all *partitions* (stream replicas) of a shard share. A
+//! *record* is one write of one partition, such as a log entry. A block holds many small records,
+//! and a record that does not fit continues in the next block. The piece of a record that lies in
+//! one block is a *part*, so most records have a single part.
+//!
+//! On disk, a block is one *frame*, the checksummed and optionally encrypted unit of all storage
+//! files, padded with zeros to whole pages of [`sectors`]. The frame's payload is a [`BlockHeader`]
+//! and then, for each part, a [`PartHeader`] and the data. Headers are encoded with `postcard`.
 
 use bytes::Bytes;
 use ringmesh_ring::file::PAGE;
@@ -19,9 +21,11 @@ use crate::frame::frame_len;
 pub(super) const BLOCK: u8 = 0xb2;
 /// The longest block of this format.
 pub(super) const BLOCK_BYTES_MAX: usize = 1 << 20;
-/// Where an empty block has a second copy of its frame. An empty block is the last block of an idle
-/// WAL. No later block says that it held no records, so without the copy its corruption would count
-/// as a loss for every partition.
+/// Where an empty block, which is the last block of an idle WAL, has a second copy of its frame.
+///
+/// If a block is corrupt, recovery learns from the next block's `previous_partitions` which
+/// partitions have lost records. The last block has no next block, so without the copy its
+/// corruption would count as a loss for every partition, although it held no records.
 pub(super) const COPY_OFFSET: usize = PAGE / 2;
 /// An upper bound on an encoded [`PartHeader`].
 pub(super) const PART_HEADER_MAX: usize = 80;
@@ -114,8 +118,8 @@ pub(super) struct Assembler {
 }
 
 impl Assembler {
-    /// Passes the complete records that `is_wanted` to `emit`. Returns the header of the last
-    /// part, or an error if the parts are malformed.
+    /// Passes each complete record to `emit`, if `is_wanted` accepts the record's number. Returns
+    /// the header of the last part, or an error if the parts are malformed.
     pub(super) fn feed(
         &mut self,
         mut parts: &[u8],

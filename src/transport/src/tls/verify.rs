@@ -137,7 +137,8 @@ impl Anchors {
         all.filter(move |candidate| names(candidate).is_some_and(|(own, _)| own == subject))
     }
 
-    /// Rewords the failure of a path validation where its cause is not obvious.
+    /// Rewords the failure of a path validation where its cause is not obvious. If a presented
+    /// certificate, or an anchor that issued it, has a short RSA key, that is reported instead.
     fn explain(
         &self,
         error: Error,
@@ -283,6 +284,8 @@ impl ClientVerifier {
                 needed.insert(index, removed);
             }
         }
+        // Put the remaining certificates in order, from the leaf upwards: each is followed by its
+        // issuer.
         let issuer_of = |der: &[u8]| names(der).map(|(_, issuer)| issuer).unwrap_or_default();
         let mut unordered = needed.clone();
         let mut issuer = issuer_of(leaf);

@@ -49,6 +49,7 @@ impl Pipeline<'_> {
         wants_responders: bool,
         message: &Message<'_>,
     ) -> Delivery {
+        // JetStream's subjects begin with `$`, and need no configured import.
         let may_match = message.subject.starts_with(b"$")
             || ImportRules::of(&self.cx.options).imports_service(message.account, message.subject);
         // A redirected message is a second copy, meant only for a queue group. The service has
@@ -75,7 +76,8 @@ impl Pipeline<'_> {
 
     fn forward_to_jetstream(&mut self, slot: ConnSlot, message: &Message<'_>) -> Delivery {
         if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
-            // The repeated-publish fast path would skip the import.
+            // A connection caches the recipients of its last subject. A further publish that used
+            // the cache would go straight to them, and skip this forwarding.
             publisher.invalidate_publish_cache();
         }
         let subject = message.subject;
@@ -168,6 +170,8 @@ impl Pipeline<'_> {
             let client = request.client();
             let message = request.message();
             // The request is finished if its client has closed, or if it reaches a recipient now.
+            // `is_refused` is true if the only recipients are behind links that have lost their
+            // connections. We then do not deliver, and go on as if there were no recipient.
             if !self.conns.links.is_live(client)
                 || !(self.is_refused(ConnSlot::of(client), &message, &message)
                     || self.deliver(client, false, &message).has_no_recipient())
@@ -246,7 +250,7 @@ impl Pipeline<'_> {
         if chain.has_matched()
             && let Some(publisher) = slot.and_then(|slot| self.conns.sessions.publisher_mut(slot))
         {
-            // The repeated-publish fast path would skip the imports.
+            // As in `forward_to_jetstream`: a publish that used the cache would skip the imports.
             publisher.invalidate_publish_cache();
         }
         if slot.is_some() {
@@ -282,10 +286,14 @@ impl Pipeline<'_> {
         self.trace_recorder()
             .record_trace_step(hop.traced, |cx| cx.service_event(exporter, &hop.subject, subject));
         let traced = if service.allow_trace { hop.traced } else { None };
+        // A trace-only message must reach no subscriber. If the trace may not continue in the
+        // exporter's account, the copy would be an ordinary message there, so we publish none.
         if traced.is_none() && message.traced.is_some_and(|traced| traced.is_trace_only) {
             return Delivery::default();
         }
-        // The exporter's trace events reach the requester's destination as a stream of responses.
+        // The exporter's trace events must reach the requester's `Nats-Trace-Dest`, which is in
+        // another account. So we treat that subject like a reply subject with many responses, and
+        // give the exporter an `_R_.` subject for it.
         let dest = traced.and_then(|_| headers::trace_dest(message.headers()));
         let dest = dest.filter(|dest| subject::is_valid_literal(dest));
         let dest = dest.and_then(|dest| Subject::parse(dest).ok()).map(|dest| {
@@ -329,7 +337,8 @@ impl Pipeline<'_> {
         let publisher = slot.map_or(NO_PUBLISHER, |slot| self.conns.links.token(slot));
         // Do not send the request if only links that are *away* would take it. Such a link has lost
         // its connection and keeps messages until its peer returns, so the request could run long
-        // after the client has given up.
+        // after the client has given up. We refuse only if the client will get "no responders"
+        // instead, so no other import may lead to a service.
         let is_refused = needs_responder
             && slot.is_some_and(|slot| self.is_refused(slot, message, &forwarded))
             && ImportRules::of(&self.cx.options).is_only_service(message, hop, &forwarded);
@@ -338,6 +347,7 @@ impl Pipeline<'_> {
         } else {
             self.deliver(publisher, needs_responder, &forwarded)
         };
+        // If this is an MQTT message with QoS 1 or 2, the exporter's MQTT stream needs it too.
         crate::protocols::mqtt::store_imported(self, &forwarded);
         if let Some(reply) = reply
             && delivery.has_no_recipient()

@@ -17,6 +17,7 @@ use crate::drivers::RouteDriver;
 impl RouteDriver<'_> {
     /// Hands the CONNECT of an inbound route to the control plane, which authenticates it.
     pub(super) fn on_connect(&mut self, slot: ConnSlot, json: &[u8]) -> Result<(), Disconnect> {
+        // Only the first CONNECT of an inbound route counts. Any other CONNECT is ignored.
         if self
             .conns
             .sessions
@@ -64,7 +65,8 @@ impl RouteDriver<'_> {
     pub(super) fn resume_parsing(&mut self, slot: ConnSlot) {
         // The route may have begun to close while the control plane decided.
         let Some(publisher) = self.conns.sessions.publisher(slot) else { return };
-        // In the state `AwaitsTurn`, the route is already queued to be resumed.
+        // `AwaitsTurn` means that the route is already queued to have its input processed, so it
+        // must not be queued again.
         if !matches!(publisher.state, ReadState::AwaitsTurn) {
             self.conns.wake(slot);
         }

@@ -166,11 +166,13 @@ impl Checker {
     /// issuer, and sign its own response.
     pub(super) fn check_of(&self, chain: &[CertificateDer<'_>]) -> Option<PeerCheck> {
         let (peer, paths) = match chain.split_first() {
-            // Nobody can revoke a certificate that is itself trusted.
+            // The peer's certificate is itself in `ca_file`, so we trust it without asking a CA.
             Some((own, _)) if self.anchors.contains(own) => return None,
             Some((own, rest)) => (summarize(own), self.paths(own, rest)),
             None => Default::default(),
         };
+        // One cleared path is enough, so a path on which no certificate names a responder admits
+        // the peer. Having no path at all is different: that yields a check that cannot pass.
         let has_nothing_to_check = paths.iter().any(Vec::is_empty);
         (!has_nothing_to_check).then_some(PeerCheck {
             policy: self.policy,
@@ -198,6 +200,7 @@ impl Checker {
         let verified = self.roots.verify(now, |roots| {
             let chain = (own, rest);
             let ended = stand_in::visit_paths(chain, roots, &self.algorithms, usage, now, &visit);
+            // `visit` rejects valid paths, so an error counts only if no path was found.
             if found.borrow().is_empty() { ended } else { Ok(()) }
         });
         verified.map(|()| found.into_inner()).unwrap_or_default()
