@@ -166,7 +166,9 @@ impl Drop for Owner {
 impl Class {
     const ALL: [Self; 5] = [Self::Log, Self::Read, Self::Allocation, Self::Write, Self::Bulk];
 
-    /// How many of `threads` this class and the less urgent ones may occupy together. The rest stay
+    /// How many of `threads` this class and the less urgent classes may occupy together.
+    ///
+    /// Of 8 threads, `Bulk` gets 2, `Write` and `Bulk` together get 5, and so on. The rest stay
     /// free, so that a checkpoint cannot delay a read, nor a read a log write.
     fn threads_max(self, threads: usize) -> usize {
         let eighths = match self {
@@ -205,7 +207,8 @@ impl Strand {
 }
 
 impl State {
-    /// Whether one more task of `class` would keep it and every more urgent class within its limit.
+    /// Whether a task of `class` may start. The task counts towards the `threads_max` of its own
+    /// class and of every more urgent class, so all those limits must have room.
     fn admits(&self, class: Class) -> bool {
         Class::ALL[..=class as usize].iter().all(|limited| {
             let running: usize = self.running[*limited as usize..].iter().sum();
@@ -289,6 +292,8 @@ fn serve(shared: &Mutex<State>) {
         if let Some(helper) = helper {
             helper.wake();
         }
+        // Makes `offer_cpu`, which long tasks call too, yield the CPU to waiting threads from time
+        // to time.
         pacing::begin_background_work();
         // A program that embeds the server may be built to unwind on panic. Only this thread would
         // end then, and the ring would wait forever for the task's completion.

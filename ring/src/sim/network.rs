@@ -1,7 +1,8 @@
 //! Simulated TCP connections.
 //!
 //! A connection is a pair of ordered byte streams with bounded buffers. Data, FIN and RST arrive in
-//! order, at times that the world schedules.
+//! order, at times that the simulator (`World`) chooses. An end belongs either to a simulated
+//! server or to a *peer*, which is a client that a test drives directly.
 //!
 //! Invariant: an end's in-flight and buffered bytes together never exceed its `window`.
 
@@ -40,7 +41,7 @@ pub(super) enum Owner {
     Backlog,
     /// A server's socket.
     Socket,
-    /// A test.
+    /// A test, which reads and writes through `PeerSide`.
     Peer,
     /// The end was closed.
     Closed,
@@ -73,19 +74,21 @@ pub(super) struct End {
     pub(super) dialing: bool,
     /// The receive window, in bytes.
     window: usize,
+    /// The packets on their way to this end, each with its arrival time.
     flight: VecDeque<(Time, Packet)>,
     flight_bytes: usize,
     /// The arrival time of the last packet, which keeps delivery in order.
     pub(super) arrival_last: Time,
     /// Whether a retransmission timeout is scheduled for the packets in flight.
     pub(super) is_timeout_armed: bool,
+    /// The receive buffer: bytes that have arrived and have not been read.
     waiting: VecDeque<u8>,
     /// Whether a FIN has arrived.
     pub(super) fin_seen: bool,
     /// No packet goes out any more: shut down, closed or reset.
     pub(super) send_shut: bool,
     pub(super) receive_shut: bool,
-    /// The connection is dead for this end.
+    /// The connection has failed at this end, for example by a reset.
     pub(super) dead: bool,
     /// The pending socket error, reported to the next operation only.
     pub(super) error: Option<Errno>,

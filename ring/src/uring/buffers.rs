@@ -36,7 +36,8 @@ pub(super) const SMALL: Group =
 /// For one-shot bulk receives.
 pub(super) const LARGE: Group = Group { number: 1, layout: buffer_pool::LARGE, published_min: 1 };
 
-/// The published set shrinks by one after this many consecutive receives that left half unused.
+/// `Buffers::target` shrinks by one after this many consecutive receives that each left at least
+/// half of that number of buffers published.
 const SHRINK_AFTER_RECEIVES: usize = 1024;
 
 pub(super) struct Buffers {
@@ -47,7 +48,7 @@ pub(super) struct Buffers {
     published: usize,
     /// The number of buffers to have published at the start of each iteration of the event loop.
     target: usize,
-    /// Consecutive receives that left half the published set unused.
+    /// The consecutive receives that count towards `SHRINK_AFTER_RECEIVES`.
     underused: usize,
 }
 

@@ -72,7 +72,8 @@ pub struct Uring {
     registration: Registration,
     dials: Vec<Option<Dial>>,
     listeners: Listeners,
-    /// Completions collected during `push`, when a full submission queue had to be flushed.
+    /// Completions that arise during `push`, and that the next turn returns: those of operations
+    /// that end at once, and those collected when a full submission queue had to be flushed.
     early: Vec<Completion>,
     /// The fatal error of a flush during `push`. Every later turn returns it.
     failure: Option<Errno>,
@@ -369,8 +370,11 @@ impl Uring {
         Ok(())
     }
 
-    /// Submits all queued entries. Silent sends count as successful only once the submission queue
-    /// is empty and any completion overflow has been drained.
+    /// Submits all queued entries, and completes the silent sends.
+    ///
+    /// A silent send without a completion counts as successful. That is right only once the kernel
+    /// has taken every entry and we have seen every completion, including those that have
+    /// overflowed the completion queue.
     fn submit_all(&mut self, done: &mut Vec<Completion>) -> io::Result<()> {
         loop {
             self.queues.submit()?;
@@ -438,8 +442,10 @@ impl Uring {
         self.doorbell.awake();
         self.rung = self.doorbell.take();
         slept?;
-        // Report the silent sends from before the sleep first. Only the absence of a completion
-        // shows that such a send has succeeded, so we reap into a separate list beforehand.
+        // The silent sends were submitted before the sleep, so they go first in `done`. But only
+        // the absence of a completion shows that such a send has succeeded, so we must reap before
+        // `conclude` reports them. The other completions wait in `reaped` meanwhile, which reuses
+        // the memory of `early`.
         let mut reaped = std::mem::take(&mut self.early);
         self.reap(&mut reaped);
         if self.queues.sq.is_empty() && !self.queues.sq.cq_overflow() {
@@ -471,6 +477,7 @@ impl Ring for Uring {
     }
 
     fn push(&mut self, token: Token, op: Op) {
+        // The socket has been closed, and its descriptor may belong to another connection by now.
         if op.has_stale_socket() {
             let outcome = op.refused(Errno::BAD_FILE);
             return self.early.extend(outcome.map(|outcome| Completion { token, outcome }));
@@ -515,6 +522,8 @@ impl Ring for Uring {
                 }
             }
             Op::CancelReceive { .. } => {
+                // The token may belong to an accept or to either kind of receive, so cancel all
+                // three. Cancelling an operation that does not exist is harmless.
                 self.listeners.cancel(|accept, _| accept == token, &mut self.early);
                 for kind in [Kind::Receive, Kind::ReceiveOnce] {
                     let target = user_data(kind, index, generation);
@@ -533,6 +542,8 @@ impl Ring for Uring {
             Op::Close { socket } => {
                 let fd = socket.id().fd;
                 self.listeners.cancel(|_, listener| listener.fd == fd, &mut self.early);
+                // Invalidate all `Socket` handles of this descriptor before the kernel can reuse
+                // its number.
                 Generation::retire(fd);
                 self.send_buffers.remove(fd);
                 // SAFETY: a close references no memory.
@@ -544,6 +555,8 @@ impl Ring for Uring {
 
     fn turn(&mut self, wait: Duration, done: &mut Vec<Completion>) -> io::Result<()> {
         self.check_failure()?;
+        // Wake up in time for the next check whether the registered memory is idle and can be
+        // released.
         let wait = wait.min(self.registration.release_if_idle(&mut self.queues, self.now));
         self.buffers.replenish();
         self.bulk_buffers.replenish();
@@ -558,6 +571,8 @@ impl Ring for Uring {
         self.files.begin_turn();
         self.files.take_from_worker(done);
         let may_wait = done.len() == before && !wait.is_zero();
+        // If possible, submit and sleep in one system call. Otherwise submit first, and only if
+        // that yields nothing, busy poll and then sleep.
         if may_wait && self.may_submit_asleep() {
             self.sleep(self.now + wait, done)?;
             self.now = self.clock();
@@ -672,6 +687,11 @@ fn take_received(
     }
 }
 
+/// Packs the user data of an entry: kind (8 bits), generation (24 bits) and index (32 bits).
+///
+/// For a receive or a poll of a socket, the last two are the caller's `Token`. For a send, a
+/// connect or a file operation, `index` is the slot in which the ring keeps the operation. A file
+/// operation has its stage in `generation`, which tells a write from its linked fsync.
 const fn user_data(kind: Kind, index: u32, generation: u32) -> u64 {
     (kind as u64) << 56 | ((generation & 0x00ff_ffff) as u64) << 32 | index as u64
 }

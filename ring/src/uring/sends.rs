@@ -39,8 +39,10 @@ pub(super) struct Sends {
     free: Vec<u32>,
     /// Silent sends: those that post no completion on success.
     silent: Vec<u32>,
-    /// How many zero-copy sends have queued data and await their notification. A notification can
-    /// outlast its socket, so the descriptor alone would not do as the key.
+    /// For each socket, how many zero-copy sends have queued data and await their notification.
+    ///
+    /// A notification can arrive after the socket has closed and its descriptor has been reused. So
+    /// the key is the `Socket`, which also has a generation.
     unacknowledged: BTreeMap<Socket, usize>,
     headers: Vec<libc::msghdr>,
     slices: Vec<libc::iovec>,
@@ -51,10 +53,13 @@ struct Slot {
     socket: Socket,
     /// The caller's batch, until [`Outcome::Sent`] returns it.
     batch: Option<Batch>,
-    /// The clone from which a zero-copy send reads, until the notification.
+    /// A second handle on the batch's memory, for a zero-copy send. The caller gets `batch` back
+    /// with the first completion entry, so this clone keeps the memory alive until the
+    /// notification.
     clone: Option<Batch>,
-    /// Set if the send reads from io_uring's fixed buffer. It holds the copies of those slices that
-    /// were not in that buffer, for as long as the clone is held.
+    /// Set if the send reads from the *fixed buffer*, the memory that is registered with io_uring.
+    /// Slices from other memory were copied into that buffer, and this keeps the copies until the
+    /// notification.
     fixed: Option<FixedSend>,
     /// Bytes of the batch that this send carries.
     offered: usize,
@@ -190,8 +195,9 @@ impl Sends {
             // A silent send completes in `conclude`, in order with those that succeeded.
             slot.result = Some(result);
         } else if cqueue::more(flags) {
-            // A notification follows, even if the send has failed or was cancelled. The caller is
-            // told of such a failure only then, and gets a single completion for it.
+            // The first entry of a zero-copy send. If the socket has taken bytes, the caller gets
+            // `Sent` now and `Released` with the notification. A notification also follows a
+            // failure or a cancellation; the caller then gets only `Sent`, with the notification.
             slot.result = Some(result);
             if let Ok(bytes @ 1..) = usize::try_from(result) {
                 *self.unacknowledged.entry(slot.socket).or_default() += 1;

@@ -129,8 +129,8 @@ impl Mesh {
         self.expire_attempts(step);
     }
 
-    /// Resolves the hostname behind an unreachable address again, and drops the address if the last
-    /// lookup no longer returned it.
+    /// Called when a target has become unreachable. Restarts the lookups of its hostname if they
+    /// have stopped, and drops the target if the last lookup no longer returned its address.
     pub(super) fn refresh_dns(&mut self, id: &TargetId, now: Time) {
         let Some(name) = id.seed.as_ref().and_then(|seed| self.names.get_mut(seed)) else { return };
         if name.stage == LookupStage::Stable {
@@ -147,13 +147,17 @@ impl Mesh {
     /// for a `localhost` whose server listens only on IPv4. Such an address is not reported as a
     /// missing server.
     ///
-    /// We presume so if two things hold. First, no server is known at this address, or a server of
-    /// that name is known as a peer anyway. Second, the same hostname has another address that
-    /// works: it leads to a connected peer or, in the other address family, to this server.
+    /// We presume so if two things hold:
+    ///
+    /// - No server has been seen at this address, or the server that was here is a peer again, at
+    ///   another address.
+    /// - The same hostname has another address that works: it leads to a connected peer or, in the
+    ///   other address family, to this server.
     pub(super) fn is_spare_address(&self, id: &TargetId, target: &Target) -> bool {
         let Some(name) = id.seed.as_ref().and_then(|seed| self.names.get(seed)) else {
             return false;
         };
+        // `target.name` is the name of the server that has disconnected from this address.
         let has_moved = || self.remotes.values().any(|remote| remote.name == target.name);
         let is_ipv4 = id.endpoint.address().is_some_and(|address| address.is_ipv4());
         let is_ours = |address: &SocketAddr| address.is_ipv4() != is_ipv4 && self.is_own(*address);

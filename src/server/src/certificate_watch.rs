@@ -126,11 +126,15 @@ struct Changes {
 }
 
 impl Changes {
+    /// Whether to load the files, which now hash to `found`. `loaded` is the hash of the files in
+    /// use.
+    ///
     /// A change counts once two consecutive polls agree, so that a half-written chain, or a new
-    /// certificate with the old key, is not loaded.
+    /// certificate with the old key, is not loaded. Each change is tried only once.
     fn should_load(&mut self, found: Fingerprint, loaded: Fingerprint) -> bool {
-        // `found == loaded` also clears the flag. A configuration reload may later load files that
-        // no poll sees, and the files found now must then count as a change again.
+        // Clear `is_attempted` also if the files are the loaded files. Say we have loaded contents
+        // A, and a configuration reload then loads contents B, which no poll sees. If the files go
+        // back to A, we must load A again, although the polls have seen nothing but A.
         if self.previous.replace(found) != Some(found) || found == loaded {
             self.is_attempted = false;
             return false;

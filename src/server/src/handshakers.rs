@@ -65,7 +65,8 @@ impl Steps {
         Self { arrivals, waiting: FairQueue::new() }
     }
 
-    /// Blocks for the next step; `None` at shutdown. Also returns when the oldest step was queued.
+    /// Blocks for the next step; `None` at shutdown. Also returns when the oldest of all waiting
+    /// steps was queued, for `is_starved`.
     fn next(&mut self) -> Option<(Job, Instant)> {
         let is_empty = self.waiting.oldest().is_none();
         let first = if is_empty { Some(self.arrivals.recv().ok()?) } else { None };
@@ -74,9 +75,10 @@ impl Steps {
         }
         let (number, oldest) = self.waiting.oldest()?;
         let since = oldest.since;
-        // The queue serves the newest step first, so a step whose handshake has timed out would
-        // stay queued for as long as a flood lasts. Take such a step first. That costs nothing,
-        // because `run` skips a step that is late.
+        // The queue serves each address's newest step first, so a step whose handshake has timed
+        // out would stay queued for as long as a flood lasts. Take such a step first. That costs
+        // nothing, because `HandshakeStep::run` skips the cryptography of a step that has timed
+        // out.
         let is_late = oldest.step.is_late(since.elapsed());
         let job = if is_late { self.waiting.remove(number) } else { self.waiting.pop() };
         Some((job?, since))
@@ -92,6 +94,7 @@ pub(super) fn start(
     on_done: impl Fn(ShardId, HandshakeStepDone) + Clone + Send + 'static,
 ) -> Result<(), String> {
     let steps = Arc::new(Mutex::new(steps));
+    // `late_steps` are the steps that starved workers pass on, not steps that have timed out.
     let (fallback, late_steps) = mpsc::channel();
     let count = thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     for number in 0..count {

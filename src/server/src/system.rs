@@ -139,6 +139,9 @@ impl Control {
                         queue: queue.map(|group| group.as_bytes().into()),
                         scope,
                     };
+                    // Other shards and servers learn of a `Cluster` subscription, so one shard is
+                    // enough. A `Shard` subscription hears only its own shard's publishers, so
+                    // every shard needs it.
                     match scope {
                         Scope::Cluster => self.send_to_first(ShardCommand::Internal(command())),
                         Scope::Shard => self.send_to_each(|| ShardCommand::Internal(command())),
@@ -234,6 +237,7 @@ impl Control {
             Query::Client { cid, command } => {
                 QueryResult::Done(self.command_client(cid, command).await)
             }
+            // `start_query` passes these to the control loop instead.
             Query::Reload | Query::Claims(_) => QueryResult::Nothing,
         }
     }
@@ -301,8 +305,11 @@ impl Control {
     }
 
     /// Waits until the shards have executed all earlier commands, and have handled the messages
-    /// that those commands sent to other shards. One round of reports is not enough, because a
-    /// shard answers before it reads its mailboxes from the other shards.
+    /// that those commands sent to other shards.
+    ///
+    /// The reports themselves are ignored: a shard's answer shows that it has executed the earlier
+    /// commands. One round is not enough, because a shard answers before it reads its mailboxes
+    /// from the other shards.
     async fn barrier(self: &Rc<Self>) {
         for _ in 0..4 {
             self.reports(ReportRequest::default()).await;

@@ -52,7 +52,8 @@ impl Level {
         }
     }
 
-    /// The level for a compressing `mode` at the given RTT.
+    /// The level for `mode`. The RTT matters only for `s2_auto`. The result is meaningless for a
+    /// mode that does not compress, such as `Off`.
     #[must_use]
     pub fn of(mode: Mode, rtt: Duration, thresholds: &[Duration]) -> Self {
         match mode {

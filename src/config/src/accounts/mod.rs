@@ -45,9 +45,9 @@ pub struct AccountOptions {
     pub limits: AccountLimits,
     /// `mappings`, in the order of the file.
     pub mappings: Vec<Mapping>,
-    /// `imports` of streams.
+    /// The `imports` of streams that have been matched with another account's export.
     pub streams: Vec<Arc<StreamImport>>,
-    /// `imports` of services.
+    /// The `imports` of services that have been matched with another account's export.
     pub services: Vec<Arc<ServiceImport>>,
     /// `msg_trace`: destination and sampling rate for distributed message tracing.
     pub msg_trace: Option<MsgTrace>,
@@ -57,7 +57,7 @@ pub struct AccountOptions {
     pub problem: Option<String>,
     /// `exports`: the streams and services that other accounts may import.
     pub exports: Vec<Export>,
-    /// Imports that are not resolved yet, or that have failed.
+    /// The `imports` that have not been matched with an export yet, or for which that has failed.
     pub imports: Vec<Import>,
 }
 
@@ -202,7 +202,9 @@ impl ConfigReader {
         }
     }
 
-    /// Rejects an `authorization` block that conflicts with account users.
+    /// Rejects an `authorization` block that conflicts with itself, or with the users of the
+    /// accounts that have been read so far. `check_account` covers the accounts that come later in
+    /// the file.
     pub(super) fn check_account_conflicts(
         &self,
         block: &Block,

@@ -100,6 +100,8 @@ pub(super) struct LeafnodeSettings {
     advertise: Option<String>,
     no_advertise: bool,
     tls: Option<TlsOptions>,
+    /// The `user`, `password` and `account` directly in `authorization`. The name is empty if there
+    /// is no such user, and the account may be set even then.
     user: LeafnodeUser,
     users: Vec<LeafnodeUser>,
     auth_timeout_seconds: f64,
@@ -231,6 +233,7 @@ impl ConfigReader {
         }
         self.leafnode_nkey(&mut user, nkey);
         if user.name.is_empty() {
+            // If the name is missing because `user` or `nkey` was invalid, that error is enough.
             if self.errors.len() == errors_before {
                 self.errors.push(node.error("User entry requires a user"));
             }
@@ -245,6 +248,7 @@ impl ConfigReader {
             "pass" | "password" => user.password = self.take(decode(node)).unwrap_or_default(),
             "account" => user.account = self.take(decode(node)).unwrap_or_default(),
             "rate_limit" => user.rate_limit = self.rate_limit(node),
+            // Leaf node users have the same unsupported keys as the `authorization` of routes.
             name => self.unknown(key, name, node, unsupported::ROUTE_AUTHORIZATION),
         }
     }

@@ -96,6 +96,8 @@ impl Extension {
     /// Checks the peer's proof, and sends this server's proof if it is new and may be revealed.
     /// Returns whether the connection has just become active.
     fn advance(&mut self, view: &View<'_>, out: &mut Vec<Action>) -> Result<bool, Disconnect> {
+        // The leaf node sends the first proof, and only once it is an observer of the hub's
+        // metadata group.
         if self.end == End::Leaf && !view.extension_status.is_observer {
             return Ok(false);
         }
@@ -147,6 +149,9 @@ pub(super) fn on_request(
 
 /// Handles a hub's verdict on this server's request. The leaf node does not rely on the hub's
 /// acceptance, but checks the same conditions itself.
+///
+/// `acts_as_hub` is the remote's `hub: true`, which reverses the roles of the two servers. Such a
+/// connection never extends JetStream.
 pub(super) fn on_verdict(
     info: &LeafInfo,
     acts_as_hub: bool,
@@ -236,6 +241,8 @@ pub fn reconcile_extension(
         out.push(Action::Log(Severity::Info, text));
     } else {
         leaf.shares_jetstream_api = true;
+        // Both ends now have one JetStream, and so one store of MQTT sessions. The subjects of
+        // those sessions must therefore cross too.
         leaf.has_local_mqtt_sessions = false;
         out.push(Action::Extend(Extended::Api { denied: denied_subjects(leaf, view) }));
     }

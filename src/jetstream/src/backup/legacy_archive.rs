@@ -1,7 +1,17 @@
 //! The backup format of nats-server up to 2.14: a tar archive of its file store.
 //!
-//! The configuration comes first, then the message blocks, then three files per consumer. Their
-//! checksums are not verified, because the S2 framing has its own.
+//! The configuration comes first, then the message blocks, then three files per consumer. We do
+//! not verify the checksums in these files, because the archive arrives compressed with S2, whose
+//! frames have checksums too.
+//!
+//! ```text
+//! meta.inf                  the stream's configuration
+//! msgs/<number>.blk         a message block: records, one after the other
+//! obs/<consumer>/meta.inf   a consumer's configuration
+//! obs/<consumer>/o.dat      a consumer's delivery state
+//! ```
+//!
+//! `BLOCK` is unrelated to message blocks: it is the 512 bytes of a tar header.
 
 use ringmesh_base::backup::legacy::{BLOCK, ConsumerFile, TarHeader, pax_path};
 use serde::Deserialize;
@@ -69,11 +79,13 @@ const REMOVED: u64 = 1 << 62;
 
 impl LegacyArchive {
     /// Returns the next entry, if any, and the bytes consumed. `(None, 0)` requests more input.
+    /// `message_max` limits the size of a message's headers and payload.
     pub(crate) fn read(
         &mut self,
         bytes: &[u8],
         message_max: usize,
     ) -> Result<(Option<Entry>, usize), String> {
+        // Skip the content of a file that we do not need, and the padding after any file.
         let skips = if self.left > 0 { self.file == File::Other } else { self.padding > 0 };
         if skips {
             return Ok((None, self.skip(bytes)));
@@ -141,6 +153,9 @@ impl LegacyArchive {
                 Some(Entry::Created { name, created: created.0.unix_nanos() })
             }
             File::Consumer => {
+                // The file is one JSON object, with the consumer's configuration and the fields
+                // that the file store adds to it. Remove those fields, and parse the rest as the
+                // configuration.
                 let meta: Created = serde_json::from_slice(body).map_err(bad)?;
                 let mut value: serde_json::Value = serde_json::from_slice(body).map_err(bad)?;
                 if let Some(fields) = value.as_object_mut() {
@@ -190,6 +205,10 @@ impl LegacyArchive {
 }
 
 /// A record of a message block: a message, an erased message or a tombstone.
+///
+/// The layout, in little-endian with sizes in bytes: length and `HAS_HEADERS` (4), sequence and
+/// flags (8), time (8), subject length (2), subject, header length (4, only with `HAS_HEADERS`),
+/// headers and payload, checksum (8).
 pub(crate) struct Record<'a> {
     /// Its encoded length.
     pub(crate) len: usize,

@@ -39,9 +39,10 @@ pub(crate) struct AckSubject<'a> {
 impl<'a> AckSubject<'a> {
     /// Parses a subject ending in `<stream>.<consumer>.<deliveries>.<sseq>.<cseq>.<time>.<left>`.
     ///
-    /// `format` must be the format of the subscription that received the message. A stream can have
-    /// the same name as a domain. The stream's V1 subscription then also matches the domain's V2
-    /// subjects, and those must not parse as V1.
+    /// In V1 these fields follow `$JS.ACK.`, and in V2 they follow
+    /// `$JS.ACK.<domain>.<account hash>.`. `format` must be the format of the subscription that
+    /// received the message. If a stream and a domain are both named `hub`, the stream's V1
+    /// subscription also matches the domain's V2 subjects, and those must not parse as V1.
     pub(crate) fn parse(subject: &'a [u8], format: AckFormat) -> Option<Self> {
         let mut tokens = format.fields(subject);
         let stream = std::str::from_utf8(tokens.next()?).ok()?;
@@ -94,7 +95,8 @@ enum AckKind<'a> {
     Nak(Duration),
     /// `+WPI`: restart the ack wait.
     InProgress,
-    /// `-GONE`: the recipient has [disconnected](super::disconnect).
+    /// `-GONE`: a server reports that the client which got the delivery has
+    /// [disconnected](super::disconnect).
     Gone,
     /// `+TERM`: never redeliver, with an optional reason.
     Term(&'a [u8]),
@@ -193,6 +195,9 @@ impl Consumer {
         // The consumer may have no record of delivering this message, for example because a crash
         // has undone the record. It will deliver the message again, so the client must not be told
         // that its acknowledgement has counted.
+        //
+        // Comparing sequences is not enough for a consumer with `ringmesh.order_by`. It may skip
+        // message 2 and deliver 3, because 2 must wait for an earlier message with the same key.
         let is_unknown =
             seq > self.state.delivered.stream_seq || self.may_be_skipped(&log.messages, seq);
         if is_unknown && matches!(kind, AckKind::Ack | AckKind::Next(_) | AckKind::Term(_)) {
@@ -202,6 +207,8 @@ impl Consumer {
         // A message has *failed* if the consumer has given up on it, and only waits until its copy
         // in another stream (a *dead letter*) is stored.
         let is_pending = |this: &Self| this.state.is_pending(seq) && !this.state.has_failed(seq);
+        // Whether this acknowledgement is for the latest delivery of a message that is still
+        // pending. `redelivered_up_to` goes into the response, so it needs a reply subject.
         let is_last =
             || self.state.is_pending(seq) && self.state.delivery_count(seq) == ack.deliveries;
         let redelivered_up_to =
@@ -232,6 +239,8 @@ impl Consumer {
             }
             AckKind::Nak(_) | AckKind::InProgress | AckKind::Unknown => {}
         }
+        // The acknowledgement may have made room below `max_ack_pending`, or made a redelivery due.
+        // Deliver at the end of this turn if anyone waits, and set the timer for the next deadline.
         if self.has_demand() || self.state.has_own_work(core.now) {
             self.wake(core, log.slot);
         }

@@ -33,21 +33,28 @@ pub(crate) fn prefetch_publish(
         return Ok(());
     }
     let headers = has_lookups(block).then(|| PublishHeaders::of(block));
+    // Each of these makes the publish look up its own subject. A `republish` needs the subject's
+    // last sequence, for the header `Nats-Last-Sequence`.
     if headers.is_some()
         || config.max_msgs_per_subject > 0
         || config.allow_msg_counter
         || config.republish.is_some()
     {
+        // Apply the stream's subject transform. If that fails, the publish will report the error.
         let renamed = intake.stored_subject(core, subject).ok().flatten();
         let subject = renamed.as_ref().map_or(subject, |renamed| renamed.as_bytes());
+        // A new schedule replaces the previous message of its subject, as a rollup does.
         let rolls_up =
             headers.as_ref().is_some_and(|headers| headers.rollup.or(headers.schedule).is_some());
         prefetch_subject(core, log, subject, rolls_up)?;
     }
-    // These headers name a second subject, whose state the publish looks up too.
+    // `Nats-Expected-Last-Subject-Sequence-Subject` and `Nats-Scheduler` name a second subject,
+    // whose state the publish looks up too.
     if let Some(other) = headers.and_then(|headers| headers.last_subject.or(headers.scheduler)) {
         log.messages.subject(other)?;
     }
+    // A full stream will remove its first message to make room. The 64 bytes are an allowance for
+    // the overhead that each message adds to the stream's size.
     if config.discard == Discard::Old && is_over_limits(log, 1, size as u64 + 64) {
         log.messages.next_from(log.messages.first_seq())?;
     }

@@ -27,15 +27,21 @@ pub(super) fn inspect(
 ) -> Option<Report> {
     let Abandoned { member, epoch, standing, .. } = *record;
     let stored = shard.store.partition(PartitionId(member.partition)).filter(may_have_messages);
+    // A partition stores the epoch of its replica. If that is later than the record's epoch, the
+    // replica has taken part in an epoch that the catalog has lost.
     let finding = match stored.as_ref().map(Groups::identity) {
         None => Finding::Nothing,
         Some(Some(identity)) if identity.epoch > epoch => Finding::LaterEpoch,
         Some(_) => Finding::Messages,
     };
-    // An empty replica is forgotten. A `Blank` replica was believed to be empty, so any finding
-    // settles whether it is. The group was believed to have all entries of a `Copied` replica: a
-    // later epoch disproves that, and otherwise the copy is dropped once the group is rebuilt. In
-    // the other standings, the catalog already assumes that the replica has messages.
+    // What the metadata leader would do with the report:
+    //
+    // - `Nothing`: it forgets the empty replica.
+    // - A `Blank` replica was believed to be empty. Messages make it `Awaited`.
+    // - The group was believed to have all entries of a `Copied` replica. A later epoch disproves
+    //   that. Otherwise the leader drops the copy, but only once the group has all its replicas
+    //   again.
+    // - In the other standings, the catalog already assumes that the replica has messages.
     let has_effect = match (finding, standing) {
         (Finding::Nothing, _) | (_, Standing::Blank) | (Finding::LaterEpoch, Standing::Copied) => {
             true

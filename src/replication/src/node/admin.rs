@@ -23,16 +23,20 @@ use crate::controller::Controller;
 use crate::group::{GroupId, NodeId};
 
 impl Node {
-    /// Requests confirmation that this replica still leads. Returns `None` unless the replica is
-    /// the leader and has begun to serve the host.
+    /// Requests a quorum's confirmation that this replica still leads, so that a read does not
+    /// return stale data.
+    ///
+    /// Returns `None` unless the replica is the leader and is ready for the host's requests.
     pub fn read_barrier(&mut self, group: GroupId) -> Option<Barrier> {
         let number = self.shard.groups.read_index(group)?;
         // A sole voter needs no confirmation, and gets the number 0.
         Some(if number == 0 { Barrier::Passed } else { Barrier::Pending(number) })
     }
 
-    /// Begins a linearizable read on a replica that does not lead. Returns the number that
-    /// [`Event::FollowerReadConfirmed`] will reach, or `None` if no replica runs here.
+    /// Begins a linearizable read on a replica that does not lead. `None` if no replica runs here.
+    ///
+    /// Reads are numbered. The host may answer this read once [`Event::FollowerReadConfirmed`]
+    /// reports the returned number or a higher number.
     pub fn follower_read(&mut self, group: GroupId) -> Option<u64> {
         self.shard.groups.follower_read(group)
     }
@@ -60,9 +64,10 @@ impl Node {
         self.step_down(METADATA, preferred)
     }
 
-    /// Makes the volatile groups that are created from now on start only at the next boot. This is
-    /// for a tool that prepares a store: if the groups started now, the server's first start would
-    /// report them as lost.
+    /// Makes the volatile groups that are created from now on start only at the next boot.
+    ///
+    /// This is for a tool that prepares a store and then exits. If the groups started in the tool,
+    /// their memory would be gone with it, and the server's first start would report them as lost.
     pub fn defer_volatile_groups(&mut self) -> Result<(), Error> {
         let defer = self.command(|controller| {
             controller.state.defers_volatile = true;
@@ -114,7 +119,8 @@ impl Node {
         self.mutate(|controller| controller.move_replica(group, from, tags))
     }
 
-    /// Returns to the assignment's [`origin`](Assignment::origin), including its specification.
+    /// Cancels a move. The group returns to the replicas and the specification that it had before,
+    /// which the assignment keeps as its [`origin`](Assignment::origin).
     pub fn cancel_move(&mut self, group: GroupId) -> Result<ChangeId, Error> {
         self.mutate(|controller| controller.cancel_move(group))
     }
@@ -137,7 +143,7 @@ impl Node {
     }
 
     /// Resolves a [conflict](Assignment::has_conflict) between two diverged logs of a group, in
-    /// favour of the log that is being served.
+    /// favour of the log that the group is using now.
     ///
     /// The replica with the other log stays on its disk, outside the group.
     pub fn keep_current(&mut self, group: GroupId) -> Result<ChangeId, Error> {

@@ -1,5 +1,5 @@
-//! The cache behind the fast path (`repeat`): a publisher's last control line, and the recipients
-//! of that line.
+//! The cache behind the fast path of the `repeat` module: a publisher's last control line, and the
+//! recipients of that line.
 //!
 //! A feed of fixed-size messages on one subject, or a benchmark, sends the same line again and
 //! again, such as `PUB ticks 64`. For such a publisher, comparing the input with the cached line
@@ -38,8 +38,10 @@ pub struct CachedPublish {
     pub(crate) groups: Vec<RecipientGroup>,
     /// The recipients on this shard, sorted so that each group is contiguous.
     pub members: Vec<Recipient>,
-    /// The hash of the subject. The subject may be the reply subject of a request that a queue
-    /// group member has received. The balancer of queue groups finds that request by this hash.
+    /// The hash of the subject, in case the message is a queue group member's reply to a request.
+    ///
+    /// The balancer of queue groups tracks each member's unanswered requests by the hash of their
+    /// reply subject, and so learns which request has been answered.
     pub(crate) subject: ReplyKey,
     /// The other shards that have recipients.
     pub shards: ShardSet,

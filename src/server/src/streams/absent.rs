@@ -1,6 +1,7 @@
 //! Replaces the `streams` module in a build without the `jetstream` feature.
 //!
-//! `StoreDir` has no values here, so opening a store fails, and the other methods cannot be called.
+//! `StoreDir::open` fails if JetStream is configured, and returns `None` otherwise. `StoreDir` is
+//! an empty enum, so its other methods can never be called.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -13,6 +13,9 @@
 //!   PONG. Its remaining input is buffered until it is resumed. If much input piles up, we stop
 //!   receiving, and TCP holds the peer back.
 //!
+//! Each turn has a *budget* of work, of which one connection may use only a *share*, so that a busy
+//! connection cannot delay the others.
+//!
 //! Here a `Publisher` is the input side of any connection, including a route.
 
 use std::sync::Arc;
@@ -103,7 +106,8 @@ impl Reader<'_> {
         self.received_after_header(token, is_wrapped, bytes);
     }
 
-    /// Handles input that follows the optional PROXY header.
+    /// Handles input that follows the optional PROXY header. With `is_wrapped`, the input must
+    /// first be decoded, for example from TLS or WebSocket.
     fn received_after_header(&mut self, token: Token, is_wrapped: bool, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
@@ -127,6 +131,8 @@ impl Reader<'_> {
         if is_route || !bytes.eq_ignore_ascii_case(encode::PONG) {
             publisher.last_read_at = self.cx.now;
         }
+        // A turn admits only so many new connections. This pauses a client whose CONNECT must wait
+        // for a later turn.
         self.flow_control().pace_connect(slot);
         if self.flow.budget.is_turn_over() && !self.conns.sessions.is_paused(slot) {
             self.flow_control().await_turn(slot);
@@ -153,6 +159,8 @@ impl Reader<'_> {
                 Ok(Some(data)) => data,
                 other => break other.map(drop),
             };
+            // Before the first frame, the connection has used none of its share, so pause only if
+            // the whole turn's budget is spent.
             let is_out_of_time = if len == 0 {
                 self.flow.budget.is_turn_over()
             } else {
@@ -201,6 +209,8 @@ impl Reader<'_> {
         let mut at = self.read_payload(slot, bytes)?;
         while at < bytes.len() && !self.conns.sessions.is_paused(slot) {
             let rest = &bytes[at..];
+            // Try the fast path for a PUB line that equals the previous line. 0 means that the fast
+            // path does not apply.
             let used = match self.pipeline().publish_repeated(slot, rest) {
                 0 => self.read_operation(slot, rest)?,
                 used => used,
@@ -225,6 +235,8 @@ impl Reader<'_> {
     fn read_continuation(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
         let Some(publisher) = self.conns.sessions.known_publisher_mut(slot) else { return Ok(0) };
         let mut waiting = publisher.input.take();
+        // Copy only as much of `bytes` as the buffered operation needs. That can take several
+        // rounds, because the payload's size is known only once the control line is complete.
         let mut taken = 0;
         loop {
             let rest = &bytes[taken..];
@@ -313,6 +325,9 @@ impl Reader<'_> {
     pub(crate) fn finish_read(&mut self, slot: ConnSlot, outcome: Result<(), Disconnect>) {
         match outcome {
             Err(end) => self.closer().close(slot, end),
+            // Input is left in the buffer. If the last line was a peer's `+OK SESSION`, which makes
+            // the connection resumable, the rest is wrapped in frames, and `switch_input` unwraps
+            // it.
             Ok(()) if self.conns.sessions.is_behind(slot) => match self.keeper().switch_input(slot)
             {
                 Ok(()) => self.limit_buffered_input(slot),
@@ -320,6 +335,7 @@ impl Reader<'_> {
             },
             Ok(()) => {}
         }
+        // The operations may have pushed the output of some connection over its limit.
         self.closer().close_overflowed();
     }
 
@@ -328,12 +344,16 @@ impl Reader<'_> {
         let Some(client) = self.conns.sessions.get(slot) else {
             return self.limit_route_input(slot);
         };
+        // A leaf node connection pauses where its input changes from plain to compressed. The
+        // compressed rest is buffered now, so decompression can start.
         if self.peers.leafs.is_switching(slot) {
             self.leaf().start_compression(slot);
             return;
         }
+        // Open means that the client has logged in.
         let is_open = client.is_open();
         let waiting = client.publisher.input.buffered();
+        // Unparsed input during a TLS handshake has arrived in clear, and must never be executed.
         if !is_open
             && waiting > 0
             && let Err(end) = self.conns.reject_plaintext(self.cx, slot)

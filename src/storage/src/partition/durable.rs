@@ -8,6 +8,10 @@
 //! - The segments find corruption and drop a range of messages. `absorb_losses` removes that range
 //!   from the index, and runs before every read of the index.
 //! - The index loses its database. `rebuild_some` then feeds it all messages again, in steps.
+//!
+//! Changes first become entries of the partition's Raft log, which is stored in the write-ahead log
+//! (WAL). A *checkpoint* later saves the state of the segments and of the index, so that recovery
+//! no longer needs those entries.
 
 use std::cell::Cell;
 use std::ops::Bound;
@@ -30,8 +34,8 @@ pub(super) struct Durable {
     pub(super) subject_store: SubjectStore,
     /// The number of corrupt ranges dropped since the partition was opened.
     pub(super) losses: Cell<u64>,
-    /// No log entry after this index is a *direct write*: an entry that has only a reference to its
-    /// messages, because they were written straight to a segment.
+    /// An upper bound on the log index of the latest *direct write*. That is a log entry that has
+    /// only a reference to its messages, because they were written straight to a segment.
     pub(super) last_reference: Cell<u64>,
     /// The checkpoint in progress.
     pub(super) captured: Option<Captured>,
@@ -51,21 +55,23 @@ impl Durable {
     }
 
     /// Whether the index stores each message's footprint (its length and whether it has headers),
-    /// so that the message can be removed without being read. That pays only if messages are
-    /// removed by subject, which is what a limit per subject does. The same limit sets
-    /// `has_random_reads`.
+    /// so that the message can be removed without being read.
+    ///
+    /// That pays only if the stream has a limit per subject, where a publish removes the subject's
+    /// oldest message. `has_random_reads` is set for exactly those streams.
     fn keeps_footprints(&self) -> bool {
         self.segments.settings().has_random_reads
     }
 
-    /// See [`Partition::oldest_of`](super::Partition::oldest_of).
+    /// The sequence and the footprint of a subject's oldest message, which the caller needs for
+    /// `remove_known`. `Pending` means that the caller must try again later.
     pub(super) fn oldest_of(&self, subject: &[u8]) -> Result<Option<(u64, Footprint)>, Pending> {
         let Some((seq, known)) = self.read_subjects(|index| index.oldest(subject))? else {
             return Ok(None);
         };
         let footprint = match known {
-            // `contains` also loads the segment's bitmap, so that the removal which follows does
-            // not block.
+            // `contains` also loads the bitmap of the segment's live sequences, so that the
+            // caller's `remove_known` does not block.
             Some(footprint) => self.segments.contains(seq)?.then_some(footprint),
             None => self.segments.get(seq)?.as_ref().map(Meta::footprint),
         };
@@ -109,9 +115,10 @@ impl Durable {
             return;
         }
         self.segments.insert(&messages);
-        // Inserting reads neighbouring batches, and may find more corruption. That can destroy some
-        // of the new messages, so we check which remain. The index must also drop the newly lost
-        // range before we add the messages, or it would drop them with the range.
+        // Inserting reads the stored messages around the new messages, and may find more
+        // corruption. The range that is then dropped can include new messages, so we check which
+        // remain. The index must also drop that range before we add the messages, or it would drop
+        // them with the range.
         messages.retain(|message| blocking(|| self.segments.contains(message.seq)));
         self.absorb_losses();
         for message in &messages {
@@ -176,14 +183,18 @@ impl Durable {
         // The log entry of a direct write goes to the WAL only once its segment is synced.
         self.log.open_gates();
         self.subjects.poll();
+        // A rebuild collects index changes in memory, so it pauses while too many changes wait for
+        // a checkpoint.
         let has_more = !self.subject_store.is_congested() && self.rebuild_some();
-        // Background work changes the state without a log entry, so it must request a checkpoint
-        // itself. The end of a checkpoint polls again.
+        // Background work, such as a compaction or a rebuild, changes the state without a log
+        // entry, so nothing else adds the partition to the next checkpoint. While a checkpoint is
+        // in progress we leave that for later: `poll` runs again when the checkpoint ends.
         let has_changed = self.segments.needs_checkpoint()
             || self.subjects.has_changes()
             || self.subjects.rebuild_from().is_some();
         if has_changed && self.captured.is_none() {
             self.log.mark_changed();
+            // A secure erasure advances only through checkpoints, so ask for an early checkpoint.
             if self.segments.has_pending_erasure() && self.segments.needs_checkpoint() {
                 self.log.request_erasure_checkpoint();
             }

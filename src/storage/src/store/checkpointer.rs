@@ -5,15 +5,16 @@
 //! partitions, so the work is split into phases, and each turn of the event loop handles at most
 //! 128 partitions:
 //!
-//! 1. *Collecting*: each changed partition takes a *capture* of its state. A capture is ready when
-//!    its index has committed and is durable in the WAL, and the partition's segments are synced.
+//! 1. *Collecting*: each changed partition takes a *capture* of its state as of one entry of its
+//!    Raft log. A capture is ready when that entry has committed and is durable in the WAL, and the
+//!    partition's segments (its message files) are synced.
 //! 2. *Assembling*: the captures that are ready become one transaction.
 //! 3. *Writing*: a worker thread writes the subject index, and then appends the transaction to the
 //!    manifest. That *publishes* the captures.
 //! 4. *Finishing*: each partition is told the outcome.
 //!
 //! A partition without a quorum must not hold up the others. If A and B are captured and only A's
-//! index commits within 100 ms, the checkpoint publishes A alone, and is reported as *partial*. B
+//! entry commits within 100 ms, the checkpoint publishes A alone, and is reported as *partial*. B
 //! keeps its capture for the next checkpoint.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -33,7 +34,7 @@ use crate::wal::{Log, LogState, Wal};
 
 /// The partitions that each phase handles in one turn.
 const PARTITIONS_PER_TURN: usize = 128;
-/// How long a checkpoint waits for a capture's index to commit. After that, the capture is left for
+/// How long a checkpoint waits for a capture's entry to commit. After that, the capture is left for
 /// the next checkpoint.
 const COMMIT_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -91,7 +92,8 @@ enum Phase {
 struct Collection {
     /// The partitions that are yet to be captured.
     uncaptured: VecDeque<PartitionId>,
-    /// The partitions that could not be captured at an earlier attempt.
+    /// The partitions that could not be captured at an earlier attempt, for example because an
+    /// entry was partly applied. They are tried again until the deadline.
     refused: Vec<PartitionId>,
     /// Captures to wait for.
     awaited: VecDeque<PartitionId>,
@@ -215,6 +217,8 @@ impl Checkpointer {
         }
     }
 
+    /// When `poll` must run next. `Time::ZERO` means at once, and `None` that only an event, such
+    /// as a commit or a completed write, can advance the checkpoint.
     pub(super) fn next_deadline(&self) -> Option<Time> {
         match &self.phase {
             Phase::Collecting(collection) if !collection.uncaptured.is_empty() => Some(Time::ZERO),
@@ -256,16 +260,19 @@ impl Checkpointer {
                 collection.refused.push(id);
             }
         }
-        // Looking only at the first capture keeps the cost of a turn independent of their number.
+        // Wait for the captures one after the other, so that a turn need not check thousands of
+        // them.
         while let Some(id) = collection.awaited.front() {
             let is_awaited = members.get(id).is_some_and(|member| match self.status(member) {
                 None | Some(CaptureStatus::Ready) => false,
-                // A shutdown waits for the WAL's last sync, which may still commit the capture. On
-                // a full disk that sync may never come.
+                // Wait until the deadline. A shutdown counts as late, but waits for the WAL's last
+                // sync, which may still commit the entry. On a full disk that sync may never come.
                 Some(CaptureStatus::Uncommitted) => {
                     !is_late
                         || (conditions.is_closing && !conditions.is_full && !self.wal.is_durable())
                 }
+                // Syncing segments needs no quorum, so the deadline applies only on a full disk,
+                // where the sync may never finish.
                 Some(CaptureStatus::Syncing) => !(is_late && conditions.is_full),
             });
             if is_awaited {
@@ -275,7 +282,8 @@ impl Checkpointer {
         }
         let is_complete = collection.uncaptured.is_empty()
             && (is_late || collection.refused.is_empty())
-            // A renewing WAL is moving on to fresh files. Wait for that, unless the disk is full.
+            // A renewing WAL is switching to a new file, so that this checkpoint can release all
+            // old files. Wait for the switch, unless the disk is too full for a new file.
             && (conditions.is_full || !self.wal.is_renewing());
         collection.is_partial |= is_complete && !collection.refused.is_empty();
         is_complete
@@ -325,7 +333,8 @@ impl Checkpointer {
         publication.removed = std::mem::take(&mut self.removed);
         for id in publication.removed.iter().map(|member| member.log.id()) {
             // If a new partition has reused the id, the removal must come first, or it would remove
-            // the new partition.
+            // the new partition. Otherwise it comes last, after any update of the partition that
+            // was assembled before its removal.
             let position = if members.contains_key(&id) { 0 } else { updates.len() };
             updates.insert(position, Update::Remove(id));
         }
@@ -342,11 +351,15 @@ impl Checkpointer {
         let needs_rewrite = publication.is_rewrite;
         shard.start = self.wal.cursor_of(first_needed);
         shard.last_file = self.wal.last_file();
+        // The WAL still holds the messages of removed partitions, and erased messages. The manifest
+        // records that, so that the scrub also happens after a restart.
         shard.needs_scrub =
             needs_scrub || publication.report.has_removals || !publication.report.erased.is_empty();
         if updates.is_empty()
             && *shard == self.shard
             && !needs_rewrite
+            // The subject index can have work although no partition has changed, such as dropping
+            // the rows of a removed partition.
             && !self.subjects.has_garbage()
         {
             return Phase::Finishing(Box::new(publication));
@@ -437,9 +450,12 @@ impl Assembly {
         let log = member.log.begin_publication(capture.as_ref().map(|capture| capture.index));
         report.needed_bytes += log.needed_bytes;
         self.first_needed = self.first_needed.min(log.first_needed);
+        // `None` means that the manifest is up to date for this partition.
         let Some(state) = log.state else { return };
         let Capture { mut edits, subjects, .. } = capture.unwrap_or_default();
         if has_capture {
+            // The Raft term and membership at the captured entry are known only now that the entry
+            // has committed.
             edits.extend(member.partition.late_edits());
         }
         self.frozen.extend(subjects);

@@ -11,11 +11,14 @@
 //! merges those into the database, and `set_base` then drops them. A rollback drops the top and the
 //! frozen layers, which leaves the base.
 //!
-//! Each frozen state gets a random *stamp*. The partition's checkpoint and the database's record
-//! both store it, so after a restart equal stamps prove that the two belong together. Without a
-//! matching record, the index is rebuilt from the partition's messages. The *coverage* says how far
-//! that has come: with `Below(500)`, the index has the messages up to 499, and ignores changes to
-//! later messages, whose result the rebuild will see.
+//! Each frozen state gets a random *stamp*. It is stored in the partition's checkpoint, and in the
+//! `Record` that describes the partition's rows in the database. After a restart, equal stamps
+//! prove that the rows belong to the checkpoint.
+//!
+//! Without a matching record, the index is rebuilt from the partition's messages. The *coverage*
+//! says how far the rebuild has come. With `Below(500)`, the index has the messages up to 499. It
+//! ignores the append or removal of message 600, because the rebuild will see whether 600 exists
+//! when it gets there.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -130,13 +133,15 @@ impl Layers {
     pub(super) fn refresh(&mut self) {
         if !self.is_current() {
             self.epoch = self.loader.epoch.get();
+            // An empty or already lost base had no rows in that database.
             if self.base.stamp > STAMP_LOST {
                 self.set_base(None);
             }
         }
     }
 
-    /// All layers and the base.
+    /// What a read must search: all layers and the base, or only the top layer if the index was
+    /// emptied since the last freeze (`clears`).
     pub(super) fn stack(&self) -> Stack<'_> {
         let mut stack = self.stack_below(self.frozen.len());
         if self.top.clears {
@@ -163,6 +168,7 @@ impl Layers {
         }
     }
 
+    /// Records a change in the top layer.
     pub(super) fn apply(&mut self, change: Change, subject: &[u8], seq: u64) {
         if change == Change::Insert {
             self.empty_ranges
@@ -174,6 +180,8 @@ impl Layers {
         let slot = match position.slot(0, &self.top.deltas) {
             Some(slot) => self.top.apply(change, subject, seq, slot),
             None => {
+                // The layer's first change to this subject. Note how many messages the subject has
+                // below this layer, if that is known without a disk read.
                 let below = self.stack().cached_count(position);
                 Some(self.top.start(change, subject, seq, below))
             }
@@ -196,6 +204,7 @@ impl Layers {
         self.replace_top(true);
         self.top.erased = erased;
         self.coverage = coverage;
+        // Have the store poll the partition, which runs the rebuild.
         if coverage != Coverage::Complete {
             self.loader.wake(self.source.partition);
         }
@@ -228,6 +237,8 @@ impl Layers {
             // Every message that the layer added was removed again, but their footprints remain.
             self.top.clear_footprints();
         }
+        // During a sweep, the layers still have lost sequences and lack the queued changes.
+        // `Unknown` makes a restart from this checkpoint rebuild the whole index.
         self.frozen_coverage = if self.sweep.is_some() { Coverage::Unknown } else { self.coverage };
         if self.frozen.is_empty() && self.frozen_coverage == self.base.coverage {
             self.base.stamp
@@ -245,6 +256,10 @@ impl Layers {
         if self.top.clears || self.top.charge.bytes() > FOLD_BYTES_MAX {
             return;
         }
+        // The frozen layer becomes the top layer again, and takes the changes of the old top layer.
+        // That is impossible while a worker thread shares the frozen layer, or if its count of
+        // subjects was corrected while it was shared (`is_counted_apart`): further changes would
+        // make that count wrong.
         let is_free = |layer: &mut FrozenLayer| {
             !layer.is_counted_apart && Arc::strong_count(&layer.deltas) == 1
         };

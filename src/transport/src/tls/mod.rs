@@ -261,8 +261,8 @@ impl Tls {
         self.outgoing = Vec::new();
     }
 
-    /// Decrypts `wire` and appends the result to `plaintext`. `scratch` is shared by all
-    /// connections.
+    /// Decrypts `wire` and appends the result to `plaintext`. rustls decrypts in place, so `wire`
+    /// is first copied to `scratch`, a buffer that all connections can share.
     ///
     /// # Errors
     /// On a protocol violation or a failed certificate verification.
@@ -304,6 +304,8 @@ impl Tls {
         if !was_handshaking {
             return Ok(());
         }
+        // If rustls has just finished, the peer's certificates are known, and the revocation check
+        // can start. A peer that needs no check is cleared at once.
         if let Some(Revocation::Due(checker)) = &self.revocation
             && !self.state().is_handshaking()
         {
@@ -326,6 +328,8 @@ impl Tls {
             let early = std::mem::take(&mut self.early);
             let mut sealed = Vec::new();
             self.seal(&early, &mut sealed)?;
+            // `seal` has moved the pending handshake records to the start of `sealed`, so this
+            // overwrites nothing.
             self.outgoing = sealed;
         }
         Ok(())

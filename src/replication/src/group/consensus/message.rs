@@ -25,10 +25,14 @@ pub(in crate::group) struct Message {
     pub(in crate::group) to: u64,
     #[serde(skip)]
     pub(in crate::group) term: u64,
-    /// In an append, the entry before the appended entries. In a vote request or a snapshot, the
-    /// last entry. In a response, the entry that it concerns. In a heartbeat, the leader's real
-    /// commit index, from which the follower learns how far it lags; `commit` is capped at what the
-    /// follower has.
+    /// A log index, whose meaning depends on `kind`:
+    ///
+    /// - In an append, the entry before the appended entries.
+    /// - In a vote request or a snapshot, the last entry.
+    /// - In a response, the entry that the response concerns.
+    /// - In a heartbeat, the leader's commit index, from which the follower learns how far it lags.
+    ///   `commit` cannot tell it that, because Raft caps `commit` at the follower's last known
+    ///   entry.
     pub(in crate::group) index: u64,
     /// The term of the entry at `index`, or at `reject_hint`.
     pub(in crate::group) log_term: u64,
@@ -87,6 +91,8 @@ impl Message {
             Kind::VoteResponse | Kind::PreVoteResponse => Some(sender.committed()),
             Kind::Vote | Kind::PreVote | Kind::HeartbeatResponse | Kind::TimeoutNow => None,
         };
+        // The library's context is the 8-byte number of a ReadIndex request, the text
+        // `CAMPAIGN_TRANSFER`, or empty.
         let context = match <[u8; 8]>::try_from(&message.context[..]) {
             Ok(number) => u64::from_le_bytes(number),
             Err(_) => u64::from(message.context == CAMPAIGN_TRANSFER),

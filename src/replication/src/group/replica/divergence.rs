@@ -32,13 +32,17 @@ impl Replica {
         if let Some(own) = self.consensus.position(position.index) {
             return own != position;
         }
+        // We have no hash for this index. Either the index is beyond the end of our log, or the
+        // entry has been dropped from the log's start. The lineage can answer only for a committed
+        // entry.
         if position.index > self.partition.committed() {
             return position.index > self.last_index();
         }
         Lineage::of_annotation(&self.partition.annotation().data).contradicts(position)
     }
 
-    /// Whether `position` is too old to tell if it is part of this replica's history.
+    /// Whether `position` is too old to tell if it is part of this replica's history: its entry has
+    /// left the log, and its leader has left the lineage.
     pub(super) fn has_forgotten(&self, position: Position) -> bool {
         let lineage = || Lineage::of_annotation(&self.partition.annotation().data);
         self.consensus.position(position.index).is_none() && lineage().has_forgotten(position.index)
@@ -52,6 +56,7 @@ impl Replica {
         message: &Message,
         shard: &mut Shard,
     ) -> bool {
+        // Only the responses that this role counts towards a quorum need the check.
         let is_awaited = match self.consensus.role() {
             RaftRole::Leader => {
                 message.kind == Kind::AppendResponse && message.term == self.consensus.term()

@@ -22,8 +22,9 @@ impl Owner {
     /// Who must get the store that this process imports for `target`, which is the `jetstream`
     /// directory below a `store_dir`. `None` if the files can keep the owner that creates them.
     ///
-    /// The owner of the `store_dir` decides, or of its closest parent if it does not exist yet. A
-    /// volume often belongs to root and is open to all users; the owner of `target` decides then.
+    /// The store goes to the owner of the `store_dir`, or of its closest existing parent. But a
+    /// volume often belongs to root and is open to all users. The store then goes to the owner of
+    /// `target`, if that exists and does not belong to root.
     pub(super) fn of(target: &Path) -> Option<Self> {
         if !rustix::process::geteuid().is_root() {
             return None;

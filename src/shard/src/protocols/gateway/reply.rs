@@ -30,10 +30,14 @@ pub(crate) fn route_reply(
     let Ok(subject) = Subject::new(subject) else { return false };
     let Some(rules) = &pipeline.cx.options.gateways else { return false };
     if name_hash(&rules.info.gateway).as_bytes() != cluster {
-        // The reply is for another cluster. If it came from a gateway or a route, drop it: it has
-        // already taken its one hop.
+        // The reply is for another cluster. If it came from a gateway or a route, drop it: the
+        // first server that had the reply should have sent it straight to that cluster. Any other
+        // reply goes on as an ordinary message.
         return matches!(message.origin, Origin::Gateway { .. } | Origin::Route { .. });
     }
+    // The reply has just entered the cluster. Send it to the requester's server, over a route of
+    // this shard or else of another shard. If there is no such route, as when this is the
+    // requester's server, publish the reply here.
     if matches!(message.origin, Origin::Gateway { .. }) {
         if write_to_route(pipeline, server, message) {
             return true;

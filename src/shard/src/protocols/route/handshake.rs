@@ -35,7 +35,8 @@ pub(crate) struct RouteDial {
     pub(crate) id: u64,
     /// The TLS server name to verify; the peer's IP address if `None`.
     pub(crate) tls_name: Option<String>,
-    /// The resumable session that has dialled; `None` if the control plane has.
+    /// Set if the dial continues the resumable session of this route after a network fault. `None`
+    /// if the control plane has dialled a new route.
     pub(crate) session: Option<Token>,
 }
 
@@ -59,6 +60,7 @@ impl RouteDriver<'_> {
         };
         let mut link = Link::new(socket, self.cx.now, !peer.ip().is_loopback());
         link.account_queues = Some(Box::new(AccountQueues::default()));
+        // Over loopback there is no network whose bandwidth we could estimate.
         link.estimator = (!peer.ip().is_loopback()).then(Box::default);
         link.kind = LinkKind::Route(RouteLink::default());
         if let Some(tls) = tls {
@@ -147,6 +149,8 @@ impl RouteDriver<'_> {
         // The route may have begun to close while the control plane decided.
         let Some(route) = self.conns.sessions.route_mut(slot) else { return Ok(()) };
         route.compression = compression.clone();
+        // The time that the handshake has taken so far serves as the first estimate of the
+        // round-trip time.
         let rtt = self.cx.now - route.start;
         if let Some((link, pool)) = self.conns.links.with_pool(slot) {
             // Protocol lines that are already queued must still go out uncompressed.
@@ -169,6 +173,8 @@ impl RouteDriver<'_> {
             supports_fences,
             ..
         } = registration;
+        // A reply from another cluster names the requester's server by a hash of its id. `set_peer`
+        // below lets all shards find this route by that hash.
         let peer = self.cx.options.has_gateways().then(|| Peer::Route {
             hash: name_hash(&registration.remote_id).into(),
             name: (*registration.remote_name).into(),
@@ -193,12 +199,14 @@ impl RouteDriver<'_> {
             });
         }
         self.conns.lift_decompression_limit(slot);
+        // Start a resumable session, if the peer has dialled and has asked for such a session.
         self.keeper().start(slot, listener);
         self.start_sync(slot);
         self.peers.routes.registered.push(slot);
         self.schedule_heartbeat(token);
         set_peer(&mut self.subscriptions(), slot, peer);
         self.continue_sync();
+        // The route's input was paused while the control plane decided.
         self.resume_parsing(slot);
     }
 }

@@ -1,5 +1,8 @@
 //! One partition's Raft log and hard state, stored in the WAL that the shard's partitions share.
 //!
+//! A *partition* is one replica of a stream. The *hard state* is what Raft must remember beside its
+//! entries, such as its term and vote. The WAL is the write-ahead log.
+//!
 //! Each write of the log becomes a *record* in the WAL. Records are numbered across all partitions.
 //! The log also numbers its own writes, with *marks*. For example, an append gets mark 7 and
 //! becomes record 1,204. When the WAL has synced record 1,204, the log's durable mark reaches 7,
@@ -60,15 +63,18 @@ struct LogTail {
     /// One slot for each retained entry, in order of index.
     slots: VecDeque<Slot>,
     hard_state: Bytes,
+    /// The number of this log's latest record in the WAL.
     last_record: u64,
     /// The last published checkpoint, with the hard state and last record that are durable.
     durable: LogState,
+    /// The mark of the latest write.
     mark: u64,
     durable_mark: u64,
     /// The mark of the last write that may be acknowledged only after an fsync.
     sync_mark: u64,
     /// See [`Log::persisted_mark`].
     persisted_mark: u64,
+    /// The writes that have been passed to the WAL and are not known to be durable, oldest first.
     unsynced: VecDeque<Unsynced>,
     /// Writes that wait for a reset or a gate, with their marks.
     deferred: VecDeque<(Kind, Bytes, u64)>,
@@ -105,9 +111,11 @@ struct Gate {
     mark: SyncMark,
 }
 
-/// Keeps `record` in the WAL until record `until` is durable. `until` replaces `record`, so
-/// recovery from a crash before then must still find `record`. `until` is `UNWRITTEN` until the
-/// replacement has been passed to the WAL.
+/// Keeps `record` in the WAL until record `until` is durable.
+///
+/// For example, a new leader overwrites entry 5, which is record 100, and the new entry 5 becomes
+/// record 130. After a crash before 130 is durable, recovery must still find 100. `until` is
+/// `UNWRITTEN` until the replacement has been passed to the WAL.
 #[derive(Clone, Copy)]
 struct Pin {
     record: u64,
@@ -126,6 +134,8 @@ impl Log {
         let log = Self::new(wal, id, SharedImage::default(), LogTail::default());
         let mut state = log.0.state.borrow_mut();
         log.write(&mut state, Kind::Create, Bytes::new(), Urgency::Sync);
+        // Recovery ignores the records before this point, which belong to an earlier partition with
+        // the same id.
         state.durable.since = state.last_record;
         drop(state);
         log
@@ -234,16 +244,19 @@ impl Log {
         LogMark(state.durable_mark)
     }
 
-    /// Writes up to this mark have reached the kernel. Writes with [`Urgency::Sync`] are also
-    /// durable.
+    /// Writes up to this mark may be acknowledged. They have reached the kernel, and those with
+    /// [`Urgency::Sync`] are also durable.
     pub(crate) fn persisted_mark(&self) -> LogMark {
         let writer = self.0.wal.0.writer.borrow();
         let state = &mut *self.0.state.borrow_mut();
         state.note_durable(writer.durable_record);
+        // A mark stands for all earlier writes too. So while any write waits for its fsync, we do
+        // not count further writes that have only reached the kernel.
         if state.durable_mark >= state.sync_mark {
             let written =
                 state.unsynced.partition_point(|write| write.record <= writer.written_record);
-            // An entry that was only copied forward, to release an old WAL file, has the mark 0.
+            // Skip records with the mark 0. They are not new writes, but copies of old entries,
+            // made so that the WAL can release the file with the originals.
             let last = state.unsynced.range(..written).rfind(|write| write.mark > 0);
             state.persisted_mark = last.map_or(state.persisted_mark, |write| write.mark);
         }
@@ -318,11 +331,16 @@ impl Log {
         state.unsynced.push_back(Unsynced { record, mark, hard_state });
         state.last_record = record;
         state.is_touched = true;
+        // The replacement of the pinned record may be among the deferred writes, so the pin must
+        // last until the last of those is durable.
         if let Some(Pin { until: until @ UNWRITTEN, .. }) = &mut state.pin
             && state.deferred.is_empty()
         {
             *until = record;
         }
+        // Note which record has the entry, and let the shard's cache evict the entry's data from
+        // memory later. The slot is gone, or has another term, if the entry was overwritten while
+        // its write was deferred.
         if let Kind::Entry { index, term, .. } | Kind::Relocated { index, term, .. } = kind
             && let Some(slot) = state.slot_mut(index).filter(|slot| slot.term == term)
         {
@@ -332,6 +350,7 @@ impl Log {
         self.activate(state);
     }
 
+    /// Makes the next checkpoint visit this log.
     fn activate(&self, state: &mut LogTail) {
         self.0.wal.0.changes.update(|count| count + 1);
         if !state.is_active && !state.is_removed {
