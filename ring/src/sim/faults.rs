@@ -1,4 +1,6 @@
-//! Fault injection settings.
+//! The faults that the simulated network, clocks and disks inject, and how often.
+//!
+//! A *turn* is one iteration of a simulated server's event loop.
 
 use std::time::Duration;
 
@@ -14,10 +16,11 @@ pub struct Faults {
     pub cut: u32,
     /// A receive is delayed by a turn, so that data coalesces.
     pub late_receive: u32,
-    /// A receive ends with [`EndReason::Rearm`](crate::EndReason::Rearm), with bytes there or not.
+    /// A receive ends with [`EndReason::Rearm`](crate::EndReason::Rearm), whether or not input is
+    /// waiting.
     pub rearm: u32,
     /// A receive ends with [`EndReason::NoBuffers`](crate::EndReason::NoBuffers) although buffers
-    /// are free, with bytes there or not.
+    /// are free, whether or not input is waiting.
     pub no_buffers: u32,
     /// A cancelled receive or accept goes on for a turn or more before it ends.
     pub late_cancel: u32,
@@ -42,7 +45,8 @@ pub struct Faults {
     pub reset: u32,
     /// A connection becomes half-open: all further packets are dropped.
     pub vanish: u32,
-    /// [`reset`](Self::reset) and [`vanish`](Self::vanish) hit only connections between servers.
+    /// [`reset`](Self::reset) and [`vanish`](Self::vanish) hit only connections between servers,
+    /// and spare those of a `Peer`, a client or server that the test controls directly.
     pub spares_peers: bool,
     /// A dial is refused although there is a listener.
     pub connect_refused: u32,

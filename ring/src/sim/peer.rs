@@ -115,6 +115,7 @@ impl Peer {
             end.peer.finish = true;
         });
         let mut world = self.world.write();
+        // As in TCP, closing a socket that has unread input resets the connection.
         if world.end(self.end).waiting() > 0 {
             world.reset(self.end);
         }
@@ -137,7 +138,8 @@ impl Peer {
         read(world.end(self.end))
     }
 
-    /// Calls `write` on this end, then transmits its pending output.
+    /// Calls `write` on this end, then transmits (*pumps*) as much of its output as the other end
+    /// has room for.
     fn change(&self, write: impl FnOnce(&mut End)) {
         self.with_end(write);
         self.world.write().pump(self.end);

@@ -27,6 +27,8 @@ fn limit(content: &str) -> Option<u64> {
 /// The files with the memory limits of the cgroup in a line of `/proc/self/cgroup`, and of all its
 /// ancestors. The root is included, because a container often sees its own cgroup mounted there.
 fn group_files(line: &str) -> Vec<String> {
+    // A line is `id:controllers:path`. With cgroup v2 the list of controllers is empty, as in
+    // `0::/a/b`. With v1 it names them, as in `4:memory:/a/b`.
     let mut fields = line.splitn(3, ':').skip(1);
     let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else {
         return Vec::new();

@@ -92,6 +92,8 @@ pub(crate) fn poll(core: &Core, streams: &Slab<Stream>) {
             return true;
         }
         ongoing.check_at = core.now + CALM;
+        // The shortage that the last refused message would meet now. There is none if its stream
+        // has stored another message since.
         let current = ongoing.refused.and_then(|refused| {
             // The stream may have been deleted, or have another leader.
             let log = &streams.get(refused.stream as usize)?.log;

@@ -36,6 +36,7 @@ impl Mesh {
         Peers {
             members: names(true),
             nats_servers: names(false),
+            // The servers that are configured or discovered, but have no route.
             absent: self.links().iter().filter(|link| link.conns.is_empty()).count(),
             has_other_domains: !self.options.domain.is_empty()
                 && servers().any(|remote| !self.shares_domain(remote)),
@@ -52,6 +53,8 @@ impl Mesh {
 }
 
 impl Remote {
+    /// A Ringmesh server announces JetStream in the `ringmesh` field of its INFO, and a nats-server
+    /// in the `jetstream` field.
     fn has_jetstream(&self) -> bool {
         self.info.ringmesh.as_ref().map_or(self.info.jetstream, |extension| extension.jetstream)
     }

@@ -38,6 +38,7 @@ pub(crate) enum Reader<'a> {
 impl<'a> Reader<'a> {
     /// Also returns the state at the start. Messages that are removed later may be missing.
     pub(crate) async fn open(system: &'a System, name: &str) -> Result<(Self, StreamState)> {
+        // Before nats-server 2.15, a snapshot is a copy of the server's files.
         if system.is_legacy() {
             let info = system.stream(name).await?;
             let scan = Scan::new(system, &info, 1, info.state.last_seq);
@@ -75,8 +76,9 @@ impl<'a> Scan<'a> {
     pub(crate) fn new(system: &'a System, stream: &StreamInfo, first: u64, last: u64) -> Self {
         let state = &stream.state;
         let count = state.messages.max(1);
-        // Each request loop reads about eight messages, or 64 KiB if that is less. Its span is
-        // wider if sequences were deleted: with three deleted for each message, 32 sequences.
+        // `request` divides the next sequences among `PIPELINE` concurrent loops. Each loop should
+        // read about eight messages, or 64 KiB if that is less. Its span is wider if sequences were
+        // deleted (`holes`): with three deleted for each message, eight messages span 32 sequences.
         let messages = ((64 << 10) / (state.bytes / count).max(1)).clamp(1, 8);
         Self {
             system,
@@ -192,12 +194,14 @@ impl Deliveries {
                 sent.map_err(Error::unavailable)?;
                 continue;
             };
+            // A delivery has been lost.
             if ack.consumer_seq != self.count + 1 {
                 break;
             }
             self.count += 1;
             self.is_drained = ack.pending == 0;
             let Some(headers) = stored_headers(&delivery) else {
+                // The headers cannot be rebuilt exactly, so fetch this message with a request.
                 return system.message(stream, ack.stream_seq).await;
             };
             let (subject, payload) = (delivery.subject.to_string(), delivery.payload.to_vec());
@@ -261,6 +265,8 @@ fn encode_headers(headers: &HeaderMap, len: usize) -> Option<Vec<u8>> {
         fields.extend(values.iter().map(|value| (name.as_ref(), value.as_str())));
     }
     fields.sort_by_key(|(name, _)| *name);
+    // Each field takes a colon and CR LF, and the block ends with another CR LF. The rest of `len`
+    // must be spaces after colons, at most one per field. The first fields get them.
     let text: usize = fields.iter().map(|(name, value)| name.len() + value.len() + 3).sum();
     let spaces =
         len.checked_sub(VERSION.len() + text + 2).filter(|count| *count <= fields.len())?;

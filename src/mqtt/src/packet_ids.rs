@@ -8,8 +8,8 @@
 //!
 //! All ids of a session are one message in `$MQTT_sess`, beside the session's *record*, the message
 //! with its subscriptions. One write is in flight at a time, and covers all deliveries until then.
-//! Completing a delivery causes a write only if no other QoS 2 delivery is in flight, so some of
-//! the saved ids may be free again.
+//! When a delivery completes while other QoS 2 deliveries are in flight, nothing is written, so the
+//! stored message may list ids that are free again.
 //!
 //! The next connection cannot tell such a free id from the id of a message that was purged or has
 //! expired while the client held it. It therefore sends PUBREL for every saved id whose message
@@ -192,6 +192,9 @@ impl Session {
             let name = own.get(&**name);
             let info = name.and_then(|name| consumers.get(*name));
             for &(seq, id) in deliveries {
+                // The message will not be delivered again if the session no longer has its
+                // consumer, if the consumer has received its ack, or if the consumer was created
+                // again and starts after the message.
                 let is_released = name.is_none()
                     || info.is_some_and(|info| info.has_acknowledged(seq) || info.has_skipped(seq));
                 ids.push((is_released, id, name, seq));
@@ -199,15 +202,22 @@ impl Session {
         }
         // Limit the reservations by what the consumers report as outstanding. A forged message of a
         // few bytes could otherwise name all 65,535 ids, and each reservation takes memory.
+        // `releases` is the consumer of the session's stored PUBREL packets. Each of those has an
+        // id in use, even if it has not been delivered yet.
         let releases = self.record.releases.as_ref();
         let releases = releases.and_then(|releases| consumers.get(&releases.durable_name));
         let pending = consumers.values().map(|info| info.unacknowledged);
         let pending =
             pending.fold(releases.map_or(0, |info| info.undelivered), u64::saturating_add);
         let limit = usize::from(u16::try_from(pending).unwrap_or(IDS)) + UNCERTAIN_IDS_MAX;
+        // The ids whose messages will be delivered again come first. Those beyond `limit` get a
+        // PUBREL, like the released ids.
         ids.sort_by_key(|(is_released, ..)| *is_released);
         let reserved = ids.partition_point(|(is_released, ..)| !is_released).min(limit);
         let released = ids[reserved..].iter().map(|(_, id, ..)| *id).collect();
+        // A released id gets a reservation too, which keeps the id in use until the client answers
+        // the PUBREL. The link identifies a message by its ack subject, so make one up from the
+        // consumer's name and the stream sequence.
         let reserve = |(is_released, id, name, seq): (bool, u16, Option<&&String>, u64)| {
             let ack = name.map(|name| format!("$JS.ACK.{MESSAGES}.{name}.1.{seq}.0.0.0"));
             Reservation { id, ack: ack.unwrap_or_default().into_bytes().into(), is_released }
@@ -296,8 +306,10 @@ impl Session {
             return self.fail(env, &error.description);
         }
         let writer = self.ids.adopt(reply).map_or(0, |saved| saved.writer);
-        // A higher `writer` means a later connection. But a record is always stored before its ids,
-        // so a `writer` above the ids' own sequence dates from before the stream restarted empty.
+        // A `writer` above our own record's sequence means a later connection, unless the stream
+        // has restarted empty since that connection stored its record. A record is stored before
+        // its ids, so ids at sequence 3 with `writer` 900 reveal such a restart, and we write over
+        // them.
         if self.record_seq < writer && writer < self.ids.seq {
             return self.yield_to_successor(env);
         }

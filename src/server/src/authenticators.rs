@@ -115,7 +115,9 @@ fn for_clients(
     let timeout = own.and_then(|own| own.timeout);
     let delegation = delegation(options, accounts);
     let permissions = authorization.permissions.clone();
-    // Clients of the callout service's account must not publish authorization requests.
+    // Clients of the callout service's account must not publish authorization requests. `users` has
+    // denied that to the listed users. These permissions are for the other clients, which are in
+    // the global account.
     let permissions = match &delegation {
         Some(delegation) => delegation.limit(AccountId::GLOBAL, permissions),
         None => permissions,
@@ -159,6 +161,8 @@ fn only_user(name: &str, password: Option<&String>) -> AuthMethod {
     AuthMethod::User(User { name: name.to_owned(), password, ..User::default() })
 }
 
+/// The users of all accounts. Those in the auth callout service's account are denied publishing
+/// authorization requests.
 fn users(options: &Options, accounts: &Accounts, no_auth_user: Option<&str>) -> Vec<User> {
     let delegation = delegation(options, accounts);
     let permissions = |account, user: &ringmesh_config::User| match &delegation {

@@ -336,7 +336,8 @@ fn open_ring(
                     Err(error) => start.fail(error),
                 };
             }
-            // The probe succeeded, but the locked memory limit may not cover all rings.
+            // A trial ring was created at startup, but the locked memory limit may not cover the
+            // rings of all shards.
             Err(error) if start.io.may_fall_back => {
                 tracing::warn!("Using epoll for shard {}: {error}", mail.shard);
             }
@@ -404,9 +405,10 @@ fn run_shard<R: Ring>(
     let mut started = await_recovery(start, &mut loop_, listeners.is_some());
     if let Some(listeners) = listeners {
         let Listeners { clients, routes, mqtt, websockets, leafnodes, gateways, unix } = listeners;
-        // Accept servers before clients. The waiting clients could otherwise take every free file
-        // descriptor, including the descriptors that are reserved for routes. Clients with a
-        // reserved descriptor are closed only in the next turn of the event loop.
+        // Accept servers before clients. The highest file descriptors are reserved for routes and
+        // the server's own use. The kernel can still give one to a client, which we then close, but
+        // only in the next turn of the event loop. Until then, a crowd of waiting clients could
+        // hold every descriptor, and leave none for a route.
         for (socket, kind) in [(routes, ListenerKind::Routes), (gateways, ListenerKind::Gateways)] {
             if let Some(socket) = socket {
                 loop_.listen(socket.into_socket(), kind, shards);

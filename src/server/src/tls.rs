@@ -188,7 +188,8 @@ fn routes(options: &Options) -> Result<Option<Arc<RouteTls>>, String> {
     })))
 }
 
-/// The names that the certificates of inbound servers must have, if they replace passwords.
+/// The names that the certificate of an inbound route or gateway must have, if the `tls` block
+/// identifies servers by their certificates instead of by passwords.
 pub(super) fn server_names<'a>(
     tls: &TlsOptions,
     user: Option<&String>,

@@ -237,12 +237,17 @@ impl Engine {
         {
             debug_assert!(self.conns.links.is_live(token), "an operation has outlived its link");
         }
+        // Measure how fast the connection sends. The input of a link that can resume after a
+        // failure comes in frames, some of which only acknowledge our output. Its data is counted
+        // later, when the frames are decoded.
         if let Outcome::Received { bytes } = &outcome
             && !self.conns.links.has_framed_input(ConnSlot::of(token))
         {
             self.flow_control().note_receive(token, bytes.len());
         }
         match outcome {
+            // The input of a connection that sends a lot waits for `end_turn`, so that it does not
+            // delay the small reads of other connections.
             Outcome::Received { bytes } if self.conns.is_bulk(token) => {
                 self.flow.budget.postpone(token, bytes);
             }
@@ -260,6 +265,7 @@ impl Engine {
             Outcome::Connected { socket } => self.handshaker().connected(token, Ok(socket)),
             Outcome::ConnectFailed { error } => self.handshaker().connected(token, Err(error)),
             Outcome::File(outcome) => self.jetstream().file_completed(token, outcome),
+            // The event loop owns the listeners, and handles these itself.
             Outcome::Accepted { .. } | Outcome::AcceptEnded { .. } => {}
         }
         self.reader().resume_woken();
@@ -310,8 +316,8 @@ impl Engine {
             self.leaf().set_extension_status(status);
         }
         // MQTT sessions wait for the responses that JetStream has just sent, and may then publish.
-        // Forget the recipients of the previous publisher, or the sessions could be paused for
-        // those recipients.
+        // `router.load` still describes the recipients of the previous publisher. Clear it, or the
+        // sessions could be paused for slow recipients to which they have sent nothing.
         self.routing.router.load.clear();
         self.mqtt().process_responses();
         self.reader().resume_woken();
@@ -409,6 +415,8 @@ impl Engine {
             .into_iter()
             .chain([self.services.mqtt.next_deadline(), self.routing.router.balancer.next_sweep()]);
         let timer = deadlines.flatten().min().map_or(LONGEST, |at| at - self.cx.now);
+        // Wake at least once per `TICK` to check on paused publishers, on the memory limit while
+        // much output is queued, and on sockets that are moving to a link that resumes.
         let is_polling = self.flow.backpressure.is_awaited()
             || self.conns.holds_much_memory(&self.cx)
             || self.conns.resumptions.has_handovers();

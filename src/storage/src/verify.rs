@@ -89,6 +89,8 @@ impl Verification {
             .extend(subjects::verify(fs, path, codec, &manifest.shard().subjects_root).err());
         let recovered = wal::recover(fs, options, &manifest)?;
         self.errors.extend(recovered.damage);
+        // A log entry may point to messages in a segment instead of containing them. Those messages
+        // are encoded like the WAL, which is unencrypted if it predates the encryption key.
         let verifier = Verifier::new(fs.clone(), manifest.wal_codec(), options);
         for log in recovered.logs.values() {
             for entry in log.entries() {

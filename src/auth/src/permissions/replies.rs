@@ -80,6 +80,8 @@ impl Replies {
         may
     }
 
+    /// Drops stale and expired requests from the front of the queue, and live requests too while
+    /// there are more than `PENDING_MAX`.
     fn evict(&mut self, now: Time) {
         while let Some((number, reply)) = self.queue.front() {
             let waiting = self.by_subject.get(reply).filter(|own| own.number == *number);
@@ -91,6 +93,8 @@ impl Replies {
             }
             self.queue.pop_front();
         }
+        // One unanswered request at the front stops the loop above, and stale entries pile up
+        // behind it.
         if self.queue.len() > 2 * self.by_subject.len() + STALE_MAX {
             let waits = |(number, reply): &(u64, Box<[u8]>)| {
                 self.by_subject.get(reply).is_some_and(|own| own.number == *number)
@@ -105,6 +109,7 @@ impl Replies {
     }
 }
 
+/// A negative `expires_nanos` means that the permission never expires.
 fn is_expired(responses: Responses, arrived_at: Time, now: Time) -> bool {
     let expires = u64::try_from(responses.expires_nanos).ok();
     expires.is_some_and(|nanos| now - arrived_at > std::time::Duration::from_nanos(nanos))

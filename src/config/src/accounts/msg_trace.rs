@@ -1,7 +1,8 @@
 //! An account's `msg_trace`: the destination for distributed tracing events.
 //!
 //! The value is a subject, or a block such as `{ dest: "trace.out", sampling: "10%" }`. An unknown
-//! key in the block is an error, unless the file refers to it as a variable (`used`).
+//! key in the block is an error, unless it defines a variable that the file refers to as `$key`.
+//! The parser sets `used` on such a value.
 
 use ringmesh_auth::account::MsgTrace;
 use ringmesh_base::duration::quote;

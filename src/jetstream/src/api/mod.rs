@@ -10,7 +10,8 @@
 //!
 //! A handler may start a task that outlasts one turn of the event loop, such as a large purge. The
 //! request is then *suspended*, and a `Completion` says which response to build when the task has
-//! finished. A get request may instead be *parked*, to wait for the disk or for a commit.
+//! finished. A get request that must wait for the disk or for a commit is *parked* instead: it is
+//! put aside, and handled again from the start.
 //!
 //! Responses go through a `GatedBus`, which holds them back until the stream's changes have
 //! committed. A *slot* is the index of a stream in its shard, or of a consumer in its stream.
@@ -253,6 +254,8 @@ impl Streams {
     pub(crate) fn on_request(&mut self, message: &Delivered, bus: &mut GatedBus<'_>) {
         let Some((op, mut request)) = Request::parse(message) else { return };
         self.core.charge(request.body.len() / JSON_BYTES_PER_VISIT);
+        // Some get requests, such as `last_by_subj` with a wildcard, must first scan the stream's
+        // subjects to select their messages. That scan is a task, and may take several turns.
         if let Some(selection) = self.start_selection(op, &request) {
             let slot = match selection {
                 Ok(slot) => slot,
@@ -350,8 +353,9 @@ impl Streams {
         if has_level(block, config::LEVEL) { Ok(()) } else { Err(API_LEVEL) }
     }
 
-    /// Calls a handler with the handle that the API table prescribes. The node decides the requests
-    /// that have no handler here, and does not forward them.
+    /// Calls a handler with a handle that permits only what the operation may change. Operations
+    /// without a handler here get `UNAVAILABLE`, but the node decides those and does not forward
+    /// them.
     fn call(&mut self, op: JsOp, request: &Request<'_>, bus: &mut GatedBus<'_>) -> ApiResult {
         match op.changes() {
             None => read(op, self.read_handle(request), request, bus),

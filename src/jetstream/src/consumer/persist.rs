@@ -35,7 +35,7 @@ use crate::time::nanos;
 /// The fewest changes between two checkpoints.
 const CHANGES_MIN: usize = 256;
 /// Encoding this many bytes costs one unit of the work budget, which limits an iteration of the
-/// event loop. A unit is the cost of visiting one subject.
+/// event loop. The unit is the *visit*, the cost of looking at one subject in an index.
 const BYTES_PER_VISIT: usize = 32;
 /// `Consumers::encode` stops once it has omitted this many definitions for lack of space.
 const OMITTED_MAX: usize = 8;
@@ -57,6 +57,7 @@ impl Persistence {
 
     /// Persists a change that has been applied to `state`.
     fn log(&mut self, core: &Core, state: &AckState, change: Change<'_>) {
+        // There is no checkpoint to append to yet. The first checkpoint will include this change.
         let Some(changes) = &mut self.changes else { return };
         *changes += 1;
         // The interval grows with the state, so checkpoints add a constant cost per change.
@@ -84,7 +85,7 @@ impl ConsumerConfig {
     /// Whether the state of a consumer with this configuration goes into the stream's table.
     pub(crate) fn is_persisted_in(&self, core: &Core, log: &MessageLog) -> bool {
         // Clients read key-value buckets with ordered consumers. That must work on a full or failed
-        // disk, so such consumers then stay in memory.
+        // disk, so a new ordered consumer is then kept only in memory.
         let is_writable =
             matches!(core.health, Health::Ok | Health::Congested) && !log.commits.is_full;
         log.is_persisted
@@ -141,6 +142,8 @@ impl Consumer {
     pub(crate) fn inspect(core: &mut Core, table: &Partition, name: &str) -> Option<Self> {
         let value = table.value(&Key::Consumer(name).encode())?;
         let (created, config) = decode_definition(name, &value).ok()?;
+        // `Consumer::new` needs a quota permit. This copy is only looked at, so it is charged 0
+        // bytes.
         let permit = core.quotas.charge(AccountId::SYSTEM, Resource::MetadataBytes, 0);
         let mut consumer = Self::new(core, "", 0, name, config, permit);
         consumer.created = created;
@@ -214,14 +217,15 @@ impl Consumers {
             return None;
         }
         if config.sourcing {
-            // The old start position refers to messages that the stream has lost.
+            // A mirror or source copies the stream through this consumer. The old start position
+            // refers to messages that the stream has lost.
             config.deliver_policy = DeliverPolicy::All;
             config.opt_start_seq = 0;
             config.opt_start_time = None;
-            // A mirror or source reads through this consumer. It would mistake the new messages for
-            // the messages with the same sequences that it has already copied, and acknowledge
-            // them. A new deliver subject makes it request the consumer again, and so learn that
-            // the stream has a new identity.
+            // The mirror or source would mistake the stream's new message 1 for the message 1 that
+            // it has already copied, and acknowledge it without storing it. A new deliver subject
+            // cuts it off, so it requests the consumer again and learns that the stream has a new
+            // identity.
             config.deliver_subject = format!("$JS.S.{}", core.random_name(8));
         }
         let slot = self.insert(core, log, &name, config);

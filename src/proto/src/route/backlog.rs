@@ -22,7 +22,8 @@ pub enum Backlog<'a> {
     /// How the recipients of the whole connection are doing.
     Recipients(Recipients),
     /// Whether the publishers of one account must pause, even if other recipients of their messages
-    /// keep up.
+    /// keep up. A server asks for this while it forwards those messages to a further server, and
+    /// that connection's queue is at its limit.
     Hold {
         /// The account's name, not validated.
         account: &'a [u8],

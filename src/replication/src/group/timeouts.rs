@@ -26,8 +26,8 @@ impl Timeouts {
     ///
     /// Late frames show that some thread on their path, on either server, has to wait for a core.
     /// Its next wait may be several times as long, and must not be taken for a failure. For
-    /// example, a recent gap of 400 ms is 250 ms more than normal, and raises the timeout by four
-    /// times that, to 1.7 s.
+    /// example, a recent gap of 400 ms is 250 ms more than the normal 150 ms (`PUNCTUAL_TICKS`).
+    /// The timeout grows by four times those 250 ms, from 700 ms to 1.7 s.
     pub(super) fn link_silence_ticks(self, gap_ticks: u32) -> u32 {
         let allowance = gap_ticks.saturating_sub(PUNCTUAL_TICKS).saturating_mul(DELAY_FACTOR);
         self.failure_ticks.saturating_add(allowance).min(self.link_silence_ticks_max())

@@ -14,8 +14,10 @@
 //! server has restarted since, it may have run. Whenever that cannot be ruled out, the replica is
 //! reported as *lost*, and the controller adds a replacement under a new id.
 //!
-//! The catalog learns of a replica's first acknowledgement only afterwards. If the volume is rolled
-//! back in between, that goes unnoticed here.
+//! A permit can also be `AnyBoot`: the leader of a new group has had no acknowledgement from the
+//! replica, so the group does not rely on it. The catalog withdraws that permit only after the
+//! replica's first acknowledgement. If the replica's disk is rolled back in between, that goes
+//! unnoticed here.
 //!
 //! A group that has lost its quorum can be *forced* to continue from one replica, the *survivor*,
 //! which becomes the only voter of a new *epoch*.
@@ -53,7 +55,10 @@ pub(super) fn launch(
     let stored = shard.store.partition(PartitionId(partition)).filter(Partition::is_durable);
     let lost = |loss| if feed.is_current { Run::Lost(loss) } else { Run::Waiting };
     let is_survivor = assignment.seed == Seed::Survivor(id);
+    // Each pattern has the identity that is stored in the partition, if any, and the partition.
     match stored.map(|partition| (Groups::identity(&partition), partition)) {
+        // The group is forced to continue from this replica, which has not entered the new epoch
+        // yet. It may do so even if it is damaged.
         Some((old, partition)) if is_survivor && old.is_none_or(|old| old.epoch < wanted.epoch) => {
             match force(shard, wanted, &partition) {
                 true => Run::Running(partition),
@@ -64,7 +69,11 @@ pub(super) fn launch(
         Some((Some(old), partition)) if old == wanted => {
             start(shard, wanted, Vec::new(), partition)
         }
+        // The partition holds the state of another replica or epoch.
         Some((Some(_), _)) => lost(Loss::Damaged),
+        // In the remaining cases, there is no stored Raft state. `Deferred` means that the server
+        // was offline when the replica was placed, and the controller has yet to issue a permit. A
+        // survivor never starts empty, because the group is to continue from its data.
         Some((None, _)) | None if replica.permit == StartPermit::Deferred => Run::Waiting,
         Some((None, _)) | None
             if is_survivor || !may_start_empty(shard, feed, assignment, replica) =>
@@ -114,9 +123,10 @@ pub(super) fn stored_position(shard: &Shard, member: Member, epoch: u64) -> Opti
     let index = partition.last_index().max(partition.applied());
     let term = partition.term(index).unwrap_or_else(|| partition.annotation().term);
     let has_state = index > 0 && !partition.has_partial_snapshot();
-    // The replica is from an epoch that the catalog has forgotten in a rescue, in which the catalog
-    // lost its quorum and continued from one copy. The replica's terms cannot be compared with the
-    // other replicas' terms, so term 0 makes it the last choice as a survivor.
+    // A stored epoch above the assignment's `epoch` means that the catalog has forgotten that
+    // epoch. This happens in a *rescue*, when the catalog has lost its quorum and continues from
+    // one copy. The replica's terms cannot be compared with the other replicas' terms, so term 0
+    // makes it the last choice as a survivor.
     let is_foreign = Groups::identity(&partition).is_some_and(|stored| stored.epoch > epoch);
     let term = if is_foreign { 0 } else { term };
     has_state.then(|| Position { last: (term, index), ..Position::default() })
@@ -138,8 +148,9 @@ fn may_start_empty(
         StartPermit::AnyBoot => feed.is_current,
         StartPermit::Deferred | StartPermit::Spent => false,
     };
-    // The permit counts only if the catalog has not been rescued from a lost quorum since it issued
-    // this partition id.
+    // A catalog that was rescued continues from a copy that may be outdated, and may show a permit
+    // that was withdrawn since. So the permit counts only if the catalog has had no rescue since it
+    // issued this partition id.
     feed.ids.is_current(replica.member.partition) && is_permitted
 }
 

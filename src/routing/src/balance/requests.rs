@@ -1,8 +1,8 @@
 //! The requests of one account that await a response, by reply subject.
 //!
-//! The balancer records a request here when it gives the request to a member of a queue group. A
-//! later message to the reply subject removes the record. A periodic *sweep* finds the requests
-//! that were never answered.
+//! The *balancer* steers requests away from queue group members that have stopped responding. It
+//! records a request here when it gives the request to a member. A later message to the reply
+//! subject removes the record. A periodic *sweep* finds the requests that were never answered.
 //!
 //! Every published message could be a response, and hashing every subject would be costly. So the
 //! table also keeps the *shapes* of its reply subjects, a bit mask of their lengths and first
@@ -27,7 +27,8 @@ pub(super) struct Record {
     /// The member's slot in the balancer.
     pub(super) member: u32,
     pub(super) state: RequestStatus,
-    /// The member had not yet answered its previous request.
+    /// The member had not yet answered its previous request, so this request's latency may include
+    /// time in the member's queue. Such a latency must not raise the service's usual latency.
     pub(super) may_have_queued: bool,
 }
 
@@ -119,6 +120,7 @@ impl Requests {
     /// Drops the records that `keep` rejects. Returns whether another sweep must follow.
     pub(super) fn sweep(&mut self, keep: impl FnMut(&mut Record) -> bool) -> bool {
         self.records.retain(keep);
+        // Sweeps stop once the table is empty and nothing was recorded for a whole interval.
         if self.records.is_empty() && self.activity == Activity::Swept {
             // Small tables are kept, so that occasional requests do not allocate.
             if self.records.capacity() > CAPACITY_KEPT {

@@ -4,8 +4,9 @@
 //! peer then says how many bytes it has received, and this buffer supplies the rest again. The four
 //! offsets below count bytes from the beginning of the session.
 //!
-//! Bulk data is not copied: the buffer shares its blocks with the send. Small segments are copied,
-//! because each would keep a mostly empty block from being reused.
+//! Output arrives as *segments*, each of which is a range of a memory *block*. Bulk data is not
+//! copied: this buffer and the socket's send share the block. Small segments are copied, because
+//! each would keep a mostly empty block from being reused.
 //!
 //! ```text
 //!   start        acknowledged            sent              end
@@ -81,7 +82,8 @@ impl ReplayBuffer {
         distance(self.acknowledged, self.sent)
     }
 
-    /// Keeps a segment that is sent for the first time, and may replace it with a shared one.
+    /// Keeps a segment that is sent for the first time. A large segment that owns its block becomes
+    /// a `Segment::Shared`, so that this buffer can hold the block too.
     pub(super) fn push(&mut self, pool: &mut Pool, segment: &mut Segment) {
         debug_assert!(self.sent == self.end, "new output would overtake the replay");
         let len = segment.len();
@@ -110,6 +112,8 @@ impl ReplayBuffer {
     /// Appends about `bytes` of the output that is to be sent again.
     pub(super) fn replay(&mut self, pool: &mut Pool, bytes: usize, out: &mut Vec<Segment>) {
         let stop = self.sent.saturating_add(bytes as u64);
+        // Where the current part begins: `offset` in the session's output, and `copied` in
+        // `copies`.
         let mut offset = self.start;
         let mut copied = 0;
         for part in &self.parts {

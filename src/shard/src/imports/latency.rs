@@ -134,6 +134,8 @@ impl ServiceLatency {
         if requests.len() >= MEASUREMENTS_MAX || share >= SHARE_MAX || is_trace_only {
             return None;
         }
+        // An export samples a percentage of its requests. A request that is not drawn is still
+        // measured if its own tracing headers say that its trace is sampled.
         let is_drawn = tracking.sampling.is_some_and(|percent| random.u8(..100) < percent);
         is_drawn.then(TracingHeaders::new).or_else(|| sampled_headers(request.headers()))
     }
@@ -181,6 +183,7 @@ impl ServiceLatency {
         let reply = namespace::strip_gateway_prefix(subject);
         let delivered_at = self.deliveries.remove(&(account, reply.into()))?;
         let req_id = String::from_utf8_lossy(reply).into_owned();
+        // The reply subject ends with `.<hash>.T`.
         let hash = req_id.rsplit('.').nth(1).unwrap_or_default();
         // A leaf node can choose the reply subject, and must not be able to steer our report to an
         // arbitrary subject of the system account.

@@ -43,12 +43,14 @@ pub(super) struct Caches {
     /// The batch that was used last in this turn, with its segment's key. The next read is likely
     /// to need it too, and it may be in no cache.
     pub(super) recent: Option<(u64, CachedBatch)>,
-    /// Sequential readers, by the last sequence of the batch that they are reading.
+    /// The read-ahead state of each sequential reader, by its partition (the stored stream) and the
+    /// last sequence of the batch that it is reading.
     pub(super) runs: LruCache<(PartitionId, u64), Run, FixedState>,
     /// The loads in flight, with the turn in which they began.
     pins: VecDeque<(u64, Weak<()>)>,
-    /// For each of the last few turns, the turn in which the oldest load then in flight had begun.
-    /// Entries that were used since the oldest of these turns are protected.
+    /// For each of the last few turns, oldest first: the turn in which the oldest load then in
+    /// flight had begun, or that turn itself if there was no load. Entries that were used in or
+    /// after turn `floors[0]` are protected.
     floors: [u64; GRACE_TURNS],
 }
 
@@ -201,6 +203,8 @@ impl<T> Cache<T> {
         Some(slot.value)
     }
 
+    /// Evicts down to the budget, sparing entries used in or after turn `floor`. Then evicts down
+    /// to the hard limit, sparing only the entries of the last few turns.
     fn end_turn(&mut self, floor: u64) {
         self.evict(self.budget, floor);
         self.shrink(self.turn.saturating_sub(GRACE_TURNS as u64));

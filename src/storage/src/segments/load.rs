@@ -143,12 +143,14 @@ impl SegmentList {
         let directory = self.directory(index)?;
         let at = position(&directory, seq);
         let entry = *directory.get(at).ok_or_else(|| Miss::damaged(index))?;
-        // Small bodies are read even if nobody has asked for them yet. That costs less than the
-        // second read that would probably follow.
+        // A batch has *records*, the metadata of its messages, and their *bodies*. Small bodies are
+        // read even if nobody has asked for them yet. That costs less than the second read that
+        // would probably follow.
         let with_bodies =
             wants_bodies || entry.bodies_len as usize <= self.shared.options.batch_bytes;
         let mut found = self.shared.caches.borrow_mut().batch((key, entry.offset), wants_bodies);
         let mut needs_read_ahead = true;
+        // Try to read the batch without a wait, from the queued writes or the kernel's page cache.
         if found.is_none()
             && !self.loads.is_loading(key, entry)
             && let Some(loaded) = self.read_inline(index, entry, with_bodies)
@@ -164,6 +166,8 @@ impl SegmentList {
             }
             found = Some(batch);
         }
+        // Consider reading ahead once per batch, not once per message. Do so a second time if the
+        // reader has had only the batch's records, and now wants the bodies.
         if needs_read_ahead
             && ![(entry.last, true), (entry.last, wants_bodies)].contains(&self.loads.cursor)
         {
@@ -278,10 +282,15 @@ impl SegmentList {
     /// Keeps a growing window of batches loaded ahead of a sequential reader.
     fn read_ahead(&mut self, index: usize, directory: &[Entry], at: usize, wants_bodies: bool) {
         let mut run = self.continue_run(index, directory, at, wants_bodies);
+        // Load bodies ahead only for a reader that has recently asked for some.
         let with_bodies = run.since_body < SKIPPED_BATCHES_MAX;
         let budget = self.shared.options.cache_bytes;
         // The size of a batch in the cache. A compressed batch takes more there than on disk.
         let cost = directory[at].len(with_bodies).max(self.batch_limit() as u64);
+        // The window is twice the run so far, in batches, but at most an eighth of the cache (or
+        // two batches, if that is more). `start` is the first batch that has not been requested.
+        // When the reader comes within half a window of `start`, the next half is requested, unless
+        // the shard's loads in flight already amount to half the cache.
         let window = (run.batches * 2).min(to_usize(budget / 8 / cost).max(2));
         let start = position(directory, run.ahead + 1).max(at);
         let is_due = run.batches >= RUN_BATCHES_MIN && start - at <= window / 2;
@@ -296,6 +305,8 @@ impl SegmentList {
             let entries = &directory[start..start + count];
             run.ahead = entries.last().map_or(run.ahead, |entry| entry.last);
             self.prefetch(index, entries, with_bodies);
+            // The run is about to enter the next segment, so load that segment's directory and
+            // bitmap.
             if start + count == directory.len() && index + 1 < self.segments.len() {
                 let misses = [self.directory(index + 1).err(), self.live_set(index + 1).err()];
                 for miss in misses.into_iter().flatten() {
@@ -316,6 +327,9 @@ impl SegmentList {
         wants_bodies: bool,
     ) -> Run {
         let runs = &mut self.shared.caches.borrow_mut().runs;
+        // A run is filed under the last sequence of its latest batch. Search backwards from batch
+        // `at`, and then in the previous segment's last batch. `step` is how many batches the
+        // reader has advanced.
         let recent = directory[..=at].iter().rev().map(|entry| entry.last);
         let before = index.checked_sub(1).map(|index| self.segments[index].summary.last);
         let mut recent = recent.chain(before).take(SKIPPED_BATCHES_MAX).enumerate();
@@ -325,6 +339,8 @@ impl SegmentList {
         run.batches += step.min(1);
         run.since_body += step;
         if wants_bodies {
+            // If batches were being loaded ahead without their bodies, they must be requested
+            // again.
             run.ahead = if run.since_body < SKIPPED_BATCHES_MAX { run.ahead } else { 0 };
             run.since_body = 0;
         }

@@ -106,9 +106,12 @@ impl Chains<'_> {
     ) -> Option<Match> {
         let bytes = Some(low_half(load_u64(uncompressed, at)));
         let mut best: Option<Match> = None;
+        // Makes the match at `candidate` the best if it saves more bytes (`gain`). Returns the
+        // match's length from `at` on, or 0 if the candidate is ruled out.
         let mut consider = |candidate: usize| -> usize {
             let taken = best.map_or(0, |found| found.start + found.length);
-            // A candidate that differs at the end of the best match cannot be longer.
+            // `taken` is the position after the best match so far. A candidate can reach further
+            // only if it also matches the byte there, so test that byte before comparing the rest.
             if load_u32(uncompressed, candidate) != bytes
                 || (taken > at
                     && uncompressed.get(candidate + taken - at) != uncompressed.get(taken))
@@ -128,7 +131,8 @@ impl Chains<'_> {
         }
         let mut candidate = self.heads.at(slot(load_u64(uncompressed, at)));
         for _ in 0..CANDIDATES_MAX {
-            // Chain positions descend. Stale entries from earlier blocks read as out of range.
+            // Positions descend along a chain. An entry left from an earlier block reads as a
+            // position beyond this block, so it ends the chain here or in the test of `next` below.
             if candidate >= at || consider(candidate) >= NICE_LENGTH {
                 break;
             }

@@ -62,7 +62,9 @@ impl Fast {
                 if emitted > end {
                     break;
                 }
-                // Another match often follows at once.
+                // Another match often follows at once. One load gives the bytes at `emitted - 2`,
+                // which are only added to the table, and (`next >> 16`) the bytes at `emitted`,
+                // which are looked up.
                 let next = load_u64(uncompressed, emitted - 2);
                 table.set(slot(next), emitted - 2);
                 let earlier = table.swap(slot(next >> 16), emitted);
@@ -94,12 +96,14 @@ fn search(
     // equal bytes.
     let repeat = repeat.max(1);
     while at <= end {
+        // One load gives the six bytes to hash at each of `at`, `at + 1` and `at + 2`. The offset
+        // `repeat` is tried first, at `at + 1`, and then the table's candidate for each position.
         let here = load_u64(uncompressed, at);
         let first = slot(here);
         let second = slot(here >> 8);
         let third = slot(here >> 16);
-        // Stale entries read as beyond `at`. Mapping them to position 0 avoids a branch, and is
-        // safe because the bytes are compared anyway.
+        // An entry left from an earlier block reads as a position beyond `at`. Mapping it to
+        // position 0 avoids a branch, and is safe because the bytes are compared anyway.
         let known = |position: usize| if position < at { position } else { 0 };
         let one = known(table.swap(first, at));
         let two = known(table.swap(second, at + 1));

@@ -9,6 +9,10 @@
 //! The arguments rest on the source of `raft` 0.7.0, which `Cargo.toml` pins. Check each of them
 //! again before changing that version.
 //!
+//! Raft assumes that no replica forgets, but a disk may be restored from a backup. Two different
+//! entries can then have the same index and term. To notice that, every entry has a *hash* of the
+//! log up to it, which the library carries in the entry's `context` field. See `history`.
+//!
 //! Assertions here concern the caller and this crate's own state. Whatever a peer controls is
 //! checked first, by [`validate`] or in the method itself, and never panics.
 
@@ -107,6 +111,8 @@ impl Consensus {
         // Only a damaged log ends before the commit index. Such a replica starts only so that it
         // can be forced to continue as the group's sole voter.
         let commit = hard.commit.min(last.index).max(log.applied());
+        // Entries up to this index date from when the group had one member. They may refer to that
+        // member's files, so the log never sends them.
         log.shared_after = membership.shared_after;
         if last.index.max(last.term).max(hard.term) > INDEX_MAX || hard.term == 0 {
             return Err(Failure::InvalidState);
@@ -272,6 +278,7 @@ impl Consensus {
     /// Handles a vote or pre-vote request. Returns whether it was granted.
     pub(super) fn step_vote_request(&mut self, request: Message) -> bool {
         assert!(matches!(request.kind, Kind::Vote | Kind::PreVote), "{:?}", request.kind);
+        // The library appends its response to `msgs`, so the response will be at this index.
         let sent = self.node.raft.msgs.len();
         self.step(request).is_ok()
             && self.node.raft.msgs.get(sent).is_some_and(|response| !response.reject)
@@ -403,9 +410,11 @@ impl Consensus {
 impl Consensus {
     /// Runs a leader's timers: heartbeats and check-quorum.
     ///
-    /// Departure: other roles are never ticked, because the library's timeouts are not seeded and
-    /// know nothing of links. The caller decides when to [`campaign`](Self::campaign), and a
-    /// follower rejects votes until [`step_down`](Self::step_down) ends its lease.
+    /// Departure: other roles are never ticked, because the library's random timeouts cannot be
+    /// seeded for simulations, and ignore the state of the links between servers. The caller
+    /// decides when to [`campaign`](Self::campaign). A follower that knows a leader rejects vote
+    /// requests (the leader's *lease*) until [`step_down`](Self::step_down) makes it forget that
+    /// leader.
     ///
     /// Safety argument: Raft's safety does not depend on timing, and no read relies on a lease.
     pub(super) fn tick_leader(&mut self) {
@@ -426,10 +435,10 @@ impl Consensus {
 
     /// Starts a pre-vote or, at the leader's request, an election that ignores leases.
     ///
-    /// Departure: the caller drops the leader's request to campaign, and this method recreates the
-    /// request once the caller is ready. Safety argument: that is the same as a delayed message,
-    /// and any voter may campaign at any time. The assertion is the library's own condition for
-    /// becoming leader.
+    /// Departure: in a leadership transfer, `step` ignores the leader's request to campaign, and
+    /// this method recreates the request once the caller is ready. Safety argument: that is the
+    /// same as a delayed message, and any voter may campaign at any time. The assertion is the
+    /// library's own condition for becoming leader.
     pub(super) fn campaign(&mut self, is_transfer: bool) {
         assert_eq!(self.persisted(), self.last_index(), "a candidate's log is durable");
         if is_transfer {
@@ -501,6 +510,7 @@ impl Consensus {
     /// which the library never reads, and the entry has not been in a [`Ready`] yet.
     fn hash_first_entry(&mut self) {
         let Some(last) = self.node.raft.raft_log.unstable_entries().last() else { return };
+        // This runs after every message. Usually no election was won, and the entry has its hash.
         if !last.context.is_empty() {
             return;
         }
@@ -511,6 +521,7 @@ impl Consensus {
         entry.hash = history::extend(previous, &entry);
         let entry = log::to_raft(entry);
         let raft = &mut self.node.raft;
+        // The library may already have copied the entry into messages for the followers.
         let sent = raft.msgs.iter_mut().flat_map(|message| message.entries.iter_mut());
         for copy in sent.filter(|copy| copy.context.is_empty()) {
             copy.context = entry.context.clone();

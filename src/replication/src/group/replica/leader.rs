@@ -15,7 +15,7 @@
 //! *target* is the membership that the group has been asked to reach.
 //!
 //! The *partition* is the replica's stored stream. While the leader *serves*, JetStream changes the
-//! partition directly, ahead of the commit. `is_watched` is set for the metadata group.
+//! partition directly, ahead of the commit.
 
 use std::collections::BTreeMap;
 
@@ -81,11 +81,13 @@ impl Replica {
     }
 
     pub(super) fn append_changes(&mut self, shard: &mut Shard) {
+        // The only member's disk has failed. It still serves reads, but can log nothing.
         if self.is_read_only(shard) {
             return;
         }
         let index = self.last_index() + 1;
         if let Some(data) = self.partition.take_changes(index) {
+            // The partition already has these changes, although their entry has not committed.
             self.speculative = Some((index, self.consensus.term()));
             self.append(KIND_CHANGES, data, shard);
         } else if !self.partition.has_uncommitted() {
@@ -102,6 +104,7 @@ impl Replica {
     }
 
     pub(super) fn advance_leader(&mut self, shard: &mut Shard) {
+        // The entries of a group with one member are never sent, so they may refer to local files.
         self.relax_if_alone();
         if self.is_alone() {
             self.leadership.leader_transfer = None;
@@ -128,6 +131,8 @@ impl Replica {
 
     /// Sets the window of each follower, and sends entries to the followers that were waiting.
     fn pace(&mut self, shard: &mut Shard) {
+        // The library could not send to a follower whose entries had to be read from the WAL first,
+        // and does not try again by itself.
         let was_loading = self.consensus.take_is_loading();
         let applied = self.consensus.log().applied();
         let last_index = self.last_index();
@@ -144,6 +149,8 @@ impl Replica {
                 // A follower that is catching up gets full messages, so fewer of them suffice.
                 if next > applied { WINDOW_MESSAGES } else { CATCHUP_WINDOW_MESSAGES }
             } else {
+                // The follower is only congested. Have the shard run this group again once the
+                // congestion has eased.
                 if !self.is_absent(member, shard) {
                     shard.throttled.insert(self.group());
                 }
@@ -166,8 +173,9 @@ impl Replica {
         let peer = self.peer(member, shard);
         match peer.health {
             DiskHealth::Ok | DiskHealth::Congested => peer.is_down,
-            // The reserved space on a full disk is only for the metadata group, and for removals
-            // that cannot commit without this follower.
+            // A full disk has a reserve left. Only the metadata group (`is_watched`) may use it,
+            // and a group that cannot commit without this follower (`is_full`), so that messages
+            // can still be removed.
             DiskHealth::Full => peer.is_down || !(self.is_watched || self.is_full(shard)),
             // A stalled disk may be merely slow. Using it is better than having no quorum.
             DiskHealth::Stalled => peer.is_down || self.has_unstalled_quorum(shard),
@@ -264,8 +272,8 @@ impl Replica {
     }
 
     fn remind_followers(&mut self, shard: &Shard) {
-        // Under load, followers learn the commit index from the next append. When the group goes
-        // quiet, we send a heartbeat instead.
+        // Under load, followers learn the commit index from the next append. When the group has
+        // been idle for two ticks, we send a heartbeat instead, once.
         let is_uninformed = |member: &Member| {
             self.progress(member).is_some_and(|progress| {
                 !self.is_absent(member, shard)
@@ -276,8 +284,9 @@ impl Replica {
             self.consensus.ping();
         }
         if self.leadership.ticks.is_multiple_of(OFFER_TICKS) {
-            // A snapshot offer or its response may have been lost. Ending the wait makes the
-            // library offer again.
+            // A follower waits for a snapshot, but we are sending it none (`outgoing`), so the
+            // offer or its response may have been lost. Ending the wait makes the library offer
+            // again.
             let offered = self.others().filter(|member| {
                 self.progress(member).is_some_and(|progress| progress.flow == Flow::Snapshot)
                     && self.outgoing.iter().all(|transfer| transfer.to != **member)
@@ -342,10 +351,14 @@ impl Replica {
                 && !self.is_absent(member, shard)
                 && self.progress(member).is_some_and(|progress| progress.flow != Flow::Snapshot)
         };
+        // The lowest tuple wins. Prefer a voter that is up to date, then one with disk space, then
+        // one in the target, then the one that lacks the fewest committed entries. Ties are broken
+        // pseudo-randomly, so that different groups choose different servers.
         let preference = |member: &&Member| {
             let voters = self.target.iter().flat_map(|target| &target.voters);
             let position = voters.clone().position(|voter| voter == *member);
-            // The target's order counts only if this replica is being replaced.
+            // If this replica is being replaced, the order of the target's voters counts too, ahead
+            // of the number of missing entries.
             let is_replaced = !self.membership.remains_voter(self.id());
             let matched = self.progress(member).map_or(0, |progress| progress.matched);
             let seed = self.group().0 ^ member.replica.0.rotate_left(17) ^ self.consensus.term();

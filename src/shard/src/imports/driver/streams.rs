@@ -58,6 +58,8 @@ impl Subscriptions<'_> {
             .router
             .find_interest(owner, key)
             .map(|of| self.routing.router.take_shadows(of));
+        // The shadows are replaced by shadows with the new weight. The old shadows end last, so
+        // that the interest in the exporting account never lapses.
         let before = self.routing.router.set_interest(owner, key, weight);
         if let Some(of) = self.routing.router.find_interest(owner, key) {
             self.subscribe_shadows(of);
@@ -109,7 +111,9 @@ impl Pipeline<'_> {
         for stream in streams {
             let imported = stream.import.local().as_bytes();
             let is_imported = |filter: &[u8]| subject::covers(imported, filter);
-            // Remove a roll-up header that would purge the importer's other messages.
+            // Remove a roll-up header that would purge the importer's other messages. A message is
+            // refused if its headers would make the stream read or write a subject outside the
+            // import.
             let (header_len, body) =
                 match crossing::to_importer(&stream.subject, header_len, message.body, is_imported)
                 {

@@ -116,13 +116,15 @@ fn call_api(
     let Some(message) = internal_message(account, subject.as_bytes(), reply, &body) else { return };
     let mapped = publish_mapped(pipeline, &message);
     let message = Message { subject: mapped.as_deref().unwrap_or(message.subject), ..message };
-    // A standalone JetStream has already got the request. Otherwise forward it only if it is a
-    // tenant's request: the account's mappings may have turned the subject into an operation that
-    // only the system account may call.
+    // A standalone JetStream has already got the request, but in a cluster it must be forwarded to
+    // the system account. `is_imported` allows that only for operations that ordinary accounts may
+    // call. The check is needed because the account's mappings may have turned the subject into an
+    // operation that only the system account may call.
     if pipeline.cx.options.has_standalone_jetstream() || !is_imported(message.subject) {
         return;
     }
-    // In a cluster, API requests travel in the system account.
+    // As for a service import, a generated reply subject in the system account leads the response
+    // back to the requester's account.
     let reply = message.reply.map(|reply| {
         let request = ImportedRequest::of(&message, reply);
         pipeline.expect_response(AccountId::SYSTEM, ResponsePolicy::default(), request)
@@ -230,8 +232,9 @@ impl MqttDriver<'_> {
             Some(Recipient::Requester { conn: token, tag }) => {
                 let slot = ConnSlot::of(token);
                 let reply = Reply::of(response);
-                // The connection may have left it to the shard to finish the release of a QoS 2
-                // message. The shard then needs this response, even if the connection has closed.
+                // This may confirm that a QoS 2 message is stored for its subscribers, after its
+                // publisher has disconnected. The shard must then remove the copy that was kept
+                // until PUBREL, so it looks at the response even if the connection has closed.
                 self.services.mqtt.node.on_late_reply(
                     self.cx.now,
                     response.account,

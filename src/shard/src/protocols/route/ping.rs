@@ -29,7 +29,8 @@ use crate::drivers::RouteDriver;
 use crate::owners::{Connections, Context};
 use crate::resume::Timeout;
 
-/// The maximum number of unsent PONGs, equivalent to a client's default `max_pending`.
+/// The maximum number of unsent PONGs. At 6 bytes each they fill 64 MiB, a client's default
+/// `max_pending`.
 const PONGS_UNREAD_MAX: u32 = (64 << 20) / 6;
 
 /// The time within which a route must be registered, unless the keepalive gives up sooner.
@@ -45,6 +46,9 @@ impl RouteDriver<'_> {
     /// nats-server. A starting peer takes the PONG as the sign that it may greet its clients.
     pub(super) fn on_ping(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
         let Some(route) = self.conns.sessions.route_mut(slot) else { return Ok(()) };
+        // These are the other shards that have got work from this route since its last PING.
+        // `route.pongs` has one entry per deferred PONG, with the shards that the PONG still waits
+        // for. `post_barrier` asks each of them to confirm, which leads to `on_barrier_done`.
         let concerned = std::mem::take(&mut route.publisher.touched_shards);
         if concerned.is_empty() && route.pongs.is_empty() && !route.interest.is_syncing() {
             return self.send_pong(slot);
@@ -144,8 +148,10 @@ impl RouteDriver<'_> {
         let now = self.cx.now;
         let Some(link) = self.conns.links.get_mut(token) else { return };
         let Some(route) = self.conns.sessions.route_mut(slot) else { return };
-        // A socket with room takes bytes even if the peer is gone. So sending proves that the peer
-        // is alive only if the socket was full (`refused`) and has taken more bytes since.
+        // Silence is excused if this server has stopped reading the route (`is_behind`), or if the
+        // peer is still taking a backlog of our output. A socket with room takes bytes even if the
+        // peer is gone, so that counts only if the socket was full (`refused`) and has taken more
+        // bytes since.
         let drains = link.refused && link.drains(now, Heartbeat::TICK);
         let signs = Signs {
             last_read_at: route.publisher.last_read_at,
@@ -171,6 +177,7 @@ impl RouteDriver<'_> {
         let interval = self.cx.options.routes.ping_interval;
         let max = self.cx.options.routes.ping_max;
         let Some(route) = self.conns.sessions.route(slot) else { return Ok(()) };
+        // During the handshake, this timer sends no PING and only checks for a timeout.
         if route.phase != RoutePhase::Registered {
             let is_silent = self.cx.now - route.publisher.last_read_at
                 >= interval.saturating_mul(max.saturating_add(1));
@@ -182,7 +189,8 @@ impl RouteDriver<'_> {
             self.conns.timers.schedule(self.cx.now + soon, token, Timer::RoutePing);
             return Ok(());
         }
-        // A PING or PONG may be queued behind bulk data, so progress counts as liveness.
+        // An unanswered PING, or its PONG, may be queued behind bulk data. While bytes move in
+        // either direction, we therefore neither send a further PING nor give up.
         let now = self.cx.now;
         let is_receiving = now - route.publisher.last_read_at < interval;
         let drains = self.conns.links.at(slot).is_some_and(|link| link.drains(now, interval));
@@ -192,6 +200,7 @@ impl RouteDriver<'_> {
                 send_ping(self.cx, self.conns, slot, None);
             } else {
                 let reason = CloseReason::StaleConnection;
+                // A route that can resume on a new connection is not closed, but waits for that.
                 let timeout = self.conns.time_out(slot, now, interval, reason);
                 self.telemetry.counters.stale_routes += u64::from(timeout != Timeout::Ignored);
                 if timeout == Timeout::Closes {
