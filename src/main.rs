@@ -8,10 +8,13 @@ use std::process::ExitCode;
 use ringmesh_config::Invocation;
 use ringmesh_server::{doctor, run_store_command, signals};
 
-/// Chosen by measurement: see docs/decisions.md.
+/// mimalloc serves small allocations; docs/decisions.md has the measurements behind that choice.
+/// `Heap` maps large allocations separately, so that they grow without being copied.
 #[global_allocator]
 static ALLOCATOR: ringmesh_ring::Heap<mimalloc::MiMalloc> = ringmesh_ring::Heap(mimalloc::MiMalloc);
 
+// `ringmesh migrate` is optional. `run` executes it, and `render` adds it to the manual. A build
+// without the feature gets the second module, whose `run` only reports that it is missing.
 #[cfg(feature = "migrate")]
 mod migrate {
     pub(crate) use ringmesh_migrate::run;

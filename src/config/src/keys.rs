@@ -99,6 +99,7 @@ impl ConfigReader {
             "trace" => self.set(node, |s| &mut s.trace),
             "trace_verbose" => {
                 self.set(node, |s| &mut s.trace_verbose);
+                // This key and `trace_headers` also set `trace` to their own value.
                 self.settings.trace = self.settings.trace_verbose.or(self.settings.trace);
             }
             "trace_headers" => {

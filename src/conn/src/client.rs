@@ -39,6 +39,7 @@ pub fn check_connect(
     let mut connect = previous;
     connect.update(json)?;
     let headers = connect.headers && has_headers;
+    // `account_used` is set by the obsolete fields `account` and `new_account`.
     let verdict = if connect.account_used {
         Verdict::Reject(CloseReason::AuthenticationFailure)
     } else if !(0..=1).contains(&connect.protocol) {

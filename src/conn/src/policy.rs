@@ -32,7 +32,8 @@ pub enum Trust {
     /// The peer is a hub: this server is its leaf node. It is trusted like `Leaf`, but may also
     /// assert `Nats-Request-Info`, and a violation only drops the message.
     Hub,
-    /// Everything: the first server has already mapped, authorized and imported the message.
+    /// The peer is a route or a gateway, and is trusted with everything. The server to which the
+    /// message was first published has already mapped, authorized and imported it.
     Peer,
 }
 

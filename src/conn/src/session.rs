@@ -267,6 +267,7 @@ impl Session {
         self.limits = limits;
         self.identity_limits = limits;
         self.expiry = expiry;
+        // An identity with an issuer comes from a user JWT, and `user` is its public key.
         if let (Some(user), Some(issuer)) = (&user, issuer) {
             let metadata = self.metadata.get_or_insert_default();
             metadata.claim = Some(Claim::Jwt(user.clone()));
@@ -288,8 +289,9 @@ impl Session {
             return;
         }
         self.rate_limiter = RateLimiter::new(self.limits.rate, self.rate_limiter.take(), now);
-        // A publish that hits the publish cache takes a fast path, which does not pause for a rate
-        // limit.
+        // A publish that repeats the connection's previous publish can take a cached fast path,
+        // which does not pause for a rate limit. Clear that cache, so that a new limit takes
+        // effect.
         self.publisher.invalidate_publish_cache();
     }
 

@@ -42,6 +42,8 @@ impl Mesh {
             let port = u16::try_from(info.port).unwrap_or_default();
             info.ip = Endpoint { port, ..Endpoint::from(conn.peer) }.url();
         }
+        // Only a connection that we have dialled has a key. We know for which account we have
+        // dialled it, if any, and that overrides the peer's INFO.
         if let Some(key) = conn.key() {
             info.route_account = key.account.clone().unwrap_or_default();
         }
@@ -70,6 +72,7 @@ impl Mesh {
                 )));
             }
             None => return Ok(Lane::Unpooled),
+            // We have dialled, so the slot is our choice and not the peer's.
             Some(_) if !is_acceptor && index != 0 => {
                 return Err(violation(format!(
                     "Route pool index should not be set but is set to {index}"
@@ -111,6 +114,8 @@ impl Mesh {
         let pool_size = self.pool_size_with(info);
         let is_acceptor = self.conns.get(&id).is_some_and(Conn::is_acceptor);
         let Some(remote) = self.remotes.get_mut(&info.server_id) else { return Ok(lane) };
+        // No pooled route to this peer is left, so the pool can take any new size, even a smaller
+        // size. Without pooling there is a single slot.
         if remote.first_pooled().is_none() {
             remote.pool_size = pool_size;
             remote.slots.resize(pool_size.map_or(1, usize::from), None);
@@ -229,11 +234,15 @@ impl Mesh {
         let pool_size = self.pool_size_with(&info);
         let joined = self.joined_before(&info.server_id).unwrap_or(step.now);
         if is_new {
+            // The new peer may refuse dedicated routes for accounts that only other peers have
+            // pinned. Those accounts use the pool until it confirms them.
             let pooled = self.unconfirmed_accounts().collect();
             let remote = Remote::new(&info, pool_size, joined, pooled);
             self.remotes.insert(info.server_id.clone(), remote);
             self.drop_previous_incarnation(&info);
         }
+        // The peer has dialled a dedicated route itself, which confirms that it accepts such a
+        // route for this account.
         if let (Lane::Account(account), false) = (&lane, is_solicitor) {
             self.account_confirmed(&info.server_id, account, step);
         }
@@ -243,7 +252,9 @@ impl Mesh {
         // The pool is filled one route at a time: this route's PONG triggers the next dial.
         conn.is_probing =
             is_solicitor && matches!(lane, Lane::Pool(_)) && remote.free_slot().is_some();
-        // The PONG shows that the peer has accepted the route, and has sent its interest.
+        // The PONG shows that the peer has accepted the route, and has sent its interest. A server
+        // that is starting needs that proof on accepted routes too, because its clients wait for
+        // the first exchange of interest.
         let needs_ping = is_solicitor || self.is_starting();
         let registration = self.registration(&conn, &lane, &info);
         self.conns.insert(id, conn);
@@ -272,7 +283,8 @@ impl Mesh {
         let just_replaced =
             |remote: &Remote| remote.unconfirmed_gossip.is_some_and(|(_, at)| at == step.now);
         if self.remotes.get(&info.server_id).is_some_and(just_replaced) {
-            // The replaced route may have been dead for some time.
+            // This route replaces a pooled route that was closed just now. The old route may have
+            // been dead for some time, and the gossip that we wrote to it may be lost.
             self.resend_gossip(&info.server_id, step);
         }
         self.finish_attempt(id);
@@ -297,8 +309,9 @@ impl Mesh {
             pinned_accounts: self.pinned_accounts(remote),
             headers: self.options.headers && info.headers,
             proto: info.proto,
-            // A peer without the capability `ln` does not know that `_` stands for leaf nodes
-            // without a cluster. It takes `_` for a cluster's name, which has the same effect.
+            // Whether the peer keeps track of the leaf node cluster that a subscription comes from.
+            // We send `_` as the origin of leaf nodes without a cluster. A peer without the
+            // capability `ln` takes `_` for a cluster's name, which has the same effect.
             keeps_origins: info.lnocu,
             jetstream: info.jetstream,
             import: info.import.clone(),
@@ -307,6 +320,8 @@ impl Mesh {
             configured: conn.is_configured(),
             url,
             compression: conn.compression.unwrap_or(Mode::Off),
+            // If the connection fails, the side that has dialled dials again with the same CONNECT.
+            // The acceptor only probes whether the peer is still running.
             redial: conn.connect.clone().map(Redial::Resume).or_else(|| {
                 let tls_name =
                     self.tls_name_for(&TargetId::gossiped(&remote.endpoint), TlsName::Seed);

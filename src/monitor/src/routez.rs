@@ -1,9 +1,10 @@
 //! `/routez`: connected and missing routes.
 //!
-//! Ringmesh adds two states to nats-server's report. A route is *suspected* if its connection has
-//! failed or is silent. It is *away* once nats-server would have closed it, while this server still
-//! keeps its messages in case the peer returns. The list `mesh` has one entry for each other
-//! server, with the routes that are expected and the routes that are missing.
+//! A route between Ringmesh servers can resume on a new connection, so the report has two states
+//! that nats-server lacks. A route is *suspected* if its connection has failed or is silent. It is
+//! *away* once nats-server would have closed it, while this server still keeps its messages in case
+//! the peer returns. The list `mesh` has one entry for each other server, with the routes that are
+//! expected and the routes that are missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -136,6 +137,7 @@ pub(super) struct Routez {
     server_id: String,
     server_name: String,
     now: String,
+    /// This server's route permissions: `import` and `export`.
     #[serde(flatten)]
     own_rules: RouteRules,
     num_routes: usize,
@@ -179,6 +181,7 @@ struct Route {
     rtt: String,
     uptime: String,
     idle: String,
+    /// The peer's route permissions.
     #[serde(flatten)]
     rules: RouteRules,
     pending_size: u64,

@@ -101,7 +101,8 @@ pub(crate) enum Source {
     Publishers,
     /// Messages come from the stream of QoS 1 and 2 messages.
     Stream,
-    /// Like `Stream`, for a filter that starts with a wildcard.
+    /// Like `Stream`, for a filter that starts with a wildcard. The subscription is on the
+    /// consumer's deliver subject, so only the sid can tell that the filter was of this kind.
     WideStream,
     /// PUBREL packets come from their own stream.
     Releases,
@@ -117,7 +118,8 @@ impl Source {
         }
     }
 
-    /// The sid of a subscription.
+    /// The sid of a subscription: the source's tag, the QoS as a digit, and the subject, such as
+    /// `p1a.b`.
     pub(crate) fn sid(self, qos: Qos, subject: &str) -> Vec<u8> {
         [&[self.tag(), b'0' + qos.bits()], subject.as_bytes()].concat()
     }
@@ -129,7 +131,8 @@ impl Source {
     }
 }
 
-/// Whether a filter starts with a wildcard. It then matches no topic that starts with `$`.
+/// Whether a filter is *wide*: it starts with a wildcard. In MQTT, such a filter matches no topic
+/// that starts with `$`.
 pub(crate) const fn is_wide(filter: &[u8]) -> bool {
     matches!(filter, [b'*' | b'>'] | [b'*', b'.', ..])
 }
@@ -192,9 +195,12 @@ impl MqttAdapter {
         if outlet.guard().is_some_and(|guard| guard.withholds(subject, None)) {
             return false;
         }
+        // Check that the client has room, counting the packets that wait in the link. A message
+        // with an ack subject is not lost if there is no room: its consumer delivers it again.
         if !outlet.admit(self.link.held_bytes(), ack.is_none()) {
             return ack.is_some();
         }
+        // Not every subject can be written as an MQTT topic.
         if !topic::write(subject, &mut self.topic) {
             return false;
         }
@@ -222,7 +228,8 @@ impl MqttAdapter {
         // subscriptions.
         let is_retained = qos == Qos::AtMostOnce && sparkplug::birth_of(subject).is_some();
         let head = PublishHead { topic: &self.topic, qos, is_retained, is_duplicate, id, size };
-        // The link keeps a packet that must wait until the QoS 2 packet ids are saved.
+        // `hold` returns true if the link keeps the packet until the session's QoS 2 packet ids are
+        // saved. The packet is then not written now.
         if !self.link.hold(&head, payload) {
             outlet.write_with_payload(head.len_max(), |out| head.encode(out));
         } else if qos == Qos::ExactlyOnce {

@@ -44,8 +44,9 @@ pub(crate) struct Identity {
     /// The most recently dissolved clusters that the server belonged to. Its heartbeats advertise
     /// them to members that missed the commit of the dissolution.
     pub(crate) dissolved: Vec<u64>,
-    /// What an operator has decided about unserved replicas while the server was stopped, for
-    /// example to restore a replica. Kept until the catalog shows the decision.
+    /// What an operator has decided, while the server was stopped, about replicas that are on its
+    /// disk but not in use, for example to restore such a replica. Kept until the catalog shows the
+    /// decision.
     pub(crate) decisions: Vec<Decision>,
     /// The highest version of the disk and wire formats that the server has seen committed. The
     /// store may write formats up to this level.
@@ -93,8 +94,10 @@ pub(crate) fn next_step(peers: &Peers, identity: &Identity) -> Option<Step> {
     // The best cluster that our peers offer is not ours, or they offer none.
     let is_stranded = best.is_none_or(|(_, theirs)| theirs.cluster != cluster);
     // If the voters of an unused cluster were wiped and have founded another, nobody can commit the
-    // old cluster's dissolution. An observer then leaves it by itself.
+    // old cluster's dissolution. An observer then leaves the old cluster by itself.
     let is_superseded = own.is_observer && best.is_some() && own.phase < Some(Phase::Used);
+    // A server without a phase has joined a cluster, but has not received the catalog yet. It loses
+    // nothing by leaving, and its best peer cannot send it that catalog.
     if (own.phase.is_none() || is_superseded) && is_stranded {
         return Some(Step::Leave { is_dissolved: false });
     }
@@ -115,6 +118,9 @@ pub(crate) fn rival(peers: &Peers, servers_min: usize) -> Option<&Heartbeat> {
 
 /// Whether this server may found a cluster. Only the server with the lowest id does, which makes
 /// concurrent founders rare but does not rule them out.
+///
+/// A server is `inhibited` if its streams are stored elsewhere. It may join a cluster, but never
+/// founds one.
 fn may_found(peers: &Peers) -> bool {
     let topology = peers.topology();
     let is_online = |name: &String| peers.electable().any(|peer| peer.profile.name == *name);
@@ -188,8 +194,9 @@ pub(crate) fn should_dissolve(peers: &Peers, phase: Phase) -> bool {
     let is_foreign =
         |peer: &&Heartbeat| peer.membership.is_some_and(|theirs| theirs.cluster != cluster);
     let mut ranks = peers.electable().filter(is_foreign).filter_map(rank);
-    // A catalog that has restarted empty is in an early phase again, but its servers are still
-    // bound to the cluster, and never leave it.
+    // `phase` is the catalog's phase, whereas our own heartbeat says `Used` whenever this server is
+    // bound. The two differ after the catalog has restarted empty: it is in an early phase again,
+    // but its servers are still bound to the cluster, and never leave it.
     phase < Phase::Used
         && peers.own().phase != Some(Phase::Used)
         && (peers.topology().has_hub || ranks.any(|theirs| theirs > (phase, Reverse(cluster))))
@@ -229,6 +236,7 @@ pub(crate) fn has_lost_majority(peers: &Peers, catalog: &Catalog, voters: &[Repl
     let is_lost = |server: &&Server| {
         voters.contains(&server.metadata.replica) && is_back_without_replica(peers, server)
     };
+    // With two voters, the survivor can continue alone without loss; see `has_lost_partner`.
     voters.len() > 2 && 2 * catalog.servers().filter(is_lost).count() >= voters.len()
 }
 

@@ -113,8 +113,8 @@ impl Lookups {
         }
     }
 
-    /// Completes when the account is loaded or its lookup has failed; at once without an
-    /// on-demand resolver.
+    /// Completes when the account is loaded or its lookup has failed. Completes at once unless the
+    /// resolver is *on demand*: a URL or cache resolver, which loads accounts when they are needed.
     pub(super) async fn load(control: &Rc<Control>, account: &str) {
         completion(Self::start(control, account)).await;
     }
@@ -143,6 +143,8 @@ impl Lookups {
         if let Some(load) = loads.get(account) {
             return Some(load.done.subscribe());
         }
+        // The name may come from an unauthenticated peer, and becomes part of a subject or a URL.
+        // Accept only an account's public key.
         if !jwt::is_public_key(account, &['A']) {
             return None;
         }
@@ -173,7 +175,8 @@ impl Lookups {
         });
     }
 
-    /// Subscribes to the responses of full resolvers, if this server looks accounts up there.
+    /// Subscribes to the responses of full resolvers, if this server looks accounts up there. A
+    /// cache resolver does, and with `Discovery::Shared` so does a login whose account is missing.
     pub(super) fn subscribe(&self, control: &Control) {
         let is_cache = |operator: &OperatorOptions| matches!(operator.resolver, Resolver::Cache(_));
         let is_shared = control.derived().accounts.discovery == Discovery::Shared;
@@ -214,6 +217,8 @@ impl Lookups {
             header_len: 0,
             body: b"\r\n".to_vec(),
         }));
+        // Free the slot at the first response, even an empty one, or when other requests have to
+        // wait for it. Then keep waiting for a JWT, without the slot.
         let response = async {
             tokio::select! {
                 _ = receiver.changed() => {}

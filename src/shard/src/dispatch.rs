@@ -73,6 +73,7 @@ impl Reader<'_> {
         // out and reconnect for ever.
         let is_limited = client.rate_limiter.is_some()
             && (client.publisher.in_msgs > 0 || !bytes.starts_with(b"PING\r\n"));
+        // Before its login, a connection may send only the operations of its handshake.
         if !client.is_open() && !self.login().screen_input(slot, bytes)? {
             return Ok(0);
         }
@@ -94,6 +95,8 @@ impl Reader<'_> {
     /// `next` is the input that has just arrived. Returns 0 if nothing more should be appended to
     /// `waiting`.
     pub(super) fn missing(&self, slot: ConnSlot, waiting: &[u8], next: &[u8]) -> usize {
+        // A `Dialect` is the variant of the server protocol that a route, leaf node or gateway
+        // speaks. A NATS client has none.
         let dialect =
             match self.conns.sessions.get(slot).map(|session| (session.kind.protocol(), session)) {
                 Some((Protocol::Mqtt, client)) => {
@@ -229,6 +232,9 @@ impl Handshaker<'_> {
     }
 
     /// Counts an accepted connection. Returns whether it exceeds the limit of its kind.
+    ///
+    /// At the limit for gateways, a gateway connection that has not authenticated is closed to make
+    /// room, if there is any.
     pub(super) fn count_accepted(&mut self, kind: ConnectionKind) -> bool {
         match kind.protocol() {
             Protocol::Gateway => !protocols::gateway::make_room(&mut self.closer(), GATEWAYS_MAX),
@@ -243,6 +249,7 @@ impl Handshaker<'_> {
     }
 
     /// Starts the protocol of an accepted connection, after its TLS handshake if it has one.
+    /// `needs_info` is set if that handshake came first, so that INFO has not been sent yet.
     pub(super) fn on_transport_ready(&mut self, token: Token, needs_info: bool) {
         let slot = ConnSlot::of(token);
         let Some(session) = self.conns.sessions.known(slot) else { return };
@@ -277,6 +284,8 @@ impl Engine {
             Some(Protocol::Gateway) => return self.gateway().on_handshake_timeout(slot),
             Some(Protocol::Client | Protocol::Mqtt | Protocol::Leaf) | None => {}
         }
+        // Close the connection if its login is still not complete. A route in the phase `Greeted`
+        // has not sent CONNECT yet.
         let waits = |phase| phase == Phase::Unauthenticated || phase == Phase::Verifying;
         let client = self.conns.sessions.get(slot);
         let route = self.conns.sessions.route(slot);
@@ -345,6 +354,7 @@ impl Engine {
                     self.closer().close(slot, end);
                 }
             }
+            // Routes run their TLS handshakes themselves, so those are not in `handshakes`.
             Timer::Handshake if self.logins.handshakes.has(slot) => {
                 self.handshaker().on_tls_timeout(token);
             }
@@ -447,6 +457,7 @@ impl Closer<'_> {
             protocols::gateway::on_closing(self, slot, end.reason);
         }
         self.end_resumable(slot);
+        // Remove the connection from the list of routes and gateways that replies can be sent over.
         peer::set_peer(&mut self.subscriptions(), slot, None);
         if end.reason.is_authentication_failure() {
             self.telemetry.counters.auth_errors += 1;
@@ -475,7 +486,9 @@ impl Closer<'_> {
         }
     }
 
-    /// Propagates the removal of one subscription of a closed connection.
+    /// Propagates the removal of one subscription of a closed connection, and removes its
+    /// *shadows*: the subscriptions that stand for it in the accounts from which its account
+    /// imports.
     pub(super) fn withdraw_interest(
         &mut self,
         slot: ConnSlot,
@@ -539,6 +552,8 @@ impl Watchdog<'_> {
 pub(super) fn reported_kind(session: &Session, link: &Link) -> ReportedKind {
     match session.kind.protocol() {
         Protocol::Client | Protocol::Mqtt => ReportedKind::Client,
+        // Until the handshake has settled which side is the hub, assume that it is the side that
+        // was dialled.
         Protocol::Leaf => match link.kind.leaf() {
             Some(leaf) if !leaf.is_hub => ReportedKind::Leafnode,
             None if session.kind == ConnectionKind::InboundLeaf => ReportedKind::Leafnode,

@@ -1,4 +1,5 @@
-//! Keeps the account JWTs of full resolvers in step across servers.
+//! Keeps the account JWTs in step across the servers with a *full* resolver, which stores the JWTs
+//! of all accounts.
 //!
 //! `nsc push` reaches all running servers directly, but a server that was down misses it. So each
 //! server publishes a *digest* of its JWTs, periodically and whenever it discovers a peer. The
@@ -104,6 +105,8 @@ impl Events {
             resolver_sync.due = now + resolver_sync.options.interval;
             return;
         }
+        // Ask our own resolver for its digest, which `send_digest` then publishes. If no peer
+        // responds, the sync is due again after the timeout.
         resolver_sync.due = now + resolver_sync.options.timeout;
         self.queries.start(Query::Claims(ClaimsRequest::Digest), Purpose::ResolverSync, out);
     }

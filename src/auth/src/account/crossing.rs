@@ -100,7 +100,9 @@ pub fn to_exporter(
                 && subject::covers(&namespace::normalize(other.subject().as_bytes()), filter)
         })
     };
-    // The JetStream API reads the tail of a direct get or a consumer request as a filter.
+    // The JetStream API reads the tail of a direct get or a consumer request as a filter. An import
+    // of `$JS.API.DIRECT.GET.S.a.*` matches the request `$JS.API.DIRECT.GET.S.a.>`, whose filter
+    // would also read `a.b.c`. So an import must cover the whole filter.
     let has_filter = subject.starts_with(b"$JS.") && subject::has_wildcard(&subject);
     if has_filter && !is_imported(&namespace::normalize(&subject)) {
         return Err(Refusal::ExceedsImports);

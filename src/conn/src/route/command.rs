@@ -70,14 +70,16 @@ pub enum RouteCommand {
         /// The connection.
         token: Token,
     },
-    /// Set the accounts that have dedicated routes and so bypass the pool.
+    /// Set the *pinned* accounts: those that have dedicated routes, and do not use the pool of
+    /// routes that all other accounts share.
     SetPinnedAccounts {
         /// The connection.
         token: Token,
         /// The accounts' names.
         accounts: Vec<String>,
     },
-    /// Change which side reconnects.
+    /// Change whether this server counts as having dialled the route, and so redials it when it is
+    /// lost.
     SetSolicited {
         /// The connection.
         token: Token,

@@ -51,6 +51,7 @@ pub(crate) struct PullRequest {
     pub(crate) group: String,
     pub(crate) min_pending: u64,
     pub(crate) min_ack_pending: u64,
+    /// The pin id that the client has received under `pinned_client`; empty if it has none.
     pub(crate) id: String,
     pub(crate) priority: i64,
     /// The body is not JSON, and so cannot name a priority group.
@@ -107,6 +108,7 @@ pub(crate) struct Pull {
     pub(crate) min_pending: u64,
     pub(crate) min_ack_pending: u64,
     pub(crate) id: Box<str>,
+    /// Under the policy `prioritized`, the request with the lowest value is served first.
     pub(crate) priority: u8,
     /// Charges the request's memory to the account, once the request is queued.
     pub(crate) permit: Option<Permit>,
@@ -194,6 +196,7 @@ impl Pull {
         headers: &str,
     ) {
         let to = Destination::response(account, &self.reply);
+        // Without deliveries there is nothing to overtake, so the status can skip the window.
         if self.sent == 0 {
             core.send_status(bus, to, status, headers);
         } else {
@@ -257,7 +260,9 @@ impl Pulls {
                 let first = waiting.enumerate().min_by_key(|(index, pull)| (pull.priority, *index));
                 first.map(|(index, _)| index)
             }
-            // A request with a stale pin id is selected so that it gets rejected.
+            // A request without a pin id waits while its group is pinned. A request with a pin id
+            // is selected even if that id is stale, so that the caller can reject it (see
+            // `has_lost_pin`).
             PriorityPolicy::PinnedClient => {
                 waiting.position(|pull| !pull.id.is_empty() || self.pin_of(&pull.group).is_none())
             }
@@ -382,9 +387,10 @@ impl Pulls {
     /// Ends the requests that have expired, drops requests whose client has gone, and sends the
     /// heartbeats that are due, with `headers`. Returns whether it has ended any with a status.
     ///
-    /// As in nats-server, any request's timer also ends `no_wait` requests that are blocked only by
-    /// `max_ack_pending`. Clients rely on this. Such requests stay if `awaits_commit` is set, which
-    /// says that the consumer has a message for them and only waits for a commit.
+    /// A `no_wait` request can still be queued here, if messages are available but
+    /// `max_ack_pending` is reached. As in nats-server, it ends as soon as any request's expiry or
+    /// heartbeat is due. Clients rely on this. It stays queued if `awaits_commit` is set, which
+    /// says that the consumer has a message for it and only waits for a commit.
     pub(super) fn expire(
         &mut self,
         core: &mut Core,

@@ -4,8 +4,9 @@
 //! metadata group to learn which streams and consumers exist, and it compares log positions to find
 //! the most up-to-date replica of each.
 //!
-//! The log is stored like a stream. Each log entry is one message, whose sequence is the entry's
-//! index.
+//! The log is stored like a stream. Each log entry is one message (a *record*), whose sequence is
+//! the entry's index. So `is_message` on a record says that it holds a log entry which has not been
+//! removed, whatever that entry's commands are.
 
 use std::path::{Path, PathBuf};
 
@@ -62,6 +63,7 @@ impl RaftGroup {
     pub(super) fn position(&self) -> Result<Position> {
         let mut last = self.snapshot_position();
         self.log.visit_tail(&mut |record| {
+            // The term follows the leader's 8-byte id.
             let term = record.body.get(8..).and_then(<[u8]>::first_chunk);
             if let Some(term) = term
                 && record.is_message()
@@ -149,8 +151,10 @@ fn commands(entry: &[u8]) -> Option<Vec<&[u8]>> {
     Some(commands)
 }
 
-/// The timestamp in a command that stores a message. Of a batch, only the last message counts.
+/// The timestamp in a command that stores a message; `None` for other commands. Of an atomic batch,
+/// only the last message counts, whose command is `BATCH_COMMIT`.
 fn message_time(mut command: &[u8]) -> Option<u64> {
+    // The batch's id and the position in the batch precede an ordinary command.
     if let Some(rest) = command.strip_prefix(&[BATCH_COMMIT]) {
         let (id_len, rest) = rest.split_first_chunk()?;
         command = rest.get(usize::from(u16::from_le_bytes(*id_len))..)?;

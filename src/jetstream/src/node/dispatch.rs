@@ -76,6 +76,8 @@ impl Handlers {
                 self.on_event(event, ctx, bus);
             }
             ctx.responses.flush(ctx.now, &mut ctx.transport);
+            // These responses have just gone to the shards that forwarded their requests. Ask each
+            // shard to reply once it has passed its response on to the client.
             for (shard, waiter) in std::mem::take(&mut ctx.responses.relayed) {
                 let method = Method::AwaitRelay(waiter.group);
                 let owner = Owner::Relay(waiter);
@@ -135,6 +137,8 @@ impl Handlers {
             Event::FollowerReadConfirmed(group, number) => {
                 gets::on_follower_confirmed(group, number, ctx, bus)
             }
+            // This server does not lead the stream. Find out whether its replica is current enough
+            // to serve direct gets.
             Event::LeaderChanged(group, leader) if leader != Some(ctx.address().node) => {
                 self.replicas.probe(group, ctx)
             }
@@ -143,11 +147,14 @@ impl Handlers {
             Event::MetadataServing => announce_metadata_leader(ctx, bus),
             Event::MetadataStopped => self.metadata.on_stopped(ctx, bus),
             Event::MetadataLeaderChanged(leader) => log_metadata_leader(leader, ctx),
-            // 0 stands for no newly confirmed read.
+            // The metadata leader responds to a request once its catalog changes have committed and
+            // a quorum has confirmed its leadership. `release` carries out what is now ready. It
+            // takes the number of a new confirmation, or 0 if there is none.
             Event::CatalogCommitted(_) => self.metadata.release(0, ctx, bus),
             Event::CatalogReadConfirmed(number) => self.metadata.release(number, ctx, bus),
             Event::AssignmentChanged(group) => {
                 ctx.index.refresh(group, ctx.node.catalog());
+                // The stream may have moved, so forget which server has last led it.
                 ctx.calls.forget(group);
                 if let Some(assignment) = ctx.node.catalog().get(group) {
                     self.missing_accounts.require(&assignment.namespace, ctx);
@@ -320,6 +327,7 @@ impl Handlers {
                 }
                 self.replicas.handle(group, from_catalog, message, ctx, bus)
             }
+            // A request without a stream's group is for the metadata leader.
             (None, ..) => self.metadata.handle(message, false, ctx, bus),
         }
     }

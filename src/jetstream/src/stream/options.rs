@@ -16,7 +16,7 @@ use crate::error::ApiError;
 /// The prefix of the metadata keys of all Ringmesh options, for streams and for consumers.
 pub(crate) const PREFIX: &str = "ringmesh.";
 pub(crate) const DEAD_LETTER_PREFIX: &str = "ringmesh.dead_letter_prefix";
-/// The characters of an unknown option's name that its error repeats.
+/// An error about an unknown option quotes at most this many characters of the option's name.
 pub(crate) const QUOTED_CHARS_MAX: usize = 64;
 /// The longest prefix of dead letters, in bytes.
 const DEAD_LETTER_PREFIX_BYTES_MAX: usize = 255;
@@ -27,7 +27,8 @@ impl StreamConfig {
         self.metadata.get(DEAD_LETTER_PREFIX).map(String::as_str)
     }
 
-    /// Validates the options of a configuration whose subjects are final.
+    /// Validates the options. The stream's default subjects must be filled in already, because the
+    /// prefix must not overlap them.
     pub(super) fn check_options(&self) -> Result<(), ApiError> {
         let invalid = |key: &str, problem: &str| {
             Err(ApiError::config(format!("stream option {key:.QUOTED_CHARS_MAX$} {problem}")))

@@ -1,4 +1,5 @@
-//! Carries the dashboard's questions and answers between servers.
+//! Carries the dashboard's questions and answers between servers. A *question* asks one server for
+//! the data of one topic, such as its `/varz`.
 //!
 //! The browser talks to one server, which asks the others over the cluster's own connections. The
 //! other servers therefore need no monitoring port.
@@ -110,6 +111,7 @@ impl Monitor {
             let request = Request { from, number, to: server.id.clone(), has_login, question };
             self.source.publish(subject(&server.name, ASK), None, json!(request).to_string());
         } else {
+            // If nats-server has no request for this topic, the answer is JSON's `null`.
             let Some((call, options)) = question.for_nats_server() else {
                 return Ok("null".into());
             };
@@ -130,6 +132,7 @@ impl Monitor {
             return;
         }
         let Ok(request) = serde_json::from_slice::<Request>(payload) else { return };
+        // The question is for another server that has our name, and so shares our subject.
         if !request.to.is_empty() && request.to != self.source.details().server_id {
             return;
         }
@@ -171,7 +174,7 @@ fn encode(answer: &Answer) -> String {
 fn decode(payload: &[u8]) -> Answer {
     #[derive(Deserialize)]
     struct Envelope {
-        /// Only nats-server identifies itself.
+        /// Present only in an answer from nats-server.
         server: Option<serde::de::IgnoredAny>,
         data: Option<Value>,
         #[serde(default)]
@@ -183,8 +186,8 @@ fn decode(payload: &[u8]) -> Answer {
     let envelope: Envelope = serde_json::from_slice(payload).map_err(|_| "malformed answer")?;
     match envelope.data {
         // Shorten the long texts and lists in an answer from nats-server, as we do in our own
-        // answers. Its lists of streams are the exception: they have no field for the number of
-        // omitted rows, so the page could not tell that some are missing.
+        // answers. Its lists of streams (`account_details`) are the exception: they have no field
+        // for the number of omitted rows, so the page could not tell that some are missing.
         Some(data) if envelope.server.is_some() && data.get("account_details").is_none() => {
             answer::encode_clipped(data)
         }

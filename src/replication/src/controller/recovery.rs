@@ -1,12 +1,13 @@
 //! Recovers groups that have lost so many replicas that Raft cannot replace them.
 //!
-//! This runs on the metadata leader. A stream's *assignment* lists the replicas of its Raft group.
-//! A replica is *lost* if it will never run again, as after its disk was wiped, and *intact*
-//! otherwise. A group is *volatile* if it belongs to a memory stream. Replicas of different
-//! *epochs* of a group ignore each other.
+//! This runs in the *controller*, the part of the metadata leader that places replicas. A stream's
+//! *assignment* lists the replicas of its Raft group. A replica is *lost* if it will never run
+//! again, as after its disk was wiped, and *intact* otherwise. A *damaged* replica is lost too, but
+//! may still have data. A group is *volatile* if it belongs to a memory stream. Replicas of
+//! different *epochs* of a group ignore each other.
 //!
-//! While an assignment has lost replicas, the controller *probes* the others: it asks each how much
-//! of the log it has. When all have responded, `judge` decides:
+//! While an assignment has lost replicas, the controller *probes* the intact and the damaged
+//! replicas: it asks each how much of the log it has. When all have responded, `judge` decides:
 //!
 //! - If the intact replicas are still a quorum, Raft replaces the lost replicas by itself.
 //! - If at least half of the voters are intact, one of them has every committed entry. The group is
@@ -58,6 +59,7 @@ enum Verdict {
     Wait,
     /// The lost replicas must return, or an operator must accept the loss.
     Blocked,
+    /// Start a new epoch with `survivor` as its only voter.
     Force {
         survivor: ReplicaId,
         is_lossless: bool,
@@ -102,6 +104,7 @@ impl Controller<'_> {
         self.state.recoveries.schedule(assignment.group, self.now + delay);
     }
 
+    /// Queues the probes that are due, and schedules their repetition.
     pub(super) fn poll_recoveries(&mut self) {
         for _ in 0..PROBES_PER_TURN {
             let next = self.state.recoveries.timers.first().copied();
@@ -154,6 +157,7 @@ impl Controller<'_> {
             Verdict::RestartEmpty if self.review_abandoned(&mut assignment, true) => {
                 return self.review(assignment);
             }
+            // Every replica is leaving the group, so there is no server to restart it on.
             Verdict::RestartEmpty if nodes.is_empty() => return,
             Verdict::RestartEmpty => self.restart_empty(&mut assignment, &nodes),
             Verdict::Force { survivor, is_lossless } => {
@@ -175,6 +179,9 @@ impl Controller<'_> {
         names.collect::<BTreeSet<_>>().len()
     }
 
+    /// Begins a new epoch with empty replicas on `nodes`. `may_force` in the assignment says that
+    /// an operator has accepted the loss; without it, a file stream gets here only if it is
+    /// unreplicated.
     pub(super) fn restart_empty(&mut self, assignment: &mut Assignment, nodes: &[NodeId]) {
         if assignment.spec.durable && assignment.may_force {
             tracing::error!(
@@ -240,6 +247,7 @@ impl Controller<'_> {
 }
 
 /// Decides how a group with lost replicas continues, given the responses to the probes.
+/// `lost_servers` is the number of servers that have lost a replica of it.
 fn judge(assignment: &Assignment, positions: &Positions, lost_servers: usize) -> Verdict {
     let replicas = &assignment.replicas;
     // We wait for every response. A silent replica may be the only replica with an acknowledged
@@ -253,6 +261,8 @@ fn judge(assignment: &Assignment, positions: &Positions, lost_servers: usize) ->
     let states = || positions.iter().filter_map(|(id, position)| Some((*id, position.as_ref()?)));
     let is_intact =
         |id: &ReplicaId| assignment.replica(*id).is_some_and(|replica| replica.loss.is_none());
+    // The fallback if no lossless recovery is possible: the replica with the latest log entry, even
+    // if it is damaged. An intact replica wins a tie.
     let Some((survivor, _)) = states().max_by_key(|(id, position)| (position.last, is_intact(id)))
     else {
         // No replica has any data. The replicas that are not lost are then replacements, which have
@@ -265,6 +275,7 @@ fn judge(assignment: &Assignment, positions: &Positions, lost_servers: usize) ->
     };
     let intact = |voters: &[ReplicaId]| voters.iter().filter(|id| is_intact(id)).count();
     let survivors = || states().filter(|(id, _)| is_intact(id));
+    // The intact replica that has applied the most entries knows the most recent set of voters.
     let latest = survivors().max_by_key(|(_, position)| position.applied);
     if let Some((_, Position { voters, .. })) = latest {
         // During a membership change there are two sets of voters, the new and the old (`halves`),
@@ -278,8 +289,11 @@ fn judge(assignment: &Assignment, positions: &Positions, lost_servers: usize) ->
         // some survivor has every committed entry.
         let complete =
             |voters: &[ReplicaId]| survivors().filter(|(id, _)| voters.contains(id)).count();
-        // The survivors may not have applied the latest membership change. So they must also
-        // overlap with every quorum of a group of the specified size.
+        // The survivors may not have applied the latest membership change. Say a group has grown
+        // from A and B to A, B and C, and then loses B and C. A may still report two voters, half
+        // of which have survived, although B and C have committed entries without A. So we also
+        // count against the configured `size`: at most half that many servers have lost a replica,
+        // or at least half that many survivors stay in the group.
         let stays =
             |id: &ReplicaId| assignment.target().any(|replica| replica.member.replica == *id);
         let staying = survivors().filter(|(id, _)| stays(id)).count();
@@ -291,6 +305,8 @@ fn judge(assignment: &Assignment, positions: &Positions, lost_servers: usize) ->
             return Verdict::Force { survivor, is_lossless: true };
         }
     }
+    // Forcing may lose writes now. That needs no operator if the writes cannot return: the damaged
+    // survivor is the stream's only copy, or the stream was in memory.
     let is_only_copy =
         assignment.is_unreplicated() && !is_intact(&survivor) && states().count() == 1;
     match is_only_copy || !assignment.spec.durable || assignment.may_force {

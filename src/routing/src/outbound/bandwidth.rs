@@ -1,6 +1,6 @@
 //! Estimates a route's bandwidth, to choose the size of its send batches.
 //!
-//! A route takes turns between its accounts, but bytes that are in a batch can no longer be
+//! A route sends its accounts' messages in rotation, but bytes that are in a batch can no longer be
 //! overtaken. At 10 MB/s, a batch of 256 KiB from one account would delay all other accounts by 26
 //! ms. On such a *low-bandwidth* route, a batch is therefore only what the network carries in 150
 //! µs, and at least 4 KiB.
@@ -48,10 +48,13 @@ impl LowBandwidth {
 /// Estimates a route's bandwidth from its send completions.
 #[derive(Debug, Default)]
 pub struct BandwidthEstimator {
+    /// The start of the current measurement window.
     since: Time,
+    /// The bytes sent in this window.
     bytes: u64,
+    /// Whether the socket's send buffer has been full in this window.
     was_blocked: bool,
-    /// The turn in which the socket was last polled for writability.
+    /// The turn of the event loop in which the socket was last polled for writability.
     polled_in: u64,
     /// The estimate in bytes per second; `None` until the socket has been the bottleneck.
     rate: Option<u64>,
@@ -80,7 +83,9 @@ impl BandwidthEstimator {
         }
         let millis = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         let rate = self.bytes.saturating_mul(1000) / millis;
-        // If the socket never blocked, the sample is only a lower bound. Probe upwards by doubling.
+        // If the socket never blocked, the network can carry more than the sample shows. We then at
+        // least double the estimate, so that batches grow until the socket blocks again. A route
+        // without an estimate stays without: nothing suggests that its network is slow.
         self.rate = match self.rate {
             Some(before) if !self.was_blocked => Some(rate.max(before.saturating_mul(2))),
             None if !self.was_blocked => None,
@@ -96,7 +101,8 @@ impl BandwidthEstimator {
         self.polled_in = turn;
     }
 
-    /// Records that the socket became writable in `turn`. Any delay counts as blocking.
+    /// Records that the socket became writable in `turn`. A socket with room answers the poll by
+    /// the next turn, so a later answer counts as blocking.
     pub const fn record_writable(&mut self, turn: u64) {
         self.was_blocked |= turn > self.polled_in + 1;
     }

@@ -99,6 +99,7 @@ impl MemberList {
 
     fn remove(&mut self, id: SubscriptionId) -> bool {
         let Some(position) = self.position(id) else { return false };
+        // `swap_remove` moves the last member into the gap, so that member must be indexed again.
         let last = self.list.len() - 1;
         let is_indexed = !self.positions.is_empty();
         if is_indexed {
@@ -137,6 +138,8 @@ impl MemberList {
             .remove();
     }
 
+    /// Frees memory after a removal. The index stays until the list is down to half of `LIST_MAX`,
+    /// so that a list whose length hovers around `LIST_MAX` does not rebuild it again and again.
     fn shrink(&mut self) {
         if self.list.len() <= LIST_MAX / 2 {
             self.positions = HashTable::new();
@@ -148,6 +151,7 @@ impl MemberList {
 }
 
 fn hash(id: SubscriptionId) -> u64 {
+    // `owned` serves here only to mix the id's bits, and `spread` widens the result to 64 bits.
     spread(owned(slot(id.index()), 0))
 }
 

@@ -4,10 +4,10 @@
 //! every open connection are checked again, and its *session*, the state of its login, is updated
 //! or closed.
 //!
-//! A bcrypt check takes long, and runs on a worker thread. The client stays connected and unpaused
-//! until its check fails. Nearly all checks succeed, and a pause would stall the last of 1,000
-//! clients until the other 999 are hashed. Each shard has only one such check in flight, so that
-//! new logins are not starved. The result applies to all clients with the same credentials.
+//! A bcrypt check takes long, and runs on a worker thread. Meanwhile the client stays connected and
+//! is not paused: nearly all checks succeed, and a pause would stall the last of 1,000 clients
+//! until the passwords of the other 999 are hashed. Each shard has only one such check in flight,
+//! so that new logins are not starved. The result applies to all clients with the same credentials.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -98,6 +98,8 @@ impl Reloader<'_> {
                 } else {
                     let mut credentials =
                         client.credentials(self.conns.tls_session(slot), self.cx.wall);
+                    // The client's certificate has selected its user, so check that user and not a
+                    // name from its CONNECT.
                     if before.maps_certificate(&credentials) {
                         credentials.user = client.metadata.as_ref().map(|metadata| &*metadata.user);
                     }
@@ -119,6 +121,7 @@ impl Reloader<'_> {
         self.logins.rechecks.is_busy = true;
         let shard = self.cx.mail.shard;
         let waiter = Arc::default();
+        // A request without a token belongs to no login. Its result goes to `on_recheck`.
         let request = HashRequest { shard, token: None, waiter, job };
         self.logins.rechecks.submit(request);
     }
@@ -146,6 +149,8 @@ impl Reloader<'_> {
             [&*self.cx.options, earlier].map(|options| options.accounts.get(client.account));
         let limits = client.limits;
         client.apply_account_limits(now.session_limits, self.cx.now);
+        // The rate limiter is already updated, and a peer is never told its rate. So a change of
+        // only the rate needs no further action.
         let has_changed = client.limits != limits && !client.limits.differs_only_in_rate(limits);
         if client.kind.is_leaf() {
             // A leaf node learns its payload limit in the handshake, so it has to reconnect.

@@ -142,11 +142,13 @@ impl Dialer<'_> {
 }
 
 impl Closer<'_> {
-    /// Closes the connection of a removed remote, or cancels its dial.
+    /// Closes the connection to the hub of a leaf node remote that was removed, or cancels its
+    /// dial. `index` identifies the remote.
     pub(crate) fn close_hub(&mut self, index: usize) {
         let is_its = |dial: &Dial| matches!(&dial.target, Target::Hub(hub) if hub.index == index);
         let dial = self.conns.dials.0.iter().find(|(_, dial)| is_its(dial) && !dial.timed_out);
         if let Some(token) = dial.map(|(at, dial)| dial_token(at, dial.id)) {
+            // Cancel the dial as if it had timed out.
             self.dialer().on_dial_timeout(token);
         }
         while let Some(slot) = self.peers.leafs.slot_of_hub(index) {
@@ -179,6 +181,7 @@ impl Handshaker<'_> {
                     ),
                 }
             }
+            // `on_dial_timeout` has reported the failure already.
             Err(_) if dial.timed_out => {}
             Err(error) => match session {
                 Some(session) if error == Errno::REFUSED => {
@@ -224,6 +227,7 @@ impl Connections {
 
     /// Closes a socket that belongs to no connection.
     pub(crate) fn close_socket(&mut self, cx: &Context, socket: OwnedSocket) {
+        // The socket may have borrowed its descriptor from the server's reserve.
         cx.shared.lent_descriptors.release(socket.id());
         self.ops.push((NO_CONNECTION, Op::Close { socket }));
     }

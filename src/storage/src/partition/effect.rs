@@ -1,5 +1,8 @@
-//! The encoding of log entries: a version byte, then the *effects*, which are the changes that one
-//! turn of the event loop has made to a partition's messages and its key-value table.
+//! The encoding of a partition's log entries. A *partition* stores the messages of one stream, and
+//! a key-value table.
+//!
+//! An entry is a version byte followed by *effects*: the changes that one turn of the event loop
+//! has made to the partition.
 //!
 //! An effect is a result, not a command. For a publish to a full stream, the leader logs "append
 //! message 101 with this timestamp" and "remove message 1". A follower therefore needs no clock and
@@ -88,6 +91,7 @@ impl<'a> Effect<'a> {
             Self::Configure(settings) => {
                 out.extend([CONFIGURE, settings.flags()]);
                 let hint = settings.retained_bytes_hint;
+                // 0 stands for `None`, so a value is stored plus one.
                 varint::encode(out, hint.map_or(0, |bytes| bytes.saturating_add(1)));
             }
             Self::Put(key, bytes) | Self::Extend(key, bytes) => {
@@ -239,6 +243,7 @@ impl Changes {
         }
     }
 
+    /// Finishes the entry and returns it. Later effects go into a new entry.
     pub(super) fn take(&mut self) -> Bytes {
         self.close_range();
         // The hint falls slowly. Otherwise, after one short entry, the next long entry would have

@@ -84,8 +84,10 @@ pub(super) fn previous(bitmap: &RoaringTreemap, seq: u64) -> Option<u64> {
     })
 }
 
-/// A copy without run-length encoding. Scattered removals would split one run into thousands, and
-/// each further removal would then move tens of kilobytes of memory.
+/// A copy without run-length encoding, for a bitmap from which messages are being removed.
+///
+/// Roaring stores consecutive members as a sorted array of *runs*. Scattered removals would split
+/// one run into thousands, and each further split would then move tens of kilobytes of that array.
 pub(super) fn without_runs(bitmap: &RoaringTreemap) -> RoaringTreemap {
     RoaringTreemap::from_bitmaps(bitmap.bitmaps().map(|(key, part)| {
         let mut part = part.clone();

@@ -38,6 +38,7 @@ impl<'a> Writer<'a> {
     pub(super) fn new(bytes: &'a mut [u8], uncompressed_len: usize, limit: usize) -> Self {
         assert!(limit + SLACK <= bytes.len(), "the buffer holds what the limit allows");
         let mut at = 0;
+        // A block starts with its uncompressed length, as a varint.
         let mut left = uncompressed_len as u64;
         while left >= 0x80 {
             at = put(bytes, at, left & 0x7f | 0x80, 1);
@@ -72,8 +73,9 @@ impl<'a> Writer<'a> {
         if length <= WIDE
             && let Some(wide) = source.get(from..from + WIDE)
         {
-            // Most literals are short or empty, and an unconditional fixed-size copy is cheaper
-            // than a branch.
+            // Most literals are short or empty. Always storing a tag and 16 bytes is cheaper than
+            // branching on the length. `at` advances only over the bytes that count, so not at all
+            // for an empty literal, and later output overwrites the rest.
             let dest = &mut self.bytes[self.at..self.at + 1 + WIDE];
             dest[0] = low(length.wrapping_sub(1) << 2);
             dest[1..].copy_from_slice(wide);
@@ -101,6 +103,8 @@ impl<'a> Writer<'a> {
     }
 }
 
+/// Writes a literal of any length. The tag holds the length minus one if that is below 60. The
+/// values 60, 61 and 62 say that it follows in 1, 2 or 3 bytes instead.
 #[inline(never)]
 fn long_literal(out: &mut [u8], at: usize, literal: &[u8]) -> usize {
     let field = literal.len() as u64 - 1;
@@ -124,6 +128,11 @@ const fn short_copy(offset: u64, length: u64) -> (u64, usize) {
     }
 }
 
+/// Writes a match of any length, and returns the new position. `last` is the previous copy's
+/// offset.
+///
+/// The `first` bytes become a copy, which sets the offset, and the rest becomes a repeat. If the
+/// offset is the same as before, the whole match is a repeat.
 #[inline(never)]
 fn any_copy(out: &mut [u8], mut at: usize, last: usize, offset: usize, length: usize) -> usize {
     let first = if offset == last {
@@ -135,7 +144,9 @@ fn any_copy(out: &mut [u8], mut at: usize, last: usize, offset: usize, length: u
         at = put(out, at, 3 | (first as u64 - 1) << 2 | (offset as u64) << 8, 5);
         first
     } else {
-        // An eight-byte copy has a two-byte encoding; a repeat covers the rest.
+        // A repeat covers the rest of a match above 64 bytes. With a small offset, a copy of 8
+        // bytes gets the short encoding. Otherwise we copy 60 bytes, which leaves the repeat at
+        // least the four bytes that it needs.
         let first = if length <= 64 {
             length
         } else if offset < 1 << 11 {
@@ -151,6 +162,10 @@ fn any_copy(out: &mut [u8], mut at: usize, last: usize, offset: usize, length: u
 }
 
 /// Adds a copy from the same offset as before.
+///
+/// The tag's three length bits hold 0 to 4 for lengths of 4 to 8. The values 5, 6 and 7 say that 1,
+/// 2 or 3 more bytes hold the length, less 8, 260 or 65,540. For lengths of 9 to 11, an ordinary
+/// copy is shorter if the offset is small.
 fn repeat(out: &mut [u8], at: usize, offset: u64, length: u64) -> usize {
     if length <= 8 {
         put(out, at, 1 | (length - 4) << 2, 2)

@@ -128,6 +128,8 @@ fn split_fields(mut der: &[u8]) -> Option<([&[u8]; 6], &[u8])> {
     Some((fields, der))
 }
 
+/// Adds the version field to the fields of a version 1 certificate. Those begin with the serial
+/// number and end with the public key; returns `None` for anything else.
 fn rewrite_version_1(fields: &[u8]) -> Option<Vec<u8>> {
     let (_, rest) = split_fields(fields)?;
     (fields.first() == Some(&INTEGER) && rest.is_empty()).then(|| sequence(&[VERSION_3, fields]))

@@ -57,9 +57,13 @@ pub(crate) struct AckState {
     /// The position in the stream from which new messages are delivered.
     pub(crate) cursor: Cursor,
     pub(crate) delivered: SequencePair,
+    /// The *ack floor*, up to which no message awaits an acknowledgement. Only exhausted and
+    /// redriven messages can be unacknowledged below it.
     pub(crate) ack_floor: SequencePair,
     pending: BTreeMap<u64, Pending>,
+    /// The deadlines of pending messages, with their stream sequences.
     due: BTreeSet<(Time, u64)>,
+    /// The pending messages that are queued for redelivery.
     redeliveries: BTreeSet<u64>,
     /// The delivery counts that are not 1: redelivered messages, and redriven messages (0). An
     /// exhausted message always has an entry.
@@ -85,6 +89,8 @@ struct Rules {
 
 impl Rules {
     fn new(config: &ConsumerConfig, options: &Options) -> Self {
+        // With `FlowControl`, the responses to flow control requests acknowledge the messages, and
+        // the ack wait never ends.
         let ack_waits = if config.ack_policy == AckPolicy::FlowControl {
             [Duration::MAX].into()
         } else if config.backoff.is_empty() {
@@ -95,6 +101,7 @@ impl Rules {
         Self {
             ack_policy: config.ack_policy,
             ack_waits,
+            // -1 means no limit.
             max_deliver: u32::try_from(config.max_deliver).unwrap_or(u32::MAX),
             max_ack_pending: usize::try_from(config.max_ack_pending).ok().filter(|max| *max > 0),
             has_dead_letters: options.dead_letter,
@@ -186,7 +193,8 @@ pub(crate) struct Pending {
     /// The start of its wait: its latest delivery, NAK or in-progress acknowledgement.
     pub(crate) since: Time,
     due: Due,
-    /// `due` comes from a NAK rather than from the configuration.
+    /// `due` does not come from the ack wait, so a change of the ack wait leaves it alone. That is
+    /// the case after a NAK, a redrive, a failure or `redeliver_pending`.
     is_delayed: bool,
 }
 
@@ -228,6 +236,8 @@ impl AckState {
     /// Applies an updated configuration to the messages in flight. NAK delays are kept.
     pub(super) fn configure(&mut self, config: &ConsumerConfig, options: &Options) {
         let before = std::mem::replace(&mut self.rules, Rules::new(config, options));
+        // The cursor may keep a copy of a message that a stream limit has removed before its
+        // delivery. That message need not match the new filters.
         self.cursor.evicted = None;
         if before.ack_waits != self.rules.ack_waits {
             let waiting = self.pending.iter().filter(|(_, pending)| !pending.is_delayed);
@@ -436,6 +446,10 @@ impl AckState {
         self.drop_failure(seq);
         let was_exhausted = self.exhausted.remove(&seq);
         let Some(pending) = self.remove_pending(seq) else { return was_exhausted };
+        // Move the ack floor. With nothing pending above it, it rises to the last delivery.
+        // Otherwise it moves only if this message was directly above it. Say the floor is 4, and 5,
+        // 6 and 7 are pending: an ack of 6 leaves the floor at 4, and then an ack of 5 raises it to
+        // 6.
         match self.first_above_floor() {
             _ if self.keys.is_some() => self.raise_keyed_floor(),
             None => {
@@ -503,6 +517,9 @@ impl AckState {
     /// Handles the removal of a matching message. Returns whether it was unacknowledged, in which
     /// case delivery may resume.
     pub(super) fn on_removed(&mut self, seq: u64, subject: &[u8]) -> bool {
+        // The message is undelivered if a `last_per_subject` consumer has selected it at its start
+        // and has yet to deliver it, if the cursor has not reached it, or if it is in a key's
+        // backlog.
         let is_undelivered = self.cursor.unlist(seq)
             || seq >= self.cursor.next
             || self.keys.as_mut().is_some_and(|keys| keys.on_removed(seq, subject));
@@ -641,8 +658,8 @@ impl AckState {
         }
     }
 
-    /// Whether there is work that needs no pull request or subscriber: a search for the first
-    /// message of a backlog, or a dead letter that is due.
+    /// Whether there is work that needs no pull request or subscriber: a search of the stream for
+    /// the first message of a key's backlog, or a dead letter that is due.
     pub(super) fn has_own_work(&self, now: Time) -> bool {
         self.keys.as_ref().is_some_and(|keys| keys.has_searches())
             || self.dead_letters.as_ref().is_some_and(|dead| dead.next_due(now).is_some())
