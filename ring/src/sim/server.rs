@@ -1,7 +1,13 @@
 //! Virtual servers: an address, a table of descriptors, and the rings that share them.
 //!
 //! A server's rings share its descriptor table, like the threads of a process. As in POSIX, the
-//! lowest free descriptor is reused immediately.
+//! lowest free descriptor is reused immediately. A descriptor's *number* is its index in that
+//! table. The `World` owns all servers and the network, in which a connection has two *ends*
+//! (`EndId`).
+//!
+//! An operation is first *pushed* to a ring, and starts in that ring's next turn. `claim` marks it
+//! as in flight from the push, so that a misuse panics in the caller. This is why a `Stream` has
+//! both `receiving`, set at the push, and `receive`, set at the start.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
@@ -92,14 +98,17 @@ pub(super) enum SendOp {
 /// The state that the world keeps about a ring.
 pub(super) struct RingState {
     pub(super) server: usize,
+    /// Lets other threads wake the ring.
     pub(super) bell: Doorbell,
     /// Whether a doorbell wakeup is pending.
     pub(super) rung: bool,
+    /// The operations that start in the next turn.
     pub(super) pushed: Vec<(Token, Op)>,
     /// Send completions deferred until after a sleep.
     pub(super) deferred: Vec<Completion>,
     /// The notifications of zero-copy sends that have come since the last turn.
     pub(super) released: Vec<Completion>,
+    /// The results of connects that have not been reported yet.
     pub(super) dialed: VecDeque<(Token, Result<EndId, Errno>)>,
     /// Completed file operations.
     pub(super) file_results: VecDeque<(Token, FileOutcome)>,
@@ -333,7 +342,7 @@ impl World {
         self.servers.len() - 1
     }
 
-    /// A socket of a server for an end, unless the server has no descriptor left.
+    /// Gives a server a descriptor for one end of a connection. `None` if its table is full.
     pub(super) fn adopt(&mut self, server: usize, end: EndId) -> Option<OwnedSocket> {
         let max = self.options.descriptors_max;
         let stream = Descriptor::Stream(Stream::new(end));
@@ -349,6 +358,7 @@ impl World {
         address: SocketAddr,
     ) -> io::Result<(OwnedSocket, SocketAddr)> {
         let mut address = self.as_reached_from(server, address);
+        // Port 0 asks for any free port. An address that is taken is an error.
         while address.port() == 0 || self.listeners.contains_key(&address) {
             if address.port() != 0 {
                 return Err(io::ErrorKind::AddrInUse.into());
@@ -449,5 +459,5 @@ pub(crate) fn socket(number: usize) -> Socket {
     Socket { fd: !i32::try_from(number).unwrap_or(i32::MAX), generation: Generation::SIMULATED }
 }
 
-/// Below it are the standard streams.
+/// The lowest descriptor that is handed out, because 0 to 2 are the standard streams.
 const NUMBER_FIRST: usize = 3;

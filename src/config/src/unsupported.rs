@@ -128,7 +128,8 @@ pub(super) const JETSTREAM: &[Unsupported] = &[
 pub(super) const ROUTE_AUTHORIZATION: &[Unsupported] =
     &[not_yet(&["proxy_required"], "remove it, servers connect directly")];
 
-/// Unsupported keys of a `tls` block.
+/// Keys that a `tls` block does not support. Some work in other `tls` blocks, and get here only
+/// where the block's own parser has not taken them.
 pub(super) const TLS: &[Unsupported] = &[
     ignored(
         &["verify_and_map", "verify_cert_and_check_known_urls"],

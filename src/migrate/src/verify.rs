@@ -5,6 +5,9 @@
 //! gets in the end. At the *cutover*, the tool *opens* the finished copy for applications. A
 //! *transient* consumer, such as an ordered consumer, ends with its client, and is not compared.
 //!
+//! A stream's *links* are its mirror or its sources, and the streams that they copy from are its
+//! *upstreams*.
+//!
 //! There are three comparisons. `Manifest` records a digest of each message as it is read from the
 //! origin, and checks the copy against those digests. `compare_sequences` checks that both sides
 //! have the same set of sequences. `compare_consumers` checks each consumer's position and pending
@@ -110,6 +113,8 @@ impl Manifest {
             }
         }
         let now = crate::now();
+        // An absent message is lost, unless it may have expired, or newer messages may have pushed
+        // it out of the copy.
         let has_grown = snapshot.state.last_seq > last_seq && may_displace(step);
         let lost = missing.into_iter().chain(entries).find(|entry| entry.expiry > now);
         if !has_grown && let Some(Expected { seq, .. }) = lost {
@@ -123,6 +128,9 @@ impl Manifest {
 }
 
 /// Whether a copy of the stream may gain messages before any application uses it.
+///
+/// Such messages come from schedules or delete markers, or from a link that lags, has failed or is
+/// external, and so may have more to fetch.
 pub(crate) fn may_grow(origin: &StreamInfo) -> bool {
     origin.config.generates_messages()
         || origin.links().any(|link| link.has("lag") || link.has("error") || link.has("external"))
@@ -211,6 +219,7 @@ async fn compare_sequences(migration: &Migration, step: &Move, copied: &Copied) 
     }
     let present = sequences(destination, name).await?;
     let mut different = &present ^ sequences(origin, name).await?;
+    // Ignore what either side has stored since the plan read the origin's state.
     different.remove_range(step.origin.info.state.last_seq + 1..);
     let checks = stream::iter(different).map(|seq| {
         let is_extra = present.contains(seq);
@@ -230,11 +239,15 @@ async fn compare_sequences(migration: &Migration, step: &Move, copied: &Copied) 
     checks.buffer_unordered(PIPELINE).try_collect().await
 }
 
-/// Whether a work queue or an interest stream no longer needs a message. nats-server may keep it
-/// for minutes. The positions of mirrors and sources are checked at their own streams.
+/// Whether a work queue or an interest stream no longer needs a message. nats-server may keep such
+/// a message for minutes.
+///
+/// The consumers of mirrors and sources (`is_flow_controlled`) do not count here. Their positions
+/// are checked with the streams that they feed.
 fn is_consumed(message: &Message, step: &Move, consumers: &[Consumer]) -> bool {
     let mut readers =
         consumers.iter().filter(|consumer| consumer.config.accepts(&message.subject)).peekable();
+    // A work queue keeps a message that no consumer matches, whereas an interest stream drops it.
     let is_unread_job = step.target.text("retention") == "workqueue" && readers.peek().is_none();
     let is_transient = |consumer: &Consumer| {
         let mut infos = step.origin.consumers.iter();
@@ -259,7 +272,9 @@ async fn compare_consumers(migration: &Migration, step: &Move, read: &[Consumer]
         let wanted = read.iter().find(|wanted| wanted.config.name() == name);
         let wanted = wanted.expect("every lasting consumer was read");
         let Some(copy) = destination.find_consumer(stream, name).await? else {
-            // The consumer of a source is replaced if the account has another name.
+            // A mirror or source has created this consumer, and replaces it with another if the
+            // account has a different name at the destination. So it may be gone once the copy is
+            // open, and no longer marked as unfinished.
             if origin.is_sourcing() && !staging::is_marked(&destination.stream(stream).await?) {
                 continue;
             }
@@ -274,7 +289,8 @@ async fn compare_consumers(migration: &Migration, step: &Move, read: &[Consumer]
                 migration.report.loss(stream, format!("the setting {key} of {name}"));
             }
         }
-        // The servers at the destination move these consumers themselves.
+        // This consumer feeds a mirror or source, so the servers at the destination advance it
+        // themselves, and its position may differ.
         if copy.config.is_flow_controlled() {
             continue;
         }
@@ -290,6 +306,7 @@ async fn compare_consumers(migration: &Migration, step: &Move, read: &[Consumer]
     if with_pending.is_empty() {
         return Ok(());
     }
+    // Consumer info only counts the pending messages. A backup of the copy says which they are.
     let saved = Snapshot::open(destination, stream, true).await?.consumers;
     let saved: Vec<_> = saved.into_iter().map(Consumer::into_exact).collect();
     // This is read last, so that a delivery which has expired meanwhile is not missed.
@@ -302,6 +319,7 @@ async fn compare_consumers(migration: &Migration, step: &Move, read: &[Consumer]
         let saved = saved.iter().find(|saved| saved.config.name() == name);
         let is_same = match saved.filter(|saved| !saved.state.pending.is_empty()) {
             Some(saved) => existing(saved) == expected,
+            // The backup of a nats-server cluster may omit them, so probe for them with NAKs.
             None if copy.num_ack_pending > 0 && destination.is_nats_server() => {
                 let delay = |seq| wanted.postponed_for(seq);
                 let found = pending::find(destination, stream, &copy, &present, delay).await?;
@@ -347,8 +365,11 @@ pub(crate) async fn upstreams(migration: &Migration, moves: &[Move]) -> Result<(
 }
 
 /// Fails if `opened`, the copy of a work queue or interest stream that an earlier run has opened,
-/// lacks a message that `step` has yet to take from it. An earlier copy of `step` may have taken
-/// that message, and was then deleted.
+/// lacks a message that `step` has yet to take from it.
+///
+/// For example, `step` has copied the work queue up to 10 at the origin. An earlier attempt's copy
+/// of `step` took 11 from `opened`, which removed it. That copy was then deleted, so the
+/// destination no longer has message 11 anywhere.
 async fn upstream(migration: &Migration, step: &Move, opened: &Move) -> Result<()> {
     let name = opened.name();
     let Some(position) = position_in(step, opened) else { return Ok(()) };
@@ -394,6 +415,7 @@ pub(crate) async fn is_finished(
     {
         return Ok(false);
     }
+    // Compare the first and the last message as a sample.
     for seq in [state.first_seq, state.last_seq] {
         if let Some(message) = migration.origin.next_message(name, seq).await? {
             let found = migration.destination.message(name, message.seq).await?;
@@ -405,6 +427,10 @@ pub(crate) async fn is_finished(
             }
         }
     }
+    // Each consumer must have a copy. Unless messages expire, which can change a consumer on either
+    // side, the copy must have the same position and number of pending messages. It may have fewer
+    // pending if the origin has deleted messages (`messages < last_seq`), because a pending message
+    // may be among those.
     let copies = migration.destination.consumers(name).await?;
     let lasting = origin.consumers.iter().filter(|consumer| !consumer.is_transient());
     Ok(lasting.filter(|consumer| !consumer.is_sourcing()).all(|consumer| {

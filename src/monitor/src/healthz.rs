@@ -91,6 +91,7 @@ impl Monitor {
             };
         };
         let code = first.status;
+        // The first problem decides the status of the whole response.
         let is_unavailable = code == 503 || (code == 404 && !params.details);
         let status = if is_unavailable { "unavailable" } else { "error" };
         let mut errors = problems.into_iter().map(|problem| problem.describe(params));
@@ -105,7 +106,8 @@ impl Monitor {
         if !params.peers {
             return None;
         }
-        // `check_shards` reports a shard that does not answer.
+        // A timeout here means that a shard does not answer. `check_shards` reports that, so this
+        // check passes.
         let routes = routez::routes(&*self.source, false);
         let routes = timeout(self.limits.health_timeout, routes).await.ok()?;
         let error = "the server reaches none of its peers";
@@ -127,9 +129,9 @@ impl Monitor {
             let error = format!("a shard has not answered within {limit:?}");
             return vec![Problem::new(503, "CONNECTION", error)];
         };
-        // If JetStream is configured but off, fail even with `js-server-only`. Readiness probes use
-        // that parameter, and in some rollouts only a failed probe keeps the next server from being
-        // replaced too.
+        // If JetStream is configured but off, fail even with `js-server-only`, which readiness
+        // probes use. A rolling upgrade may wait only for that probe before it replaces the next
+        // server, and would otherwise go on until no server has JetStream.
         if let Some(reason) = report.as_ref().and_then(|report| report.off_reason.clone()) {
             return vec![Problem::new(503, "JETSTREAM", reason)];
         }

@@ -1,10 +1,13 @@
 //! QoS 2 messages that were being stored when their publisher's connection closed.
 //!
-//! A QoS 2 message is *staged* in one stream at its PUBLISH. At its PUBREL it is *released*: copied
-//! to `$MQTT_msgs`, and then *unstaged*. If the connection closes in between, the message stays
-//! staged. The publisher repeats PUBREL when it returns, which may be long after the duplicate
-//! window of `$MQTT_msgs`, and the message would be published again. So the shard takes over the
-//! closed connection's pending writes, and unstages each message once its copy is stored.
+//! A QoS 2 message is *staged* at its PUBLISH: stored in a stream where it waits for its PUBREL. At
+//! the PUBREL it is *released*: copied to `$MQTT_msgs`, and then *unstaged*, which deletes it from
+//! the first stream.
+//!
+//! If the connection closes while the copy is being written, nobody would unstage the message. The
+//! publisher repeats PUBREL when it returns, which may be long after the duplicate window of
+//! `$MQTT_msgs`, and the message would be published again. So the shard takes over the closed
+//! connection's pending writes, and unstages each message once its copy is stored.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -43,6 +46,8 @@ impl Session {
             let unstage = self.unstage_request(*packet, *staged_seq);
             releases.insert((conn, id), Release { account, writes: writes.clone(), unstage });
         }
+        // Give up all writes of a message together. Otherwise the success of its remaining write
+        // would unstage the message, although the other write may have failed.
         while releases.len() > WRITES_MAX
             && let Some(((conn, _), release)) = releases.pop_first()
         {

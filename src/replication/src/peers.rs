@@ -32,9 +32,10 @@ pub(crate) struct Peers {
     topology_changed_at: Time,
     failure_timeout: Duration,
     started_at: Time,
-    /// The time of the last call of [`expire`](Self::expire). `resumed_at` is the last call that
-    /// followed a pause of this server.
+    /// The time of the last call of [`expire`](Self::expire).
     expired_at: Time,
+    /// The time of the last call of `expire` that followed a pause of this server. A peer goes
+    /// offline only for silence after this time.
     resumed_at: Time,
     /// Increases with every change that the controller may have to act upon.
     version: u64,
@@ -77,6 +78,7 @@ impl Peers {
     /// Replaces this server's heartbeat. Returns whether anything has changed apart from
     /// `progress`, the counters that change all the time.
     pub(crate) fn set_own(&mut self, own: Heartbeat) -> bool {
+        // Copy `progress` first, so that the comparison ignores it.
         self.own.progress = own.progress;
         let has_changed = self.own != own;
         self.own = own;
@@ -93,6 +95,8 @@ impl Peers {
         report: Option<Bytes>,
     ) -> bool {
         let node = heartbeat.node;
+        // Until the first `set_own`, `own` is a placeholder with boot id 0. Our own heartbeats
+        // would differ from it, and look like those of a twin.
         let has_own_heartbeat = self.own.boot != 0;
         if has_own_heartbeat && node == self.own.node && heartbeat.boot != self.own.boot {
             // If the name is ours too, this is only a delayed heartbeat from our previous boot.
@@ -113,6 +117,7 @@ impl Peers {
             is_suspect: false,
             previous_boot: None,
         });
+        // A delayed heartbeat from before the peer's restart.
         if peer.is_online && peer.previous_boot == Some(heartbeat.boot) {
             return false;
         }
@@ -121,6 +126,7 @@ impl Peers {
             peer.previous_boot = Some(peer.heartbeat.boot);
         }
         let is_new = has_restarted || !peer.is_online;
+        // As in `set_own`, a change of `progress` alone does not count.
         peer.heartbeat.progress = heartbeat.progress;
         self.version += u64::from(is_new || peer.heartbeat != heartbeat);
         peer.heartbeat = heartbeat;
@@ -217,6 +223,7 @@ impl Peers {
         self.heartbeat(node).is_some()
     }
 
+    /// Whether a server is online, and its disk is neither full, stalled nor failed.
     pub(crate) fn is_writable(&self, node: NodeId) -> bool {
         self.heartbeat(node).is_some_and(|heartbeat| heartbeat.is_writable)
     }

@@ -95,6 +95,7 @@ impl Directory {
         // After a process crash the layout may not be durable yet.
         fs.sync_directory(&directory.options.directory)?;
         directory.remove_other_generations(&fs)?;
+        // A new store has 0 shards so far, so it gets its first generation here.
         if directory.layout.shards != shards {
             directory.reshard(&fs, shards)?;
             directory.remove_other_generations(&fs)?;
@@ -155,12 +156,16 @@ impl Directory {
     pub(crate) fn recover(&self, fs: &Fs, path: &Path) -> Result<(Manifest, Recovered)> {
         let manifest = Manifest::open(fs, &self.codec, path, self.options.manifest_bytes_min)?;
         let current = Location::new(path, manifest.shard().wal_id).directory;
+        // Any other WAL is left over from a `rebuild`: either the replaced WAL, or a new WAL whose
+        // manifest was never written.
         for name in fs.list_directories(path)? {
             if name.starts_with("wal-") && path.join(&name) != current {
                 fs.remove_directory(&path.join(name))?;
             }
         }
         let mut recovered = wal::recover(fs, &self.options, &manifest)?;
+        // The shard is still unencrypted, although the store now has a key. Prepare its logs for
+        // the encrypted WAL that the caller will write.
         if manifest.predates_key() {
             conversion::prepare(fs, &self.options, &manifest, &mut recovered)?;
         }
@@ -176,6 +181,8 @@ impl Directory {
         logs: &[&RecoveredLog],
     ) -> Result<()> {
         let io = Io::new(self.disk.clone());
+        // The new WAL gets a pseudo-random id. The salt makes it differ between shards, and between
+        // rebuilds of one shard, although `options.seed` is the same.
         let salt = previous.map_or_else(
             || u64::from(crc32c::crc32c(path.as_os_str().as_encoded_bytes())),
             |previous| previous.shard().wal_id,
@@ -247,8 +254,9 @@ impl Directory {
         if layouts.is_empty() && directories.is_empty() {
             return Ok(());
         }
-        // The layout file may be an old copy from a backup. Unless the directories match it,
-        // deleting the others could destroy the current data.
+        // The layout file may be an old copy from a backup. Say it is `layout-1-2`, but only
+        // `shards/2-*` exist: removing "other" generations would destroy the current data. So
+        // remove nothing unless the layout's own directories are all there.
         if found != Some(self.layout) {
             let path = root.join(self.layout.file_name());
             return Err(Error::corruption(&path, 0, MISMATCH));
@@ -324,6 +332,8 @@ impl Directory {
         if let Some(reason) = find_wrong_label(fs, root, layout)? {
             return Ok(Some(reason));
         }
+        // Start with all partitions that have segments, and strike off those that a shard knows.
+        // Any that remain would lose their segments when the store opens.
         let mut unowned = segments::list(fs, root)?;
         for shard in 0..layout.shards {
             let name = layout.name_of(shard);
@@ -434,7 +444,8 @@ pub(crate) fn find_misplaced_shard(fs: &Fs, root: &Path) -> Result<Option<Error>
     Ok(reason.map(|reason| Error::corruption(&root.join(layout.file_name()), 0, reason)))
 }
 
-/// A file that every store has, and that is never replaced.
+/// A file that every store has, and that is never replaced. Each shard keeps it open to reserve a
+/// file descriptor.
 pub(crate) fn readme_path(root: &Path) -> PathBuf {
     root.join(SHARDS).join("README")
 }
@@ -467,8 +478,10 @@ fn read_layout(fs: &Fs, root: &Path) -> Result<Option<Layout>> {
     }
 }
 
-/// Blocks until all records are durable, and a further WAL block says so. Recovery can then tell
-/// their corruption from a torn write.
+/// Waits until all records are durable, and the WAL also holds a later write that says so.
+///
+/// Without that proof, recovery would take corruption of the last records for a write that a crash
+/// had interrupted, and drop them silently.
 fn drain(io: &Io, wal: &Wal) -> Result<()> {
     let mut ops = Vec::new();
     loop {

@@ -1,8 +1,9 @@
 //! Decides when the file operations of simulated rings complete.
 //!
 //! Each operation gets a random latency, and takes effect when that has passed, so concurrent
-//! operations complete in any order. Only the jobs of one queue keep their order. A crash applies a
-//! random part of the operations that are still in flight.
+//! operations complete in any order. The exception is a *job*, a closure that a real ring would run
+//! on a worker thread: the jobs of one ring and `Queue` keep their order. A crash applies a random
+//! part of the operations that are still in flight.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -21,7 +22,8 @@ pub(in crate::sim) struct InFlight {
     ring: usize,
     token: Token,
     op: FileOp,
-    /// The disk's mutation count at submission. A flush covers no later write.
+    /// How many changes the disk had seen when this operation was submitted. A flush makes only
+    /// those changes durable, and no write that completes while the flush is in flight.
     started: u64,
     due: Time,
 }
@@ -43,7 +45,8 @@ impl World {
         self.disk(self.servers[self.rings[ring].server].ip)
     }
 
-    /// Checks that an operation keeps the caller's side of the contract.
+    /// Marks the operation's file as busy until the operation completes. Panics if the file is not
+    /// open, or is being closed with another operation in flight.
     pub(in crate::sim) fn claim_file(&mut self, ring: usize, op: &FileOp) {
         self.disk_of(ring).drive().claim(op);
     }

@@ -161,6 +161,7 @@ impl Export {
         if let Some(name) = self.accounts.iter().find(is_unknown) {
             return Some(format!("{} account not defined for {kind} export", quote(name)));
         }
+        // The token at `token_position` must be `*`, so that each importer can put its name there.
         let is_open = |index: usize| self.subject.split('.').nth(index - 1) == Some("*");
         let is_wrong = self.token_position.is_some_and(|index| !is_open(index));
         is_wrong.then(|| format!("Error adding {kind} export {subject}: sublist: invalid subject"))
@@ -183,7 +184,8 @@ enum Resolved {
 }
 
 impl Import {
-    /// Authorizes the import and builds its subject transform.
+    /// Authorizes the import and builds its subject transform. `budget` is what the search for
+    /// cycles may still spend; see `CYCLE_SEARCH_MAX`.
     fn resolve(
         &self,
         known: AccountIndex<'_>,
@@ -258,6 +260,8 @@ impl Import {
         }
         // For each account that the search has reached, the imports that it has not followed yet.
         let mut unvisited = BTreeMap::new();
+        // The (account, subject) pairs to look at. If the account has itself imported the subject,
+        // the chain continues at the exporter of that import.
         let mut pending = vec![(&*self.account, &*self.subject)];
         while let Some((name, subject)) = pending.pop() {
             let Some(account) = known.find(name) else { continue };
@@ -280,7 +284,9 @@ impl Import {
 /// A resolved import, as an edge of the graph of accounts.
 struct Edge<'a> {
     exporter: &'a str,
+    /// The subject in the importing account.
     local: &'a str,
+    /// The subject in `exporter`.
     remote: &'a str,
 }
 

@@ -40,7 +40,9 @@ pub(super) fn is_switch(arg: &Arg) -> bool {
 /// Makes a boolean or integer flag accept the values that Go accepts, such as `T` and `0x1f`.
 fn with_go_values(arg: Arg) -> Arg {
     if is_switch(&arg) {
-        // A field of type `bool`, unlike an `Option`, needs a value when its flag is absent.
+        // `normalise` passes every switch as `--name=value`, which needs `ArgAction::Set`. That
+        // action has no implicit default. clap derives `SetTrue` for a field of type `bool`, which
+        // needs "false" when its flag is absent. An `Option<bool>` must stay `None`.
         let default = matches!(arg.get_action(), ArgAction::SetTrue).then_some("false");
         arg.action(ArgAction::Set).value_parser(go_bool).default_value(default)
     } else if arg.get_value_parser().type_id() == TypeId::of::<i64>() {
@@ -119,7 +121,7 @@ fn go_integer(text: &str) -> Result<i64, &'static str> {
         _ if lower.len() > 1 && lower.starts_with('0') => (8, &lower[1..]),
         _ => (10, lower.as_str()),
     };
-    // An underscore may also follow the prefix.
+    // An underscore may also follow the radix prefix, as in `0x_1f`.
     let digits = if radix == 10 { digits } else { digits.strip_prefix('_').unwrap_or(digits) };
     let bare = digits.replace('_', "");
     if bare.is_empty() || bare.starts_with(['-', '+']) || (bare != digits && !evenly_spaced(digits))

@@ -48,6 +48,8 @@ pub(super) fn send_binding(
         info.remote_account = view.account.name.to_owned();
         info.acc_is_sys = view.is_system();
         if let Some(permissions) = &session.permissions {
+            // Seen from the leaf node: it imports what it may subscribe to, and exports what it may
+            // publish.
             info.import = subject_rules(&permissions.rules().subscribe);
             info.export = subject_rules(&permissions.rules().publish);
         }

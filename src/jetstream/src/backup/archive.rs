@@ -49,9 +49,11 @@ impl StoredState {
         if self.last_seq >= SEQUENCE_MAX {
             return false;
         }
+        // The stream has never had a message.
         if self.first_seq == 0 {
             return self.last_seq == 0 && self.messages == 0;
         }
+        // The stream has been emptied, so its first sequence is the next to be assigned.
         if self.first_seq > self.last_seq {
             return self.first_seq - 1 == self.last_seq && self.messages == 0;
         }
@@ -96,8 +98,9 @@ pub(crate) struct ConsumerState {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) redelivered: BTreeMap<u64, u32>,
     /// With `ringmesh.order_by`, a consumer delivers one message per key at a time, and passes over
-    /// the key's later messages. Each entry is such a *backlog*: the sequence from which a key is
-    /// undelivered, and the key.
+    /// the key's later messages, which form the key's *backlog*.
+    ///
+    /// Each entry has the first sequence of a backlog, and its key.
     #[serde(rename = "ringmesh_backlogs", skip_serializing_if = "Vec::is_empty")]
     pub(crate) backlogs: Vec<(u64, Vec<u8>)>,
     /// For a consumer with key backlogs, its real state. nats-server would ignore the backlogs and
@@ -164,6 +167,8 @@ impl From<Progress> for ConsumerState {
         if exact.backlogs.is_empty() {
             return exact;
         }
+        // nats-server will deliver everything above the ack floor again, so keep only the state up
+        // to the floor. A message can be pending there after a redrive.
         let finished = ..=exact.ack_floor.stream_seq;
         Self {
             delivered: exact.ack_floor,
@@ -182,6 +187,8 @@ impl From<Progress> for ConsumerState {
 
 impl From<ConsumerState> for Progress {
     fn from(state: ConsumerState) -> Self {
+        // A backup does not list the messages that have reached `max_deliver`. They are those that
+        // have a redelivery count but are no longer pending.
         let is_open = |seq: &u64| state.pending.contains_key(seq);
         let exhausted = state.redelivered.keys().copied().filter(|seq| !is_open(seq)).collect();
         let pending = state.pending.iter().map(|(seq, pending)| {
@@ -244,6 +251,7 @@ pub(crate) fn read_entry(
     let head = RecordHead::parse(&mut rest).map_err(|error| error.to_string())?;
     let Some(head @ RecordHead { name_len, seq, .. }) = head else { return Ok(None) };
     let body_len = head.header_len.saturating_add(head.payload_len);
+    // Only a message has a sequence. It is 0 in all other entries.
     if seq > 0 && body_len > message_max as u64 {
         return Err(MESSAGE_TOO_LONG.into());
     }

@@ -1,8 +1,9 @@
 //! A consumer on its stream's leader.
 //!
 //! A consumer has no Raft group of its own. It lives in its stream, and writes its state to the
-//! stream's log. When a message arrives or a client pulls, the consumer is *woken*, and `deliver`
-//! then sends what it can. `acks` handles what comes back.
+//! stream's log. When a message arrives or a client pulls, the consumer is *woken*. At the end of
+//! that *turn*, one iteration of the event loop, `deliver` then sends what it can. `acks` handles
+//! what comes back.
 //!
 //! [`Consumer`] composes the parts below, and connects them to the stream and the bus. No part sees
 //! the whole consumer. Work that involves several parts is a method of `Consumer` in the module for
@@ -132,10 +133,11 @@ pub(crate) struct Consumer {
 /// before that, so that the client gets the response first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Announcement {
-    /// The response is being produced. By the time the consumer first runs, the response will be in
-    /// the stream's outbox or already sent.
+    /// The response is being produced. By the time the consumer first runs, the response will be
+    /// waiting for a commit (see `Held`) or already sent.
     Due,
-    /// The response waits for a commit in the stream's outbox, before this position.
+    /// The response is in the stream's *outbox*, the queue of output that may leave only once the
+    /// stream's log has committed. It is ahead of this position in the queue.
     Held(Position),
     /// The response returns through the shard that forwarded the request, while deliveries take a
     /// direct path. That shard has not yet confirmed that it has published the response.
@@ -243,7 +245,8 @@ impl Consumer {
         self.config.pause_until.wall() > date
     }
 
-    /// Handles a purge of the whole stream.
+    /// Handles a purge of the whole stream. No unacknowledged message can be delivered again, so
+    /// all count as acknowledged.
     fn on_purged(&mut self, core: &Core) {
         for seq in self.state.pending_then_exhausted() {
             self.state.mark_acked(seq);
@@ -263,10 +266,11 @@ impl Consumer {
         from: u64,
     ) -> Result<Option<u64>, ringmesh_storage::Pending> {
         let Some(seq) = self.state.first_tracked(from) else { return Ok(None) };
+        // Count this step against the work that one turn may do.
         messages.charge(4);
-        // With `order_by`, an unacknowledged message blocks later messages with the same key. State
-        // from a backup or from nats-server does not record these keys, so take the key from the
-        // message's subject.
+        // This pass also restores the state of `order_by`, under which an unacknowledged message
+        // blocks later messages with the same key. State from a backup or from nats-server does not
+        // record these keys, so take the key from the message's subject.
         if let Some(keys) = self.state.keys.as_ref().filter(|keys| !keys.is_held_by(seq))
             && let Some(stored) = messages.get(seq)?
         {
@@ -276,6 +280,7 @@ impl Consumer {
             if self.state.mark_acked(seq) {
                 self.log_removed(core, seq);
             }
+            // A `last_per_subject` consumer may have selected the message at its start.
             self.state.cursor.unlist(seq);
         }
         Ok(seq.checked_add(1))
@@ -293,6 +298,8 @@ impl Consumer {
         core: &mut Core,
         messages: &Messages,
     ) -> Result<Pick, ringmesh_storage::Pending> {
+        // `skipped_from` lets a change of filters move the cursor back over messages that did not
+        // match. That is possible only until the next delivery.
         self.state.cursor.skipped_from = None;
         if let Some(seq) = self.state.redeliveries().first().copied() {
             let Some(stored) = messages.get(seq)? else {
@@ -313,6 +320,7 @@ impl Consumer {
             self.state.cursor.next = self.state.cursor.next.max(messages.last_seq() + 1);
             return Ok(Pick::Nothing);
         }
+        // `max_ack_pending` is reached. That limits only first deliveries.
         if self.state.is_full() {
             return Ok(Pick::Nothing);
         }
@@ -322,7 +330,8 @@ impl Consumer {
         // A `last_per_subject` consumer first delivers the messages that were listed at its start.
         if let Some(seq) = self.state.cursor.listed().first().copied() {
             let Some(stored) = messages.get(seq)? else {
-                // After a filter update, the consumer is not notified of every removal.
+                // The stream has removed the message. After a filter update, the consumer is not
+                // notified of every removal, so catch up on this removal now.
                 self.state.on_removed(seq, b"");
                 return Ok(Pick::Skipped);
             };

@@ -87,8 +87,9 @@ impl Redrive {
     fn take(&mut self, core: &mut Core, consumer: &mut Consumer, stored: &Meta) {
         let seq = stored.seq;
         if consumer.state.has_failed(seq) {
-            // The client may have read the dead letter before this consumer has received its
-            // PubAck. The message can be redriven once the PubAck has arrived.
+            // The message has failed, and the other stream has not yet confirmed its dead letter. A
+            // client may already have read that dead letter, and so ask this early. The message can
+            // be redriven once the PubAck has arrived.
             self.result.remaining += 1;
             return;
         }
@@ -117,6 +118,8 @@ impl Consumer {
             DeliverPolicy::ByStartTime => {
                 stored_at(stored) >= self.config.opt_start_time.unwrap_or_default().wall()
             }
+            // The configuration does not say where these consumers started, so only messages since
+            // their creation count.
             DeliverPolicy::Last | DeliverPolicy::New | DeliverPolicy::LastPerSubject => {
                 stored_at(stored) >= self.created
             }

@@ -62,10 +62,14 @@ impl Positions {
         let mut saved = saved.filter(|saved| saved.last_seq <= last_seq).unwrap_or_default();
         let keys: Vec<String> = sources.iter().map(Source::key).collect();
         saved.by_key.retain(|key, _| keys.contains(key));
+        // The file lists every source, and the stream has stored nothing since it was written.
         if saved.last_seq == last_seq && saved.by_key.len() == keys.len() {
             return Ok(Self { by_key: saved.by_key, unknown: 0 });
         }
         let mut by_key = saved.by_key.clone();
+        // Count the sequences that the file does not cover, and subtract one for each record that
+        // we find. If the file ends at 100, the stream at 110, and 7 records above 100 remain, then
+        // 3 messages have vanished.
         let known_until = saved.last_seq.max(first_seq.saturating_sub(1));
         let mut unknown = last_seq.saturating_sub(known_until);
         // For each source, the stream sequence of the last record that was copied from it.
@@ -78,6 +82,7 @@ impl Positions {
             unknown = unknown.saturating_sub(u64::from(is_new));
             let header = PublishHeaders::of(record.headers()).source;
             for (key, progress) in header.map(|value| matches(value, &keys)).unwrap_or_default() {
+                // A record that predates the file counts only for a source that the file omits.
                 if is_new || !saved.by_key.contains_key(key) {
                     by_key.insert(key.to_owned(), progress);
                     last_records.insert(key, record.seq());
@@ -102,7 +107,8 @@ fn matches<'a>(header: &[u8], keys: &'a [String]) -> Vec<(&'a str, SourceProgres
         let found = keys.iter().find(|known| **known == key);
         return Vec::from_iter(found.map(|key| (key.as_str(), progress)));
     }
-    // Before 2.10 the header had no filter, so it applies to every source of that stream.
+    // Before 2.10 the header had only a stream name and a sequence, so it applies to every source
+    // with that name, whatever its filter. The name is the first word of a key.
     let fields = std::str::from_utf8(header).ok().and_then(|text| text.split_once(' '));
     let Some((name, Ok(seq))) = fields.map(|(name, seq)| (name, seq.parse())) else {
         return Vec::new();

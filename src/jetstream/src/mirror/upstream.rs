@@ -59,8 +59,8 @@ pub(crate) struct Upstream {
     /// The origin's identity, which changes when the origin is recreated or restarts empty. Empty
     /// if it is not known.
     pub(crate) identity: Box<str>,
-    /// The mirror's origin has a new identity, so the next consumer reads from the start to find
-    /// out whether sequences were reused.
+    /// The mirror's origin has a new identity, so the next consumer reads from the start. That
+    /// shows whether the origin now has other messages under the sequences that we have copied.
     pub(crate) rereads: bool,
     /// Messages pending at the origin.
     pub(crate) lag: u64,
@@ -171,6 +171,7 @@ const EARLY_MAX: usize = 4 << 20;
 const HEARTBEAT: i64 = 1_000_000_000;
 /// The origin deletes the consumer after this long without interest.
 const INACTIVE_THRESHOLD: i64 = 10_000_000_000;
+/// 22 hours. Like the two constants above, it is in nanoseconds.
 const ACK_WAIT: i64 = 22 * 3600 * 1_000_000_000;
 /// The initial and maximum retry backoff.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(250);
@@ -285,7 +286,8 @@ impl Upstream {
         }
     }
 
-    /// Takes the buffered deliveries, starting at consumer sequence 1.
+    /// Takes the buffered deliveries, starting at consumer sequence 1. Anything before that
+    /// delivery is dropped.
     pub(crate) fn take_early(&mut self) -> impl Iterator<Item = Delivered> + use<> {
         let is_first = |message: &Delivered| {
             let (_, reply) = subject::delivered_as(&message.subject, message.reply.as_deref());
@@ -304,8 +306,10 @@ impl Upstream {
         self.stop(bus);
         self.error = error;
         self.phase = Phase::Backoff;
+        // The origin's server has responded that the stream is unavailable.
         if self.error.is_some() && self.is_origin_offline() {
-            // Copying must resume soon after an election, however long that has taken.
+            // Keep the backoff short, so that copying resumes soon after an election, however long
+            // that election has taken.
             self.failures = self.failures.min(UNREACHABLE_DOUBLINGS_MAX);
         }
         self.due = core.now + (BACKOFF_INITIAL * (1 << self.failures.min(16))).min(BACKOFF_MAX);
@@ -389,7 +393,9 @@ impl Upstream {
 
     /// What a stream of the account `own` may store of a delivery on `subject`.
     ///
-    /// A mirror has only the origin's messages, and must apply all their headers to stay equal.
+    /// A mirror has only the origin's messages, and must apply all their headers to stay equal. A
+    /// source in the origin's own account needs no protection either. Only a source that copies
+    /// from another account, the *exporter*, is checked.
     pub(crate) fn admit(&self, own: AccountId, subject: &[u8], message: &Delivered) -> Admission {
         if self.is_mirror || self.account == own {
             return Admission::Unchanged;
@@ -398,9 +404,10 @@ impl Upstream {
         if !self.source.any_filter(|own| subject::matches(own, subject)) {
             return Admission::Refused;
         }
-        // A header such as a roll-up must not reach beyond the source's filters. Only wildcards
-        // need the check: a header that names a single subject could act only on a schedule, and a
-        // stream with sources has no schedules.
+        // A header such as a roll-up removes other messages, and must not reach beyond the source's
+        // filters. `is_imported` says whether a header may act on `filter`. Only wildcards need the
+        // check: a header that names a single subject could act only on a schedule, and a stream
+        // with sources has no schedules.
         let is_imported = |filter: &[u8]| {
             !subject::has_wildcard(filter)
                 || self.source.any_filter(|own| subject::covers(own, filter))
@@ -436,6 +443,7 @@ impl Upstream {
     /// Writes the consumer request. Returns its subject without the API prefix.
     pub(crate) fn write_request(&mut self, core: &mut Core, body: &mut Vec<u8>) -> String {
         let name = &self.source.name;
+        // The user has created the consumer, so we reset it instead of creating another.
         if let Some(consumer) = &self.source.consumer {
             self.deliver.clone_from(&consumer.deliver_subject);
             return format!("CONSUMER.RESET.{name}.{}", consumer.name);
@@ -457,7 +465,7 @@ impl Upstream {
         let mut filters = self.source.filters();
         let filter_subject = if filters.len() == 1 { filters.remove(0) } else { String::new() };
         let sourcing = self.level > 0;
-        // Older servers do not make the name unique.
+        // A server without `sourcing` uses the name as it is, so we make it unique ourselves.
         let name = if sourcing {
             self.requested_name.clone()
         } else {
@@ -503,6 +511,9 @@ impl Upstream {
         reply: Option<&'a [u8]>,
     ) -> Event<'a> {
         let block = &message.body[..message.header_len as usize];
+        // Status 100 is a flow control request if it has a reply subject, and otherwise a
+        // heartbeat. A heartbeat names the last consumer sequence sent, which reveals a lost
+        // delivery, and the subject of any flow control request that is still unanswered.
         if block.starts_with(b"NATS/1.0 100") {
             if let Some(reply) = reply {
                 return Event::FlowControl(reply);
@@ -519,10 +530,12 @@ impl Upstream {
             return stalled.map_or(Event::Ignored, Event::FlowControl);
         }
         self.stalled_heartbeats = 0;
+        // Status 409 says that the consumer has ended, for example because it was deleted.
         if reply.is_none() && block.starts_with(b"NATS/1.0 409") {
             return Event::Gap;
         }
         let Some(delivery) = reply.and_then(Delivery::parse) else { return Event::Ignored };
+        // Ignore redeliveries, and late deliveries from an earlier consumer.
         if delivery.consumer != self.consumer || delivery.deliveries > 1 {
             return Event::Ignored;
         }
@@ -535,6 +548,7 @@ impl Upstream {
             _ if delivery.stream_seq <= self.delivered_seq => Event::Gap,
             (true, true) => Event::Repeated(delivery),
             (true, false) => Event::Message(delivery),
+            // Out of order, but we already have the message, so nothing is lost.
             (false, true) => Event::Ignored,
             (false, false) => Event::Gap,
         }
@@ -558,6 +572,7 @@ impl Upstream {
 
     /// Notes that a delivery has been copied, now or before.
     pub(crate) fn advance(&mut self, delivery: Delivery<'_>) {
+        // The origin has started over, so our position moves back.
         if self.is_reused(delivery) {
             self.seq = delivery.stream_seq;
         }

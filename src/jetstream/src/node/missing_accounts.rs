@@ -1,7 +1,8 @@
 //! Requests the accounts that JetStream needs from a resolver that loads them on demand.
 //!
-//! Such a resolver loads an account at its first login, but any server may have to lead its streams
-//! or decide its requests. Every server therefore loads the accounts in the catalog.
+//! Such a resolver loads an account only when one of its clients logs in. But a server without any
+//! such client may still have to lead the account's streams, or decide its API requests. Every
+//! server therefore loads the accounts in the *catalog*, the cluster's list of streams.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -43,7 +44,9 @@ impl MissingAccounts {
             if *at > ctx.now {
                 return true;
             }
-            // The first lookup is unconditional: the account may have a request but no stream yet.
+            // `delay` is `RETRY_MIN` only before the first lookup, which is unconditional: the
+            // account may have a request but no stream yet. Later lookups need the account to have
+            // streams, which `index` lists.
             let is_needed = *delay == RETRY_MIN || ctx.index.account(name).is_some();
             if !is_needed || !is_missing(name, &ctx.streams.core.accounts) {
                 return false;

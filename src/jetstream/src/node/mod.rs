@@ -106,7 +106,8 @@ const CATCHUP_BYTES_MIN: u64 = 4096;
 /// The bytes of replicated entries that a replica may apply per unit of work. Receiving costs one
 /// unit per byte, so a shard applies entries faster than it can receive them.
 const APPLIED_BYTES_PER_WORK: u64 = 2;
-/// The bytes that a replica may apply in even the shortest turn.
+/// The bytes that a replica may apply in one iteration of the event loop, however low its limit of
+/// work is.
 const APPLIED_BYTES_MIN: u64 = 4096;
 
 /// What the shards of one server share.
@@ -116,13 +117,15 @@ pub struct SharedState {
     boot_id: u64,
     supported_format_level: u32,
     usage: Arc<SharedUsage>,
-    /// The server takes the API requests of its clients. It does not if nats-server members do.
+    /// The server takes the API requests of its clients. In a cluster that it shares with
+    /// nats-server, it may leave them to those servers; see `update_participation`.
     serves_api: AtomicBool,
     /// How many shards have finished re-encrypting their store with the current key.
     reencrypted: AtomicU16,
     /// This server may found a new JetStream cluster. If not, it can only join an existing cluster.
     may_found: AtomicBool,
-    /// A hub has accepted this server since it started.
+    /// This server is a leaf node, and since its start a hub has let it *extend* the hub's
+    /// JetStream, that is, join the hub's JetStream cluster.
     has_hub: AtomicBool,
 }
 
@@ -167,10 +170,10 @@ impl SharedState {
 
 /// One shard's part of JetStream.
 ///
-/// The *host*, the shard's event loop, drives it in *turns*. A turn is
-/// [`begin_turn`](Self::begin_turn), the packets, [`poll`](Self::poll), the messages and
-/// [`end_turn`](Self::end_turn). The host then takes the output: file operations, packets for other
-/// shards, forwarded requests and barriers.
+/// The *host*, the shard's event loop, drives it in *turns*, one per iteration. In a turn, the host
+/// calls [`begin_turn`](Self::begin_turn), passes in the *packets* that JetStream on other shards
+/// and servers has sent, calls [`poll`](Self::poll), passes in the messages of clients, and calls
+/// [`end_turn`](Self::end_turn). The host then collects the output with the `take_` methods.
 pub struct JetStream {
     ctx: Context,
     handlers: Handlers,
@@ -291,9 +294,11 @@ impl JetStream {
         }
     }
 
-    /// Applies the mesh's view of the cluster.
+    /// Applies a change in the set of servers that this server is connected to.
     pub fn set_peers(&mut self, peers: Peers, bus: &mut dyn MessageBus) {
         let ctx = &mut self.ctx;
+        // While servers of another JetStream domain are connected, API subjects must carry our
+        // domain. Drop the API subscriptions, which are made again below with the right prefix.
         if ctx.options().requires_domain_prefix != peers.has_other_domains {
             ctx.with_streams(bus, |streams, bus| {
                 streams.require_domain_prefix(peers.has_other_domains, bus)
@@ -313,8 +318,10 @@ impl JetStream {
             absent: peers.absent,
             clusters: peers.clusters.into_iter().collect(),
             has_gateways: peers.has_gateways,
+            // Do not found a new JetStream cluster if the streams may be stored elsewhere.
             inhibited: self.nats_servers.are_seen()
                 || !self.shared.may_found.load(Ordering::Relaxed),
+            // `extender` fills this in.
             has_hub: false,
         };
         self.extender.set_mesh(topology, &mut ctx.node, ctx.now);
@@ -375,6 +382,8 @@ impl JetStream {
 
     /// Handles a message for which [`is_replication`](Self::is_replication) holds.
     pub fn handle_replication(&mut self, message: Delivered) {
+        // Packets have no headers, and this server also receives its own broadcasts. The last two
+        // bytes of the body are the CR LF.
         if message.header_len == 0 && !self.ctx.transport.is_echo(&message.subject) {
             let len = message.body.len().saturating_sub(2);
             self.handle_packet(&Bytes::from(message.body).slice(..len));
@@ -393,6 +402,8 @@ impl JetStream {
             let has_hub = self.shared.has_hub.load(Ordering::Relaxed);
             self.extender.poll(has_hub, &mut self.ctx.node, self.ctx.now);
         }
+        // This server has joined a hub's cluster, which changes the accounts that may use
+        // JetStream.
         if self.access.is_stale(&self.ctx.node) {
             self.apply_accounts(bus);
         }
@@ -445,6 +456,7 @@ impl JetStream {
 
     /// Responds with error 429 to a message that was not queued. Its body is not read.
     pub fn reject(&mut self, mut message: Delivered, bus: &mut dyn MessageBus) {
+        // A request that another shard or server has forwarded is refused like any API request.
         if Subscription::of(&message) == Subscription::Forwarded {
             message.subscription = Subscription::Api.id();
         }
@@ -459,6 +471,8 @@ impl JetStream {
         let Self { ctx, handlers, .. } = self;
         ctx.with_streams(bus, |streams, bus| streams.end_turn(bus));
         surveys::request(ctx);
+        // `dispatch` handles the events of the replication node, and may give the node new work. So
+        // it runs on both sides of `node.end_turn`. Work from the second run needs another turn.
         handlers.dispatch(ctx, bus);
         ctx.node.end_turn(ctx.now);
         self.needs_turn = handlers.dispatch(ctx, bus);
@@ -572,7 +586,8 @@ impl JetStream {
             && ctx.responses.is_idle()
     }
 
-    /// Whether every stream of this shard that needs no other server is being served.
+    /// Whether the shard has started its streams after a restart. Always true in a cluster, and
+    /// while the store is not writable, because the wait might never end there.
     #[must_use]
     pub fn is_recovered(&self) -> bool {
         self.ctx.node.is_recovered()
@@ -631,6 +646,8 @@ impl JetStream {
     pub fn metrics(&mut self, request: &MetricsRequest) -> Option<MetricsPage> {
         let mut page = metrics::page(request, &self.handlers.replicas, &mut self.ctx)?;
         if let Some(server) = &mut page.server {
+            // A server that leaves the streams to nats-server on purpose has no catalog to keep
+            // current, and must not look as if it lagged.
             server.is_metadata_current |=
                 !self.shared.serves_api() && self.ctx.options().defers_to_nats_server;
         }

@@ -69,10 +69,12 @@ impl Header {
 /// The outgoing messages of one priority. Large parts are shared with the log, not copied.
 #[derive(Default)]
 pub(super) struct Queue {
+    /// The unsent bytes of all messages, in order. One message may consist of several parts.
     parts: VecDeque<Bytes>,
     /// The unsent bytes of each message.
     lengths: VecDeque<usize>,
     bytes: usize,
+    /// An earlier frame has taken the beginning of the first message.
     is_mid_message: bool,
 }
 
@@ -155,10 +157,12 @@ impl Reassembly {
                 return;
             };
             let partial = &mut self.0[priority as usize];
-            // A slice keeps its whole frame in memory. A small message or fragment that we may keep
-            // for long is therefore copied.
+            // `data` is a slice, which keeps its whole frame in memory. If it is less than a
+            // quarter of the frame, we copy it, unless it is a complete `Control` message. Log
+            // entries and partial messages may be kept for long.
             let is_small = length < frame_bytes / 4;
             if flags & FIRST != 0 && flags & LAST != 0 {
+                // A complete message. Any partial message has lost its end, so discard that.
                 *partial = None;
                 let must_copy = is_small && priority != Priority::Control;
                 messages.push(if must_copy { Bytes::copy_from_slice(&data) } else { data });

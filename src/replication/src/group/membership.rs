@@ -57,7 +57,7 @@ impl Membership {
     }
 
     /// Builds a membership from seats in any order. If a replica has several seats, the first
-    /// counts.
+    /// counts. Seats with id 0 are dropped, because the `raft` library uses 0 for "nobody".
     fn of_seats(index: u64, version: u64, mut seats: Vec<Seat>) -> Self {
         seats.retain(|seat| seat.id() != 0);
         seats.sort_by_key(Seat::id);
@@ -164,6 +164,7 @@ impl Membership {
         if self.is_joint() {
             return next.seats == self.leave_joint().seats;
         }
+        // Our voters must be the outgoing half if `next` is joint, and otherwise its only voters.
         let [incoming, outgoing] = next.halves();
         let old_voters = if next.is_joint() { outgoing } else { incoming };
         old_voters.into_iter().eq(self.voters().map(|member| member.replica))

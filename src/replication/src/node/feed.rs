@@ -71,6 +71,7 @@ impl Feed {
             (Record::Assignment(_, old), Record::Assignment(group, new)) => {
                 let members = old.iter().chain(&new).flat_map(|assignment| assignment.members());
                 for member in members.filter(|member| member.node == shard.view.node) {
+                    // A `partition` is the id of a replica's storage, and decides its shard.
                     let index = shard_of(member.partition, shard.options.shards);
                     self.shards[index as usize].changes.insert(group, new.clone());
                 }
@@ -92,6 +93,9 @@ impl Feed {
                 .map(|(group, assignment)| (group, assignment.map(Rc::unwrap_or_clone)))
                 .collect();
             let is_complete = is_loaded && queue.changes.is_empty();
+            // Report `is_recovered` only with the shard's last batch. If the catalog is not loaded
+            // and yet `is_recovered` is set, the catalog cannot advance, for example on a failed
+            // disk. No batch will come then, and the server's start must not wait for one.
             let is_recovered = is_recovered && (is_complete || !is_loaded);
             let is_current = is_current && is_complete;
             let flags = Flags { is_complete, is_current, is_recovered };

@@ -43,6 +43,8 @@ impl Lag {
         if is_behind {
             self.behind_since.get_or_insert(now);
         } else if let Some(since) = self.behind_since.take() {
+            // The recipient has caught up. Lagging time that was left when it fell behind carries
+            // over: with 1 s left and then 100 ms behind, it lags for 1.8 s from now.
             let left = self.until.since(since) + (now - since).min(MEMORY_MAX) * MEMORY_FACTOR;
             self.until = now + left.min(MEMORY_MAX);
         }

@@ -5,11 +5,12 @@
 //! leaf nodes and gateways is stored as one `Subscription` per owner, account, filter and queue
 //! group.
 //!
-//! That would take too much memory for the interest of other shards, because every shard stores it:
-//! with 8 shards, 100,000 subjects would become 700,000 further subscriptions. The sublists keep
-//! that interest in compact entries instead. To route a message we need to know only an entry's
-//! owner. So each such owner has a single subscription per account, its *proxy*. The proxy is in no
-//! sublist, but a match reports the proxy's id for every entry of that owner.
+//! The interest of other shards is stored differently, because every shard has a copy of it: with 8
+//! shards, 100,000 subjects would become 700,000 further subscriptions. Each account's `Sublist`,
+//! its index of filters, keeps that interest in compact entries, which this file calls *shared*. To
+//! route a message we need to know only an entry's owner. So each such owner has a single
+//! subscription per account, its *proxy*. The proxy is in no sublist, but a match reports the
+//! proxy's id for every entry of that owner.
 
 use std::sync::Arc;
 
@@ -53,7 +54,8 @@ impl<'a> InterestKey<'a> {
         })
     }
 
-    /// Whether the queue group is a [`fence`] group.
+    /// Whether the queue group is a [`fence`] group, in which a stream's leader subscribes so that
+    /// it does not receive publishes that were meant for an earlier leader.
     #[must_use]
     pub fn is_fence(&self) -> bool {
         self.queue.is_some_and(|name| fence::is_group(name))
@@ -184,7 +186,8 @@ impl Router {
         id
     }
 
-    /// Visits the account and subject of the subscriptions added since the last call.
+    /// Visits the account and subject of the subscriptions added since the last call. JetStream
+    /// uses this to resume push consumers whose deliver subject has gained a subscriber.
     ///
     /// The first call starts the recording; from then on, the caller must call it in every
     /// iteration of the event loop in which [`has_new_interest`](Self::has_new_interest) holds.
@@ -213,6 +216,8 @@ impl Router {
         let InterestKey { account, subject, .. } = subscription.key();
         let was_listed = self.sublists[account].remove(subject, subscription.membership(), id);
         debug_assert!(was_listed, "a subscription is in its account's sublist");
+        // `away` copies the interest behind failed connections, so that those subscribers do not
+        // count as present. Its copy of this owner's interest, if any, is now out of date.
         self.away.on_removal(subscription.owner, id);
         if subscription.queue.is_some() {
             self.balancer.remove(MemberKey::Subscription(id));
@@ -236,8 +241,9 @@ impl Router {
         key: impl AsKey,
         update: impl FnOnce(u32) -> u32,
     ) -> (u32, u32) {
-        // To route an object store's chunk, `is_stored_here` looks at the filters that match the
-        // chunk. A proxy does not have the filter, so such interest gets a full subscription.
+        // An object store's messages (`$O.`) are withheld from leaf nodes if a stream of this
+        // cluster stores them. `is_stored_here` recognizes such a stream by the filter of its
+        // subscription. A proxy has no real filter, so `$O.` interest gets a full subscription.
         if owner.is_on_other_shard() && !key.as_key().subject.starts_with(OBJECTS) {
             self.update_shared(owner, key, update)
         } else {
@@ -339,6 +345,7 @@ impl Router {
 
     fn set_weight(&mut self, id: SubscriptionId, weight: u32) {
         let subscription = &mut self.subscriptions[id.index()];
+        // As in `unsubscribe`, a loss of subscribers outdates the copy in `away`.
         if weight < std::mem::replace(&mut subscription.weight, weight) {
             self.away.on_removal(subscription.owner, id);
         }

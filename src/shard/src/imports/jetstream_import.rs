@@ -50,8 +50,9 @@ pub(super) struct DeferredRequests {
 
 /// Whether a subject is forwarded to the JetStream API in the system account.
 ///
-/// Administrative requests are not: forwarding them would lend a tenant the system account's
-/// rights.
+/// Administrative requests are not: forwarding them would lend an ordinary account the system
+/// account's rights. Nor are the three kinds of request that the *asset*, the stream or consumer,
+/// answers itself.
 pub(crate) fn is_imported(subject: &[u8]) -> bool {
     tenant_operation(subject).is_some_and(|op| !op.is_served_by_asset())
 }
@@ -59,6 +60,7 @@ pub(crate) fn is_imported(subject: &[u8]) -> bool {
 /// The JetStream API endpoint that `subject` names, if that endpoint is for *tenants*: the accounts
 /// other than the system account.
 fn tenant_operation(subject: &[u8]) -> Option<JsOp> {
+    // The global account stands for any tenant here.
     let call = api::resolve(AccountId::GLOBAL, subject)?;
     if call.endpoint.scope == api::Scope::Tenant { call.jetstream() } else { None }
 }

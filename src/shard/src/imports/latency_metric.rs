@@ -1,8 +1,12 @@
 //! The `service_latency` metric, and the tracing headers that select requests for it.
 //!
-//! The metric is nats-server's JSON for one request to an exported service. It divides the `total`
-//! time into the `service`'s own time and the time in the `system`, between the servers. The
-//! requester's shard creates the metric, and adds the part that the responder's shard has measured.
+//! The metric is nats-server's JSON for one request to an exported service. The requester's shard
+//! creates the metric, and adds the part that the responder's shard has measured.
+//!
+//! For example, the requester's shard sees the response 10 ms after the request, and the
+//! responder's shard 7 ms after the delivery. Each client has a round-trip time of 1 ms to its
+//! server. Then `total` is 10 + 1 ms, `service` is 7 - 1 ms, and `system`, the time between the
+//! servers, is 10 - 7 ms.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -138,6 +142,8 @@ pub(super) fn sampled_headers(block: &[u8]) -> Option<TracingHeaders> {
             headers::pairs(block).find(|(key, _)| key.eq_ignore_ascii_case(name.as_bytes()));
         found.map(|(_, value)| String::from_utf8_lossy(value))
     };
+    // In Jaeger and W3C headers, the fourth field is a hex number whose lowest bit means "sampled",
+    // as in `00-<trace>-<span>-01`.
     let has_flag = |text: &str, separator| {
         let flags =
             text.split(separator).nth(3).and_then(|flags| u8::from_str_radix(flags, 16).ok());
@@ -146,8 +152,10 @@ pub(super) fn sampled_headers(block: &[u8]) -> Option<TracingHeaders> {
     let (is_sampled, prefixes): (bool, &[&str]) = if let Some(id) = value("Uber-Trace-Id") {
         (has_flag(&id, ':'), &["Uber-Trace-Id", "Uberctx-"])
     } else if let Some(decision) = value("X-B3-Sampled").or_else(|| value("X-B3-TraceId")) {
+        // A trace id without `X-B3-Sampled` counts as sampled.
         (decision != "0", &["X-B3-"])
     } else if let Some(single) = value("B3") {
+        // The value is `<trace>-<span>-<sampled>`, or the decision alone.
         (single != "0" && single.split('-').nth(2) != Some("0"), &["B3"])
     } else {
         (has_flag(&value("Traceparent")?, '-'), &["Traceparent", "Tracestate"])

@@ -64,6 +64,8 @@ impl ImportedPulls {
     /// The pulls whose inbox may have no subscriber left, now that a subscription to `filter` has
     /// ended.
     pub(super) fn affected_by(&self, account: AccountId, filter: &[u8]) -> Vec<Key> {
+        // For `_INBOX.a.*`, take every pull whose reply subject starts with `_INBOX.a.`. The sweep
+        // finds any pulls beyond `CHECKS_MAX`.
         let wildcard = filter.iter().position(|byte| matches!(byte, b'*' | b'>'));
         let prefix = &filter[..wildcard.unwrap_or(filter.len())];
         let from = Key { account, reply: prefix.into(), name: Name::default() };
@@ -77,6 +79,7 @@ impl ImportedPulls {
         let from = self.sweep_from.take().unwrap_or_default();
         let mut keys = self.subscriptions.range(from..).map(|(key, _)| key.clone());
         let batch = keys.by_ref().take(CHECKS_MAX).collect();
+        // After the last pull, the default key makes the next sweep start at the beginning.
         (batch, keys.next().unwrap_or_default())
     }
 
@@ -98,7 +101,9 @@ impl ImportedPulls {
         !self.subscriptions.is_empty() && self.subscriptions.contains_key(&key_of(request, name))
     }
 
-    /// The first few pulls that have the account and the reply subject of a request.
+    /// The first few pulls that have the account and the reply subject of a request. The caller
+    /// looks among them for an earlier pull from the same consumer, whose generated reply subject
+    /// it can use again.
     pub(super) fn with_reply_of(&self, request: &ImportedRequest) -> impl Iterator<Item = Name> {
         /// One inbox rarely pulls from more consumers than this.
         const CANDIDATES_MAX: usize = 8;

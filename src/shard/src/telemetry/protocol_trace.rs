@@ -85,6 +85,7 @@ impl<'a> Tracer<'a> {
     /// Logs an operation of another server that is not a message. `line` is its control line.
     #[inline]
     pub(crate) fn operation(self, slot: ConnSlot, op: &RouteOp<'_>, line: &[u8]) {
+        // The PING and PONG of a route are its heartbeats, which are left out.
         let is_shown = matches!(op, RouteOp::Interest(_) | RouteOp::Err(_))
             || (matches!(op, RouteOp::Ping | RouteOp::Pong) && !self.sessions.is_route(slot));
         if is_shown {
@@ -226,7 +227,8 @@ impl<'a> Tracer<'a> {
         self.write(client, format_args!("<-> [DELSUB {}]", Unquoted(sid)));
     }
 
-    /// Logs the deliveries of the message that the router has just published.
+    /// Logs the deliveries to clients of the message that the router has just published. `offers`
+    /// lists the subscriptions that were offered the message, including any that refused it.
     pub(crate) fn deliveries(
         self,
         message: &Message<'_>,
@@ -234,6 +236,7 @@ impl<'a> Tracer<'a> {
         router: &Router,
         links: &LinkTable,
     ) {
+        // A message with the header `Nats-Trace-Only` is routed, but never delivered.
         if self.options.trace.is_none() || message.is_trace_only() {
             return;
         }
@@ -334,6 +337,7 @@ fn shown_payload(options: TraceOptions, body: &[u8], header_len: u32) -> Option<
     if shown.is_empty() {
         return None;
     }
+    // Nothing is cut off if the limit is 0, which means unlimited, or if the text fits.
     if !(1..shown.len()).contains(&options.payload_bytes_max) {
         return Some(Quoted(shown).to_string());
     }

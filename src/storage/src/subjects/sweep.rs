@@ -26,6 +26,7 @@ pub(super) struct Sweep {
 enum Step {
     /// A range to remove, with the first subject that may still have sequences in it.
     Range(RangeInclusive<u64>, Vec<u8>),
+    /// A change that waits behind a range, with its subject and sequence.
     Change(Change, Key, u64),
 }
 
@@ -72,7 +73,8 @@ impl Sweep {
 /// Advances to the next subject that overlaps the range, and removes its sequences. Returns whether
 /// all subjects are done.
 ///
-/// `from` is where the search continues. Appending a 0 byte moves it just past its subject.
+/// `from` is where the search continues, inclusive. To move past the subject `a.b`, we set it to
+/// `a.b\0`, the next possible key in byte order.
 fn remove_some(
     state: &mut Layers,
     range: &RangeInclusive<u64>,
@@ -90,6 +92,7 @@ fn remove_some(
         if is_found || *budget == 0 { Visit::Stop } else { Visit::Next }
     })?;
     if !is_found {
+        // With budget left, the scan has ended because there are no more subjects.
         return Ok(*budget > 0);
     }
     while *budget > 0 {

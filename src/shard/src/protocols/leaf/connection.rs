@@ -54,9 +54,11 @@ impl LeafDriver<'_> {
         session.account = hub.account;
         self.conns.sessions.insert(slot, session);
         self.conns.arm(slot);
+        // The random key of a WebSocket handshake, in case the hub needs one.
         let key = self.cx.secrets.bytes();
         let target = Target::Hub(Arc::clone(&hub));
         let destination = Destination { address: peer, tls_name: None, target };
+        // True if the CONNECT should ask the hub for a new session that can be resumed later.
         let is_resumable = self.conns.on_dialled(self.cx, token, destination, resumes);
         if resumes.is_none() {
             let account = self.cx.options.accounts.name(hub.account);
@@ -91,8 +93,8 @@ impl LeafDriver<'_> {
 
     /// Closes an outbound connection if its current handshake step has timed out.
     pub(crate) fn on_handshake_timeout(&mut self, slot: ConnSlot) {
-        // The TLS handshake waits only for our own revocation check of the hub's certificate. The
-        // timeout starts again after that check.
+        // If the TLS handshake waits only for our own revocation check of the hub's certificate,
+        // the hub is not at fault. The timeout starts again after that check.
         if self.conns.tls_session(slot).is_some_and(Tls::awaits_clearance) {
             return;
         }
@@ -138,7 +140,8 @@ impl LeafDriver<'_> {
         }
     }
 
-    /// Enables the compression that an inbound leaf node has just negotiated.
+    /// Enables the compression that an inbound leaf node has just negotiated. The caller has paused
+    /// the input, and buffered the bytes that were not parsed yet.
     pub(crate) fn start_compression(&mut self, slot: ConnSlot) {
         self.run_or_close(slot, |leafs, session, view, out| {
             leafs.inbound(slot).on_input_paused(session, view, out);
@@ -180,8 +183,8 @@ impl LeafDriver<'_> {
     }
 }
 
-/// Forgets a closing connection, and notifies the control plane if it is outbound. Does nothing for
-/// other kinds of connections.
+/// Forgets a closing leaf node connection. If it is outbound, notifies the *control plane*, the
+/// thread that dials hubs. Does nothing for other kinds of connections.
 pub(crate) fn on_closing(closer: &mut Closer<'_>, slot: ConnSlot, reason: CloseReason) {
     let session = closer.conns.sessions.get(slot);
     let Some(session) = session.filter(|session| session.kind.is_leaf()) else { return };

@@ -13,8 +13,11 @@ use super::account_at;
 use crate::drivers::{Authorizer, MqttDriver};
 use crate::owners::{Connections, Context};
 
-/// Maps and authorizes a will. The will is published later, when its connection and that
-/// connection's permissions no longer exist, so the check must happen now.
+/// Applies the account's subject mappings to a will, and authorizes it. Returns `None` if the will
+/// is denied.
+///
+/// The will is published later, when its connection and that connection's permissions no longer
+/// exist, so the check must happen now.
 pub(super) fn authorize_will(
     authorizer: &mut Authorizer<'_>,
     slot: ConnSlot,
@@ -66,6 +69,7 @@ impl MqttDriver<'_> {
             );
             return false;
         }
+        // The MQTT filter `a/#` also matches `a`, so both `a.>` and `a` must be permitted.
         for subject in subjects(filter).map(str::as_bytes) {
             if !self.authorizer().may_subscribe(slot, subject, None) {
                 self.conns.log(self.cx).violation(
@@ -90,9 +94,10 @@ pub(super) fn retaining_user(
     slot: ConnSlot,
     subject: &str,
 ) -> Option<Box<str>> {
-    // An action of the session may have closed the connection.
+    // The connection may have closed while the shard handled an earlier part of its input.
     let client = conns.sessions.get(slot)?;
     let user = &client.metadata.as_ref()?.user;
     let may = cx.options.auth.user_may_publish(user, client.account, subject.as_bytes())?;
+    // The name is stored in a header, which a control character could break.
     (may && !user.contains(char::is_control)).then(|| user.clone())
 }

@@ -25,6 +25,7 @@ impl RouteDriver<'_> {
         self.recorder().count_in(slot, 1, routed.size.into());
         let Some(route) = self.conns.sessions.known_route_mut(slot) else { return };
         route.publisher.active_at = self.cx.now;
+        // Messages are dropped until the handshake is complete, as are those of unknown accounts.
         if route.phase != RoutePhase::Registered {
             return;
         }
@@ -33,9 +34,13 @@ impl RouteDriver<'_> {
         let groups = routed.queues.raw();
         let leaf_cluster = routed.origin.and_then(|name| Name::new(name).ok());
         // A stream's leader subscribes in a *fence group*, a queue group with a new name for each
-        // election. A Ringmesh peer names that group in its messages, but a nats-server does not.
+        // election, so that it does not store a delayed message that was meant for an earlier
+        // leader. A Ringmesh peer names that group in its messages. A nats-server does not, so its
+        // messages count as delayed until it has answered a PING that followed the election.
         let names_fences =
             self.conns.links.known(slot).is_some_and(|link| link.kind.supports_fences());
+        // A redirected message was meant for a queue member that has left. It is only for the named
+        // groups, and not for plain subscribers.
         let is_redirected = routed.queues_only;
         let fencing = Fencing::of(slot, names_fences);
         let origin = Origin::Route { groups, is_redirected, leaf_cluster, fencing };
@@ -43,7 +48,8 @@ impl RouteDriver<'_> {
         self.pipeline().ingest(slot, Policy::ROUTE, &message);
     }
 
-    /// Caches the control line of an ordinary message for the repeated-publish fast path.
+    /// Caches a control line, so that a fast path can route the next message with an identical line
+    /// without parsing it. The fast path serves only ordinary messages; any other clears the cache.
     pub(super) fn cache_control_line(&mut self, slot: ConnSlot, routed: &Routed<'_>, line: &[u8]) {
         let has_gateway_prefix =
             |subject: &[u8]| subject::without_gateway_prefix(subject).is_some();

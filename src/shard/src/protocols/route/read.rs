@@ -34,8 +34,9 @@ impl RouteDriver<'_> {
             Step::Incomplete => Ok(0),
             Step::Failed(error) if !awaits_connect => Err(error.into()),
             Step::Op { op: RouteOp::Message(_) | RouteOp::Interest(_), .. } if awaits_info => {
-                // The peer has sent no INFO after its CONNECT. Report that, and parse this
-                // operation again when the control plane has responded.
+                // The peer has gone from its CONNECT straight to traffic, without an INFO. Tell the
+                // control plane, which pauses the route until it responds. This operation is then
+                // parsed again.
                 self.on_info(slot, None);
                 Ok(0)
             }
@@ -48,7 +49,8 @@ impl RouteDriver<'_> {
                 }
                 Ok(used)
             }
-            // The account has no id yet. Pause the route, and parse this update again later.
+            // `await_account` returns true if this server has no id for the account yet. It has
+            // then paused the route, and this update is parsed again later.
             Step::Op { op: RouteOp::Interest(interest), .. }
                 if is_registered
                     && self.conns.await_account(self.cx, slot, interest.account, bytes) =>
@@ -79,6 +81,7 @@ impl RouteDriver<'_> {
             }
             RouteOp::Interest(interest) => {
                 self.on_interest(slot, &interest);
+                // Count the change against the work allowed in this iteration of the event loop.
                 self.flow.budget.spend_change();
             }
             RouteOp::Away(notice) => self.subscriptions().on_away_notice(slot, notice),

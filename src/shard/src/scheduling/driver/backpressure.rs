@@ -13,6 +13,11 @@
 //! 3. When P has waited long enough or S has caught up, shard 1 ends the hold (`revise_holds`), and
 //!    shard 0 resumes P (`resume_paused`).
 //!
+//! The router's `load` collects what the current publisher's messages have done to the queues on
+//! this shard. A *link* is the outbound side of a connection. A hold has one of three causes: the
+//! publisher's slowest recipient, a full link to another server, or the queue in which an account's
+//! messages wait for JetStream.
+//!
 //! The token `NO_PUBLISHER` stands for this server's own messages, which are mostly JetStream's.
 
 use ringmesh_base::close::CloseReason;
@@ -34,6 +39,7 @@ impl FlowControl<'_> {
     #[inline(always)]
     pub(crate) fn pause_if_slow(&mut self, slot: ConnSlot) {
         let shards = self.flow.backpressure.reached_shards();
+        // The common case is cheap: no queue here is slow, and nothing went to another shard.
         if !self.routing.router.load.is_light() || !shards.is_empty() {
             self.check_recipients(slot);
         }
@@ -41,6 +47,9 @@ impl FlowControl<'_> {
 
     #[inline(never)]
     fn check_recipients(&mut self, slot: ConnSlot) {
+        // The account whose JetStream queue this publisher has filled beyond its high-water mark.
+        // `throttle` puts a hold on the publisher, which must then be assessed at once. Otherwise
+        // we assess only every so many bytes, because that costs as much as a small delivery.
         let congested = self.routing.router.load.congested.take();
         if let Some(account) = congested {
             self.throttle(self.publisher_id(slot), account);
@@ -87,6 +96,8 @@ impl FlowControl<'_> {
         if self.flow.backpressure.must_wait(publisher.token, &queues)
             && !self.conns.sessions.is_paused(slot)
         {
+            // The publisher sends over a slow route, so read its input in small pieces. Large reads
+            // would delay other publishers.
             if has_low_bandwidth && let Some(link) = self.conns.links.at_mut(slot) {
                 link.receive_mode = ReceiveMode::LowBandwidth;
             }
@@ -129,8 +140,8 @@ impl FlowControl<'_> {
         let PublisherId { shard, token } = publisher;
         let message = || ShardMessage::Hold { publisher: token, cause, is_held };
         if token == NO_PUBLISHER && cause != HoldCause::JetStream {
-            // JetStream sends for this account from every shard, so all shards must learn of the
-            // hold.
+            // This server's own messages have filled a queue. JetStream sends such messages from
+            // every shard, so all shards must learn of the hold.
             self.cx.mail.post_all(self.cx.mail.others(), message);
         }
         if shard == self.cx.mail.shard {
@@ -141,8 +152,10 @@ impl FlowControl<'_> {
     }
 
     /// Handles the start or end of a hold that shard `from` has put on a publisher of this shard. A
-    /// client is paused only after its next message. A route or gateway is not paused, and we pass
-    /// the hold on to its server instead.
+    /// client is paused only after its next message.
+    ///
+    /// A route or gateway carries many accounts, so a full link must not pause all its traffic. We
+    /// name the account to the server at its other end, which makes that account's publishers wait.
     pub(crate) fn on_hold(&mut self, from: ShardId, token: Token, cause: HoldCause, is_held: bool) {
         self.flow.backpressure.holds.set(token, (from, cause), is_held);
         if !is_held {
