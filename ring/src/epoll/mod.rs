@@ -339,7 +339,9 @@ impl Epoll {
         let (len, reason) = match received {
             Ok(bytes) if !bytes.is_empty() => {
                 let len = bytes.len();
-                // A short read drained the socket; further data triggers a new edge.
+                // A short read has drained the socket, and epoll will report further data. The
+                // exception is a hangup or urgent data that epoll has already reported
+                // (`is_ending`): no new event would come, so we must read again.
                 state.is_readable = len == max || state.is_ending;
                 done.push(Completion { token, outcome: Outcome::Received { bytes } });
                 (len, matches!(kind, ReadKind::ReceiveOnce(_)).then_some(EndReason::Rearm))
@@ -502,8 +504,12 @@ impl Ring for Epoll {
         let before = done.len();
         self.files.take(done);
         let has_event = std::mem::take(&mut self.has_early_event) || done.len() > before;
+        // Do not wait if the caller has completions to handle, or if readable sockets are left from
+        // the last turn: edge-triggered epoll would not report them again.
         let may_wait = !wait.is_zero() && !has_event && self.sockets.queued() == 0;
         done.append(&mut self.early);
+        // With nothing to do and no busy polling, sleep at once. Otherwise collect what is ready.
+        // Only if that is nothing, busy poll for a while, and then sleep.
         if may_wait && self.policy.poll_until(self.now).is_none() {
             // The caller sees these completions only after the sleep. Tell it so, or it would count
             // the sleep as time that the sends took.

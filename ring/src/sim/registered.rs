@@ -1,4 +1,8 @@
-//! The registered pool of a simulated ring. The memory is real; only the kernel's table is not.
+//! The registered pool of a simulated ring.
+//!
+//! A real ring registers a pool of memory with io_uring as a *fixed buffer*, so that zero-copy
+//! sends and file writes need not pin pages each time. The simulation runs the same code on real
+//! memory, and fakes only the kernel's table of registered buffers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -46,7 +50,11 @@ impl FixedBuffers {
         }
     }
 
-    /// Releases what the turn's completions held. The ring does not wake for idle checks.
+    /// Frees the pool memory of the sends that have finished in this turn of the event loop.
+    ///
+    /// A zero-copy send keeps its memory until a second completion, `Outcome::Released`. This also
+    /// checks whether the pool is idle and can be released. Unlike a real ring, a simulated ring
+    /// does not wake up just for that check.
     pub(super) fn end_turn(&mut self, now: Time, done: &[Completion]) {
         for Completion { token, outcome } in done {
             if let Outcome::Sent { zero_copy, .. } = outcome {

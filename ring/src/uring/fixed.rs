@@ -28,10 +28,12 @@ impl Queues {
 }
 
 impl BufferTable for Queues {
-    /// A registration must leave some of the user's locked memory free, but the kernel does not
-    /// report how much is in use. So this also registers the start of the pool again, for
-    /// `HEADROOM_BYTES` in total. The kernel charges those aliases too, so success proves that the
-    /// headroom exists. The aliases are then removed.
+    /// Registers `memory`, but only if the headroom remains free afterwards.
+    ///
+    /// The kernel does not report how much locked memory is in use, so we test for the headroom by
+    /// taking it. Along with the pool, we register `HEADROOM_BYTES` of *aliases*, extra buffers
+    /// that point to the start of the pool. The kernel charges the aliases against the limit too,
+    /// so success proves that the headroom exists. The aliases are then removed.
     unsafe fn register(&mut self, memory: libc::iovec) -> io::Result<()> {
         let alias = |at| libc::iovec { iov_len: memory.iov_len.min(HEADROOM_BYTES - at), ..memory };
         let aliases = (0..HEADROOM_BYTES).step_by(memory.iov_len).map(alias);

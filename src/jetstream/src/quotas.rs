@@ -169,13 +169,13 @@ impl Permit {
 
     /// Whether the permit's holder should stop taking more of the resource.
     ///
-    /// The holders of an account's permits share a quarter of the limit, and each may take only as
-    /// much as remains free of that quarter. Holders that never release anything thus cannot starve
-    /// the others. A holder that has less than `floor` may always take more, until the account
-    /// reaches the whole limit.
+    /// Without this check, one holder that never releases anything could take the account's whole
+    /// limit, and starve the other holders. So the holders share a quarter of the limit, and a
+    /// holder stops once it has as much as is still free of that quarter. A holder that has less
+    /// than `floor` may always take more, until the account reaches the whole limit.
     ///
-    /// For example, with a limit of 128 MiB, a lone holder has its share at 16 MiB. If it keeps
-    /// that, a second holder can still take 8 MiB.
+    /// For example, with a limit of 128 MiB the quarter is 32 MiB. A lone holder stops at 16 MiB,
+    /// which leaves 16 MiB free. A second holder then stops at 8 MiB, which leaves 8 MiB free.
     pub(crate) fn has_its_share(&self, floor: usize) -> bool {
         let total = self.account_total();
         let limit = self.resource.limit();

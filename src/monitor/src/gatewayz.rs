@@ -158,6 +158,8 @@ impl Gateway {
         }
         let subs = Subs::new(params.subscriptions, params.subscriptions_detail);
         let is_outbound = report.is_outbound;
+        // Only an outbound gateway reports subscription counts: they are the remote cluster's
+        // interest, which decides what this server sends on that connection.
         let subscriptions = report.accounts.iter().map(|account| account.subscriptions).sum();
         let accounts = report.accounts.into_iter().filter(|account| params.selects(&account.name));
         let accounts = accounts.map(|account| {

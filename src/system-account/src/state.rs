@@ -131,10 +131,12 @@ impl Events {
         if let Some(ResolverApi::Full(options)) = resolver {
             self.resolver_sync = Some(ResolverSync::new(options));
         }
+        // Subscribe only to the requests about account JWTs (*claims*) that our resolver can
+        // answer.
         let is_served = |topic: ClaimsTopic| resolver.is_some_and(|api| api.serves(topic));
         system.retain(|(topic, _)| !matches!(topic, Topic::Claims(claims) if !is_served(*claims)));
-        // The tenant topics come first, so that their subscription ids are the same in every
-        // account.
+        // A subscription's id is its index in `topics`. The requests that any account may send come
+        // first, so that `subscribe_accounts` can number them from 0 in every account.
         self.topics = topic::of_tenants().map(|(topic, _)| topic).collect();
         for (topic, subject) in system {
             let id = u32::try_from(self.topics.len()).unwrap_or(u32::MAX);
@@ -250,6 +252,7 @@ impl Events {
         self.peers.expire(now);
         self.remote_counts.expire(&self.accounts, now);
         self.pending.expire_relays(now);
+        // If the shards have not yet answered the previous heartbeat's query, skip this heartbeat.
         if !self.queries.is_measuring() {
             self.queries.start(Query::Statistics, Purpose::Heartbeat, out);
         }
@@ -319,7 +322,11 @@ impl Events {
         self.queries.start(Query::Accounts, Purpose::Counts { accounts, all }, out);
     }
 
-    /// Publishes connection count advisories.
+    /// Publishes the connection counts of the accounts in `wanted` and, with `all`, of every
+    /// account that has connections.
+    ///
+    /// The global account's count is never published. Accounts beyond `COUNTS_BATCH_MAX` are marked
+    /// as changed again, and so are published with the next batch.
     pub(super) fn publish_counts(
         &mut self,
         now: Time,

@@ -1,8 +1,8 @@
 //! Reads the `exports` and `imports` lists of an account.
 //!
 //! This module checks only the form of each entry, because the account that an import names may
-//! come later in the file. `imports` matches the imports with the exports once all accounts have
-//! been read.
+//! come later in the file. The sibling module `imports` matches the imports with the exports once
+//! all accounts have been read.
 //!
 //! As in nats-server, an unknown key is accepted if the file refers to it as a variable (`used`).
 //! `ConfigReader::take` records an error and returns `None`, so that reading can go on.

@@ -93,6 +93,8 @@ impl Connections {
             self.inbound.len() + self.outbound.len() - usize::from(self.inbound.contains_key(&id));
         let mut displaced = None;
         if max.is_some_and(|max| others >= max as usize) {
+            // Evicting an away connection makes room for a new leaf node only. A known leaf node
+            // gets here if the other connections alone fill the limit, and is refused.
             let away = self.away.first().copied().filter(|_| !self.inbound.contains_key(&id));
             let away = away.ok_or(LimitExceeded)?;
             self.forget(away);
@@ -146,8 +148,9 @@ impl Connections {
     /// Whether the cluster `hub`, which we are dialling, has already connected to us as a leaf
     /// node, and that connection should be kept instead of ours. `own` is the name of this cluster.
     ///
-    /// The existing connection wins if it has sent subscriptions. If both sides have dialled at the
-    /// same moment it has not, and the cluster names break the tie.
+    /// The inbound connection wins if it has sent subscriptions. If both clusters have dialled at
+    /// the same moment, neither connection has sent any yet, and the cluster names break the tie:
+    /// between `east` and `west`, the connection that `east` dialled survives.
     pub(super) fn is_dialled_by(&self, hub: &str, own: &str) -> bool {
         let wins = |(id, inbound): (&LeafId, &Inbound)| {
             id.cluster == hub

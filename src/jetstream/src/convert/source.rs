@@ -265,7 +265,8 @@ impl SourceStream {
         report: &mut dyn FnMut(Progress),
     ) -> Result<Self> {
         let name = asset.stream;
-        // Deletions and purges advance the Raft log, but not the last sequence.
+        // Rank the replicas by last sequence. That can tie although one replica is behind, because
+        // deletions and purges add no sequence, so the end of the Raft log is compared next.
         let best = Replica::best(replicas, |Replica { directory, standing, .. }| {
             let (last_seq, removals) = Blocks::list(directory, name, &keyring)?.position()?;
             Ok((last_seq, standing.log, standing.is_current, removals))
@@ -285,6 +286,8 @@ impl SourceStream {
             )));
         }
         let (config, created) = read_stream_config(&directory, name, &keyring)?;
+        // Without cluster metadata, the directories are from standalone servers. Two streams of the
+        // same name are then copies of one stream only if they were created at the same time.
         for other in
             replicas.iter().filter(|other| cluster.is_absent() && other.server != best.server)
         {
@@ -326,7 +329,8 @@ impl SourceStream {
         })
     }
 
-    /// Yields the messages and their removals.
+    /// Passes the messages and their removals to `emit`. A message with an invalid subject is
+    /// skipped, and reported as a loss unless the stream has removed it anyway.
     pub(super) fn read(
         &self,
         report: &mut dyn FnMut(Progress),
@@ -361,6 +365,8 @@ impl SourceStream {
             }
             emit(event)
         })?;
+        // The last message is in the middle of an atomic batch, and nats-server still has the
+        // batch's staged files. Importing now would keep only half of the batch.
         if is_within_batch && !list(&self.directory.join("batches"))?.is_empty() {
             return Err(Error::Refused(self.directory.clone(), PARTIAL_BATCH));
         }
@@ -414,7 +420,8 @@ impl SourceStream {
     ///
     /// While roll-ups are not allowed, a publish with the header is rejected, so a stored message
     /// proves that they were allowed. A mirrored or sourced message is stored anyway, without the
-    /// effect, so its header counts only if it is newer than the configuration.
+    /// effect. Its header therefore counts only if the message was stored after the last change of
+    /// the configuration, when today's setting is known to have applied.
     fn allowed_rollups_at(&self, time: u64) -> bool {
         let is_origin = self.config.mirror.is_none() && self.config.sources.is_empty();
         self.config.allow_rollup_hdrs && (is_origin || time > self.configured)
@@ -426,8 +433,10 @@ impl SourceStream {
         let Summary { torn_bytes, missing, lacks_block, indexed, .. } = summary;
         let config = &self.config;
         let path = self.directory.display();
-        // A later message in the Raft log is a loss only after a kill. After a clean stop, it is a
-        // message that was rejected, such as a duplicate.
+        // `indexed` is when nats-server wrote its index of the block files. It is `None` if the
+        // blocks have changed since, which means that the server was killed. Only then is a message
+        // that is in the Raft log but in no block a loss. After a clean stop, such a message was
+        // rejected, for example as a duplicate.
         if indexed.is_none() && self.last_logged > summary.last_time {
             report(Progress::Loss(format!("{path}: {UNAPPLIED}")));
         }
@@ -445,7 +454,7 @@ impl SourceStream {
         // is removed.
         let limits = [config.max_msgs, config.max_bytes, config.max_msgs_per_subject];
         // A limit may have been lowered, unless the index is current and newer than the
-        // configuration.
+        // configuration. (`Some(_) >= None` is true.)
         let is_lowered = Some(self.configured) >= *indexed && limits.iter().any(|limit| *limit > 0);
         let may_have_expired = config.allow_msg_ttl || config.max_age > 0 || is_lowered;
         let text = format!("{missing} messages of its index are in no block");
@@ -491,6 +500,8 @@ fn find_consumers(
     let best = |(name, replicas): (String, Vec<Replica>)| {
         let best = Replica::best(&replicas, |Replica { directory, standing, .. }| {
             let key = consumer_key(directory, stream.stream, &name, keyring)?;
+            // Further deliveries rank higher. With equal deliveries, the replica with fewer pending
+            // messages has seen more acknowledgements.
             let progress = read_consumer_state(directory, key.as_ref())?.map(|state| {
                 let ConsumerState { delivered, pending, .. } = state;
                 (delivered.consumer_seq, delivered.stream_seq, Reverse(pending.len()))
@@ -524,7 +535,8 @@ fn define_consumers(
                 "the memory consumer '{asset}' starts over, as it would in nats-server"
             )));
         } else if consumer.config.durable_name.is_empty() {
-            // A server deletes the files of an inactive consumer before the metadata follows.
+            // An ephemeral consumer without files has expired, so it is no loss: a server deletes
+            // the files first, and the cluster's metadata follows later.
             continue;
         } else {
             report(Progress::Loss(format!(
@@ -573,6 +585,8 @@ fn convert_consumer_config(
     path: &Path,
 ) -> Result<ConsumerConfig> {
     config.name = name.into();
+    // The converted stream has one replica, and a consumer may not have more than its stream. 0
+    // means as many as the stream has.
     if config.num_replicas > 1 {
         config.num_replicas = 0;
     }

@@ -77,6 +77,7 @@ fn consumers_page(ranges: &[(u64, Range<usize>)], ctx: &Context) -> MetricsPage 
     let date = ctx.streams.core.date();
     let children = ranges.iter().filter_map(|(group, range)| {
         let stream = ctx.streams.stream(GroupId(*group)).filter(|stream| !stream.is_reader)?;
+        // Leave out `direct` consumers, the internal consumers through which mirrors read.
         let listed = stream.consumers.by_name().filter(|consumer| !consumer.config.direct);
         let selected = listed.skip(range.start).take(range.len());
         let consumers = selected.map(|consumer| consumer_metrics(consumer, date)).collect();
@@ -203,9 +204,13 @@ fn check_health(
     let group = assignment.group;
     let has_leader = status.is_some_and(|status| status.leader.is_some());
     health.leaderless += u64::from(!has_leader || replicas.error_of(group).is_some());
+    // `forced` counts streams that were made to continue after losing their quorum. A diverged
+    // replica has its own counter, which `first_page` fills in.
     health.forced += u64::from(
         assignment.data_loss.is_some_and(|loss| loss != ringmesh_replication::DataLoss::Diverged),
     );
+    // An operator must decide if the replicas have conflicting messages, or if too many replicas
+    // are lost for the stream to continue (`is_blocked`).
     health.undecided +=
         u64::from(assignment.has_conflict() || (assignment.is_blocked && !has_leader));
     for lost in ctx.node.partition(group).map(|partition| partition.lost()).unwrap_or_default() {
@@ -234,6 +239,7 @@ fn stream_metrics(
     ctx: &Context,
 ) -> Option<StreamMetrics> {
     let totals = ctx.node.partition(assignment.group)?.totals();
+    // A stream whose messages have all been removed reports the next sequence as its first.
     let is_drained = totals.messages == 0 && totals.last_seq > 0;
     let leader = status.and_then(|status| ctx.node.server_name(status.leader?.node));
     let is_replicated = assignment.replicas.len() > 1;

@@ -3,7 +3,8 @@
 //! The id of a QoS 2 packet must be saved before the client sees it, so that the next connection
 //! can redeliver the message under the same id. Only QoS 2 packets wait for a save. QoS 1 packets
 //! wait behind them, because both come from the same stream and must stay in order. A QoS 0 packet
-//! waits only behind a retained message, because the older value must not arrive last.
+//! waits only if a retained message is waiting: it could be a newer value for the same topic, and
+//! the client would get the older, retained value last.
 //!
 //! For example, a QoS 2 message gets id 5, which makes version 3 of the set of ids in use. Its
 //! packet waits here, and a QoS 1 packet queues behind it. When JetStream confirms that version 3

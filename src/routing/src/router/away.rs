@@ -79,7 +79,10 @@ fn copy_of(subscription: &Subscription) -> AwayKey {
     AwayKey { key: subscription.key().share(), weight: subscription.weight, is_leaf }
 }
 
-/// The id under which the away weights of one kind of link are stored.
+/// The made-up subscription id under which `weights` stores the weights of one kind of link.
+///
+/// Leaf nodes get 1, and routes and gateways get 0, so that `is_only_away_for` can count the leaf
+/// nodes alone.
 fn member(is_leaf: bool) -> SubscriptionId {
     SubscriptionId::at(is_leaf.into())
 }
@@ -140,7 +143,7 @@ impl Router {
         }
     }
 
-    /// Ends all copies of a link's interest.
+    /// Marks all copies of a link's interest as outdated, for `pop_outdated_away` to return.
     pub fn outdate_link(&mut self, link: ConnSlot) {
         let sources = self.away.own.range(AwaySource { link, subscription: None }..);
         let sources: Vec<_> = sources.copied().take_while(|source| source.link == link).collect();
@@ -252,9 +255,13 @@ impl Router {
         self.is_only_away_for(account, subject, false)
     }
 
-    /// Like [`is_only_away`](Self::is_only_away). With `is_routed`, it leaves out the routes and
-    /// gateways, to which a message from a route does not go on. Otherwise two hubs that each have
-    /// a dead member of one queue group would each count on the other's member.
+    /// Like [`is_only_away`](Self::is_only_away), but `is_routed` asks about a message that arrives
+    /// over a route.
+    ///
+    /// Such a message is not forwarded to another route or gateway, so their interest is left out.
+    /// Suppose that hubs A and B share a route, and each has one member of a queue group, behind a
+    /// leaf node that is away. If route interest counted, A would rely on B's member and B on A's,
+    /// and neither would see that the group is unreachable.
     #[inline]
     pub fn is_only_away_for(
         &mut self,

@@ -127,7 +127,8 @@ impl Router {
             };
             weight += u64::from(member.weight);
         }
-        // Only the weights tell whether the routes of another shard are away.
+        // This shard cannot see the health of another shard's routes. It knows only `away`, the
+        // weight behind the away links of all shards. Any weight beyond that is reachable.
         is_in_cluster && weight > away
     }
 }
@@ -136,10 +137,12 @@ impl Allowed {
     fn of(message: &Message<'_>, name: &[u8], skips_routes: bool, links: &LinkTable) -> Self {
         let origin = &message.origin;
         let leaves = !skips_routes && (origin.may_leave() || origin.is_redirected());
-        // A message from another server *names* the queue groups that it is meant for. Only
-        // Ringmesh routes and hubs can name fence groups, so a message from any other server may
-        // reach a fence group without naming it. That does not hold for a redirected message, which
-        // is a second copy: the stream would store it twice.
+        // A message from another server *names* the queue groups that it is meant for, and normally
+        // reaches no other group. Fence groups are the exception, because only Ringmesh routes and
+        // hubs can name them. A message from a gateway, or from a nats-server (`Fencing::ByPing`),
+        // therefore reaches a fence group without naming it, unless the group is so new that an
+        // earlier leader may have stored the message (`refuses`). A redirected message gets no such
+        // exception: it is a second copy, and the stream would store it twice.
         let is_fence = fence::is_group(name) && !origin.is_redirected();
         let is_for_group = |groups, fencing| match fencing {
             Fencing::ByPing(slot) if is_fence => {
@@ -192,6 +195,8 @@ impl Publication<'_> {
         }
         let leafs = Allowed { rank: Rank::Leafs, ..allowed };
         let server = Allowed { rank: Rank::Server, ..allowed };
+        // Try the tiers in order, beginning with this server for the JetStream API's own groups.
+        // `allowed` itself has the tier `Rank::Clients`.
         let is_api = *queue.name == *RESERVED_QUEUE || *queue.name == *API_QUEUE;
         let taken = is_api.then(|| self.draw(groups, queue, message, server, random)).flatten();
         let taken = taken.or_else(|| self.draw(groups, queue, message, allowed, random));
@@ -199,6 +204,8 @@ impl Publication<'_> {
         let taken = taken.or_else(|| self.draw_cluster(groups, queue, message, allowed, random));
         let taken = taken.or_else(|| self.draw_last(groups, queue, message, allowed, random));
         let Some(selected) = taken else { return };
+        // Record that the group has found a member. If another shard or server sent the message for
+        // this group and it is not in `served`, the caller redirects the message.
         if !matches!(message.origin, Origin::Client { .. } | Origin::Internal) {
             self.outcome.served.push(queue.name.clone());
         }
@@ -209,10 +216,11 @@ impl Publication<'_> {
 
     /// Finds a member if all the eligible members are behind links that are suspected or away.
     ///
-    /// Other shards and servers know only how many members this shard's links have, and so keep
-    /// sending their share. Such a message goes to a client of this shard instead, or is left to be
-    /// redirected to a member that may be healthier. The links at its next stop may be impaired
-    /// too, so the number of such detours is limited.
+    /// Other shards and servers know only how many members this shard's links have, not that the
+    /// links are impaired, and so keep sending their share. Such a message goes to a client of this
+    /// shard instead. If there is no client, this returns `None`, so that the caller redirects the
+    /// message to a member that may be healthier. The links there may be impaired too, so the
+    /// number of such detours is limited. As a last resort, an impaired member gets the message.
     #[cold]
     fn draw_last(
         &mut self,
@@ -232,6 +240,7 @@ impl Publication<'_> {
         let may_detour = match *origin {
             Origin::Shard { hops, .. } => hops < DETOURS_MAX && origin.may_detour(),
             Origin::Route { .. } => origin.may_detour(),
+            // Messages of any other origin take no detour, and go to an impaired member.
             _ => return self.draw(groups, queue, message, last, random),
         };
         let here = Allowed { here: true, ..allowed };
@@ -336,7 +345,7 @@ impl Publication<'_> {
         // The balancer can track a request only if its response will pass through this shard.
         let is_visible = |chosen: &Chosen| chosen.client.is_some() || balanced.sees_remote_response;
         // If the only member is another shard or server, there is no alternative to pick. There is
-        // nothing to measure either, because the worker's own shard keeps the statistics.
+        // nothing to measure either: the shard on which the responder is connected does that.
         let is_lone_hop = drawn.client.is_none() && groups.members(queue).nth(1).is_none();
         if !is_visible(&drawn) || is_lone_hop {
             return (drawn, None);

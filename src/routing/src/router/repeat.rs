@@ -35,7 +35,7 @@ const GROUPS_MAX: usize = 256;
 /// Messages to deliver: `count` of `stride` bytes each, from the beginning of `bytes`.
 #[derive(Clone, Copy)]
 pub struct Repeated<'a> {
-    /// The control line that all the messages share, and its recipients.
+    /// The publisher's last control line, which all these messages share, and its recipients.
     pub last: &'a CachedPublish,
     /// The raw messages.
     pub bytes: &'a [u8],
@@ -116,6 +116,8 @@ impl Router {
         last.groups.clear();
         last.members.clear();
         last.shards = ShardSet::NONE;
+        // Estimate the CPU cost of one message. It is paid once here, and once more for each other
+        // shard that gets the message. `group` adds the cost of the bytes that recipients get.
         let each =
             work::REPEATED_MESSAGE + work::bytes(last.bytes.len() as u64 + u64::from(last.size));
         last.work = each;
@@ -164,7 +166,8 @@ impl Router {
                     continue;
                 }
                 Owner::Gateway(slot) if !crosses(slot) => continue,
-                // A reply subject may need a gateway prefix.
+                // A reply subject may need a gateway prefix, which only the ordinary path adds. So
+                // for a request, a gateway falls through to the last arm.
                 Owner::Gateway(slot) if template.reply.is_none() => (slot, true),
                 Owner::Route(slot) | Owner::RouteLeafs(slot, _) => (slot, true),
                 Owner::Shard(shard)
@@ -219,6 +222,8 @@ impl Router {
         template: &PublishTemplate<'_>,
     ) -> bool {
         let subscriptions = &self.subscriptions;
+        // Some links between servers carry the account's name in each control line, and others do
+        // not, so the two kinds need different heads.
         let names =
             |to: &Recipient| links.at(to.slot).is_some_and(|link| link.kind.names_accounts());
         let key = |to: &Recipient| {
@@ -269,9 +274,9 @@ impl Router {
     ) -> RepeatedDelivery {
         let mut delivered = RepeatedDelivery::default();
         let last = repeated.last;
-        // These messages may be responses, since a requester can use one inbox for all its
-        // requests. They count as successes: an error code is a header, and messages with headers
-        // never get here.
+        // The balancer measures how queue group members answer requests, and these messages may be
+        // such responses: a requester can use one inbox for all its requests. They count as
+        // successes, because an error code is a header, and messages with headers never get here.
         self.balancer.complete(last.account, last.subject, || Outcome::Success, self.now);
         for group in &last.groups {
             let head = &last.heads[group.head.clone()];
@@ -333,6 +338,8 @@ impl Router {
     ) -> u64 {
         let bytes = (head.len() + repeated.last.size as usize + 2) * repeated.count;
         let mut delivered = 0;
+        // For a short run, a copy per recipient is cheaper than sharing one reference-counted
+        // buffer (a `Block`).
         if bytes < SHARE_BYTES_MIN {
             let mut scratch = std::mem::take(&mut self.scratch);
             scratch.clear();
@@ -354,9 +361,11 @@ impl Router {
         delivered
     }
 
-    /// Queues encoded messages for one recipient, by reference to `block` if possible. A recipient
-    /// whose socket is full gets a copy instead, unless the block is at least half full. Otherwise
-    /// its backlog could keep many nearly empty blocks allocated.
+    /// Queues encoded messages for one recipient, by reference to `block` if possible.
+    ///
+    /// A route or gateway always gets a copy. So does a client whose socket is full
+    /// (`link.refused`), unless the messages fill at least half of the block. Otherwise the
+    /// client's backlog could keep many nearly empty blocks allocated.
     fn repeat_encoded(
         &mut self,
         links: &mut LinkTable,

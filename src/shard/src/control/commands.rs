@@ -22,6 +22,8 @@ use crate::resume::Destination;
 impl Engine {
     pub(crate) fn on_command(&mut self, command: ShardCommand) {
         match command {
+            // The result of a bcrypt password check. With a token, it is for a connection that is
+            // logging in. Without a token, it is for the check of existing logins after a reload.
             ShardCommand::Verdict { token: Some(token), job, is_right } => {
                 let outcome = self.login().on_verdict(token, &job, is_right);
                 self.continue_login(token, outcome);
@@ -116,16 +118,21 @@ impl Reloader<'_> {
         // This shard's later messages may depend on the new options, so the other shards must apply
         // the options before they read those messages.
         self.post_options_barrier();
+        // We have told other servers that some subjects have no reachable subscriber here. A new
+        // mapping or import may give those subjects a responder.
         self.subscriptions().withdraw_all_notices();
         self.routing.router.set_accounts(Arc::clone(&options.accounts));
         options.apply_to(&mut self.routing.router);
         let before = std::mem::replace(&mut self.cx.options, options);
+        // If the reload adds the first leaf node remote, build the table of interest to send it.
         self.subscriptions().retain_total_interest(&before);
         // Cached control lines were validated under the old options.
         self.conns.sessions.publishers_mut().for_each(Publisher::invalidate_publish_cache);
         self.routing.incoming.invalidate_publish_cache();
         self.route().on_reload(&before.routes);
         self.jetstream().update_jetstream_accounts();
+        // Imports may have changed. Rebuild the *shadows*, the subscriptions that stream imports
+        // make in the exporting accounts, and the interest that leaf nodes are sent for imports.
         self.subscriptions().renew_shadows(&before);
         crate::protocols::leaf::refresh_imports(&mut self.subscriptions());
         self.subscriptions().end_requests_of_removed_accounts(&before.accounts);

@@ -179,6 +179,8 @@ fn v1_error(error: &v1::ParseError, line: &[u8]) -> HeaderError {
 
 fn parse_v2(bytes: &[u8]) -> Result<Found, HeaderError> {
     let Some(fixed) = bytes.get(..FIXED) else { return Ok(Found::Part) };
+    // After the 12-byte signature come the version and command (byte 12), the address family and
+    // protocol (byte 13), and the length of the rest (bytes 14 and 15).
     let length = FIXED + usize::from(u16::from_be_bytes([fixed[14], fixed[15]]));
     if length > BINARY_MAX {
         return Err(invalid("v2 header too long"));
@@ -192,6 +194,7 @@ fn parse_v2(bytes: &[u8]) -> Result<Found, HeaderError> {
         v2::ParseError::AddressFamily(_) => HeaderError::AddressFamily(fixed[13] & 0xf0),
         error => invalid(&error.to_string()),
     })?;
+    // The proxy has made this connection for itself, as for a health check, so there is no client.
     if header.command == v2::Command::Local {
         return Ok(Found::Header(length, None));
     }

@@ -19,8 +19,8 @@ impl Partition {
         state.mutate(Effect::Append(message));
     }
 
-    /// Removes a message. A durable partition must read the message for that, so the call blocks on
-    /// the disk unless `get` has just succeeded.
+    /// Removes a message. A partition on disk must first read the message, so the call blocks on
+    /// the disk unless a `get` of that message has just brought it into memory.
     pub fn remove(&self, seq: u64) -> Option<Meta> {
         self.state_mut().remove(seq, false)
     }
@@ -44,7 +44,8 @@ impl Partition {
         self.state_mut().mutate(Effect::Clear);
     }
 
-    /// Raises the last sequence, to at most 2^63.
+    /// Raises the last sequence, to at most 2^63. That leaves room for 2^62 more messages below
+    /// `SEQ_MAX`.
     pub fn skip_to(&self, last_seq: u64) {
         let last_seq = last_seq.min(1 << 63);
         if last_seq > self.totals().last_seq {

@@ -1,6 +1,9 @@
-//! Saves a partition's list of *segments*, the files that hold its messages, in a checkpoint. It
-//! also restores the list from there, and deletes the files that are no longer needed. Checkpoints
-//! are stored in the shard's *manifest* file, from which recovery starts.
+//! Saves a partition's list of segments in a checkpoint, restores the list from there, and deletes
+//! the files that are no longer needed.
+//!
+//! A *partition* is one replica of a stream, and its *segments* are the files that hold its
+//! messages. Checkpoints are stored in the shard's *manifest* file. Recovery starts from the last
+//! checkpoint, and then applies the later entries of the write-ahead log (WAL).
 //!
 //! A segment that leaves the list, for example after a compaction, cannot be deleted at once: a
 //! crash would return to the last checkpoint, which still names its file. The file becomes
@@ -114,6 +117,8 @@ impl SegmentList {
         let tail = (tail.records.encode(), tail.bodies);
         let state = encode(&StoredImage { header: self.header(), segments, tail }, Vec::new());
         self.epoch += 1;
+        // `debt` is the bytes by which this partition has brought the shard's next checkpoint
+        // forward, as if the WAL had grown by them. That checkpoint has now begun.
         self.needs_checkpoint = false;
         self.shared.checkpoint_debt.update(|debt| debt - self.debt);
         self.debt = 0;
@@ -157,6 +162,9 @@ impl SegmentList {
     pub(super) fn restore(&mut self, image: Image, files: &[u64]) {
         let Image { header, segments, tail } = image;
         self.clear();
+        // A secure erasure was unfinished at the checkpoint. Count it as pending again. Any
+        // leftover file may hold the erased message, so each blocks all erasures from completing
+        // until the file is deleted (`blocked_erasure`).
         self.erasures += u64::from(header.is_erasing);
         let mut obsolete: BTreeMap<_, _> =
             self.obsolete.drain(..).map(|old| (old.removal.file, old)).collect();
@@ -171,12 +179,15 @@ impl SegmentList {
             self.adopt(segment, known_len);
         }
         self.obsolete.extend(obsolete.into_values());
+        // The tail's sequences are not above the checkpoint's last sequence, so append the tail
+        // before restoring that number.
         self.last_seq = 0;
         tail.messages().for_each(|message| self.append(&message));
         self.settings = Settings::from_stored(header.flags, header.retained_bytes_hint);
         self.last_seq = header.last_seq;
         self.last_time = header.last_time;
         self.lost = header.lost;
+        // New log entries may point into segment files only for messages above this sequence.
         self.retired_seq = self.last_seq;
         self.new_losses.clear();
         self.needs_checkpoint = !self.obsolete.is_empty()
@@ -243,6 +254,8 @@ impl SegmentList {
         for message in self.open.messages().filter(|message| live.contains(message.seq)) {
             tail.push(&message);
         }
+        // A segment that is mostly removed messages is sealed, so that it can be compacted. Both
+        // branches write the open batch to the file, which leaves no tail.
         if self.is_sparse(index) {
             self.seal(index);
         } else if tail.len() > self.shared.options.batch_bytes / 4 {
@@ -296,6 +309,9 @@ impl Image {
 /// Describes what a segment has in its file, or returns `None` if nothing there is live.
 fn store(segment: &mut Segment, tail: &Batch) -> Option<StoredSegment> {
     let mut stored = segment.clone();
+    // The summary of the segment that is being appended to also counts `tail`, which is not in the
+    // file. Cut the summary back to the last batch in the `directory`, the index of the file's
+    // batches.
     if let (Phase::Active, Part::Resident(directory)) = (segment.phase, &segment.directory) {
         stored.summary.usage -= tail.records.usage();
         if stored.summary.usage.messages == 0 {
@@ -331,6 +347,8 @@ fn has_valid_count(segment: &Segment) -> bool {
 }
 
 fn load(StoredSegment { summary, directory, bitmap }: StoredSegment) -> Option<Segment> {
+    // Sealing a segment writes its directory (the index of its batches) to its file. An inline
+    // directory thus means that the segment was not sealed yet. `adopt` sets the real epoch.
     let phase = match directory {
         StoredPart::Inline(_) => Phase::Recovered { epoch: 0 },
         StoredPart::InFile(_) => Phase::Sealed,

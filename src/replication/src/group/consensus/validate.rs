@@ -25,10 +25,14 @@ pub(super) fn is_acceptable(receiver: &Consensus, message: &Message) -> bool {
             let may_lead = [NO_LEADER, message.from].contains(&receiver.leader());
             message.term < term || ((message.term > term || may_lead) && has_valid_terms(message))
         }
+        // A follower cannot acknowledge an entry that this leader does not have. Only a leader acts
+        // on these responses, and only on those of its own term.
         Kind::AppendResponse => {
             !receiver.is_leader() || message.term != term || message.index <= receiver.last_index()
         }
-        // A candidate requests votes only after persisting its log, and must not win before.
+        // A vote could make the receiver leader, and the library requires a new leader's whole log
+        // to be on disk. A candidate persists its log before it requests votes, so this drops no
+        // response that it waits for.
         Kind::VoteResponse | Kind::PreVoteResponse => receiver.persisted() == receiver.last_index(),
         Kind::Vote | Kind::PreVote | Kind::HeartbeatResponse => true,
     }

@@ -33,9 +33,10 @@ impl LeafDriver<'_> {
         let tracer = self.conns.tracer(self.cx).link(slot);
         let Some(session) = self.conns.sessions.known_mut(slot) else { return };
         let account = session.account;
-        // Two special subscriptions go first. If the loop subject comes back to us, the leaf node
-        // connections form a loop. The trigger is a wildcard that makes a nats-server leaf node
-        // apply its deny list, as it would with a nats-server hub.
+        // Two special subscriptions go first. The loop subject is random and unique to this server
+        // and account, so if a peer ever advertises it to us, the leaf node connections form a
+        // loop. The trigger is a wildcard that a nats-server hub would send. Until a nats-server
+        // leaf node has seen such a wildcard, it still sends the subjects on its deny list.
         let subject = leaf::loop_subject(session, &self.cx.shared.leafs, &mut self.cx.secrets);
         let trigger = leaf::deny_list_trigger(session, &self.cx.options);
         for subject in trigger.into_iter().chain([&*subject]) {
@@ -81,13 +82,15 @@ impl LeafDriver<'_> {
         if weight > 0
             && let Some(denied) = denied_imports(&mut self.conns.links, slot)
         {
-            // A wildcard or queue subscription can turn on the filtering by the deny list, as in
-            // nats-server. A fence group, in which only a stream's leader subscribes, does not
-            // count as a queue group here: a nats-server would see a plain subscription in its
-            // place.
+            // As in nats-server, a leaf node's deny list begins to filter the messages that go to
+            // its hub only at the first wildcard or queue subscription that overlaps the list. A
+            // fence group, the queue group in which a stream's leader subscribes, does not count as
+            // a queue subscription: a nats-server would see a plain subscription in its place.
             denied.on_subscription(key.subject, key.queue.is_some() && !key.is_fence());
         }
         let before = self.subscriptions().set_leaf_interest(slot, key, weight);
+        // The subject may have been the inbox of a pull request to another account's consumer.
+        // Nobody would receive that request's messages now.
         if weight == 0 {
             self.subscriptions().end_abandoned_pulls(key);
         }
@@ -189,7 +192,8 @@ fn write_interest(
     if weight > 0
         && let Some(denied) = denied_imports(links, slot)
     {
-        // nats-server disregards the queue groups of the leaf node's own subscriptions.
+        // Our own subscriptions can turn on the deny list too (see `set_interest`). In this
+        // direction, nats-server considers only wildcards and not queue groups, hence `false`.
         denied.on_subscription(key.subject, false);
     }
     let Some((link, pool)) = links.writer(slot) else { return false };

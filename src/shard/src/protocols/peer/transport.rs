@@ -68,6 +68,8 @@ impl Connections {
     ) -> Result<(), Disconnect> {
         let Some(publisher) = self.sessions.known_publisher_mut(slot) else { return Ok(()) };
         let Some(link) = self.links.known_mut(slot) else { return Ok(()) };
+        // The peer compresses everything after the line that we have just handled. Input that was
+        // read together with that line is still compressed, so decode it and put it back.
         let waiting = publisher.input.take();
         link.wire.add_layers();
         let Some(transport) = link.wire.transport_mut() else { return Ok(()) };
