@@ -3,6 +3,10 @@
 //! The world models only kernel and network behaviour. All ordering derives from the seed, event
 //! times and sequence counters.
 //!
+//! A *server* is a simulated process, and its *rings* are the I/O queues of its event loops. A
+//! *peer* is a client or server that the test controls directly, without a ring. A TCP connection
+//! has two *ends*, and each end holds the packets that are in flight to it.
+//!
 //! Invariants: the clock never goes backwards; an event is handled exactly once; an operation that
 //! was pushed is in flight until its final completion, and there is exactly one.
 
@@ -24,6 +28,7 @@ pub(super) struct World {
     /// The sum of the steps of each host's wall clock, in nanoseconds.
     pub(super) wall_steps: BTreeMap<IpAddr, i64>,
     events: BTreeMap<(Time, u64), Event>,
+    /// The number of events scheduled so far. It orders the events that are due at the same time.
     scheduled: u64,
     pub(super) options: SimOptions,
     /// The RNG for the network and its faults.
@@ -47,6 +52,7 @@ pub(super) struct World {
     pub(super) disk_rng: Rng,
     pub(super) trace: Trace,
     pub(super) counts: Counts,
+    /// The number of IP addresses that have been given to peers.
     peers: u16,
     port_last: u16,
 }
@@ -85,7 +91,7 @@ pub(super) enum Event {
     Notification(EndId),
     /// A file operation completes.
     File(u64),
-    /// A simulation runs until this moment.
+    /// Does nothing, but makes the simulation end a step at this moment even if all rings sleep.
     Due,
 }
 
@@ -263,7 +269,8 @@ impl World {
         self.pump(to.other());
     }
 
-    /// Draws whether a fault with this rate hits a connection.
+    /// Draws whether a fault with this rate hits a connection. With `spares_peers`, faults hit only
+    /// connections between two servers.
     pub(super) fn happens_to(&mut self, end: EndId, rate: u32) -> bool {
         let is_of_server =
             |end: &End| self.servers.iter().any(|server| server.ip == end.address.ip());
@@ -458,7 +465,8 @@ impl World {
         self.schedule((self.now + pause).min(deadline), event);
     }
 
-    /// Whether a host is up at `ip`.
+    /// Whether a host is up at `ip`. The host of a killed server is still up, and refuses
+    /// connections.
     fn is_reachable(&self, ip: IpAddr) -> bool {
         let latest = self.servers.iter().rfind(|server| server.ip == ip);
         latest.is_some_and(|server| server.is_up || server.is_killed)

@@ -6,9 +6,11 @@
 use super::keys::ConfigReader;
 use super::syntax::tree::{Map, Node, Value};
 
-/// The keys that lead to a setting, separated by dots, as in
-/// `leafnodes|leaf.remotes.account|local`. `|` separates the aliases of a key, and `*` is any key.
-/// If a value on the way is a list, the path continues into each of its items.
+/// The keys that lead to a setting, separated by dots.
+///
+/// `|` separates the alternatives for one key, so `leafnodes|leaf.remotes` matches
+/// `leafnodes.remotes` and `leaf.remotes`. `*` is any key. If a value on the way is a list, the
+/// path continues into each of its items.
 type Path = &'static str;
 
 /// A setting, the condition under which it differs, and the warning.

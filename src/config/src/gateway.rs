@@ -273,7 +273,8 @@ impl GatewaySettings {
         let mut remotes: Vec<GatewayRemote> = Vec::with_capacity(self.remotes.len());
         let own = self.remotes.iter().rfind(|remote| remote.name == self.name);
         let own_urls = own.map(|remote| remote.urls.clone()).unwrap_or_default();
-        // Skip the local cluster, so that all clusters can share one list.
+        // Skip the local cluster, so that all clusters can share one list. If a name is listed
+        // twice, the last entry wins.
         for remote in self.remotes.into_iter().filter(|remote| remote.name != self.name) {
             match remotes.iter_mut().find(|known| known.name == remote.name) {
                 Some(known) => *known = remote,

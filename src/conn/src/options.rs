@@ -229,7 +229,8 @@ impl EngineOptions {
     fn maps_mqtt_store_away(&self, account: AccountId) -> bool {
         const REQUEST: &[u8] = b"$JS.API.STREAM.CREATE.$MQTT_sess";
         let is_elsewhere = |to: WeightedDestination| {
-            // A destination such as `$JS.hub.API.>` shows its domain before it is expanded.
+            // The destination's wildcards need not be filled in: `$JS.hub.API.>` already names its
+            // domain. A destination without a domain is local only under `$JS.API.`.
             split_domain(to.subject.as_bytes()).map_or_else(
                 || !to.subject.starts_with("$JS.API."),
                 |(domain, _)| domain != self.own_domain().as_bytes(),

@@ -204,6 +204,7 @@ pub(crate) async fn catch_up(
             return Err(Error::diverged("the origin has started over"));
         }
     }
+    // Purge the messages that the origin has removed from its front.
     if state.start() > copy.state.start() && copy.state.messages > 0 {
         let seq = state.start().min(copy.state.last_seq + 1);
         destination.apply(&format!("STREAM.PURGE.{name}"), &json!({"seq": seq})).await?;
@@ -212,8 +213,9 @@ pub(crate) async fn catch_up(
     while verified < state.last_seq {
         let (mut messages, end) = read(origin, name, verified + 1, state.last_seq).await?;
         let real = messages.len();
-        // The origin has deleted the last messages of the range. A mirror's last sequence advances
-        // only with a message, so add a placeholder, which the cutover deletes.
+        // If the origin has deleted the last messages of the range, the copy would never reach
+        // `end`, because a mirror's last sequence advances only with a message. So add a
+        // placeholder, which the cutover deletes.
         if messages.last().is_none_or(|last| last.seq < end) {
             let time = messages.last().map_or_else(crate::now, |last| last.time);
             messages.push(Message {
@@ -243,8 +245,11 @@ pub(crate) async fn reconcile(migration: &Migration, step: &Move) -> Result<()> 
     let ours = destination.stream(name).await?.state;
     let theirs = origin.stream(name).await?.state;
     // Skip the full comparison if the copy must have every message that the origin has, because
-    // equal counts then mean equal sequences. The copy can have evicted a message that the origin
-    // keeps only if the origin has lost a newer message of the same subject.
+    // equal counts then mean equal sequences.
+    //
+    // A limit per subject can break that. Say the limit is 2, and both have messages 1 and 2 of a
+    // subject. The origin deletes 2 and stores 3. The copy still has 2 when it gets 3, so it evicts
+    // 1, which the origin keeps. That cannot happen with a limit of 1, or if deletions are denied.
     let is_superset = !config.has("allow_msg_ttl")
         && !config.has("mirror")
         && (config.has("deny_delete") || config.number("max_msgs_per_subject") <= 1);
@@ -292,6 +297,7 @@ pub(crate) async fn finish(migration: &Migration, step: &Move) -> Result<verify:
     }
     for old in destination.consumers(name).await? {
         let is_wanted = consumers.iter().any(|consumer| consumer.config.name() == old.name);
+        // A `direct` consumer is the server's own, through which a mirror or source reads.
         if !is_wanted && !old.config.has("direct") {
             destination.delete_consumer(name, &old.name).await?;
         }
@@ -313,9 +319,10 @@ pub(crate) async fn finish(migration: &Migration, step: &Move) -> Result<verify:
     Ok(copied)
 }
 
-/// Checks that the copy still has the last message from each of its sources. A server reads a
-/// source's position from that message, and a live copy cannot be given a substitute for it, as a
-/// newly restored stream can.
+/// Checks that the copy still has the last message from each stream that it sources.
+///
+/// A server resumes sourcing after the sequence in that message's `Nats-Stream-Source` header. If
+/// the message is gone, a newly restored stream can be given a substitute, but a live copy cannot.
 async fn check_positions(destination: &System, step: &Move) -> Result<()> {
     /// How many of the newest messages are searched one by one. For a source that has been idle for
     /// longer, the whole copy is read.

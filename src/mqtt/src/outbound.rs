@@ -9,8 +9,9 @@
 //! The stored PUBREL names the message's ack subject, so that a later connection can repeat the
 //! second step. [`MqttLink`](crate::MqttLink) tracks the step of each packet id.
 //!
-//! That `MqttLink` is the connection's *link*, and the *record* is the stored form of the session.
-//! `repeats` counts the earlier attempts of a request that got no response.
+//! Below, `env.link` is that `MqttLink`, and `self.record` is the stored form of the session.
+//! `record.releases` describes the session's consumer on `$MQTT_out`, which delivers the stored
+//! PUBRELs. `repeats` counts the earlier attempts of a request that got no response.
 
 use ringmesh_proto::mqtt::{AckKind, acknowledge};
 use serde_json::json;

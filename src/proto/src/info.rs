@@ -139,6 +139,7 @@ impl InfoTemplate {
             text_field(out, "nonce", nonce);
         }
         out.extend_from_slice(&self.middle);
+        // If the whole server is in lame duck mode, `middle` already has this field.
         flag_if_set(out, "ldm", extra.lame_duck && !self.lame_duck);
         if let Some(connect_info) = extra.connect_info {
             out.extend_from_slice(b",\"connect_info\":true");

@@ -150,7 +150,8 @@ pub(super) fn accounts(options: &Options, before: Option<&Accounts>) -> Accounts
         define_account(&mut accounts, options, account, before);
     }
     set_mappings(&mut accounts, options, AccountId::GLOBAL, &options.mappings);
-    // Without configured accounts, JetStream is enabled for the global account.
+    // The global account gets JetStream if no account other than the system account is configured,
+    // and the server is not in operator mode.
     let only_global = options.accounts.iter().all(|account| account.name == options.system_account);
     let named = options.accounts.iter().any(|account| account.name == account::GLOBAL);
     if only_global && !named && options.operator.is_none() {

@@ -42,13 +42,15 @@ impl<'a> StreamAccess<'a> {
         pairs.filter_map(move |(name, value)| match name {
             b"Nats-Schedule-Target" | b"Nats-Scheduler" => Some(Self::Write(value.into())),
             b"Nats-Schedule-Source" => Some(Self::Read(value)),
-            // This purges the whole stream. Only for a bucket can we tell the stream's subjects
-            // from the message's subject.
+            // This purges the whole stream, whose subjects we do not know here. A bucket is the
+            // exception: a message on `$KV.b.key` goes to the stream of `$KV.b.>`. For any other
+            // stream, the purge is not checked.
             b"Nats-Rollup" if value.eq_ignore_ascii_case(b"all") => {
                 namespace::bucket_filter(subject).map(|bucket| Self::Write(bucket.into()))
             }
-            // These purge the message's own subject, which reaches other subjects if it has a
-            // wildcard. A schedule is an implicit roll-up.
+            // These purge the earlier messages on the message's own subject, because a schedule is
+            // an implicit roll-up. That needs a check only if the subject has a wildcard: a roll-up
+            // on `jobs.*` also purges `jobs.a`.
             b"Nats-Rollup" | b"Nats-Schedule" if has_wildcard => Some(Self::Write(subject.into())),
             _ => None,
         })

@@ -158,7 +158,8 @@ fn fixed_address(old: Option<&ClusterOptions>, new: Option<&ClusterOptions>) -> 
     Ok(())
 }
 
-/// Rejects newly pinned accounts that do not exist and that no resolver could load.
+/// Rejects an account that is new in `cluster.accounts`, the list of accounts with a dedicated
+/// route, if the account does not exist and no resolver could load it.
 fn check_added_accounts(
     old: &ClusterOptions,
     new: &ClusterOptions,

@@ -27,7 +27,8 @@ pub struct Leaf {
     pub is_websocket: bool,
     /// The compression setting, once negotiated.
     pub compression: Option<Compression>,
-    /// What a hub lets this server subscribe to, if that depends on queue groups.
+    /// The subscribe permissions that the hub has granted to this server. Set only if they depend
+    /// on queue groups, as the entry `orders.* workers` does.
     pub(super) granted: Option<Box<Permissions>>,
     /// The peer has sent `LS+` at least once.
     pub(super) has_subscribed: bool,

@@ -12,8 +12,9 @@
 //!
 //! A copy that is too large for its target can never be stored. If the consumer kept trying, any
 //! publisher could fill `max_ack_pending` with large messages. The original is therefore *set
-//! aside*: it stays in its stream as an exhausted message, which blocks no other message and can be
-//! redriven.
+//! aside*: it stays in its stream as an *exhausted* message, like a message that reaches
+//! `max_deliver` without this option. It blocks no other message, and an operator can *redrive* it,
+//! that is, have the consumer deliver it again.
 //!
 //! # Invariants
 //!
@@ -466,7 +467,8 @@ impl Consumer {
     }
 
     /// Sends the copies that are due, until the work budget of this event loop iteration is spent.
-    /// Returns the messages that turn out to need no copy, and now count as acknowledged.
+    /// Returns the terminated messages that turn out to need no copy, and now count as
+    /// acknowledged.
     pub(crate) fn send_dead_letters(
         &mut self,
         core: &mut Core,
@@ -609,8 +611,8 @@ impl Consumers {
 
     /// Handles the reply to a copy. Returns the message that now counts as acknowledged.
     ///
-    /// Anything but a PubAck is ignored. Ringmesh keeps its own clients from publishing to the
-    /// reply subject, but a connected nats-server does not.
+    /// A reply that is neither a PubAck nor a JetStream error is ignored. Ringmesh keeps its own
+    /// clients from publishing to the reply subject, but a connected nats-server does not.
     pub(crate) fn on_dead_letter_reply(
         &mut self,
         core: &mut Core,

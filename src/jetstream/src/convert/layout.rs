@@ -61,6 +61,9 @@ impl Layout {
                     if name.starts_with('.') {
                         continue;
                     }
+                    // A directory that has lost its `meta.inf` is still a stream if it has message
+                    // files. With neither, it may be part of an account's name, so the search goes
+                    // on below it.
                     if !is_absent(&path.join(META))
                         || Blocks::list(&path, name, &Keyring::default())?.bytes() > 0
                     {
@@ -101,7 +104,8 @@ fn is_group_directory(path: &Path) -> Result<bool> {
 }
 
 fn digest_files(directory: &Path, digest: &mut Sha256) -> Result<()> {
-    /// Blocks and indexes are large, but end with a checksum.
+    /// Message files (`.blk`) and `index.db` are large, but end with a checksum, so only this many
+    /// of their last bytes are hashed.
     const TAIL_BYTES: u64 = 64;
     for (name, path) in list(directory)? {
         let metadata = path.metadata().map_err(Error::io(&path))?;

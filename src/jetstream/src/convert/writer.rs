@@ -116,8 +116,9 @@ impl Writer {
             }
         }
         self.expire(&mut core, &mut stream)?;
-        // Leave a stream with an unaccepted loss incomplete. A resumed conversion skips complete
-        // streams, and would not ask for consent again.
+        // If messages were lost and the operator has not accepted losses, leave the stream
+        // incomplete. A resumed conversion skips complete streams, and would not ask for consent
+        // again.
         stream.log.is_complete = self.accepts_loss || !has_loss;
         stream.save_definition();
         self.commit(&stream.messages)?;
@@ -197,6 +198,8 @@ impl Writer {
     ) -> Result<()> {
         let mut bytes = 0;
         let mut source_bytes = 0;
+        // The sequences of the messages that fail validation, and are skipped. A skipped message
+        // that nats-server has removed later is no loss, so it leaves the set.
         let mut invalid = RoaringTreemap::new();
         let End { last_seq, positions } = source.read(report, &mut |event| {
             match event {
@@ -219,8 +222,9 @@ impl Writer {
                     invalid.remove(seq);
                     stream.contents().take(core, seq);
                 }
-                // The message with the roll-up header was invalid and skipped, so its roll-up does
-                // not apply.
+                // A roll-up event follows the message with the roll-up header. If a skipped
+                // sequence is above the last stored sequence, that message was skipped, so its
+                // roll-up does not apply.
                 Event::RolledUp(_) if invalid.max() > Some(stream.messages.last_seq()) => {}
                 Event::RolledUp(subject) => {
                     while let Some(seq) = replaced(&stream.messages, subject.as_deref()) {
@@ -371,8 +375,9 @@ fn new_core(secrets: Secrets, clocks: Clocks) -> Core {
 /// not have.
 fn add_consumer(core: &mut Core, stream: &mut Stream, source: SourceConsumer) {
     let SourceConsumer { config, created, state } = source;
-    // Nothing records which messages were the last when the consumer was created. A memory consumer
-    // starts at today's last messages, as it would after a restart of nats-server.
+    // With these deliver policies, a consumer starts at the messages that were the last when it was
+    // created, and nothing records which those were. A memory consumer starts at today's last
+    // messages, as it would after a restart of nats-server.
     let seeks_last = config.mem_storage
         && matches!(config.deliver_policy, DeliverPolicy::Last | DeliverPolicy::LastPerSubject);
     let mut state = state.unwrap_or_else(|| initial_state(&config, created, stream));

@@ -1,8 +1,8 @@
 //! Whether the cluster's streams are on nats-server members, which Ringmesh cannot replicate with.
 //!
 //! A server that has met such a member must not found a JetStream cluster of its own as soon as the
-//! member is gone, because it may only be restarting. It waits until a Ringmesh server has arrived
-//! instead, as at the end of a rollout that replaces all members.
+//! member is gone, because the member may only be restarting. The server waits until a new Ringmesh
+//! server has joined in the member's place, as at the end of a rollout that replaces all members.
 
 use std::collections::BTreeSet;
 

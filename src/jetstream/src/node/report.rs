@@ -42,6 +42,7 @@ pub(super) fn report(
     report
         .problems
         .extend(server_problem(ctx).map(|error| JetStreamProblem { stream: None, error }));
+    // This shard has stored messages that belong to no stream in the catalog.
     if request.health && request.account.is_empty() && ctx.node.unknown_partitions() > 0 {
         let error = format!("JetStream {}", Unhealthy::UnknownReplica);
         report.problems.push(JetStreamProblem { stream: None, error });

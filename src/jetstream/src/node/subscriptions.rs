@@ -61,6 +61,9 @@ impl Subscriptions {
             // load it.
             let is_gone =
                 account.status != Status::Active && accounts.discovery != Discovery::OnDemand;
+            // An account without JetStream normally stays subscribed, so that its requests get an
+            // error. The exceptions are an account whose JWT has limits above the server's
+            // (`is_jetstream_refused`), and an account that someone else answers.
             let is_declined =
                 !account.jetstream && (account.is_jetstream_refused || is_served_elsewhere());
             if id != AccountId::SYSTEM && (is_gone || is_declined) {
@@ -86,8 +89,8 @@ impl Subscriptions {
     }
 }
 
-/// The subjects of an ordinary account. If the cluster has members of another domain, this server
-/// takes only the requests that name its own domain.
+/// The subjects of an ordinary account. `requires_domain_prefix` is set if the cluster has members
+/// of another domain. This server then takes only the requests that name its own domain.
 fn tenant_subjects(ctx: &Context) -> Vec<(String, Subscription)> {
     if ctx.options().requires_domain_prefix {
         return domain_subject(ctx).into_iter().collect();

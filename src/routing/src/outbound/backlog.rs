@@ -93,6 +93,9 @@ impl<'a> Sampler<'a> {
             end += frame.len;
             last = frame.destination;
         }
+        // A frame's length includes its payload, so the frames reach beyond `before` if the last
+        // payload is in `bytes`. If they end short of `before.len()`, parsing has stopped early,
+        // and the samples are dropped.
         if end == before.len() {
             self.sample_messages(bytes, samples);
         } else if end > before.len()

@@ -4,17 +4,18 @@
 //! in use until the kernel *releases* it, which takes at least a round trip. Nothing waits for the
 //! release: a batch that may not be sent zero-copy is copied.
 //!
-//! With each release, the kernel reports whether it had to copy the bytes after all. A *link* (one
-//! connection) begins with one unreleased send at a time, because only then is that report
-//! reliable. If the kernel has copied, as it does for a veth pair, the link gives up zero-copy
-//! sends. If it has not, and the peer is near, the sends may overlap from then on.
+//! With each release, the kernel reports whether it had to copy the bytes after all. That report is
+//! reliable only if no earlier send was unreleased, because Linux also reports a copy for a send
+//! that has joined its predecessor's packet. A *link* (one connection) therefore begins with one
+//! unreleased send at a time. If the kernel has copied, as it does for a veth pair, the link gives
+//! up zero-copy sends. If it has not, and the peer is near, the sends may overlap from then on.
 
 use std::time::Duration;
 
 use ringmesh_ring::ZeroCopy;
 
-/// The round-trip time from which sends do not overlap. Zero-copy sends saved about 30 % of the CPU
-/// time at 0.2 ms, and nothing from 2 ms on, where they lowered the throughput.
+/// Sends overlap only if the round-trip time is below this. Zero-copy sends saved about 30 % of the
+/// CPU time at 0.2 ms, and nothing from 2 ms on, where they lowered the throughput.
 const NEAR_RTT_MAX: Duration = Duration::from_millis(1);
 
 /// The zero-copy sends of one link.

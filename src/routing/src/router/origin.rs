@@ -27,9 +27,12 @@ pub const UNNAMED: &Name = Name::from_static("_");
 /// never forwards a message from one hub to another.
 const HUBS: u32 = 0;
 /// The id of the origin cluster for the interest that leaf nodes have in other accounts, through
-/// stream imports. A leaf cluster routes a message only within one account, so an imported copy may
-/// go back to the cluster that the message came from. That interest therefore must not carry the
-/// leaf node's real origin cluster.
+/// stream imports.
+///
+/// Say account B imports `foo` from account A. L1 publishes `foo` in A, and L2 subscribes to it in
+/// B. The cluster `edge` routes the message only within A, so L2 depends on this server for the
+/// imported copy. L2's interest in A therefore must not have the origin `edge`, or it would never
+/// be announced to L1.
 const IMPORTERS: u32 = 1;
 /// The name under which other shards and servers know [`IMPORTERS`].
 const IMPORTERS_NAME: &Name = Name::from_static("_I_");
@@ -67,7 +70,7 @@ impl<'a> Provenance<'a> {
         }
     }
 
-    /// Whether the message came over a connection that accounts share.
+    /// Whether the message came over a kind of connection that can carry several accounts.
     #[must_use]
     pub const fn is_multiplexed(self) -> bool {
         matches!(self, Self::Route(_) | Self::Gateway)
@@ -213,8 +216,9 @@ impl OriginClusters {
         id
     }
 
-    /// Call this when the weight of a subscription from cluster `id` changes. The subscription
-    /// holds a reference to the cluster exactly while its weight is not zero.
+    /// Call this when the weight of a subscription from cluster `id`, the number of subscribers
+    /// that it stands for, changes. The subscription holds a reference to the cluster while that is
+    /// not zero.
     pub fn track(&mut self, id: u32, before: u32, after: u32) {
         match (before > 0, after > 0) {
             (false, true) => self.clusters[id as usize].references += 1,

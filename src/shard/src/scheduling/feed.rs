@@ -53,8 +53,8 @@ pub(super) struct Feed {
     /// The shards that have reported that no recipient of theirs keeps up.
     lagging_shards: ShardSet,
     /// What this shard has last reported about its recipients of this publisher: whether any of
-    /// them keeps up. The report goes to the publisher's shard, or to the publisher if that is a
-    /// server.
+    /// them keeps up. The report goes to the publisher's shard or, if the publisher is another
+    /// server's connection, to that server.
     pub(super) told: Recipients,
     /// When the publisher was last paused by a *hold*: a shard's request that it wait for a full
     /// queue.

@@ -2,8 +2,11 @@
 //!
 //! [`Io`] queues an operation for the ring, and returns a [`Task`] that will hold the result. A
 //! *job* is a closure that runs on a worker thread, where it may use the blocking [`Fs`] and
-//! [`File`]. When an operation completes, the partition that started it becomes *ready*: the store
-//! polls it, and tells its own caller to repeat that partition's pending reads.
+//! [`File`].
+//!
+//! A *partition* is the stored data of one stream. When an operation completes, the partition that
+//! started it becomes *ready*: the store polls the partition, and tells its own caller to repeat
+//! the reads that were waiting for that partition's I/O.
 
 mod fs;
 
@@ -21,8 +24,8 @@ pub(crate) use self::fs::{File, Fs};
 use crate::PartitionId;
 use crate::error::{Error, Result};
 
-/// The index of every ring token that the store uses. The token's generation tells the operations
-/// apart.
+/// The index of every ring token that the store uses. The token's `generation` field holds the
+/// operation's key in the table of operations in flight.
 pub const TOKEN_INDEX: u32 = 0;
 
 /// A shard's access to its disk. Clones share the queue.

@@ -52,9 +52,11 @@ pub(super) struct Layer<D> {
     /// The subjects that were changed blindly: without knowing their sequences in the lower layers.
     /// Each is listed once.
     pub(super) uncounted: VecDeque<Key>,
-    /// Some blind changes were counted while a worker shared the deltas, so `net_subjects` includes
-    /// them but `Delta::below` could not be set. Changing the layer again would make the count
-    /// wrong.
+    /// Whether `net_subjects` includes blind changes whose `Delta::below` is still `None`.
+    ///
+    /// That happens if the subjects are counted while a worker thread shares the deltas, which are
+    /// then read-only. Such a layer must never become the top layer again: `apply` does not adjust
+    /// `net_subjects` for a delta without `below`, so the count would go wrong.
     pub(super) is_counted_apart: bool,
     /// The subjects from which a message was securely erased. If such a subject has no other
     /// message, its name must be destroyed in the database's file too.
@@ -167,6 +169,7 @@ impl Layer<Deltas> {
         delta.apply(change, seq);
         self.net_subjects += net(delta) - net_before;
         self.charge.adjust(bytes_before, delta.bytes());
+        // A blind delta stays even when it is empty, because `uncounted` still lists its subject.
         if delta.is_empty()
             && delta.below.is_some()
             && let Some(key) = self.deltas.remove(subject)

@@ -32,6 +32,8 @@ impl ReadPlan {
     /// Adds a record, and returns whether the plan has capacity for more.
     pub(super) fn add(&mut self, writer: &Writer, record: u64) -> bool {
         self.records.push(record);
+        // A block's `last_record` is the last record that begins in or before it, so `first` is the
+        // block in which `record` begins.
         let first = writer.blocks.partition_point(|block| block.last_record < record);
         for block in writer.blocks.range(first..) {
             if let Some(file) = writer.files.file(block.at.file) {
@@ -44,6 +46,8 @@ impl ReadPlan {
                     self.bytes += block.len;
                 }
             }
+            // `record` ends in this block if a later record begins here, or if the block's last
+            // record does not continue in the next block (`is_complete`).
             if block.last_record > record || block.is_complete {
                 break;
             }

@@ -1,5 +1,9 @@
 //! Recovery: rebuilds the partitions' logs from the manifest and the WAL.
 //!
+//! A *partition* is the stored data of one stream, and its *log* holds its Raft entries. Each write
+//! to a log is a numbered *record* in the write-ahead log (WAL), which packs the records into
+//! checksummed *blocks*.
+//!
 //! The manifest has each partition as of its last checkpoint, and names the place in the WAL from
 //! which records are still needed. [`recover`] continues from there, in four steps:
 //!
@@ -40,6 +44,7 @@ pub(crate) struct RecoveredLog {
     pub(crate) id: PartitionId,
     pub(crate) state: LogState,
     pub(crate) image: SharedImage,
+    /// The entries after the checkpoint, by index.
     pub(super) slots: BTreeMap<u64, Slot>,
     /// The number of the last record that the replay has applied to this log, or 0.
     seen: u64,
@@ -56,7 +61,7 @@ pub(crate) struct Recovered {
     /// Partitions in the manifest that the WAL removed.
     pub(crate) removed: Vec<RecoveredLog>,
     pub(crate) damage: Vec<Error>,
-    /// Some blocks do not have the current key.
+    /// Some blocks were not written with the current encryption key and algorithm.
     pub(crate) is_outdated: bool,
     pub(crate) end: Cursor,
     pub(super) location: Location,
@@ -110,8 +115,10 @@ pub(crate) fn recover(fs: &Fs, options: &Options, manifest: &Manifest) -> Result
 /// Looks for missing and truncated files in which the chain may have continued.
 ///
 /// To the scanner, a deleted file looks like the end of the WAL. Blocks and the manifest therefore
-/// record the last file that existed, and each file its size. A truncated file is harmless if the
-/// chain ends so far before the cut that the next blocks would have been found.
+/// record the last file that existed, and each file's header records its size, which is the second
+/// value in `files`. A truncated file is harmless if there is room for two blocks of the maximum
+/// size between the chain's end and the cut, because the scanner would have found the next blocks
+/// there.
 fn missing_tail(
     location: &Location,
     files: &[(WalFile, u64)],
@@ -143,8 +150,11 @@ fn missing_tail(
 }
 
 impl Recovered {
-    /// Makes the replayed blocks durable. After a process crash they may only be in the page cache,
-    /// and after a failed fsync there even as clean pages, so they are written again.
+    /// Makes the replayed blocks durable.
+    ///
+    /// After a process crash, the last blocks may be only in the page cache. An fsync alone would
+    /// not do: after a failed fsync, Linux marks pages as clean although they never reached the
+    /// disk. So the blocks are written again first.
     pub(super) fn sync(&self, fs: &Fs) -> Result<()> {
         let first = self.blocks.partition_point(|block| block.at.block <= self.confirmed);
         for WalFile { number, file, .. } in &self.files {
@@ -286,6 +296,8 @@ impl RecoveredLog {
         }
         self.seen = header.number;
         self.is_changed = true;
+        // The replay may begin before this log's checkpoint. An older record must not replace the
+        // manifest's hard state, which has Raft's term, vote and commit index.
         let is_new = header.number > self.state.last_record;
         self.state.last_record = self.state.last_record.max(header.number);
         match header.kind {
@@ -297,6 +309,8 @@ impl RecoveredLog {
                 }
                 self.insert(index, Slot::new(term, kind, hash, header.number, data));
             }
+            // A copy of an earlier entry, written so that an old WAL file could be released. It
+            // leaves the later entries in place.
             Kind::Relocated { index, term, kind, hash } => {
                 self.insert(index, Slot::new(term, kind, hash, header.number, data));
             }

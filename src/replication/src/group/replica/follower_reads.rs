@@ -59,7 +59,8 @@ struct Inquiry {
 }
 
 impl FollowerReads {
-    /// Asks again for all unconfirmed reads, because the indexes of the old epoch mean nothing.
+    /// Forgets the leader's answers, and marks all unconfirmed reads as not yet sent. Called when
+    /// the replica is forced to continue alone: the former leader's indexes then mean nothing.
     pub(super) fn restart(&mut self) {
         let is_pending = !self.sent.is_empty() || !self.answered.is_empty();
         let requested = self.requested.max(self.issued + u64::from(is_pending));
@@ -68,6 +69,8 @@ impl FollowerReads {
 }
 
 impl Replica {
+    /// Registers a read, and returns its number. `Event::FollowerReadConfirmed` with this number or
+    /// a higher number says that the read may go ahead.
     pub(in crate::group) const fn follower_read(&mut self) -> u64 {
         self.follower_reads.requested = self.follower_reads.issued + 1;
         self.follower_reads.requested
@@ -80,6 +83,8 @@ impl Replica {
         }
     }
 
+    /// Handles the leader's response. It also answers all earlier requests, whose reads arrived
+    /// before this request was sent.
     pub(super) fn handle_read_index(
         &mut self,
         token: u64,
@@ -110,8 +115,11 @@ impl Replica {
         self.follower_reads.silent_ticks = self.follower_reads.silent_ticks.saturating_add(1);
     }
 
-    /// Sends, answers and confirms reads. This must run before `advance_service`, so that it sees
-    /// every interruption of the leader's service.
+    /// Sends, answers and confirms reads.
+    ///
+    /// A leader *serves* while it takes reads and writes for its stream. This must run before
+    /// `advance_service`, which starts the serving. Otherwise a leader could stop and start again
+    /// without `answer_inquiries` noticing that the leader's own reads were dropped.
     pub(super) fn advance_follower_reads(&mut self, shard: &mut Shard) {
         self.answer_inquiries(shard);
         // With a stalled disk, this replica might never apply the entries that the reads wait for.
@@ -167,6 +175,8 @@ impl Replica {
             return;
         }
         let mut inquiries = mem::take(&mut self.follower_reads.inquiries);
+        // A request from another term does not prove that the follower is in our term. The follower
+        // will repeat a request that is dropped here.
         inquiries.retain(|inquiry| self.is_leader() && inquiry.term == self.consensus.term());
         inquiries.retain_mut(|inquiry| {
             if !self.is_serving() {

@@ -116,6 +116,7 @@ impl Replica {
                 }
                 shard.events.push_back(Event::Serving(group));
             }
+            // The replica has lost messages to corruption, and is fetching them from its peers.
             (Service::Serving | Service::Draining, _) if self.repair.is_some() => {
                 self.stop_serving(shard);
             }
@@ -132,6 +133,8 @@ impl Replica {
             (Service::Draining, _) => {
                 let is_drained = !self.partition.has_uncommitted() && !self.reads.is_pending();
                 let is_late = transfer.is_none_or(|transfer| transfer.ticks >= DRAIN_TICKS);
+                // Waiting is pointless if this leader's disk lags behind its followers' disks, or
+                // has stalled.
                 let is_stuck = self.is_outpaced(shard) || self.health(shard) >= DiskHealth::Stalled;
                 if is_drained || is_late || is_stuck {
                     self.propose(shard);
@@ -200,8 +203,9 @@ impl Replica {
         }
     }
 
-    /// Rolls back changes that can no longer commit. Returns false while the host may still be
-    /// using the partition, so that no entries may be applied.
+    /// Rolls back changes that can no longer commit. Returns false in the state `Stopping`, in
+    /// which the caller must not apply entries, because the host has yet to learn that it must
+    /// stop.
     pub(super) fn roll_back_lost_changes(&mut self, shard: &Shard) -> bool {
         // Whether the host has left changes that are in no log entry, and so cannot commit.
         // `speculative` is the last uncommitted entry that this replica has proposed.

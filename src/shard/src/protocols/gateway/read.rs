@@ -26,6 +26,8 @@ impl GatewayDriver<'_> {
     ) -> Result<usize, Disconnect> {
         let Some(gateway) = gateway_mut(&mut self.conns.sessions, slot) else { return Ok(0) };
         let awaits_connect = gateway.handshake.is_unauthenticated();
+        // Messages arrive only on a connection that the peer has dialled, and interest only on a
+        // connection that we have dialled.
         let accepts_messages = gateway.handshake.accepts_messages();
         let accepts_interest = gateway.handshake.accepts_interest();
         match Dialect::Gateway.parse(bytes) {
@@ -80,6 +82,7 @@ impl GatewayDriver<'_> {
                 let text = String::from_utf8_lossy(text);
                 self.conns.log(self.cx).error(slot, format_args!("Gateway Error {text}"));
             }
+            // `read_operation` has handled these two wherever the handshake allows them.
             RouteOp::Connect(_) | RouteOp::Message(_) => {
                 return Err(CloseReason::ProtocolViolation.into());
             }

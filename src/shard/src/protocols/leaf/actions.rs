@@ -74,7 +74,9 @@ impl LeafDriver<'_> {
             Action::SetTimer(at) => self.conns.timers.schedule(at, token, Timer::Login),
             Action::StartTls(tls) => self.conns.start_tls(self.cx, slot, &tls)?,
             Action::RequestUpgrade(handshake, key) => self.request_upgrade(slot, &handshake, &key),
+            // Stop parsing until the scheduler next runs this connection.
             Action::PauseInput => self.flow_control().await_turn(slot),
+            // Encode the queued output now, so that a following `Compress` does not apply to it.
             Action::SealOutput => {
                 if let Some((link, pool)) = self.conns.links.known_with_pool(slot) {
                     link.seal_before_upgrade(pool);
@@ -96,10 +98,13 @@ impl LeafDriver<'_> {
                 LoginProgress::Pending => {}
             },
             Action::OpenSession(identity) => {
+                // The first PING is scheduled below, so the connection's earlier PING timer, if
+                // any, no longer counts.
                 session.pings.first_scheduled = true;
                 self.login().open_session(slot, *identity);
                 self.conns.schedule_first_ping(self.cx, token, self.cx.options.ping_interval);
             }
+            // Close the previous connection of the same leaf node.
             Action::Evict(ConnId { shard, token }) => {
                 if shard != self.cx.mail.shard {
                     self.cx.mail.post(shard, ShardMessage::Evict(token));
@@ -108,6 +113,8 @@ impl LeafDriver<'_> {
                 }
             }
             Action::Join { origin, link } => self.join(slot, origin.as_deref(), link),
+            // Start a session that survives the failure of the TCP connection, if the peer has
+            // asked for that. Then begin to send our interest.
             Action::Advertise => {
                 self.keeper().start(slot, None);
                 self.register(slot);
