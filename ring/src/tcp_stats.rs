@@ -67,6 +67,9 @@ impl TcpStats {
     #[must_use]
     pub fn bottleneck(&self) -> Option<Bottleneck> {
         let is_window_below = |bytes| self.peer_window.is_some_and(|window| window < bytes);
+        // A receive window without room for one segment means that the peer has stopped reading. A
+        // larger window is the limit if the unacknowledged bytes leave no room in it for another
+        // segment, but packet loss fills the window too, so timeouts are checked before that.
         if is_window_below(self.mss) {
             Some(Bottleneck::Receiver)
         } else if self.is_timing_out {

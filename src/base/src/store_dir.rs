@@ -19,11 +19,12 @@ pub const CONVERTED: &str = "jetstream-ringmesh";
 /// store's fingerprint, and also its path unless that store is beside the converted store.
 pub const SOURCES: &str = "imported-from";
 
-/// The directory of JetStream for a configured `store_dir`: `<store_dir>/jetstream`, unless that is
-/// unused and `store_dir` itself is the directory of an earlier run.
+/// The directory of JetStream for a configured `store_dir`. That is `<store_dir>/jetstream`, unless
+/// that has no files and `store_dir` itself holds a store.
 ///
-/// The log names `/data/jetstream` as the store directory of `-sd /data`, and operators copy that
-/// path into their configuration. nats-server then still finds its streams.
+/// The exception is for this case. A server that runs with `-sd /data` logs `/data/jetstream` as
+/// its store directory, and an operator copies that path into `store_dir`. nats-server then still
+/// finds its streams, so Ringmesh must not start empty in `/data/jetstream/jetstream`.
 #[must_use]
 pub fn locate(store_dir: &Path) -> PathBuf {
     let inner = store_dir.join(JETSTREAM);

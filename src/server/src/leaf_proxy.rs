@@ -71,6 +71,8 @@ impl Tunnel {
         connected.await.map_err(|error| format!("failed to connect to proxy {at}: {error}"))
     }
 
+    /// Sends `CONNECT` to the proxy. Returns the stream, and any bytes from the hub that were read
+    /// together with the proxy's response.
     async fn request<S: Stream>(&self, stream: S) -> Result<(S, Vec<u8>), String> {
         let opened = within(self.timeout, http::tunnel(stream, &self.proxy, &self.target)).await;
         let at = self.proxy.address();
@@ -132,7 +134,8 @@ async fn loopback_pair(first: &[u8]) -> io::Result<(TcpStream, std::net::TcpStre
     Ok((near, into_blocking(shard)?))
 }
 
-/// Copies in both directions until one has ended.
+/// Copies in both directions until both have ended or either fails. Once one direction has ended,
+/// the other gets `RELAY_LINGER` to finish.
 async fn relay(mut near: TcpStream, far: impl Stream) {
     let (from_near, mut to_near) = near.split();
     let (from_far, mut to_far) = tokio::io::split(far);

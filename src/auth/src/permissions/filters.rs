@@ -168,7 +168,7 @@ impl Node {
         node.ends.add(queue);
     }
 
-    /// Adds the entries at and below this node that match to `found`. `subject` has the tokens that
+    /// Records in `found` which entries at and below this node match. `subject` has the tokens that
     /// are left, and is `None` after the last token.
     fn find(&self, subject: Option<&[u8]>, search: Search<'_>, found: &mut Found) {
         let Some(subject) = subject else { return self.ends.note(search.queue, found) };
@@ -179,6 +179,7 @@ impl Node {
         let is_rest = search.mode == Mode::Covering && token == b">" && tail.is_none();
         if !is_rest && let Some(any) = &self.any {
             any.find(tail, search, found);
+            // An entry that ends with this `*` now matches however many tokens are left.
             if search.mode == Mode::Widened {
                 any.ends.note(search.queue, found);
             }
@@ -197,6 +198,8 @@ impl Ends {
         }
     }
 
+    /// Records in `found` that these entries match the subject, and whether one of them also
+    /// matches `queue`, the queue group of the search.
     fn note(&self, queue: Option<&[u8]>, found: &mut Found) {
         found.plain |= self.plain;
         if let Some(queue) = queue {

@@ -54,7 +54,8 @@ impl Heartbeat {
         Time::from_nanos((now.nanos() / TICK_NANOS + 1) * TICK_NANOS)
     }
 
-    /// Handles a tick. Returns whether the route needs a PING, unless one is outstanding.
+    /// Handles a tick. Returns true if the route is silent. The caller then sends a PING, unless an
+    /// earlier PING is still unanswered.
     pub fn on_tick(&mut self, signs: Signs, now: Time) -> bool {
         if std::mem::replace(&mut self.last_read_at, signs.last_read_at) != signs.last_read_at {
             self.silent_ticks = 0;

@@ -8,10 +8,10 @@
 //! A handler gets its handle even if the stream or consumer is missing, and fails only when it uses
 //! the handle. That is because nats-server reports an invalid request body before a missing stream.
 //!
-//! A handle also lends out `Core`, the clocks, timers and quotas that all streams of the shard
-//! share, and for a snapshot or a restore `Jobs`, which runs those two in the background. Work that
-//! may outlast one turn of the event loop, such as a purge, runs as a *task* of the stream, and the
-//! response waits for it.
+//! A handle also lends out `Core`: the clocks, timers and quotas that all streams of the shard
+//! share. For a snapshot or a restore it lends out `Jobs`, which runs them in the background. Other
+//! work that may outlast one iteration of the event loop, such as a purge, runs as a *task* of the
+//! stream, and the response waits for that task.
 
 use std::ops::Range;
 
@@ -163,8 +163,11 @@ impl ConsumerHandle<'_> {
         Ok((&mut stream.consumers[slot], parent, core))
     }
 
-    /// Takes the consumer's name from the body of a request to create it. The name selects an
-    /// existing consumer only if it agrees with the subject. Returns that consumer's slot.
+    /// Points the handle at the consumer that the body of a create request names, and returns its
+    /// slot.
+    ///
+    /// If the subject names consumer A and the body names consumer B, the handle points at nothing.
+    /// Otherwise a client that may only publish to A's subject could update B.
     pub(crate) fn name(&mut self, name: &str) -> Result<Option<u32>, ApiError> {
         let named = self.parent.stream()?.consumers.slot_of(name);
         self.slot = if self.is_unnamed || named == self.slot { named } else { None };

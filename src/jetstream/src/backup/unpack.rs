@@ -80,6 +80,7 @@ impl Unpacker {
         if entry.is_some() || self.used > before {
             return Ok(Some(Unpacked { entry, bytes: self.used - before }));
         }
+        // Nothing more can be parsed. If nothing is left to decompress either, we need input.
         if !self.is_paused {
             if matches!(self.format, Format::Unknown) && self.received > PREAMBLE_MAX {
                 return Err("snapshot format not detected within size limit".into());
@@ -91,6 +92,8 @@ impl Unpacker {
             self.used = 0;
         }
         let before = self.uncompressed.len();
+        // `open` decompresses. It needs no new input, because `feed` has put all chunks into the
+        // decoder's buffer.
         let progress = self.decoder.open(&[], &mut self.uncompressed);
         self.is_paused = progress.map_err(|error| error.to_string())? == Progress::Paused;
         Ok(Some(Unpacked { entry: None, bytes: self.uncompressed.len() - before }))

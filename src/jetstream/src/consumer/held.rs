@@ -290,9 +290,11 @@ impl HeldDeliveries {
         for consumer in consumers.iter_mut() {
             consumer.window = Window::of(consumer);
             // A request that is still in its consumer's queue gets a status from the consumer, and
-            // needs none from here. The exception is an ordered consumer that hides `status` behind
-            // a 408. The counts in that 408 leave out the dropped messages, which the client would
-            // go on expecting.
+            // needs none from here. The exception is an ordered consumer that `hides` the status:
+            // it ends its requests with a 408, as if they had expired. That 408 tells the client
+            // how many of the requested messages will not come, but it counts the messages that
+            // were dropped here as sent. Without a status from here, the client would go on
+            // expecting them.
             if !consumer.hides(status) {
                 for pull in &consumer.pulls.waiting {
                     inboxes.remove(&pull.reply);

@@ -277,6 +277,8 @@ impl Consumer {
         let to = Destination::response(stream.account, self.config.deliver_subject.as_bytes());
         let status = ("100 Idle Heartbeat", &*(last + &stalled));
         self.window.send_status(core, bus, (to, None), status, needs);
+        // With this ack policy, the client acknowledges only by answering a flow control request.
+        // An idle consumer must ask, or its last messages would stay unacknowledged.
         if self.config.ack_policy == AckPolicy::FlowControl && self.state.pending_count() > 0 {
             self.request_flow_control(core, bus, stream);
         }

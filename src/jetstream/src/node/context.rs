@@ -98,6 +98,8 @@ impl Context {
         owner: Owner,
         timeout: Duration,
     ) {
+        // A call to a leader is retried until `hold_until` while there is no leader. A call to a
+        // particular shard has no election to wait for.
         let hold_until =
             if matches!(target, Target::Shard(_)) { self.now } else { self.now + timeout };
         let call = Call {
@@ -114,6 +116,7 @@ impl Context {
     }
 
     /// Repeats an idempotent call to the metadata leader until it succeeds or `hold` has passed.
+    /// Each attempt waits for its reply for up to `HOLD`.
     pub(super) fn notify_metadata_leader(&mut self, method: Method, hold: Duration) {
         let call = Call {
             target: Target::Metadata,

@@ -1,8 +1,9 @@
 //! Requests that the metadata leader can answer only after asking other shards.
 //!
-//! The catalog has the definitions of streams, but not their state. For `STREAM.LIST`, for example,
-//! the metadata leader calls the leader of each listed stream for its info. A *gather* sends such
-//! calls in parallel, and builds the response once each has replied or timed out.
+//! The catalog, the cluster's replicated list of streams, has their definitions but not their
+//! state. For `STREAM.LIST`, for example, the metadata leader calls the leader of each listed
+//! stream for its info. A *gather* sends such calls in parallel, and builds the response once each
+//! has replied or timed out.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -36,7 +37,8 @@ pub(super) enum Query {
     Info(GroupId),
     /// Whether a stream's consumers, and its account's storage limit, permit an update.
     CheckUpdate(GroupId, Box<StreamConfig>),
-    /// Finds a stream's leader, so that a scale-down can keep it. A failure is ignored.
+    /// Finds a stream's leader before an update lowers the replica count, so that the leader's
+    /// replica is kept. The update goes ahead even if no leader replies.
     Locate(GroupId),
     /// Awaits the removal of a deleted stream's replicas.
     Removal(Deletion),
@@ -116,6 +118,7 @@ impl Gathers {
         }
         self.last_id += 1;
         self.active.insert(self.last_id, gather);
+        // `HOLD` is how long a request may wait for a leader to be elected.
         let timeout = if ctx.is_clustered() { HOLD } else { STANDALONE_TIMEOUT };
         for (part, (target, method)) in calls.into_iter().enumerate() {
             ctx.query(target, method, payload.clone(), Owner::Gather(self.last_id, part), timeout);

@@ -67,6 +67,7 @@ struct Checked {
     expires: Expires,
     /// Whether the message is a delete marker or a KV purge, whose expiry leaves no new marker.
     is_marker: bool,
+    /// What the headers ask for besides storing the message, such as a roll-up.
     effects: Effects,
 }
 
@@ -180,6 +181,8 @@ impl Batches {
             return Ok(None);
         }
         let mut messages = self.open.remove(&id).ok_or(BATCH_INCOMPLETE)?.messages;
+        // The `eob` message is not stored, so the message before it gets the commit header. In the
+        // stream, the last message of a batch thus always has that header.
         if part.end == CommitMode::EndOfBatch
             && let Some(last) = messages.last_mut()
         {
@@ -275,7 +278,8 @@ impl Batches {
     }
 }
 
-/// Rejects early a message that could never be stored.
+/// Rejects a message on arrival, without waiting for the commit, if the stream is sealed, storage
+/// has no room for it, or it is too large. `body` ends with a CRLF, which does not count.
 pub(super) fn check_staged(
     core: &Core,
     log: &MessageLog,
@@ -397,6 +401,7 @@ impl Draft {
         target.contents.schedules.check(target.log(), &headers, &subject, core.date())?;
         validator.check_rollup(&headers)?;
         let failed = |text: &str| Err(ApiError::new(500, 10111, text));
+        // A roll-up may not remove an earlier message of its own batch.
         match headers.rollup {
             Some(b"sub") if self.subjects.contains_key(&subject) => {
                 return failed("batch rollup sub invalid");
@@ -433,6 +438,7 @@ impl Draft {
             headers.last_subject_seq.is_some() && self.subjects.contains_key(condition);
         let last = target.log().messages.last_seq() + self.messages;
         target.validator().check_sequences(headers, subject, last, is_written)?;
+        // Only the first message of a batch may have `Nats-Expected-Last-Sequence`.
         if headers.last_seq.is_some() && self.messages > 0 { Err(WRONG_SEQUENCE) } else { Ok(()) }
     }
 
@@ -440,7 +446,9 @@ impl Draft {
         Demand { bytes: self.bytes, ids: self.ids.len() }
     }
 
-    /// Enforces the stream limits under `discard: new`.
+    /// Enforces the stream limits under `discard: new`. The draft must already include the message.
+    /// A message that `rolls_up` is exempt from the limit per subject, since it replaces the
+    /// others.
     fn check_discard_new(
         &self,
         target: &Appender<'_>,

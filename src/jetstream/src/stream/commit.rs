@@ -41,7 +41,8 @@ use crate::time::nanos;
 
 /// The turns per stream whose commit latency is measured at once.
 const TIMED_MAX: usize = 64;
-/// The responses to direct gets that a stream holds per commit, in bytes. Further gets are parked.
+/// The most bytes of responses to direct gets that a stream queues between two commits. Further
+/// gets are not run until the next commit.
 const HELD_GET_BYTES_MAX: usize = 4 << 20;
 
 /// The output of a stream that waits for a commit, and the quota that this takes.
@@ -254,6 +255,8 @@ impl MessageLog {
         // during a leadership transfer, which would not wait for a barrier that is requested after
         // the last commit. The delivery would then be recorded, but not sent.
         let doubts_stale = self.commits.is_replicated && !self.commits.is_draining;
+        // After a disk failure nothing commits. A replicated stream gets a new leader, but a stream
+        // without other replicas stays here, and must drop the deliveries that wait for a commit.
         let has_failed = self.has_failed(core) && !self.commits.is_replicated;
         let deliveries = &mut self.commits.deliveries;
         let has_sent = deliveries.release(core, bus, (self.slot, consumers), reached, doubts_stale);
@@ -263,6 +266,7 @@ impl MessageLog {
             let read_barrier = self.request_read_barrier(core);
             self.commits.deliveries.recheck(read_barrier, core.now);
         }
+        // The queue has room again, so wake the consumers that have stopped because it was full.
         if has_sent || has_failed {
             self.readers.on_commit(core);
         }
@@ -306,6 +310,8 @@ impl MessageLog {
             timed.pop_front();
         }
         let is_full = timed.len() >= TIMED_MAX;
+        // Changes of the same turn share one entry. A later turn with uncommitted changes gets a
+        // new entry, or goes unmeasured if there are too many entries.
         match timed.back_mut() {
             Some((change_id, since)) if *since == core.now || *change_id == latest => {
                 *change_id = latest
@@ -344,6 +350,9 @@ impl MessageLog {
     }
 
     /// Whether the stream must accept no further change until some of its changes have committed.
+    ///
+    /// That is so if its waiting responses or its uncommitted changes take more than its share of
+    /// the account's quota, or if the account must pause because the disk is nearly full.
     pub(crate) fn is_write_blocked(&self, core: &Core) -> bool {
         self.commits.held_bytes.has_its_share(SHARE_BYTES_MIN)
             || self.commits.uncommitted_bytes.has_its_share(SHARE_BYTES_MIN)

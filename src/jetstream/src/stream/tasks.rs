@@ -96,6 +96,7 @@ enum Task {
         /// The subject whose oldest messages are being removed.
         subject: Option<Box<[u8]>>,
     },
+    /// Applies interest retention: removes each scanned message that no consumer needs.
     Interest {
         scan: MessageScan,
     },
@@ -126,8 +127,8 @@ enum Task {
     },
 }
 
-/// A task may visit this many subjects, or do equivalent work, even if the turn's budget is spent,
-/// so that small tasks never wait.
+/// Work is counted in *visits*, the cost of looking at one subject. A task may do this much work
+/// even if the turn's budget is spent, so that small tasks never wait.
 const VISITS_MIN: u64 = 512;
 
 impl Tasks {
@@ -211,6 +212,8 @@ impl<'a> Runner<'a> {
         let below = if seq > 0 { seq.min(end) } else { end };
         self.tasks.purged = 0;
         let task = match (filter, keep) {
+            // The purge covers every message, so the stream is cleared without a scan. A `seq`
+            // beyond the end of the stream becomes the sequence of the next message.
             (b"", 0) if below == end => {
                 self.tasks.purged = self.take_all(core);
                 self.contents.log.messages.skip_to(seq.saturating_sub(1));
@@ -252,7 +255,8 @@ impl<'a> Runner<'a> {
         Task::Limits { subjects: is_limited.then(|| SubjectScan::new(Vec::new())), subject: None }
     }
 
-    /// Applies interest retention to the messages that a consumer with these filters has given up.
+    /// Under interest retention, removes the messages that match `filters` and that no consumer
+    /// needs. Call it when a consumer is deleted, is reset or gives up these filters.
     pub(crate) fn release_matching(&mut self, core: &mut Core, filters: Vec<Box<[u8]>>) {
         if self.contents.log.config.retention != Retention::Interest {
             return;
@@ -304,8 +308,11 @@ impl<'a> Runner<'a> {
         self.start(core, Task::Select(selection));
     }
 
-    /// Starts the scan for a publish that expects the last sequence of a wildcard. `block` is the
-    /// publish's header block. Returns whether the publish has to wait for the scan.
+    /// Finds the value of `Tasks::condition` for a publish whose expected last subject sequence
+    /// refers to a wildcard, such as `orders.*`. `block` is the publish's header block.
+    ///
+    /// A scan is started only if no match is found among the newest few messages. Returns whether
+    /// the publish has to wait for that scan.
     pub(crate) fn resolve_condition(&mut self, core: &mut Core, block: &[u8]) -> bool {
         if self.tasks.condition.is_some() || !has_lookups(block) {
             return false;
@@ -333,7 +340,8 @@ impl<'a> Runner<'a> {
         self.start(core, Task::ApplyTtls(0));
     }
 
-    /// Restarts the persisted removals, and rebuilds the state that is not persisted.
+    /// Restarts the removals that the table has as `intents`. Also rebuilds the state that is kept
+    /// only in memory: the indexes of `Task::Load`, and each consumer's `num_pending`.
     pub(super) fn resume_tasks(
         &mut self,
         core: &mut Core,
@@ -538,6 +546,8 @@ impl<'a> Runner<'a> {
             }
             Scanned::Paused => {}
             Scanned::Done => {
+                // As in nats-server, a purge without a filter moves the consumers that are behind
+                // the new first message up to that message.
                 if filter.is_empty() && self.tasks.purged > 0 {
                     self.contents.consumers.skip_purged(core, &self.contents.log.messages);
                 }
@@ -619,6 +629,12 @@ impl<'a> Runner<'a> {
         Ok(scan.is_done())
     }
 
+    /// Does one step of `Task::Limits`, and returns whether the task has finished. The step is the
+    /// first of these that applies:
+    ///
+    /// - Remove the oldest message of `subject`, if that subject has too many messages.
+    /// - Continue the scan `subjects`, to find the next subject with too many messages.
+    /// - Remove the stream's oldest message, if the stream exceeds `max_msgs` or `max_bytes`.
     fn step_limits(
         &mut self,
         core: &mut Core,

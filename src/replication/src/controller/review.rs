@@ -2,9 +2,10 @@
 //! replicas that cannot stay.
 //!
 //! An *assignment* is a stream's entry in the cluster's metadata, and lists the replicas of its
-//! Raft group. The *registry* is the list of servers in that metadata. A replica's *permit* lets
-//! its server create it empty, and is deferred while the server is offline. `may_force` is an
-//! operator's consent to continue the group without a quorum.
+//! Raft group. The *registry* is the list of servers in that metadata. A server may create a
+//! replica empty only with the replica's *permit*, which is valid for one run of that server. While
+//! the server is offline, the permit is *deferred*: it is issued when the server is back.
+//! `may_force` is an operator's consent to continue the group without a quorum.
 //!
 //! A review first marks replicas as *lost*: their server was wiped or removed, or they were in
 //! memory and their server has restarted. It then chooses the *target*, the servers that the group
@@ -70,6 +71,8 @@ impl Controller<'_> {
         // Such a stream has never held a message, so there is no loss to consent to.
         let is_always_empty =
             assignment.spec.durable && !self.catalog().header().has_had_file_storage;
+        // An operator who removes an offline replica or its server thereby gives consent. Any
+        // consent ends when no replica is lost any more.
         assignment.may_force =
             has_removal || (has_losses && (assignment.may_force || is_always_empty));
         assignment.is_blocked &= has_losses;
@@ -109,11 +112,16 @@ impl Controller<'_> {
             Some(Loss::Wiped) => !server.is_provisioned,
             Some(Loss::Damaged) | None => false,
         };
+        // The returned server still has the data only if the replica was on disk. The replica also
+        // stays lost if the server's replicas were given up (`is_gone`), or if the group has an
+        // intact replica on that server by now.
         let is_back = has_returned
             && assignment.spec.durable
             && !server.is_gone
             && assignment.replica_on(node).is_none();
         match replica.loss {
+            // A loss stands until the replica is back. But a damaged replica still has data, which
+            // is out of reach once its server is gone, so the next two arms then change the loss.
             Some(loss) if !is_back && (loss != Loss::Damaged || !server.is_gone) => Some(loss),
             Some(_) | None if server.state == ServerState::Replaced => Some(Loss::Wiped),
             Some(_) | None if server.is_gone => Some(Loss::Removed),
@@ -157,6 +165,7 @@ impl Controller<'_> {
                 nodes.push(node);
             }
         }
+        // No server qualifies, so keep every intact replica, even one that was meant to leave.
         if nodes.is_empty() {
             let intact = assignment.replicas.iter().filter(|replica| replica.loss.is_none());
             nodes.extend(intact.map(|replica| replica.member.node));

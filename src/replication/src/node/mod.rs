@@ -87,6 +87,8 @@ impl Node {
     pub fn handle_frame(&mut self, now: Time, frame: Bytes) {
         let Some((envelope, body)) = Envelope::parse(&frame) else { return };
         let shard = &mut self.shard;
+        // The boot id is random for each start of a process, so it identifies frames from the
+        // shards of this server. A cluster id of 0 means that the sender has no cluster.
         let is_own = envelope.boot == shard.options.boot_id;
         let is_member = envelope.cluster != 0 && envelope.cluster == shard.view.cluster;
         match (envelope.kind, &mut self.metadata) {
@@ -97,6 +99,8 @@ impl Node {
             (Kind::Control, _) if is_member && shard.inbox.len() < INBOX_MAX => {
                 shard.inbox.push_back((Kind::Control, body))
             }
+            // Shard 0 sends `Local` frames to the other shards, which have no `metadata`. Frames
+            // from this server are exempt from `INBOX_MAX`.
             (Kind::Local, None) if is_own => shard.inbox.push_back((Kind::Local, body)),
             (Kind::Control, _) if is_own => shard.inbox.push_back((Kind::Control, body)),
             (Kind::Raft | Kind::Heartbeat | Kind::Control | Kind::Local, _) => {}
@@ -235,6 +239,8 @@ impl Node {
 
     fn begin(&mut self, now: Time) {
         self.shard.now = now;
+        // Remove the partitions of the replicas that have stopped and are no longer needed. That
+        // had to wait until the host had seen their events, and stopped using them.
         self.shard.remove_doomed();
         self.take_store_events();
     }
@@ -269,6 +275,7 @@ impl Node {
             let Some((kind, body)) = self.shard.inbox.pop_front() else { break };
             self.handle_message(kind, &body);
         }
+        // Our reports about replicas go to the metadata leader, so repeat them for a new leader.
         if self.shard.view.leader != leader {
             self.replicas.reports.resend();
         }

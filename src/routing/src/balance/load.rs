@@ -31,7 +31,8 @@ pub(super) struct Load {
     /// also stand for all the subscribers on another shard or server. It then accumulates a delay
     /// only while none of those subscribers responds.
     waiting_since: Option<Time>,
-    /// The requests that are neither answered nor overdue.
+    /// The requests that are neither answered nor *overdue*. A request is overdue once it has
+    /// waited far longer than the usual latency, and at least a second.
     outstanding: u32,
     /// The member's lowest latency so far, which stands for its network distance plus the least
     /// work that a request takes.

@@ -22,8 +22,10 @@ use super::{Message, Origin, Router};
 /// The limit bounds the work of checking each notice again whenever the subscriptions of its
 /// account change. Requests on further subjects get no notice, and time out.
 const NOTICES_MAX: usize = 256;
-/// How soon a notice is repeated if requests keep coming. The peer forgets a notice when the
-/// matching interest shrinks, and it cannot refuse every request.
+/// How soon a notice is repeated if requests keep coming.
+///
+/// They can keep coming for two reasons. The peer forgets a notice when the matching interest
+/// shrinks. And the peer still forwards the requests whose clients would not see a refusal.
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
 
 /// A notice that has been sent, and not yet withdrawn.
@@ -37,7 +39,8 @@ pub struct Notice {
     /// Whether the link is a route.
     is_routed: bool,
     sent_at: Time,
-    /// The generation of the account's subscriptions at which the notice was last known to be true.
+    /// The value of a counter of changes to the account's subscriptions, when the notice was last
+    /// known to be true. The notice needs no new check until the counter changes.
     generation: u64,
 }
 

@@ -76,6 +76,8 @@ impl LoginDriver<'_> {
         let auth = self.cx.options.auth_of(client);
         let Connect { user, pass, auth_token: token, nkey, sig: signature, jwt, .. } = connect;
         let jwt = auth.login_jwt(jwt);
+        // Checking these credentials will verify a signature, which is slow. Count that towards the
+        // work that the shard does in this iteration of its event loop.
         if jwt.is_some() || (signature.is_some() && auth.wants_nonce()) {
             self.flow.budget.spend(work::SIGNATURE);
         }
@@ -105,8 +107,11 @@ impl LoginDriver<'_> {
         verdict
     }
 
-    /// Screens the input of a connection that has no identity. Returns whether its protocol may
-    /// parse the next operation, which is then part of the handshake unless the session is open.
+    /// Decides what to do with the input of a connection that has not logged in. Returns whether
+    /// the caller may parse the next operation.
+    ///
+    /// A client that starts with anything but CONNECT is logged in here without credentials, or is
+    /// rejected. Input that arrives during a bcrypt check or an auth callout has to wait.
     #[cold]
     pub(crate) fn screen_input(
         &mut self,
@@ -162,6 +167,8 @@ impl LoginDriver<'_> {
         Err(CloseReason::AuthenticationFailure.into())
     }
 
+    /// Acts on the result of `check_credentials`. If an auth callout is responsible for the
+    /// connection, the auth service decides instead, even if the verdict is a rejection.
     pub(crate) fn apply_verdict(
         &mut self,
         slot: ConnSlot,
@@ -239,6 +246,7 @@ impl LoginDriver<'_> {
         };
         self.end_anonymous_subscriptions(slot, &identity)?;
         self.open_session(slot, identity);
+        // Schedule the first PING, unless that was done before or a PING has already been sent.
         if let Some(client) = self.conns.sessions.known_mut(slot)
             && client.kind.profile().is_pinged
             && !client.pings.first_scheduled

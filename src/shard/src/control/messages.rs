@@ -45,15 +45,15 @@ pub struct Shared {
     pub(crate) largest_backlogs: Mutex<Vec<usize>>,
     /// The TLS handshake rate limiter.
     pub handshakes: HandshakeRate,
-    /// Bytes of the system account that are queued for the control plane.
+    /// The size in bytes of the system account's messages that are queued for the control plane.
     pub inbound_bytes: Arc<AtomicUsize>,
     /// The file descriptors that inbound routes and gateways have borrowed from the reserve which
     /// the server keeps for its own use.
     pub(crate) lent_descriptors: LentDescriptors,
     /// The leaf node connections.
     pub(crate) leafs: Mutex<ringmesh_conn::leaf::Registry>,
-    /// How far closed connections were over their rate limit, so that reconnecting does not clear
-    /// the debt.
+    /// How far closed connections were over their rate limit. A user's next connection starts with
+    /// that excess, so that reconnecting does not escape the limit.
     rate_debts: Mutex<ringmesh_conn::RateDebts>,
     /// The MQTT sessions.
     pub(crate) mqtt: Mutex<crate::protocols::mqtt::Registry>,

@@ -167,12 +167,14 @@ impl SnapshotReceiver {
     ) -> Result<InstallProgress, InvalidEntry> {
         let partition = self.partition.clone();
         let state = &mut *partition.state_mut();
-        // Corruption found since the request may have marked a removed message as lost. If the
-        // sender read that message before its removal, the repair would bring it back.
+        // Cancel a repair if we have found more corruption since its request. Suppose that the
+        // sender reads message 7, an entry then removes it, and the new corruption marks a range
+        // around 7 as lost. The repair would fill that range, and bring message 7 back.
         let is_stale = !self.request.is_snapshot && self.losses != state.losses();
         if self.generation != Some(state.generation) || is_stale {
             return Err(InvalidEntry("the transfer was cancelled"));
         }
+        // A rollback has yet to take effect, and the state must not be used until then.
         if state.is_reopening() {
             return Ok(InstallProgress::Pending);
         }
@@ -250,6 +252,8 @@ impl SnapshotReceiver {
     ) -> Result<InstallProgress, InvalidEntry> {
         let is_snapshot = self.request.is_snapshot;
         let last_seq = state.messages.totals().last_seq;
+        // The highest sequence that a record may name. A snapshot brings us up to the sender's last
+        // sequence, whereas a repair only fills ranges below our own.
         let seq_max = match (&self.header, record.clone()) {
             (None, Record::Header(header)) => return self.begin(state, header),
             (None, _) => return Err(InvalidEntry("missing header")),
@@ -257,6 +261,7 @@ impl SnapshotReceiver {
             (Some(_), _) => self.request.last_seq,
         };
         match record {
+            // We are already past this sequence, so the message fills a range that we have lost.
             Record::Effect(Effect::Append(message)) if message.seq <= last_seq => {
                 if restored.last().is_some_and(|before| before.seq >= message.seq) {
                     return Err(InvalidEntry("sequences do not ascend"));
@@ -275,6 +280,8 @@ impl SnapshotReceiver {
             Record::Absent { first, last, is_erasure } if last <= seq_max => {
                 return Ok(state.install_gap(first, last, is_erasure, budget));
             }
+            // The sender has lost this range to corruption. If we are already past the range, we
+            // keep what we have. Otherwise we cannot get its messages, and record it as lost too.
             Record::Lost(lost) if lost.last <= last_seq => {}
             Record::Lost(lost) if lost.first > last_seq && lost.last <= seq_max => {
                 state.messages.skip_to(lost.last);
@@ -304,6 +311,8 @@ impl SnapshotReceiver {
             if !is_ahead || state.has_uncommitted() || header.annotation.index > header.index {
                 return Err(InvalidEntry("the snapshot is stale"));
             }
+            // From here on the partition is a mix of old and new state. The snapshot supersedes a
+            // partly applied entry (`cursor`), and cancels every transfer but this one.
             state.partial_snapshot = Some(header.index);
             state.cursor = None;
             state.generation += 1;
@@ -342,7 +351,8 @@ impl SnapshotReceiver {
             }
             log.reset(header.index, header.annotation.term, self.hash);
             if header.erasures != self.request.erasures {
-                // The old log's entries were kept until now, and may hold an erased message.
+                // The sender has securely erased messages since our old state. Our old log entries
+                // may still hold the bytes of those messages, so destroy the entries too.
                 log.erase();
             }
         }

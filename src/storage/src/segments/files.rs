@@ -33,13 +33,16 @@ pub(super) struct Files {
     open: Mutex<LruCache<Key, File>>,
 }
 
-/// A descriptor that is kept open so that the shard can give it up for a blocking read. When client
-/// connections have used up all descriptors, a worker thread simply waits. The shard cannot wait,
-/// because it is the thread that would close those connections.
+/// A descriptor that is kept open only so that the shard can close it when it needs a free
+/// descriptor for a blocking read.
+///
+/// When client connections have used up all descriptors, a worker thread simply waits. The shard
+/// cannot wait, because it is the thread that would close those connections.
 pub(super) struct Spare {
     /// A separate `Fs`, which closes a file as soon as the file is dropped. The store's `Fs` leaves
     /// that to a worker thread, so the descriptor would not be free in time for the read.
     fs: Fs,
+    /// The file to keep open. Any file that always exists would do, so it is the store's README.
     path: PathBuf,
     file: RefCell<Option<File>>,
 }
@@ -180,6 +183,8 @@ impl Spare {
                 files.lock().insert(key, handle);
             }
         }
+        // `read` finds the segment's descriptor in the cache. If that descriptor has taken the
+        // place of the spare, it is removed again afterwards, so that the spare can be reopened.
         let result = read();
         if is_lent {
             files.lock().remove(&key);

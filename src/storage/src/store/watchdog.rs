@@ -89,6 +89,7 @@ impl Watchdog {
                 self.stalled_stores.fetch_add(1, Ordering::Relaxed);
                 self.writes_to_recover = Some(RECOVERY_WRITES);
             }
+            // A slow write during a stall: the count of fast writes starts again.
             Some(_) if is_waiting && pending_since.is_some_and(|at| at + SLOW <= now) => {
                 self.writes_to_recover = Some(RECOVERY_WRITES);
             }

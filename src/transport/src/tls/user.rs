@@ -33,7 +33,8 @@ const KNOWN: &[(&str, &str)] = &[
     ("0.9.2342.19200300.100.1.25", DOMAIN),
 ];
 const DOMAIN: &str = "DC";
-/// Further attribute names, which monitoring omits. Any other attribute is written as its OID.
+/// Further attributes that a configured user may list by name. Any other attribute must be listed
+/// by its OID. `subject_text` omits both kinds.
 const EXTENDED: &[(&str, &str)] = &[
     ("0.9.2342.19200300.100.1.1", "UID"),
     ("1.2.840.113549.1.9.1", "EMAILADDRESS"),
@@ -166,6 +167,7 @@ fn rdns_of(subject: &X509Name<'_>) -> Option<Vec<Rdn>> {
     (!rdns.is_empty()).then_some(rdns)
 }
 
+/// The values in `subject` of the `KNOWN` attribute called `name`, such as `OU`.
 fn values<'a>(subject: &'a X509Name<'_>, name: &str) -> impl Iterator<Item = Cow<'a, str>> {
     let id = KNOWN.iter().find(|(_, known)| *known == name).map_or("", |(id, _)| id);
     subject
@@ -245,6 +247,7 @@ fn unescaped(text: &str) -> Option<String> {
         return None;
     }
     let mut bytes = Vec::new();
+    // The length of `bytes` without its trailing unescaped spaces.
     let mut kept = 0;
     while let Some(byte) = rest.next() {
         if byte != b'\\' {

@@ -2,8 +2,9 @@
 //!
 //! The *partition* is the replica's state machine: the stream in the shard's store. It is *durable*
 //! if it is on disk, and *volatile* if it is in memory. A *log mark* is a position in the sequence
-//! of its WAL writes, which become durable in order. The *hard state* is what the replica persists
-//! beside its log, such as its term and vote.
+//! of the partition's WAL writes, which become durable in order. The *hard state* is what the
+//! replica persists beside its log, such as its term and vote. An *epoch* begins each time the
+//! group is forced to continue without a quorum. Replicas of different epochs ignore each other.
 //!
 //! Input, such as a message or a tick, only changes the replica's state. [`Replica::advance`] then
 //! does everything that has become possible, in a fixed order: it writes and sends entries, applies
@@ -149,6 +150,8 @@ impl Replica {
         if is_new {
             replica.save_vote();
         }
+        // Damage to the WAL may have taken votes or entries that the group relies on, so the
+        // replica must not take part. A replica that has yet to join gets a snapshot anyway.
         if replica.partition.is_damaged() && replica.hard.has_joined {
             replica.failure = Some(Failure::LogLost);
             shard.events.push_back(Event::Failed(config.group, Failure::LogLost));
@@ -164,9 +167,11 @@ impl Replica {
     /// Makes this replica the only member, in a new epoch. This is how a group continues after it
     /// has lost its quorum for good.
     pub(super) fn force(&mut self, replica: ReplicaId, epoch: u64, shard: &mut Shard) {
+        // Ignore a repeated or outdated request, and the id 0, which no replica may have.
         if epoch <= self.hard.identity.epoch || replica.0 == 0 {
             return;
         }
+        // A partly installed snapshot matches no log index, so the group cannot continue from it.
         if self.partition.has_partial_snapshot() {
             return self.fail(Failure::InvalidState, shard);
         }
@@ -263,6 +268,8 @@ impl Replica {
         }
     }
 
+    /// Whether the replica has timers to run. It has none if it has failed, if it leads a group
+    /// without other members, or if it hibernates and has nothing in progress.
     pub(super) fn needs_ticks(&self) -> bool {
         let is_busy = !self.writes.is_empty()
             || !self.outgoing.is_empty()
@@ -412,7 +419,10 @@ fn recover(config: &ReplicaConfig, partition: &Partition) -> Result<(HardState, 
     let joiner = || HardState::new(identity, Membership::default());
     match HardState::parse(&stored)? {
         _ if identity.replica.0 == 0 => Err(Failure::InvalidState),
+        // The partition is from before the group was forced, so its log may differ from the group's
+        // log.
         Some(stored) if stored.identity.epoch < identity.epoch => Err(Failure::InvalidState),
+        // An ordinary restart.
         Some(stored) if stored.identity.replica == identity.replica => {
             let identity = Identity { epoch: stored.identity.epoch, ..identity };
             Ok((HardState { identity, ..stored }, false))
@@ -431,6 +441,7 @@ fn recover(config: &ReplicaConfig, partition: &Partition) -> Result<(HardState, 
 /// founded, or `Replica::force` was called, after that. It is empty for a replica that has yet to
 /// join.
 fn current_membership(hard: &HardState, partition: &Partition) -> Result<Membership, Failure> {
+    // The annotation is data that we store with the partition: the last applied membership.
     let annotation = partition.annotation();
     if !hard.has_joined {
         return Ok(Membership::default());
@@ -446,6 +457,8 @@ fn current_membership(hard: &HardState, partition: &Partition) -> Result<Members
         .ok_or(Failure::InvalidState)
 }
 
+/// Opens the Raft log. A volatile partition has no WAL, so its log starts empty, and takes
+/// `volatile_hash` as the hash of the entries that the partition has already applied.
 fn open_log(partition: &Partition, volatile_hash: u64, shard: &Shard) -> Result<Log, Failure> {
     Log::open(partition, volatile_hash, shard.cache.charge(0), shard.backlog.charge(0))
         .ok_or(Failure::LogLost)

@@ -66,9 +66,12 @@ impl ClientDriver<'_> {
                 self.conns.tracer(self.cx).line(slot, line);
             }
             self.conns.check_payload_end(self.cx, slot, line_len + size, &rest[size..])?;
-            // A line that repeats may qualify for the fast path. Cache it before the pipeline runs,
-            // not after: a stage that must see every such message, such as a mapping, removes the
-            // line from the cache.
+            // A line that repeats may qualify for the fast path, unless the message has headers, or
+            // the subject may have a prefix, such as `_GR_.`, that the permission check must look
+            // behind.
+            //
+            // Cache the line before the pipeline runs, not after: a stage that must see every such
+            // message, such as a mapping, removes the line from the cache.
             let is_cached = line == previous_line
                 && may_cache
                 && publish.header_len.is_none()
