@@ -147,6 +147,8 @@ impl Trust {
     /// rejected.
     pub(super) fn account_to_look_up(&self, jwt: &str, reason: &JwtRejection) -> Option<Box<str>> {
         let is_unknown = matches!(reason, JwtRejection::UnknownAccount);
+        // With `Shared`, updates are pushed to this server, so only an unknown account is worth a
+        // lookup. With `OnDemand`, our copy of an expired account JWT may also have been renewed.
         let may_help = match self.accounts.discovery {
             Discovery::Configured | Discovery::Pushed => false,
             Discovery::Shared => is_unknown,
@@ -181,6 +183,8 @@ impl Trust {
         Some(presented.filter(|text| is_jwt(text)).unwrap_or_else(|| sentinel.clone()))
     }
 
+    /// Whether `resolver_pinned_accounts` lets the account's users log in. An empty list lets all
+    /// accounts in.
     fn is_pinned(&self, id: AccountId, account: &JwtAccount) -> bool {
         self.pinned.is_empty()
             || id == AccountId::SYSTEM
@@ -193,7 +197,8 @@ impl Trust {
         self.identity(credentials, Signatures::Unchecked)
     }
 
-    /// Whether the account's auth callout applies to this user.
+    /// Whether the account's auth callout applies to this user. An account has a callout if it
+    /// lists `auth_users`. Those users run the callout service, and are exempt.
     pub(super) fn delegates(&self, identity: &Identity) -> bool {
         let Some(account) = self.account(identity.account) else { return false };
         let exempt = &account.jwt.claims.authorization.auth_users;
@@ -218,13 +223,15 @@ impl Trust {
             return Recheck::Unchanged;
         }
         match self.identity(credentials, Signatures::Checked) {
-            // If the template of the user's scoped key has changed, the client must reconnect, as
+            // The client may stay connected only if the template of its scoped key is unchanged, as
             // in nats-server.
             Ok(identity)
                 if identity.account == id && self.scope(&identity) == earlier.scope(&identity) =>
             {
                 Recheck::Valid(identity)
             }
+            // The user's account or template has changed, or the account has dropped the key that
+            // signed the user.
             Ok(_) | Err(JwtRejection::UnknownIssuer) => Recheck::Moved,
             Err(JwtRejection::Revoked) => Recheck::Revoked,
             Err(JwtRejection::User(Invalid::Expired)) => Recheck::Expired { is_account: false },

@@ -23,6 +23,8 @@ use ringmesh_ring::Time;
 pub struct Wheel<K> {
     /// All timers up to and including this tick have fired.
     tick: u64,
+    /// The storage of all linked lists: one list per slot, `free` and `overdue`. A link is an index
+    /// into this vector.
     entries: Vec<Entry<K>>,
     /// The head of the free list.
     free: u32,
@@ -43,6 +45,7 @@ struct Entry<K> {
 struct Level {
     /// A bitmap of the occupied slots.
     occupied: u64,
+    /// The head of each slot's list of entries.
     first: [u32; SLOTS],
     /// The earliest tick in the slot, while it is occupied.
     earliest: [u64; SLOTS],
@@ -151,6 +154,7 @@ impl<K: Copy> Wheel<K> {
     /// The first tick of a slot that lies ahead.
     fn slot_start(&self, level: usize, slot: usize) -> u64 {
         let shift = level * SLOT_BITS;
+        // In all higher levels, the slot has the same position as the current tick.
         let above = self.tick >> shift >> SLOT_BITS << SLOT_BITS;
         (above | slot as u64) << shift
     }

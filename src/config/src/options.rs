@@ -249,6 +249,7 @@ impl Options {
     #[must_use]
     pub fn has_plaintext_password(&self) -> bool {
         let alone = self.authorization.password.iter().filter(|password| !password.is_empty());
+        // A user that logs in with a certificate needs no password.
         let needs_none = |user: &User| user.password.is_empty() && self.maps_certificates_to(user);
         let listed = self.users().map(|(_, user)| user);
         let listed = listed.filter(|user| !user.has_nkey && !needs_none(user));
@@ -282,6 +283,8 @@ impl Options {
     pub fn maps_certificates_to(&self, user: &User) -> bool {
         use ConnectionTypes as C;
         let websocket = self.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
+        // MQTT and leaf node connections over WebSocket use the TLS of the WebSocket listener, so
+        // they have a certificate only if that listener asks for a certificate.
         let tunnels = websocket.is_some_and(|tls| tls.verify || tls.verify_and_map);
         // If the `leafnodes` block has its own users, the certificates of leaf nodes are mapped to
         // those users, and not to this user.

@@ -22,7 +22,9 @@ pub(super) struct Retry {
 /// How long retries stay one second apart before their delay doubles.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Persistence {
+    /// The delay never doubles.
     Forever,
+    /// The delay doubles after the first one-second retry and this many more.
     Retries(u32),
 }
 
@@ -57,6 +59,7 @@ impl Retry {
 
 fn delay(failures: u32, persistence: Persistence) -> Duration {
     let Some(slow_retries) = failures.checked_sub(QUICK_RETRIES + 1) else {
+        // A quick retry: 1/32 s after the first failure, up to 1/2 s after the fifth.
         return RETRY_DELAY / (1 << (QUICK_RETRIES + 1 - failures));
     };
     match persistence {

@@ -68,7 +68,8 @@ pub struct HubConnect {
     /// subscribe, so that a delayed publish for an earlier leader does not reach a later leader.
     #[serde(skip_serializing_if = "is_default")]
     pub ringmesh_fences: bool,
-    /// This server understands messages that are marked as being for queue groups only.
+    /// This server understands the mark that keeps a second copy of a message, sent for a queue
+    /// group, from reaching its plain subscribers again.
     #[serde(skip_serializing_if = "is_default")]
     pub ringmesh_queues_only: bool,
     /// The [request](crate::resume::Request) for a resumable session, which survives the failure of

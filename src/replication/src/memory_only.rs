@@ -15,7 +15,7 @@
 //! replica. If no replica is left, it restarts empty.
 //!
 //! A member that is offline may only be cut off, and have a later catalog or a quorum on its side.
-//! Nothing happens until it is back, so a partition never leads to two catalogs.
+//! Nothing happens until it is back, so a network partition never leads to two catalogs.
 
 use ringmesh_ring::Time;
 
@@ -37,8 +37,8 @@ pub(crate) struct Takeover {
 
 /// Whether no server can store a message in a file, and no stream can have one from earlier.
 ///
-/// Clients can create a file stream even without file storage. It has always been empty, unless
-/// some member once had such storage.
+/// Clients can create a file stream even without file storage. Such a stream has always been empty,
+/// unless some member once had file storage.
 pub(crate) fn applies(peers: &Peers, catalog: &Catalog) -> bool {
     let running = peers.online().chain([peers.own()]).map(|heartbeat| &heartbeat.profile);
     let mut profiles = running.chain(catalog.servers().map(|server| &server.profile));
@@ -77,17 +77,22 @@ pub(crate) fn takeover(
     // is. A server sends a heartbeat as soon as it loses its leader.
     let is_leaderless = servers(peers).all(|server| !server.is_current);
     let is_lost = if own.has_catalog {
+        // The quorum is lost for good if a majority no longer remembers its votes, for example
+        // after two of three voters have restarted empty.
         voters.iter().any(|half| !half.is_empty() && 2 * intact(peers, half) <= half.len())
     } else {
-        // Without a catalog, only the routes show which servers exist. A gateway does not reveal
-        // the servers behind it, so each server reports whether it misses a peer. A cluster that
-        // has never had a stream needs no takeover, because its servers simply leave it and found
-        // another.
+        // Without a catalog, this server has no list of members to wait for. It waits instead until
+        // it hears from every server that it knows of. A gateway does not reveal the servers behind
+        // it, so every peer must also report that it misses nobody.
+        //
+        // Only a cluster that has had a stream (`Phase::Used`) needs a takeover. The servers of any
+        // other cluster simply leave it and found a new cluster.
         own.phase == Some(Phase::Used)
             && bootstrap::has_met_all_peers(peers, now)
             && peers.electable().all(|peer| !peer.misses_peers)
     };
     let is_due = is_lost
+        // An observer never votes, so it cannot become the only voter.
         && !own.is_observer
         && is_leaderless
         && servers(peers).all(|server| rank(server) <= rank(own))

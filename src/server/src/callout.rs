@@ -6,7 +6,8 @@
 //! client's account and permissions, or the reason for a rejection.
 //!
 //! Anyone who can connect can cause a callout. Signing and verifying therefore run on blocking
-//! threads, two at a time, and client addresses take turns.
+//! threads, two at a time. The waiting tasks are served in rotation by client address, so that a
+//! flood from one address does not lock out the other addresses.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -109,6 +110,7 @@ pub(super) fn warn(options: &Options) {
         tracing::error!("Authorization callout account {:?} not valid", callout.account);
     }
     for name in &callout.users {
+        // The configuration may have a single `user` instead of a list of users.
         let is_only = options.authorization.user.as_ref() == Some(name);
         if !is_only && !options.users().any(|(_, user)| user.user == *name) {
             tracing::error!("Authorization callout user {name:?} not valid: there is no such user");
@@ -190,6 +192,8 @@ impl Control {
                 server,
             });
         }
+        // In operator mode the account's JWT configures the callout, and the account's name is its
+        // public key. That key or one of the account's signing keys must sign the response.
         let jwt = options.accounts.iter().find(|account| account.name == name)?.jwt.as_ref()?;
         let claims = &jwt.jwt.claims;
         let signing = claims.signing_keys.iter().map(|key| key.key().to_owned());
@@ -248,6 +252,7 @@ impl Control {
         });
         let verified = verified.await.ok_or(FAILED)?;
         if let Ok(admission) = &verified {
+            // In operator mode, the service may assign an account whose JWT is not loaded yet.
             Lookups::load_missing(self, &admission.account).await;
         }
         let verdict = verified.and_then(|admission| self.assigned_account(&service, admission));

@@ -317,8 +317,8 @@ impl Transport {
     /// Enables S2 in both directions.
     ///
     /// `leftover` is input that was already read past the last uncompressed line. It is
-    /// decompressed into `decoded`. Output is limited to `byte_budget` until
-    /// [`set_budget`](Self::set_budget) is called.
+    /// decompressed into `decoded`. The peer's input may expand to at most `byte_budget` bytes
+    /// until [`set_budget`](Self::set_budget) is called.
     ///
     /// # Errors
     /// If `leftover` is not valid S2.
@@ -333,7 +333,8 @@ impl Transport {
         let before = decoded.len();
         let progress = s2.decoder.open(leftover, decoded)?;
         self.counts.protocol_in += (decoded.len() - before) as u64;
-        // `open` has already counted these bytes as plaintext.
+        // `open` ran without S2 when `leftover` arrived, and so has counted these compressed bytes
+        // as protocol bytes. Take them out again.
         self.counts.protocol_in -= (leftover.len() as u64).min(self.counts.protocol_in);
         self.s2 = Some(Box::new(s2));
         Ok(progress)
@@ -350,8 +351,8 @@ impl Transport {
         self.counts.wire_out += previous.counts.wire_out;
     }
 
-    /// Sets the level for subsequent flushes. If `is_adaptive`, a lower level is used while the CPU
-    /// cost is not justified. Has no effect without S2.
+    /// Sets the compression level for later calls of `seal`. If `is_adaptive`, a lower level is
+    /// used while the CPU cost is not justified. Has no effect without S2.
     pub(crate) fn set_level(&mut self, level: Level, is_adaptive: bool) {
         if let Some(s2) = &mut self.s2 {
             s2.level = level;

@@ -111,7 +111,8 @@ pub struct Registration {
     /// The peer supports fence groups: the queue groups through which a stream's leader ignores
     /// publishes that were routed before its election.
     pub supports_fences: bool,
-    /// The peer keeps the interest of its clients and of each leaf node cluster apart.
+    /// The peer names the leaf node cluster (the *origin*) in `LS-` as well as in `LS+`, so the
+    /// interest of each such cluster is exchanged separately. False for nats-server up to 2.10.22.
     pub keeps_origins: bool,
     /// The peer supports trace-only messages.
     pub supports_trace_only: bool,
@@ -159,8 +160,8 @@ pub struct PingSent {
     /// With `sub_barrier: cluster`, clients wait for the PONG as proof that the peer knows their
     /// subscriptions. This identifies those clients; `None` for any other PING.
     pub round: Option<Token>,
-    /// The PING is a heartbeat, or was sent for monitoring or for a fence group. It does not count
-    /// towards `ping_max`.
+    /// The PING is no keepalive, and does not count towards `ping_max`: it was sent by `Heartbeat`,
+    /// for monitoring, or to confirm a fence group.
     pub is_probe: bool,
 }
 
@@ -178,8 +179,8 @@ pub struct Route {
     pub phase: RoutePhase,
     /// An inbound route has sent CONNECT, and neither INFO nor interest or a message since.
     pub awaits_info: bool,
-    /// The transport has paused in decoding the input, and continues in a later iteration of the
-    /// event loop.
+    /// Received bytes still wait to be decompressed. The transport decompresses a limited amount at
+    /// a time, and continues in a later iteration of the event loop.
     pub undecoded: bool,
     /// The negotiated parameters, once registered.
     pub registration: Option<Box<Registration>>,
@@ -254,6 +255,8 @@ impl Route {
         self.account = registration.dedicated_account(accounts);
         let exchange = Exchange {
             has_fences: registration.supports_fences,
+            // Ringmesh servers need the system account for their own traffic, even with
+            // `no_system_account`.
             has_system_account: options.has_system_account || registration.is_ringmesh,
             keeps_origins: registration.keeps_origins,
         };

@@ -135,8 +135,9 @@ pub(super) fn admit(message: Delivered, ctx: &mut Context, bus: &mut dyn Message
         Admission::PassOn => pass_on(message, ctx, bus),
         Admission::Hold(number) => {
             let quotas = &mut ctx.streams.core.quotas;
-            // The account's queue pauses at half of this quota, so only the gets that other servers
-            // have forwarded can exhaust it.
+            // Once an account has used half of this quota, this server stops taking requests from
+            // the account's queue. So only the gets that other servers have forwarded can exhaust
+            // the quota.
             let permit =
                 quotas.acquire(message.account, Resource::HeldGetBytes, message.memory_size());
             let round = ctx.gets.request(group, number, UNCONFIRMED, ctx.now);
@@ -166,7 +167,8 @@ fn admit_to_leader(group: GroupId, ctx: &mut Context) -> Admission {
     if lease.is_zero() {
         return confirm_leader(group, ctx);
     }
-    // Renewing the lease early spares a steady flow of gets any wait.
+    // Once half of the lease is over, ask for the next confirmation, unless a round is already
+    // open. A steady flow of gets then never has to wait.
     if lease <= LEASE / 2
         && ctx.gets.is_idle(group)
         && let Admission::Hold(number) = confirm_leader(group, ctx)
@@ -200,8 +202,9 @@ fn pass_on(message: Delivered, ctx: &mut Context, bus: &mut dyn MessageBus) {
 /// Whether a get is *confined*: it must be forwarded to its stream's leader instead of being
 /// published again.
 ///
-/// Such a get came with the prefix of this JetStream domain, which has been removed since. Without
-/// the prefix, it could reach the streams of another domain.
+/// Such a get was sent to `$JS.<domain>.API`, and this server has removed the domain from its
+/// subject. If the get were published again with that subject, it could reach the streams of
+/// another domain.
 fn is_confined(message: &Delivered, ctx: &Context) -> bool {
     Subscription::of(message) == Subscription::Api && ctx.options().requires_domain_prefix
 }
@@ -227,6 +230,8 @@ pub(super) fn route(message: Delivered, ctx: &mut Context, bus: &mut dyn Message
         let owner = Owner::Get(ctx.gets.forwarded.vacant_key());
         match frontend::forward_with_reply(message, group, owner, ctx) {
             Ok(()) => _ = ctx.gets.forwarded.insert((account, reply)),
+            // The account has too many forwarded requests in progress. Respond with error 429, in
+            // the form that the client expects for a direct get.
             Err(message) => ctx.with_streams(bus, |streams, bus| {
                 streams.reject(
                     &Delivered { subscription: Subscription::DirectGet.id(), ..*message },
@@ -259,7 +264,8 @@ fn refuse(account: AccountId, reply: Option<&[u8]>, ctx: &mut Context, bus: &mut
     ctx.streams.operate(None, bus, |streams, bus| streams.core.send_status(bus, to, "503", ""));
 }
 
-/// Tests whether a replica that does not lead is current, if its stream allows direct gets.
+/// Starts a round without gets, to test whether a follower is current and may start its reader.
+/// Does nothing if a round is open, or if the stream does not allow direct gets.
 pub(super) fn probe(group: GroupId, ctx: &mut Context) {
     let allows_direct = || {
         let definition = ctx.node.hosted(group).and_then(|assignment| index::decode(assignment));
@@ -328,6 +334,8 @@ pub(super) fn on_follower_confirmed(
         }
         Currency::Behind => {
             gate.rounds.clear();
+            // A slow round shows only that the follower has reached a commit index that is at least
+            // `TIMEOUT` old. It may still lag, so it must pass another round.
             if is_prompt {
                 open_reader(group, ctx, bus);
             } else {
@@ -357,6 +365,8 @@ pub(super) fn expire(ctx: &mut Context, bus: &mut dyn MessageBus) {
         ctx.gets.timers.pop_first();
         let gate = ctx.gets.gates.get_mut(&group).expect("a timer is removed with its gate");
         gate.timer = gate.rounds.front().map(|round| round.requested_at + TIMEOUT);
+        // The round for which the timer was set may have been confirmed since. Unless the oldest
+        // open round is overdue, only set the timer for that round, if there is any.
         if gate.timer.take_if(|due| *due <= ctx.now).is_none() {
             ctx.gets.timers.extend(gate.timer.map(|due| (due, group)));
             continue;

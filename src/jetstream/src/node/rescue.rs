@@ -4,8 +4,8 @@
 //! majority it cannot change, so an operator can make one server continue alone.
 //!
 //! Only one server applies the request. If two did, each would continue with its own catalog. Every
-//! server also receives a copy of the request, and as in nats-server responds to it if the request
-//! is invalid or unnecessary.
+//! server also receives a copy of the request through a second subscription. As in nats-server,
+//! each of them responds with an error if the request is invalid or unnecessary.
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::AccountId;
@@ -24,6 +24,7 @@ use crate::json;
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct RescueRequest {
+    /// Only validated. A rescue always leaves one voter, so the new quorum is 1.
     quorum_needed: i64,
 }
 
@@ -42,7 +43,9 @@ pub(super) fn handle(message: &Delivered, ctx: &mut Context, bus: &mut dyn Messa
 /// Handles the copy of a request that every server receives. It can refuse the request, but never
 /// applies it.
 pub(super) fn observe(message: &Delivered, ctx: &mut Context, bus: &mut dyn MessageBus) {
-    // Answer only a copy from another server. The client's own server handles the request itself.
+    // `Principal::Server` means that the copy came from another server. The client's own server
+    // ignores its copy, because it responds in `handle`. A request that another account has sent
+    // through an import is ignored too.
     if message.principal == Principal::Server
         && admin::is_own_request(message, ctx)
         && let Err(error) = check(message, ctx)

@@ -122,7 +122,8 @@ impl DedupWindow {
         (!self.has_expired(entry.time)).then_some(entry.seq)
     }
 
-    /// Records and persists the id of the message `seq`.
+    /// Records the id of the message `seq`, and persists it in `table`. `table` is `None` if
+    /// nothing would ever read the id back, as for a memory stream on a standalone server.
     pub(crate) fn insert(
         &mut self,
         table: Option<&Partition>,
@@ -133,6 +134,8 @@ impl DedupWindow {
         let entry = Entry { digest: self.digest(id), time, seq };
         self.index(entry);
         let Some(table) = table else { return };
+        // Start a page if the last page is full, or if it has expired with room left and is
+        // deleted.
         if self.page_capacity == 0 || self.pages.is_empty() {
             self.pages.push_back((seq, time));
             self.page_capacity = PAGE_LEN;
@@ -185,6 +188,7 @@ impl DedupWindow {
             table.delete(&Key::Ids(page).encode());
             self.pages.pop_front();
         }
+        // Even the newest id has expired, so drop all ids at once instead of one by one.
         if self.has_expired(self.newest) && self.log.entries.len() > CAPACITY_KEPT {
             (self.log, self.index) = (Log::default(), HashTable::new());
         }

@@ -20,7 +20,8 @@ pub enum Connack {
     BadLogin,
     /// Not authorized.
     Refused,
-    /// The will has QoS 2, which is disabled.
+    /// The will has QoS 2, which the configuration rejects. MQTT 3.1.1 has no return code for that,
+    /// so the code is outside the standard range.
     Will,
 }
 

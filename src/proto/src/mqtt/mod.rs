@@ -351,7 +351,8 @@ fn connect(mut rest: Cursor<'_>) -> Result<Connect<'_>, PacketError> {
     let is_clean = has(CLEAN);
     let keep_alive = rest.number()?;
     let client_id = rest.text()?;
-    // The client id becomes a subject token.
+    // The client id becomes a subject token, so it must be valid as a token. MQTT allows an empty
+    // id only with a clean session.
     let is_invalid = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '.' | '*' | '>');
     if (client_id.is_empty() && !is_clean)
         || client_id.contains(is_invalid)

@@ -95,8 +95,8 @@ pub struct Limits {
     pub catchup_bytes: u64,
     /// The size of one snapshot chunk.
     pub chunk_bytes: u64,
-    /// Concurrent outgoing snapshot transfers, and as many *repairs*, which send a replica only the
-    /// messages that it has lost to corruption.
+    /// The limit on concurrent outgoing snapshot transfers. The same limit applies separately to
+    /// *repairs*, which send a replica only the messages that it has lost to corruption.
     pub transfers: usize,
     /// The size of a frame.
     pub frame_bytes: usize,
@@ -128,15 +128,16 @@ pub struct ReplicaConfig {
     pub group: GroupId,
     /// The replica's Raft id.
     pub replica: ReplicaId,
-    /// Counts the group's forced reconfigurations. Replicas of different epochs ignore each other.
+    /// How often a replica was forced to become the group's only voter, without a quorum. Replicas
+    /// of different epochs ignore each other.
     pub epoch: u64,
     /// The initial voters, if the group is new and this replica is one of them; the first campaigns
     /// at once. Empty for a replica that joins an existing group: it neither votes nor campaigns
     /// until it has received a snapshot.
     ///
     /// Ignored if the partition has Raft state. Never pass founders for a replica id that may have
-    /// run before and lost its state, such as a volatile replica after a restart: it could vote
-    /// twice in one term.
+    /// run before and lost its state, such as an in-memory replica after a restart: the replica
+    /// could vote twice in one term.
     pub founders: Vec<Member>,
 }
 
@@ -171,7 +172,7 @@ pub enum DiskHealth {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// This replica leads, has applied an entry of its own term, and has lost no messages that a
-    /// peer could restore. The host may now mutate the partition.
+    /// peer could restore. It is now *serving*: the host may mutate the partition.
     Serving(GroupId),
     /// The host must stop mutating the partition, and drop the responses that wait for a commit.
     /// The partition is neither rolled back nor changed by another leader's entries until this

@@ -67,7 +67,8 @@ impl Queue {
         rest + self.segments.len() + usize::from(!self.tail.is_empty())
     }
 
-    /// The segments after the current batch: their bytes, and whether they are shared.
+    /// The segments that are not in a batch yet, including the tail: their bytes, and whether they
+    /// are shared.
     pub(super) fn queued(&self) -> impl Iterator<Item = (&[u8], bool)> {
         let segments =
             self.segments.iter().map(|segment| (segment.as_slice(), shared_len(segment) > 0));
@@ -147,8 +148,8 @@ impl Queue {
 
     /// Copies the queued payloads from the ring's registered buffers to the heap.
     ///
-    /// This *eviction* keeps slow connections from holding all those buffers. The current batch
-    /// stays as it is.
+    /// The ring has a limited number of those buffers, and this *eviction* keeps slow connections
+    /// from holding them all. Segments that are already in a batch are not copied.
     pub fn evict(&mut self, pool: &mut Pool, eviction: &mut Eviction) {
         let appended = std::mem::take(&mut self.appended) as usize;
         for segment in self.segments.iter_mut().rev().take(appended) {
@@ -320,7 +321,8 @@ impl Queue {
         }
     }
 
-    /// Drops everything that is not in flight.
+    /// Drops all unsent data. No batch may be in flight, because `pending_bytes` would stop
+    /// counting that batch.
     pub fn discard(&mut self, pool: &mut Pool) {
         self.pending_bytes = 0;
         self.shared_bytes = 0;

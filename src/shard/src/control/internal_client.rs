@@ -134,8 +134,9 @@ impl Pipeline<'_> {
 impl Connections {
     /// The identity of a client, for the internal request handlers of `account`.
     ///
-    /// A client of another account is anonymous. Whatever the service import discloses about that
-    /// client is in the request's `Nats-Request-Info`.
+    /// A client of another account is anonymous, except to the handlers of the system account.
+    /// Whatever the service import discloses about an anonymous client is in the request's
+    /// `Nats-Request-Info`.
     pub(crate) fn requester(&self, slot: ConnSlot, account: AccountId) -> Option<Requester> {
         // A message that came over a route has no requester.
         let client = self.sessions.get(slot)?;

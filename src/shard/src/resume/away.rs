@@ -5,8 +5,8 @@
 //! that would react to a close reacts now, so that nobody waits for a peer that may never return.
 //! The link keeps only its subscriptions and its backlog.
 //!
-//! Every shard gets a copy of the link's interest. A request that only this interest matches then
-//! gets "no responders", whichever shard its client is on.
+//! Every shard is told which interest belongs to the link. A request that only this interest
+//! matches then gets "no responders", whichever shard its client is on.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
@@ -23,10 +23,11 @@ impl Closer<'_> {
     pub(super) fn announce_away(&mut self, slot: ConnSlot, reason: Option<CloseReason>) {
         let is_away = reason.is_some();
         self.subscriptions().set_link_away(slot, is_away);
-        // A link that is away does not slow publishers, so wake any that it has paused. The flush
-        // ends the session if its backlog is at the limit.
+        // A link that is away does not slow publishers, so wake any that it has paused. `touch` has
+        // the link flushed, and the flush closes the link for good if its backlog is at the limit.
         self.flow.backpressure.note_progress();
         self.conns.links.touch(slot);
+        // `sessions.get` finds leaf nodes and gateways, but not routes.
         let Some(session) = self.conns.sessions.get(slot) else {
             return crate::protocols::route::on_away(self, slot, is_away);
         };

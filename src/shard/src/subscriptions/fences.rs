@@ -7,8 +7,8 @@
 //!
 //! For such a peer we use a PING instead. When a new fence group appears, we mark it as
 //! *unconfirmed* on the peer's connection and send a PING. Whatever arrives after the PONG was
-//! routed after the election, so the PONG confirms the group. Until then, the group refuses the
-//! messages that could be duplicates.
+//! routed after the election, so the PONG confirms the group. Until then, the group refuses those
+//! of the peer's messages that could be duplicates.
 //!
 //! The PING precedes the stream's interest on the connection. So a message that the peer sends
 //! because of that interest arrives after the PONG, and is not refused.
@@ -50,7 +50,9 @@ impl Subscriptions<'_> {
         if fence::is_first(group) {
             return;
         }
-        // A stream that only gains or loses a subject has had no election.
+        // A group has one subscription per subject of its stream. The first subscription means a
+        // new leader, and the end of the last means that the group is gone. Any other change only
+        // adds or removes a subject, and needs no PING.
         let is_new = match self.routing.own_fences.change(group, change) {
             (0, 1..) => true,
             (1.., 0) => false,

@@ -9,11 +9,12 @@
 //! | mailbox | the turn that posted a message | the turn of the other shard that reads it |
 //!
 //! A *turn* is one iteration of the event loop. The exact arrival time of input is unknown. A busy
-//! shard takes the end of the previous turn, which overestimates the latency.
+//! shard assumes that the input arrived when the previous turn ended, which overestimates the
+//! latency.
 //!
-//! A shard that goes to sleep collects its send completions only when it wakes up, so those sends
-//! are *untimed*. After 16 untimed sends, the shard times one send at the cost of a system call,
-//! and counts that sample for all of them.
+//! A shard that goes to sleep sees that its sends have completed only when it wakes up, perhaps
+//! much later, so those sends are *untimed*. After 16 untimed sends, the shard times one send at
+//! the cost of a system call, and records that one measurement for all 17 sends.
 
 use std::time::Duration;
 
@@ -58,6 +59,7 @@ impl Latencies {
     /// Records a completed send whose input arrived at `arrived_at`.
     pub(crate) fn sent(&mut self, now: Time, arrived_at: Time) {
         let (began, sends) = if arrived_at == self.last_arrived_at {
+            // The usual case: the previous turn submitted this send.
             (self.flushed_at, 1 + std::mem::take(&mut self.untimed))
         } else {
             // This send was blocked, and took more than one turn. Its processing time is small in

@@ -6,7 +6,8 @@
 //! between them to keep to its rate. It only marks a bad segment as damaged. That starts a
 //! *salvage*, a separate job that finds out which of the file's messages are lost.
 //!
-//! The `Verifier` runs the same checks on a store that is not running.
+//! A pass goes through the shard's *partitions*, each of which holds one replica of a stream. The
+//! `Verifier` runs the same checks on a store that is not running.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,12 +36,13 @@ pub(super) struct Scrubber {
     pass: Option<Pass>,
     /// The step that a worker thread is running, and the `Segment::key` of its segment.
     running: Option<(u64, Task<Step>)>,
+    /// Whether a pass has begun since the store was opened.
     has_started: bool,
     pub(super) verified_bytes: u64,
 }
 
 struct Pass {
-    /// When the following pass starts.
+    /// The earliest start of the pass after this pass.
     next_pass: Time,
     bytes_per_second: u64,
     /// The partition in which the next step starts, at `seq`.
@@ -108,6 +110,7 @@ impl Scrubber {
                 starts.push((*id, segment.summary.first));
             }
         }
+        // Read faster than configured if the pass would otherwise outlast the interval.
         let needed = bytes / options.scrub_interval.as_secs().max(1);
         let bytes_per_second = needed.max(options.scrub_bytes_per_second).max(1);
         let is_first = !std::mem::replace(&mut self.has_started, true);
@@ -120,7 +123,8 @@ impl Scrubber {
 }
 
 impl Pass {
-    /// Starts the job that verifies the next piece. Returns `None` at the end of the pass.
+    /// Starts the next step on a worker thread, and returns the key of its segment and its task.
+    /// Returns `None` at the end of the pass.
     fn start_step(
         &mut self,
         shared: &Shared,
@@ -157,8 +161,9 @@ impl Pass {
                 self.seq = step.next_seq;
                 return step.bytes;
             }
-            // A lack of descriptors is not damage. Treating it as such would make every segment in
-            // turn unreadable until its salvage.
+            // A lack of file descriptors is not damage, so the segment is just skipped in this
+            // pass. Otherwise the pass would mark one healthy segment after another as damaged, and
+            // each would be unreadable until its salvage.
             Err(error) if error.is_out_of_descriptors() => return 0,
             Err(_) => {}
         }
@@ -226,13 +231,14 @@ fn verify_all(reader: &Reader, segment: &Segment) -> Result<()> {
     Ok(())
 }
 
-/// Verifies about `STEP_BYTES` of batches from `seq` on. The first step of a segment also verifies
-/// its header and both copies of its bitmap.
+/// Verifies about `STEP_BYTES` of message batches from `seq` on. The first step of a segment also
+/// verifies its header and both copies of its bitmap of live sequences.
 fn verify(reader: &Reader, segment: &Segment, seq: u64) -> Result<Step> {
     if seq <= segment.summary.first {
         reader.header()?;
         reader.bitmap_copies(segment)?;
     }
+    // The directory lists the segment's batches. `true` below includes the messages' bodies.
     let directory = reader.directory(segment)?;
     let rest = &directory[position(&directory, seq.max(segment.summary.first))..];
     let mut count = 0;

@@ -1,12 +1,12 @@
 //! The part of a `Store` that needs a disk. A store whose partitions are all in memory does not
 //! have it.
 //!
-//! `Durable` owns what the shard's durable partitions share: the WAL, the caches of their message
-//! files (*segments*), the database of their subject indexes, and the checkpointer, which saves
-//! their state in the *manifest* so that the WAL can be released. This file opens them, drives them
-//! once per turn of the event loop, and sums up their state as the store's `Health`. The modules
-//! `schedule`, `erasure` and `rotation` add the methods for checkpoints, secure erasure and key
-//! rotation.
+//! A *partition* holds one replica of a stream. `Durable` owns what the shard's durable partitions
+//! share: the WAL, the caches of their message files (*segments*), the database of their subject
+//! indexes, and the checkpointer, which saves their state in the *manifest* so that the WAL can be
+//! released. This file opens these parts, drives them once per iteration (*turn*) of the event
+//! loop, and sums up their state as the store's `Health`. The modules `schedule`, `erasure` and
+//! `rotation` add the methods for checkpoints, secure erasure and key rotation.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -109,6 +109,8 @@ impl Durable {
     }
 
     fn open_partitions(&mut self, recovered: Recovered, signals: &Signals) -> Result<()> {
+        // The WAL says that these partitions were removed, but the manifest still lists them. Open
+        // them only so that the next checkpoint can destroy their data.
         for log in recovered.removed {
             let log = Log::resume(&self.wal, log);
             log.forget();
@@ -139,6 +141,8 @@ impl Durable {
             self.wal.limit_file_size(self.wal_file_bytes_limit());
             // A direct write puts messages straight into a segment, and later log entries wait for
             // it. If it were stuck on a full disk, it would hold up the removals that free space.
+            // `Space::checkpoint_bytes` shrinks with the free space, so the disk counts as nearly
+            // full once that value is below a quarter of the configured value.
             let has_space = self.space.checkpoint_bytes() >= self.options.checkpoint_bytes / 4;
             // An entry with a direct write always waits for an fsync, which would defeat the sync
             // interval.
@@ -146,6 +150,7 @@ impl Durable {
             self.segments.allow_direct_writes(has_space && always_syncs && !self.is_full());
             self.segments.set_free_bytes(self.space.free);
             self.wal.poll_files();
+            // The watchdog probes for a stalled disk by writing an empty block to the WAL.
             let may_probe = !self.is_full() && !self.schedule.is_closing;
             self.watchdog.poll(&self.io, &self.wal, may_probe);
             let pending_since = self.wal.stats().pending_since;
@@ -191,6 +196,7 @@ impl Durable {
         if is_congested { Health::Congested } else { Health::Ok }
     }
 
+    /// Whether the disk is out of space. The WAL has a retry time only while it waits for space.
     pub(super) fn is_full(&self) -> bool {
         self.space.is_full || self.wal.retry_at().is_some()
     }
@@ -233,6 +239,7 @@ fn recover(directory: &Directory, shard: usize) -> Result<(Manifest, Recovered, 
         drop(recovered);
         (manifest, recovered) = directory.recover(&fs, &path)?;
     }
+    // Any damage that is left is in the WAL that was just rebuilt, so give up.
     match recovered.damage.pop() {
         Some(error) => Err(error),
         None => Ok((manifest, recovered, damage)),

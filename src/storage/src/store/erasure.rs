@@ -1,15 +1,16 @@
 //! Destroys erased messages and removed partitions in the files that a shard's partitions share.
 //!
-//! A secure erasure must leave no copy of the message on disk. Besides the partition's own files,
-//! the message may be in the WAL and in an old transaction of the *manifest*, the file to which
-//! checkpoints are appended. Once a checkpoint has *published* the erasure by writing the state
-//! without the message to the manifest, a *scrub* rewrites the manifest, moves the WAL to new files
-//! and deletes the old files. The erasure is then complete.
+//! A *partition* holds one replica of a stream. A secure erasure must leave no copy of the message
+//! on disk. Besides the partition's own files, the message may be in the WAL and in an old
+//! transaction of the *manifest*, the file to which checkpoints are appended. Once a checkpoint has
+//! *published* the erasure by writing the state without the message to the manifest, a *scrub*
+//! rewrites the manifest, moves the WAL to new files and deletes the old files. The erasure is then
+//! complete.
 //!
-//! A scrub costs all partitions their large, recycled WAL files, so scrubs are rate-limited, and
-//! erasures share them. For example, erasure 1 starts a scrub, and erasures 2 to 50 are published
-//! while it runs. After a pause, which is one second on a busy shard, a second scrub completes
-//! all 49.
+//! The WAL normally reuses large files. A scrub deletes those files, which slows all partitions of
+//! the shard, so scrubs are rate-limited, and erasures share them. For example, erasure 1 starts a
+//! scrub, and erasures 2 to 50 are published while it runs. After a pause, which is one second on a
+//! busy shard, a second scrub completes all 49.
 //!
 //! The removal of a partition causes a scrub too. That scrub also has the subject index copied to a
 //! new file, without the partition's subjects.
@@ -42,9 +43,11 @@ pub(super) struct Erasures {
     waiting: Published,
     /// The removal of a partition was published after the last scrub began.
     has_removals: bool,
-    /// The next scrub waits until this WAL record is durable. Records up to it may be copies of an
-    /// erased entry, which were appended again to free an old WAL file. They must not end up in the
-    /// new files.
+    /// The next scrub waits until this WAL record is durable.
+    ///
+    /// To free an old WAL file, the store appends that file's entries again, so the records up to
+    /// this record may include a copy of an erased message. If the scrub began before they were
+    /// written, that copy would end up in the new files and survive.
     last_record: u64,
     /// The total size of the WAL's blocks when the last scrub began.
     sealed_bytes: u64,
@@ -84,7 +87,7 @@ impl Durable {
     pub(super) fn resume_scrub(&mut self) {
         let logs =
             self.members.values().map(|member| (member.log.clone(), member.log.on_scrub_resumed()));
-        // The manifest does not say whether the scrub was for a removal.
+        // The manifest does not say whether the scrub was for a removal, so assume that it was.
         self.erasures.on_published(logs.collect(), true, 0);
         self.begin_scrub();
     }
@@ -112,6 +115,8 @@ impl Durable {
             && self.erasures.is_pending()
             && self.wal.durable_record() >= *last_record;
         let pause = || {
+            // Without a waiting erasure, only removals need the scrub. They can wait longer, unless
+            // the store is shutting down.
             if !waiting.is_empty() || self.schedule.is_closing {
                 self.erasure_pause()
             } else {

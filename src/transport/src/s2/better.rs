@@ -90,6 +90,8 @@ impl Tables<'_> {
             let long = self.long.swap(long_hash(here), at);
             let short = self.short.swap(short_hash(here), at);
             let mut best = None;
+            // Try the previous offset one byte ahead. At the end of a copy, that offset has just
+            // failed to match, but the data may differ in only that byte.
             if repeat != 0 {
                 consider(uncompressed, at + 1 - repeat, at + 1, emitted, repeat, &mut best);
             }
