@@ -119,8 +119,9 @@ impl Files {
                 } else {
                     opcode::Write::new(fd, address, len).offset(at).rw_flags(flags).build()
                 };
-                // The kernel would start a direct write on this thread, and can sleep there for the
-                // journal, a frozen file system or a full request queue.
+                // A durable write may bypass the page cache (`O_DIRECT`). The kernel would start
+                // such a write on this thread, and can sleep there for the journal, a frozen file
+                // system or a full request queue. `ASYNC` makes it use a kernel thread instead.
                 let write =
                     if durable == Durable::No { write } else { write.flags(squeue::Flags::ASYNC) };
                 match durable {
@@ -213,8 +214,10 @@ fn flush(fd: types::Fd) -> squeue::Entry {
     opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build()
 }
 
-/// Whether `op` is a small write to the page cache. It takes microseconds, but the ring cannot make
-/// it itself: any write can block for as long as the disk hangs, and ext4 has no non-blocking form.
+/// Whether `op` is a small write to the page cache.
+///
+/// It usually takes microseconds, but the event loop must not make the call itself: any write can
+/// block for as long as the disk hangs, and ext4 has no non-blocking form.
 fn is_small_buffered_write(op: &FileOp) -> bool {
     const BYTES_MAX: usize = 32 << 10;
     matches!(op, FileOp::Write { bytes, durable: Durable::No, .. } if bytes.len() <= BYTES_MAX)

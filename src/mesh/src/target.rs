@@ -155,7 +155,8 @@ pub(super) struct Target {
     pub(super) reached: bool,
     /// When a gossiped address is forgotten, unless its server is connected; `Time::MAX` for never.
     pub(super) expires_at: Time,
-    /// The time from which the disconnected server may have missed gossip.
+    /// Set if the disconnected server may have missed gossip, to the time from which it may have.
+    /// When it reconnects, we announce it to the servers that joined after that time.
     pub(super) lost_at: Option<Time>,
     /// When the disconnected server first joined.
     pub(super) joined: Option<Time>,
@@ -265,7 +266,8 @@ pub(super) enum LookupStage {
     Resolving { lookup: u64 },
 }
 
-/// How long the soliciting side has to open a missing route before the other side dials.
+/// How long we wait for the server that normally dials a route to replace a missing route, before
+/// we dial that server ourselves.
 pub(super) const REPAIR_DELAY: Duration = Duration::from_secs(2);
 
 /// How long an unreachable gossiped address is retried: long enough to outlast a network outage,

@@ -65,7 +65,8 @@ impl Mesh {
             Some(event) => self.handle(now, event, &mut actions),
             None => self.expire(now, &mut actions),
         }
-        // Every INFO pauses its connection, which applies backpressure to a flood of them.
+        // A shard stops reading a route after each INFO, so that a peer cannot flood the control
+        // plane with them. If no action resumes or closes that route, resume it here.
         let is_handled = |conn: ConnId| actions.iter().any(|action| action.resumes_or_closes(conn));
         if let Some(conn) = paused.filter(|conn| !is_handled(*conn)) {
             actions.push(Action::Continue { conn });

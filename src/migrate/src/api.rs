@@ -144,7 +144,8 @@ impl System {
     /// Fails if the user may not publish to one of `subjects` or subscribe to one of `filters`.
     /// Nothing else may use the connection meanwhile, because any new violation counts.
     ///
-    /// It publishes `+WPI` to each subject. That is not a valid API request, so it changes nothing.
+    /// It publishes `+WPI` to each subject. That is not a valid API request, and as an
+    /// acknowledgement it only means "in progress", so it changes no data.
     pub(crate) async fn check_permissions(
         &self,
         subjects: Vec<String>,
@@ -216,6 +217,8 @@ impl System {
     pub(crate) async fn read_level(&mut self) -> Result<()> {
         let server = self.client.server_info();
         let role = self.role;
+        // No response can mean an election, or that there is no JetStream at all. Keep trying for a
+        // minute only if the connected server says that it has JetStream.
         let first = self.call_once::<Value>("INFO", &Value::Null, PATIENCE / 4).await;
         let account = match first {
             Err(error) if error.kind == Kind::Unavailable && server.jetstream => {

@@ -54,6 +54,7 @@ impl Migration {
     /// Reads the selected streams of the origin.
     pub(crate) async fn survey(&self) -> Result<Vec<Stream>> {
         use futures_util::{StreamExt, TryStreamExt};
+        // Skip the temporary streams that this tool creates for live copies.
         let is_selected =
             |name: &str| self.options.selects(name) && !name.starts_with(staging::FEED_PREFIX);
         let infos = futures_util::stream::iter(self.origin.streams(is_selected).await?);
@@ -82,6 +83,8 @@ impl Migration {
         let (name, config) = (stream.info.name(), &stream.info.config);
         let mut target = self.adapt(config);
         let replicas = config.number("num_replicas");
+        // Replicas that the operator has given up with `--max-replicas` are no loss. Without that
+        // option, 5 is the most that JetStream allows.
         if target.number("num_replicas") < self.options.max_replicas.unwrap_or(5).min(replicas) {
             self.report
                 .loss(name, format!("its {replicas} replicas: the destination is no cluster"));
@@ -141,10 +144,12 @@ impl Migration {
         // The bytes of small streams that may still be left for the cutover.
         let mut budget = self.options.small_streams.saturating_mul(1 << 20);
         let (mut moves, mut conflicts) = (Vec::new(), Vec::new());
+        // Smallest first, so that the budget covers as many streams as possible.
         streams.sort_by_key(|stream| stream.info.state.bytes);
         for origin in streams {
             let (target, info) = (self.target(&origin), &origin.info);
             let method = match existing.iter().find(|copy| copy.name() == info.name()) {
+                // Equal creation times mean that both connections lead to the same stream.
                 Some(copy) if copy.created == info.created => {
                     return Err(Error::failed("the origin and the destination are the same"));
                 }
@@ -180,6 +185,7 @@ impl Migration {
         // The live copy of a mirror follows the copy of the mirrored stream, so that copy must
         // exist before the cutover. `present` has the names of such copies.
         let mut present = BTreeSet::new();
+        // Upstreams first, and within a level the largest stream first: the sort is stable.
         moves.reverse();
         moves.sort_by_key(|step| step.level);
         for step in &mut moves {
@@ -224,8 +230,9 @@ fn can_be_live(stream: &Stream) -> bool {
     let mut lasting = stream.consumers.iter().filter(|consumer| !consumer.is_transient());
     config.has_limits_retention()
         && !excluded.iter().any(|key| config.has(key))
-        // nats-server finds the position of a new source by searching for the subjects of its
-        // filter, which the transform has changed.
+        // When the copy gets its sources, nats-server finds where to resume each source by
+        // searching the copy for the subjects of that source's filter. It would miss messages whose
+        // subjects the stream's transform has changed.
         && !(config.has("sources") && config.has("subject_transform"))
         && lasting.all(|consumer| replay::is_supported(&consumer.config))
 }

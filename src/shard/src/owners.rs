@@ -174,8 +174,9 @@ pub(crate) struct Routing {
     pub(crate) internal_subscriptions: usize,
     /// The control plane's subscriptions that only this shard's publishers can reach.
     pub(crate) shard_scoped: BTreeMap<AccountId, Vec<SubscriptionId>>,
-    /// The queue groups in which this server's stream leaders subscribe, so that they do not get
-    /// messages that were routed before their election.
+    /// The queue groups in which this server's stream leaders subscribe. Each new leader uses a new
+    /// group name, a *fence*. A delayed message that was routed before the election cannot name
+    /// that group, and so is not stored twice.
     pub(crate) own_fences: OwnFences,
     /// Closed connections whose subscriptions are still being removed.
     pub(crate) teardowns: Teardowns,

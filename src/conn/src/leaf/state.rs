@@ -92,8 +92,8 @@ impl Leafs {
         }
     }
 
-    /// Forgets a closing connection. For an outbound connection, returns the index of its remote
-    /// and the event for the control plane.
+    /// Forgets a closing connection. For an outbound connection, returns the index of its entry in
+    /// the configured `remotes`, and an event for the thread that decides when to dial again.
     pub fn on_closing(
         &mut self,
         conn: ConnId,

@@ -218,6 +218,7 @@ impl Consumers {
 fn deleted(messages: &Messages) -> Vec<u64> {
     let (mut deleted, mut seq, end) = (Vec::new(), messages.first_seq(), messages.last_seq() + 1);
     let count_from = |seq| blocking(|| messages.count_from(seq));
+    // A gap remains as long as `seq..end` has fewer messages than sequences.
     while deleted.len() < DELETED_MAX && !messages.is_empty() && count_from(seq) < end - seq {
         // Search for the first deleted sequence at or after `seq`. The run of messages before it
         // may be very long, so double the step and then bisect. All of `seq..low` exist, and some
@@ -225,6 +226,7 @@ fn deleted(messages: &Messages) -> Vec<u64> {
         let (live, mut low, mut high) = (count_from(seq), seq, end);
         let mut step = 1;
         while low + 1 < high {
+            // Count each step towards the work limit of this turn.
             messages.charge(4);
             let middle = low.saturating_add(step).min(low.midpoint(high));
             if live - count_from(middle) == middle - seq {
@@ -233,6 +235,7 @@ fn deleted(messages: &Messages) -> Vec<u64> {
                 high = middle;
             }
         }
+        // `low` is deleted, and so is every sequence from there to the next message.
         seq = blocking(|| messages.next_seq(low)).unwrap_or(end).max(low + 1);
         deleted.extend((low..seq).take(DELETED_MAX - deleted.len()));
     }
@@ -310,7 +313,8 @@ impl Streams {
     }
 }
 
-/// Responds to the request that has created a stream, or to a repetition of it.
+/// Responds to the request that has created a stream, or to a repetition of it. Only the first
+/// response comes with an advisory.
 pub(super) fn confirm_creation(mut handle: StreamHandle<'_>, bus: &mut GatedBus<'_>) -> ApiResult {
     let (stream, core) = handle.get()?;
     if std::mem::take(&mut stream.is_new) {
@@ -370,7 +374,8 @@ pub(super) fn complete_info(stream: &mut Stream, core: &Core, request: &Request<
 /// Builds the response to a purge.
 ///
 /// If the purge's filter covers all filters of a consumer, and that consumer has nothing left to
-/// deliver or to be acknowledged, it moves to the end of the stream.
+/// deliver or to be acknowledged, the consumer moves to the end of the stream. For example, after a
+/// purge of `orders.>` no message is left for a consumer of `orders.eu`.
 pub(super) fn complete_purge(
     stream: &mut Stream,
     core: &mut Core,

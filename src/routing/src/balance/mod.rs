@@ -127,7 +127,8 @@ struct Tracked {
     load: Load,
     /// The slot of the member's queue group in `Services`, which calls a group a *service*.
     service: usize,
-    /// Whether the member is a client, whose responses count in the group's statistics.
+    /// Whether the member is a client of this shard, rather than another shard or server. Only such
+    /// a member's responses count in the group's statistics.
     is_measured: bool,
     /// The number of remembered requests (`Record`s) that were given to the member.
     records: u32,
@@ -204,8 +205,9 @@ impl Balancer {
     /// `describe` is called if the member is new to the balancer. `group` is called if the member
     /// is stuck, and lists the group's members with their weights. The list includes members that
     /// are not eligible for this request, because stuck members are skipped only while they are a
-    /// minority. A shard with two members, one of them stuck, can tell that only by counting the
-    /// members elsewhere.
+    /// minority. For example, this shard must choose between its own two members, and one of them
+    /// is stuck. That is half of the eligible members, but a minority if other shards have six
+    /// more.
     #[inline]
     pub(crate) fn examine<'a, I: Iterator<Item = (MemberKey, u32)>>(
         &mut self,
@@ -258,6 +260,7 @@ impl Balancer {
                 if record.state == RequestStatus::Waiting {
                     member.load.settle();
                 }
+                // Stop waiting for the earlier request, or its member could look stuck.
                 record.state = RequestStatus::Shared;
                 member.load.advance(record.number, record.sent_at);
                 return false;
@@ -329,7 +332,7 @@ impl Balancer {
             }
             member.load.advance(record.number, record.sent_at);
             // Only successes are timed. Members that fail at once would lower the usual latency,
-            // and make the members that do long jobs look stuck.
+            // and make the members that really do the work look stuck.
             if outcome == Outcome::Success {
                 member.load.measure(latency, now);
                 services.health_mut(member.service).measure(latency, record.may_have_queued);
@@ -393,6 +396,8 @@ impl Balancer {
                     services.count_unanswered(member.service);
                 }
             }
+            // An overdue request is remembered so that a late response still counts for its member,
+            // unless the table is more than half full (`is_crowded`).
             let is_kept =
                 record.state == RequestStatus::Waiting || (age < RECORD_LIFETIME && !is_crowded);
             if !is_kept {
@@ -478,6 +483,8 @@ impl<T> Comparison<'_, T> {
         if self.best.as_ref().is_some_and(|(best, _)| rank < *best) {
             self.tied = 0;
         }
+        // A weighted random pick in one pass: with shares of 1 and then 3, the second member
+        // replaces the first with a chance of 3 in 4.
         self.tied += u64::from(share);
         if self.random.u64(..self.tied) < u64::from(share) {
             self.best = Some((rank, handle));

@@ -135,6 +135,8 @@ impl Publication<'_> {
             let (hop_body, with_hop);
             let message = if message.traced.is_some() {
                 hop_body = self.router.hops.add_hop(slot, link, message, hops);
+                // The message is trace-only, and that server would deliver it because it does not
+                // support tracing.
                 if hop_body.is_none() {
                     continue;
                 }
@@ -153,7 +155,8 @@ impl Publication<'_> {
     /// Sends the message to the leaf nodes that import it, under their local subjects.
     #[cold]
     fn publish_to_importing_leafs(&mut self, message: &Message<'_>) {
-        // The trace destination was authorized in the exporting account only.
+        // Turn tracing off in these copies. The leaf node would publish its trace in the importing
+        // account, but the destination was authorized in the exporting account only.
         let untraced = headers::requests_trace(message.headers()).then(|| message.untraced_body());
         let message = message.with_body(untraced.as_ref());
         for leaf in &self.outcome.importing_leafs {
@@ -296,6 +299,8 @@ pub(super) fn may_go_to_leaf(
     {
         return false;
     }
+    // `replication` is set only in the system account, while the leaf node is a member of its hub's
+    // JetStream cluster. Raft traffic must then pass, whatever the size limit and the deny lists.
     if leaf
         .replication
         .as_ref()
@@ -309,7 +314,11 @@ pub(super) fn may_go_to_leaf(
         return false;
     }
     let subject = message.subject;
+    // A stream's leader subscribes in an internal queue group, a *fence*. For permissions, that
+    // counts as a plain subscription.
     let queue = fence::for_permissions(queue);
+    // As in nats-server, the subjects that we may not receive from a hub can also be withheld from
+    // that hub. `DeniedImports` says when.
     if leaf.denied_imports.as_ref().is_some_and(|denied| denied.withholds(subject, queue)) {
         return false;
     }

@@ -8,8 +8,9 @@
 //! is delivered to a consumer. Messages that JetStream publishes to itself are handled in the next
 //! turn.
 //!
-//! When a message is queued, its connection is charged for the work that JetStream will do. So a
-//! turn reads no more input than JetStream can handle within the shard's budget.
+//! A turn has a budget of estimated work, and the shard stops reading from a connection that has
+//! used up its share. When a message is queued, its connection is *charged* for the work that
+//! JetStream will do. So a turn reads no more input than JetStream can handle within that budget.
 //!
 //! An idle JetStream runs only for its timers, and every `OVERDUE_AFTER` while the shard is awake
 //! anyway.
@@ -223,7 +224,8 @@ impl JetStreamDriver<'_> {
         self.services.jetstream_host.jetstream = Some(Box::new(jetstream));
         self.services.jetstream_host.phase = Phase::Recovering;
         self.services.jetstream_host.schedule = Schedule::Busy;
-        // The router records new subscriptions only after the first call.
+        // JetStream must learn of each new subscription. The router starts to record them at the
+        // first call of `take_new_interest`, so make that call now.
         self.routing.router.take_new_interest(|_, _| {});
         if let Some(options) = &self.cx.options.jetstream {
             self.services.jetstream_host.inbox = Inbox::new(options.inbox_limits);
@@ -374,8 +376,9 @@ impl JetStreamDriver<'_> {
         if !is_due {
             return None;
         }
-        // Restore the router's count of work afterwards, or the next connection would be charged
-        // for what JetStream publishes.
+        // The router adds up the work of its deliveries, and the next connection that is read pays
+        // for the sum. Restore the sum afterwards, or that connection would be charged for what
+        // JetStream publishes.
         let unpaid_work = self.routing.router.work;
         let status = self.with_jetstream(|jetstream, bus| {
             bus.run_turn(jetstream);
@@ -440,9 +443,10 @@ impl JetStreamDriver<'_> {
 
     /// Passes queued messages to JetStream until the turn's budget is spent.
     fn serve_inbox(&mut self, jetstream: &mut JetStream) {
-        // Each connection was charged the usual cost of its message when the message was queued, so
-        // here only a small amount per message and any extra work count. A backlog therefore drains
-        // faster than it can grow, unless its requests are expensive.
+        // Each connection was charged the usual cost of its message when the message was queued. So
+        // this loop counts only a small fixed amount per message, the extra work that JetStream
+        // reports (`visits`), and the delivery of what JetStream publishes. A turn can therefore
+        // handle more ordinary messages than it can queue, and a backlog drains.
         self.routing.router.work += work::take_incurred();
         let before = self.routing.router.work;
         let mut visits = 0;
@@ -478,9 +482,12 @@ impl Pipeline<'_> {
         message: &Message<'_>,
         copies: &mut Vec<Delivered>,
     ) {
-        // Routes and gateways carry the messages of many accounts.
+        // Routes and gateways carry the messages of many accounts. Pausing them for one account's
+        // full queue would stall the other accounts, so the inbox must know the kind of source.
         let is_shared = message.origin.provenance().is_multiplexed();
         let ingress = if is_shared { Ingress::Shared } else { Ingress::Local };
+        // The client that an advisory may name. If it is connected to another shard, that shard has
+        // sent its description along with the message.
         let requester =
             self.routing.incoming.requester.take().or_else(|| self.conns.audited_client(message));
         for mut message in copies.extract_if(.., |copy| copy.subscription.is_jetstream()) {
@@ -579,12 +586,16 @@ impl MessageBus for JetStreamDriver<'_> {
     fn publish(&mut self, message: &Message<'_>) -> PublishOutcome {
         self.routing.router.load.clear();
         let mut delivery = self.pipeline().publish_internal(message);
+        // An account can forward its advisories to another account, by importing a service on their
+        // subjects.
         if ImportRules::of(&self.cx.options).is_imported_advisory(message.account, message.subject)
         {
             delivery.add(&self.pipeline().export_advisory(message));
         }
         self.flow_control().charge_jetstream();
         let is_backlogged = self.is_backlogged(message.account);
+        // JetStream can publish to itself, for example when a stream republishes into another
+        // stream. It must then slow down if its own inbox is full.
         let fills_inbox = self
             .routing
             .router
@@ -601,7 +612,9 @@ impl MessageBus for JetStreamDriver<'_> {
     }
 
     fn publish_gathered(&mut self, message: &Message<'_>, body: &Gather) -> PublishOutcome {
-        // A route's queue copies a short body, and refers to the block of a long one.
+        // `body` is in several pieces, which must be joined for the router. A route's queue copies
+        // a short body, so a temporary buffer will do. A long body goes into a reference-counted
+        // block, which the queue can keep without a copy.
         if body.len() <= INLINE_MESSAGE_MAX {
             let mut buffer = self.conns.links.pool.block(body.len());
             body.copy_to(&mut buffer);

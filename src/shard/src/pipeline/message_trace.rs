@@ -64,7 +64,8 @@ struct Open {
     missing: u32,
 }
 
-/// The receiver of a trace.
+/// Who gets a trace when it is complete. The ingress shard publishes its trace. Any other shard
+/// opens a trace of its own, and sends it to the ingress shard as its report.
 enum Listener {
     /// The subscriber of the trace destination. This is the ingress shard's own trace.
     Subscriber { dest: Box<[u8]>, headers: Box<[u8]>, size: u32 },
@@ -213,6 +214,7 @@ impl TraceRecorder<'_> {
         open.missing += outcome.delivery.shards.len();
         open.missing += u32::try_from(streams).unwrap_or(0);
         let mut steps = self.steps_to_clients(&outcome.offers);
+        // Only the ingress shard adds this event, or the trace would list it once per shard.
         if !matches!(message.origin, Origin::Shard { .. }) {
             steps.extend(self.cx.own_service(message));
         }
@@ -247,6 +249,8 @@ impl TraceRecorder<'_> {
             let acc = self.cx.options.accounts.name(client.account).to_owned();
             if let Some(subject) = &offer.imported_as {
                 steps.push(Step::Export { ts: self.cx.wall, acc: acc.clone(), to: text(subject) });
+                // The client is in another account. The publisher may learn who it is only if that
+                // account's import has `allow_trace`.
                 if !self.routing.router.allows_trace(offer.subscription) {
                     continue;
                 }
@@ -319,6 +323,8 @@ impl Pipeline<'_> {
     ) -> TraceDecision {
         let Sender { slot, account, policy } = sender;
         let headers = request.headers;
+        // The header can occur twice, and servers may disagree on which value counts. So the sender
+        // must be allowed to publish to every value.
         let mut named =
             headers::trace_dests(headers).filter(|dest| subject::is_valid_literal(dest));
         if let Some(dest) = named.find(|dest| !self.authorizer().may_trace_to(sender, dest)) {
@@ -348,9 +354,12 @@ impl Pipeline<'_> {
             }
             return TraceDecision::Publish(unreported(headers));
         }
+        // Only the server to which the publisher is connected draws the sample. If every server
+        // drew its own, traces would have gaps.
         if is_first_server && sampling < 100 && self.cx.random.u8(..100) >= sampling {
             return TraceDecision::Disabled;
         }
+        // Destinations in the headers were authorized above, but the account's `msg_trace` was not.
         let is_account_default = headers::trace_dest(headers).is_none();
         if is_account_default && !self.authorizer().may_trace_to(sender, &dest) {
             return TraceDecision::Denied(dest);
@@ -396,7 +405,8 @@ impl Context {
         Step::Service { ts: self.wall, acc, from: text(from), to: text(to) }
     }
 
-    /// The service import event of a request to a built-in API.
+    /// The event for a request to a built-in API. nats-server serves these APIs through a service
+    /// import from the system account, so the trace shows such an import.
     fn own_service(&self, message: &Message<'_>) -> Option<Step> {
         let is_own =
             message.subject.starts_with(b"$JS.API.") || message.subject == b"$SYS.REQ.USER.INFO";

@@ -43,7 +43,8 @@ pub(super) fn first_delay(interval: Duration, jitter: f64) -> Duration {
     soonest + soonest.mul_f64(jitter * 0.2)
 }
 
-/// Handles a PING timer. `after_connect` says whether CONNECT has scheduled it.
+/// Handles a PING timer. `after_connect` is true if this timer is the one that CONNECT started, to
+/// send the first PING early.
 pub(super) fn on_timer(
     pings: &mut Pings,
     after_connect: bool,
@@ -52,8 +53,9 @@ pub(super) fn on_timer(
     now: Time,
 ) -> KeepAlive {
     let is_first = pings.sent_at == Time::ZERO;
-    // Two timers may be running before the first PING, if CONNECT has scheduled its own. Only the
-    // timer from CONNECT counts then.
+    // Before the first PING, two timers may be running: the regular timer, and the timer that
+    // CONNECT has started (`first_scheduled`). Only the timer from CONNECT counts then. If both
+    // restarted themselves, the peer would get two PINGs per interval.
     if is_first && pings.first_scheduled != after_connect {
         return KeepAlive::Superseded;
     }

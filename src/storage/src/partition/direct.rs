@@ -1,9 +1,9 @@
 //! Direct writes, which keep a large unreplicated entry from being written to disk twice.
 //!
 //! Normally a message is written to the WAL as part of a log entry, and later to a segment file. If
-//! the partition has no other replica, nobody else needs the entry. So when one turn of the event
-//! loop appends much data, the messages go to the segment file at once, and the log entry only has
-//! a *reference* to its place:
+//! the *partition*, the stored stream, has no other replica, nobody else needs the entry. So when
+//! one turn of the event loop appends much data, the messages go to the segment file at once, and
+//! the log entry only has a *reference* to their place:
 //!
 //! ```text
 //! entry = DIRECT | reference (byte string) | effects, whose appends have only a sequence and time
@@ -69,6 +69,7 @@ impl Durable {
 
     /// Whether the log may have an entry with a reference after `applied`.
     pub(super) fn has_references_after(&self, applied: u64) -> bool {
+        // `last_reference` is only an upper bound, and the log may end before it.
         applied < self.last_reference.get().min(self.log.last_index())
     }
 }

@@ -91,8 +91,9 @@ impl SegmentList {
     pub(super) fn finish_insert(&mut self) {
         (0..self.segments.len()).for_each(|index| self.write_footer(index));
         self.compaction.invalidate();
-        // Batches have moved, so a log entry may no longer point to a message that is stored so
-        // far.
+        // A WAL entry may point to messages in a segment file instead of containing them, but only
+        // to messages above `retired_seq`. Batches have moved, so rule that out for all messages
+        // stored so far.
         self.retired_seq = self.last_seq;
         self.needs_checkpoint = true;
     }
@@ -137,13 +138,12 @@ impl SegmentList {
         Ok(messages.len())
     }
 
-    /// Makes a *recovered* segment writable, without touching what log entries may refer to. That
-    /// is the segment that was taking appends at the checkpoint from which the partition was
-    /// opened.
+    /// Makes a *recovered* segment writable. That is the segment that was taking appends at the
+    /// checkpoint from which we restarted.
     ///
-    /// After a restart, the file can be longer than the checkpoint says, and entries of the log may
-    /// point to messages in that excess. Appending at the recorded length would overwrite them, so
-    /// we continue at the file's end, and leave the unused bytes to the next compaction.
+    /// Its file can be longer than the checkpoint says, and WAL entries may point to messages in
+    /// that excess. Appending at the recorded length would overwrite them, so we continue at the
+    /// file's end, and leave the unused bytes to the next compaction.
     fn end_recovery(&mut self, index: usize) {
         let segment = &mut self.segments[index];
         if matches!(segment.phase, Phase::Recovered { .. }) {
@@ -191,6 +191,7 @@ impl SegmentList {
         segment.summary.usage += added;
         segment.set_live(live);
         self.usage += added;
+        // Bring the next checkpoint forward, as if these messages had been written to the WAL.
         self.add_debt(added.weight());
     }
 }

@@ -1,9 +1,10 @@
 //! The queue of writes, syncs and unlinks for one partition's segment files.
 //!
+//! A *partition* is one stream's stored data, and its *segment* files hold its messages in batches.
 //! Appended batches first collect in a buffer, by default until there are 128 KiB, and then join
-//! the queue as one write. A worker thread runs the queue in order, one job at a time. A write
-//! leaves the queue only when it has succeeded. Until then readers find its bytes here, and if the
-//! disk is full, the write is simply tried again later.
+//! the queue as one write. A worker thread runs the queue in order, in *jobs* of up to 64
+//! operations, one job at a time. A write leaves the queue only when it has succeeded. Until then
+//! readers find its bytes here, and if the disk is full, the write is simply tried again later.
 //!
 //! Operations have ascending ids. A `SyncMark` holds the id of a sync, and is durable when the
 //! queue has got that far.
@@ -49,9 +50,10 @@ pub(super) struct Writer {
     unsynced: BTreeMap<u64, bool>,
     writing: Option<Task<Progress>>,
     retry_at: Option<Time>,
+    /// A write has failed with an error that waiting does not cure. No further write is started.
     has_failed: bool,
     removals: VecDeque<Removal>,
-    /// The number of removals at the front of the queue that a job is performing, and that job.
+    /// The number of entries at the front of `removals` that a job is unlinking, and that job.
     removing: Option<(usize, Task<()>)>,
 }
 
@@ -123,6 +125,8 @@ impl Writer {
         let file = summary.file;
         let start = summary.len;
         let Buffer { file: buffered, offset, bytes, .. } = &self.buffer;
+        // A buffer becomes a single write, so start a new buffer unless the frames directly follow
+        // the buffered bytes in the same file.
         if bytes.is_empty() || (*buffered, offset + bytes.len() as u64) != (file, start) {
             self.flush();
             self.buffer.file = file;
@@ -347,6 +351,8 @@ impl Writer {
         self.retain(|id, _| id > completed);
         let Some(error) = error else { return };
         self.retry_at = Some(self.io.now() + RETRY_DELAY);
+        // A lack of descriptors or of disk space may pass, so the write is tried again. Any other
+        // error stops all writes.
         if error.is_out_of_descriptors() {
             return tracing::warn!("{error}");
         }
@@ -464,6 +470,8 @@ fn remove(files: &Files, partition: PartitionId, removals: &[Removal]) -> Result
         }
         files.remove(partition, removal.file)?;
     }
+    // An erasure that waits for one of these files completes when we return. Sync the directory
+    // first, or a crash could bring the file back, and the erased message with it.
     let must_persist = removals.iter().any(|removal| removal.blocked_erasure.is_some());
     match must_persist.then(|| files.sync_directory()) {
         Some(Err(error)) if !error.is_not_found() => Err(error),

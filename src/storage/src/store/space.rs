@@ -76,7 +76,8 @@ impl Space {
         Ok(space)
     }
 
-    /// The WAL growth that starts a checkpoint. A small disk lowers it.
+    /// The WAL growth that starts a checkpoint. A small disk lowers it to a twelfth of the shard's
+    /// share of the free space, so that the WAL leaves most of that space to the streams.
     pub(super) fn checkpoint_bytes(&self) -> u64 {
         (self.free / (12 * self.shards)).clamp(self.checkpoint_bytes_min, self.checkpoint_bytes_max)
     }
@@ -113,6 +114,10 @@ impl Space {
         }
         let written = appended - self.appended;
         let age = self.io.now().since(self.probed_at);
+        // Probe at once after a failed write, because the probe deletes the reserve. A full store
+        // probes regularly to notice freed space. Otherwise we probe only after writes: after a
+        // second, or sooner if this shard has used an eighth of its share of the space, because the
+        // estimate does not see what other shards write.
         let is_due = (self.is_exhausted && self.has_reserve)
             || (self.is_full && age >= RETRY_INTERVAL)
             || (written > 0
@@ -144,6 +149,8 @@ impl Space {
             if has_reserve {
                 return Ok((free, true));
             }
+            // Create the reserve only if that leaves room to spare. Its size is not reported as
+            // free even if it is still missing, so that appends do not take its space.
             let is_created = free >= needed && reserve.create(fs)?;
             Ok((free.saturating_sub(reserve.bytes), is_created))
         }));

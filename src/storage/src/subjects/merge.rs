@@ -1,4 +1,5 @@
-//! Merges the changes of a checkpoint into a partition's rows of the subject database.
+//! Merges the changes of a checkpoint into the rows that one stored stream, a *partition*, has in
+//! the subject database.
 //!
 //! Subjects are stored in *blocks*, each of which covers a range of subjects. The changes are
 //! sorted by subject too, so one pass rewrites the blocks that have changes, and skips all others.
@@ -119,7 +120,8 @@ impl Rows<'_, '_> {
         Ok(())
     }
 
-    /// Leaves the new list in `list.encoded`, which is empty if no sequence remains.
+    /// Applies `delta` to one subject's posting list. Writes the changed pages, and leaves the
+    /// subject's new value for its block in `list.encoded`, which is empty if no sequence remains.
     fn merge_list(&mut self, old: Postings<'_>, delta: &Delta, list: &mut List) -> RedbResult<()> {
         let mut added = delta.added.iter().peekable();
         let mut removed = delta.removed.iter().peekable();
@@ -134,12 +136,16 @@ impl Rows<'_, '_> {
                 let bytes = self.take_page(first)?;
                 let seqs = Packed::parse(&mut &bytes[..]);
                 merge_seqs(seqs, end, &mut added, &mut removed, &mut list.seqs);
+                // Write pages only while many sequences are waiting. The rest may join the next
+                // page or the tail. `ROW_BYTES_MAX` serves as a count of sequences here.
                 self.put_pages(list, ROW_BYTES_MAX)?;
             } else {
                 self.put_pages(list, 0)?;
                 list.pages.push((first, old.count_before(page + 1) - old.count_before(page)));
             }
         }
+        // If sequences of the last page are still in `list.seqs`, that page has been read already.
+        // A long `list.seqs` then does not mean that the tail has overflowed.
         let is_last_page_stored = list.seqs.is_empty();
         merge_seqs(old.tail, u64::MAX, &mut added, &mut removed, &mut list.seqs);
         let is_overflowing = is_last_page_stored && list.seqs.len() > TAIL_MAX;
@@ -152,6 +158,7 @@ impl Rows<'_, '_> {
             let bytes = self.take_page(first)?;
             list.seqs.splice(..0, Packed::parse(&mut &bytes[..]).iter());
         }
+        // Move all but the newest sequence to pages. A list always has a tail.
         if list.seqs.len() > TAIL_MAX {
             let last = list.seqs.pop();
             self.put_pages(list, 0)?;

@@ -28,8 +28,9 @@ pub(super) struct Position {
     /// The subject's slot in the layers that have been searched so far, newest first. `None` for a
     /// layer that has no change to the subject.
     slots: Vec<Option<usize>>,
-    /// The block that covers the subject, and the place of its posting list. The reference is weak,
-    /// or every partition would keep one block in memory beyond the cache's budget.
+    /// The block that covers the subject, and the byte range of the subject's posting list in it.
+    /// The reference is weak, or every stream's index would keep one block in memory beyond the
+    /// cache's budget.
     stored: Option<(Weak<Block>, Option<Range<usize>>)>,
 }
 
@@ -42,6 +43,8 @@ pub(super) struct Stored {
 impl Position {
     /// Moves to `subject`, unless it is there.
     pub(super) fn seek(&mut self, loader: &Loader, subject: &[u8]) {
+        // After a reset `self.subject` is unchanged, but it must be searched for again. That counts
+        // as a new lookup too.
         if self.slots.is_empty() && self.stored.is_none() || self.subject != subject {
             loader.lookups.update(|count| count + 1);
             self.reset();

@@ -155,6 +155,8 @@ impl Log {
         while self.tail.back().is_some_and(|entry| entry.index >= first.index) {
             self.backlog.release(self.tail.pop_back().as_ref().map_or(0, size));
         }
+        // The replaced entries begin before the tail. That happens after `open`, when the tail is
+        // empty and even unapplied entries are only in the WAL.
         if first.index <= self.base.index {
             self.base = base;
         }
@@ -218,14 +220,16 @@ impl raft::Storage for Log {
         context: GetEntriesContext,
     ) -> raft::Result<Vec<eraftpb::Entry>> {
         if !context.can_async() {
-            // Departure from the library's contract: it reads committed entries synchronously, to
-            // hand them to us and to look for unapplied membership changes before an election. We
-            // must not block on the disk, and replicas read the entries that they apply by
-            // themselves, so we return one placeholder. Safety argument: the placeholder claims to
-            // be a membership change, which can only make the library refuse to campaign.
+            // The library cannot wait for these entries. It reads committed entries in this way for
+            // two purposes: to hand them to us, and to look for unapplied membership changes before
+            // an election. We must not block on the disk, and replicas read the entries that they
+            // apply by themselves. So we break the library's contract and return one placeholder.
+            // That is safe: the placeholder claims to be a membership change, which can only make
+            // the library refuse to campaign.
             let entry_type = EntryType::EntryConfChangeV2;
             return Ok(vec![eraftpb::Entry { index: high - 1, entry_type, ..Default::default() }]);
         }
+        // `Compacted` makes the library offer the follower a snapshot.
         if low <= self.shared_after {
             return Err(StorageError::Compacted.into());
         }

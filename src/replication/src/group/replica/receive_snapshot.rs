@@ -17,9 +17,9 @@
 //! elect a leader. It acknowledges the snapshot only once a checkpoint has made it durable.
 //!
 //! Chunks go straight into the *partition*, the replica's stored stream, and a *checkpoint* writes
-//! the partition's state to disk. Timers count *ticks* of 50 ms. `hard` is the replica's persistent
-//! Raft state. A *history* is one sequence of log entries, identified by a running hash; two
-//! replicas can have different histories, for example after a disk was rolled back.
+//! the partition's state to disk. Timers count *ticks* of 50 ms. The replica's field `hard` is its
+//! persistent Raft state. A *history* is one sequence of log entries, identified by a running hash;
+//! two replicas can have different histories, for example after a disk was rolled back.
 
 use std::collections::VecDeque;
 
@@ -52,8 +52,8 @@ enum Stage {
     /// The leader has offered a snapshot that this replica needs.
     Offered,
     Receiving(Box<SnapshotReceiver>),
-    /// The snapshot is complete, and waits to become durable. It is durable once the partition's
-    /// writes up to this mark are.
+    /// All chunks are in the partition, and the snapshot waits to become durable. The `LogMark`
+    /// numbers the partition's last write, which must reach the disk first.
     Installing(LogMark),
     /// The transfer starts over at the next tick.
     Failed,
@@ -92,8 +92,11 @@ impl Replica {
     }
 
     /// Persists which history a chunk comes from and how new it may be, before the partition holds
-    /// any of its data. After a restart, the replica must not complete this snapshot from an older
-    /// state or from another history.
+    /// any of its data.
+    ///
+    /// For example, a chunk reflects index 900, and the replica restarts before the snapshot is
+    /// complete. It must not then take the rest from a state at index 850, or from another history.
+    /// The partition would hold a mixture that no replica has ever had.
     fn record_source(&mut self, source: &Source) {
         let hard = &mut self.hard;
         let known = hard.snapshot_position.map_or(0, |position| position.index);
@@ -114,7 +117,7 @@ impl Replica {
     }
 
     /// Cancels snapshot transfers, but not repairs. Snapshots come from the leader, so they end
-    /// with its term.
+    /// with its term. A snapshot that only waits to become durable needs no sender, and is kept.
     pub(super) fn cancel_snapshot_transfers(&mut self) {
         self.outgoing.retain(|transfer| transfer.is_repair);
         if !self.is_installing() {
@@ -193,6 +196,7 @@ impl Replica {
         }
         self.repair = None;
         self.outgoing.clear();
+        // The snapshot replaces the log, so it must include everything that the log has committed.
         self.raise_snapshot_index(self.committed());
         let receiver = self.partition.begin_snapshot();
         self.applied = self.partition.committed();
@@ -208,6 +212,8 @@ impl Replica {
         shard: &mut Shard,
     ) {
         let id = shard.rng.u64(..);
+        // The sender's state must be at least this new. For a repair, a peer that is behind us
+        // could send messages that have since been deleted.
         let index_min =
             if is_repair { self.partition.applied() } else { self.hard.snapshot_index_min };
         let position = self.committed_position();
@@ -275,13 +281,17 @@ impl Replica {
         incoming.chunks.clear();
         self.incoming = Some(incoming);
         let membership = Membership::parse(&self.partition.annotation().data);
+        // A snapshot below our commit index would undo committed entries. The request has ruled
+        // that out, so such a snapshot is invalid.
         let is_recent = self.partition.committed() >= self.committed();
         let (Some(membership), Ok(log), true) =
             (membership, open_log(&self.partition, hash, shard), is_recent)
         else {
             return self.fail(Failure::InvalidEntry, shard);
         };
-        // `persist` has just run, so the hard state has the current term and vote.
+        // Raft restarts from `hard`, which has the current term and vote: the replica runs
+        // `persist` just before it handles transfers. `hard` does not name the leader, so carry
+        // that over.
         let leader = self.consensus.leader();
         self.membership = membership;
         self.applied = log.applied();
@@ -296,8 +306,10 @@ impl Replica {
         let Some(incoming) = self.incoming.take() else { return };
         self.hard.has_joined = true;
         self.hard.commit = self.applied;
+        // The membership in the snapshot supersedes the membership with which the group began.
         self.hard.membership = Membership::default();
         self.hard.snapshot_position = None;
+        // *Damaged* means that the log may have lost entries. The snapshot has replaced that log.
         if self.partition.is_damaged() {
             self.partition.clear_damage();
         }

@@ -22,8 +22,11 @@ impl Replica {
     pub(super) fn advance_membership(&mut self, shard: &mut Shard) {
         if self.leadership.has_reached_target
             || self.consensus.has_pending_membership()
+            // Until it has applied an entry of its own term, a new leader may not know the latest
+            // committed membership.
             || !self.consensus.has_applied_current_term()
             || self.is_transferring_leadership()
+            // The leader's log may have lost entries to corruption.
             || self.partition.is_damaged()
             // While lost messages await repair, a change could remove their last intact copy.
             || self.awaits_repair()
@@ -45,6 +48,7 @@ impl Replica {
             Some(Some(next)) if self.is_ready_for(&next, shard) => {
                 self.propose_membership(&next, shard);
             }
+            // Some replica has not caught up. A smaller step may be possible without it.
             Some(Some(_)) => {
                 let partial = target.and_then(|target| self.partial_growth(target, shard));
                 if let Some(next) = partial.filter(|next| self.is_ready_for(next, shard)) {
@@ -86,8 +90,8 @@ impl Replica {
         self.is_leader() && self.leadership.has_reached_target
     }
 
-    /// Whether the group would stay available under `next`: the voters that it promotes have caught
-    /// up, and so has a quorum.
+    /// Whether the group would stay available under `next`. Entering a joint configuration requires
+    /// that the new voters have caught up, and so has a quorum. Other steps need not wait.
     fn is_ready_for(&self, next: &Membership, shard: &Shard) -> bool {
         let is_current =
             |voter: &Member| voter.replica.0 == self.id() || self.is_current(voter, shard);
@@ -113,8 +117,9 @@ impl Replica {
         if self.partition.has_changes() {
             self.propose(shard);
         }
-        // From now on, entries must be usable by other replicas. Earlier entries may refer to local
-        // files, so a new replica always starts from a snapshot.
+        // While a group has one member, an entry may only point to messages in that member's own
+        // files. From now on, entries must contain their messages, so that other replicas can use
+        // them. A new replica gets the earlier data from a snapshot.
         self.partition.set_replicated(true);
         self.append(KIND_MEMBERSHIP, next.encode(), shard);
     }

@@ -26,7 +26,8 @@ impl FlowControl<'_> {
         self.flow.budget.is_share_used()
     }
 
-    /// Whether a connection can count as a low-rate source, for which turns are kept short.
+    /// Whether a connection can count as a *low-rate source*: a connection that sends little. While
+    /// such a source is active, turns are kept short so that its messages do not wait long.
     ///
     /// A client that has not sent CONNECT cannot, because a storm of new connections would keep the
     /// turns short for its whole duration. Nor can the route of the system account, where the
@@ -106,6 +107,9 @@ impl Reader<'_> {
     }
 
     /// Moves this turn's bulk input to the run queue, copying it to release the ring's buffers.
+    ///
+    /// `Budget::should_yield` has set the remaining budget to 0. So `received` finds each
+    /// connection's share used up, buffers the input and queues the connection.
     fn defer_bulk(&mut self) {
         let mut chunks = self.flow.budget.take_chunks();
         for (token, bytes) in chunks.drain(..) {

@@ -1,4 +1,5 @@
-//! A partition's log during checkpoints, and the operations that complete only with a checkpoint.
+//! The Raft log of a *partition*, a stored stream, during checkpoints, and the operations that
+//! complete only with a checkpoint.
 //!
 //! A checkpoint first *captures* the partition's state at some index. Once that index has committed
 //! and is durable in the log, the store *publishes* the capture by writing it to the *manifest*,
@@ -131,7 +132,8 @@ impl Log {
         self.request_checkpoint();
     }
 
-    /// Drops the partition's capture for a rollback. Returns false if it is being written.
+    /// Drops the partition's capture, because the partition is about to undo uncommitted changes
+    /// that the capture may include. Returns false if the capture is already being written.
     pub(crate) fn cancel_capture(&self) -> bool {
         let mut state = self.0.state.borrow_mut();
         if state.capture == CaptureState::Held {
@@ -242,6 +244,9 @@ impl Log {
         let mut state = self.0.state.borrow_mut();
         let durable = self.0.wal.durable_record();
         state.note_durable(durable);
+        // After a reset, new writes stay in memory until this publication, so we cannot wait for
+        // the entry at `index` to become durable. We wait only for the writes that the old log has
+        // already passed to the WAL.
         if state.reset.is_some() {
             return state.unsynced.is_empty() && state.term(index).is_some();
         }
@@ -279,11 +284,15 @@ impl Log {
             }
         }
         if reset.is_some() {
+            // Recovery must ignore all records of the old log. The latest hard state may not be in
+            // the WAL yet, so the manifest takes it from memory.
             next.since = state.last_record;
             next.hard_state = state.hard_state.to_vec();
         }
         let first_needed = if reset.is_some() { u64::MAX } else { state.first_needed(next.index) };
         let needed_bytes = state.slots_after(next.index).map(|slot| slot.len() + 64).sum();
+        // `is_touched` means that the manifest's `LogState` is out of date. That remains so if some
+        // writes are not durable yet, because `next` does not reflect them.
         let is_due = (state.is_touched || index.is_some()) && state.is_created();
         state.is_touched = !state.unsynced.is_empty();
         Publication { state: is_due.then_some(next), first_needed, needed_bytes }
@@ -310,6 +319,9 @@ impl Log {
             state.repair = Repair::None;
         }
         if let Some(mark) = reset {
+            // The snapshot is durable. The old log's records are no longer needed, and the writes
+            // that waited in memory may go to the WAL. If a second reset has come meanwhile, it has
+            // another mark and stays pending, and the writes keep waiting.
             state.durable.hard_state.clone_from(&published.hard_state);
             state.durable_mark = mark;
             state.pin = None;
