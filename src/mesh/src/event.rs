@@ -205,8 +205,8 @@ pub struct Registration {
     /// Whether the peer understands the flag that restricts a message to queue groups, so that
     /// plain subscribers do not get it.
     pub supports_queues_only: bool,
-    /// Whether the peer supports fence groups: the queue groups, new for each leader of a stream,
-    /// that keep the leader from storing a publish that was routed to its predecessor.
+    /// Whether the peer supports *fence groups*. Each new leader of a stream subscribes in a new
+    /// queue group, so that it does not store a publish that was routed to an earlier leader.
     pub supports_fences: bool,
     /// The accounts that the connection carries.
     pub lane: Lane,

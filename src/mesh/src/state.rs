@@ -157,6 +157,7 @@ impl Mesh {
     /// When [`expire`](Self::expire) must next be called.
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
+        // A repair dials the routes that are missing to a connected peer.
         let repairs = self.remotes.values().filter_map(|remote| remote.repair_at);
         self.dialing_deadline().into_iter().chain(repairs).chain(self.startup_deadline()).min()
     }
@@ -218,6 +219,7 @@ impl Mesh {
             import: options.import.clone(),
             export: options.export.clone(),
             domain: options.domain.clone(),
+            // We support all three of nats-server's ways to announce leaf node interest.
             lnoc: true,
             lnocu: true,
             ln: true,
@@ -297,7 +299,7 @@ const CAP_PICK: &str = "pick";
 /// not.
 pub(super) const CAP_QUEUES_ONLY: &str = "queues-only";
 
-/// Capability: messages name the fence groups of the streams that they are for.
+/// Capability: a message for a stream names the queue group of the leader that it was routed to.
 ///
 /// Each new leader of a stream subscribes in a new queue group, its *fence group*, so that it gets
 /// no publish that was routed to an earlier leader.

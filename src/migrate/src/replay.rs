@@ -65,6 +65,8 @@ pub(crate) async fn establish(system: &System, stream: &str, consumer: &Consumer
     let Consumer { config: target, state } = consumer;
     let name = target.name();
     let reset = format!("CONSUMER.RESET.{stream}.{name}");
+    // The first message that the consumer must deliver here: the oldest that is pending at the
+    // origin, or else the next new message.
     let start = state.pending.keys().next().copied().unwrap_or(state.delivered.stream_seq + 1);
     let needs_replay = !can_reset(target) || !state.pending.is_empty();
     if can_reset(target) {
@@ -74,18 +76,23 @@ pub(crate) async fn establish(system: &System, stream: &str, consumer: &Consumer
             system.apply(&reset, &json!({"seq": start})).await?;
         }
     } else {
+        // This consumer was restored with the stream, and can only move forward from its ack floor.
+        // If it is missing or already past `start`, we cannot reproduce the origin's state.
         let found = system.find_consumer(stream, name).await?;
         let found = found.filter(|found| found.ack_floor.stream_seq < start);
         let found = found.ok_or_else(|| Error::diverged(format!("the consumer {name} is new")))?;
         if found.num_ack_pending > 0 {
+            // A reset without a sequence returns to the ack floor, so that we receive the pending
+            // messages again.
             system.apply(&reset, &Value::Null).await?;
         }
     }
     if !needs_replay {
         return Ok(());
     }
-    // The messages to receive are those that the consumer has yet to deliver here, less those that
-    // it has not delivered at the origin either.
+    // We must receive the messages up to the origin's last delivery, and no more. If the consumer
+    // is at 11 in a stream of 20 messages, it has 10 to deliver. If the origin has delivered up to
+    // 14, 6 of those come `later`, and we receive 4.
     let later = count_after(system, stream, target, state.delivered.stream_seq).await?;
     let mut left = system.consumer(stream, name).await?.num_pending.saturating_sub(later);
     // The deliveries that stay unacknowledged, because they are pending at the origin.
@@ -110,9 +117,10 @@ pub(crate) async fn establish(system: &System, stream: &str, consumer: &Consumer
         }
         system.request(&last, b"+ACK".into(), PATIENCE).await?;
     }
-    // Postpone twice. Applying the real configuration shortens `ack_wait`, and nats-server then
-    // makes every deadline earlier by the difference. A delivery that has become due cannot be
-    // postponed any more, so the first delays leave room for that.
+    // Restore the origin's redelivery delays, in two passes. Applying the real configuration
+    // shortens `ack_wait` from an hour to, say, 30 s, and nats-server then makes every deadline
+    // earlier by the difference. A delivery that has become due cannot be postponed any more. So
+    // the first pass adds an hour to each delay, and the second sets the exact delay.
     postpone(system, consumer, &held, ACK_WAIT).await?;
     system.put_consumer(stream, target).await?;
     postpone(system, consumer, &held, 0).await?;
@@ -169,6 +177,7 @@ async fn receive(
     let (inbox, mut messages) = system.inbox().await?;
     let mut config = config(target);
     if target.text("ack_policy") != "none" {
+        // The server then stops after `count` deliveries, even for a push consumer.
         config.set("max_ack_pending", held + count);
     }
     if is_push {

@@ -132,6 +132,9 @@ impl Inventory {
     }
 
     /// How many consumers and sources to request for each stream, by the id of its Raft group.
+    ///
+    /// A stream appears in `candidates` once for each of its children. `share` picks among those
+    /// entries, and a stream's limit is the number of its entries that were picked.
     fn children_limits(&self) -> BTreeMap<u64, usize> {
         let mut taken = BTreeMap::<&str, usize>::new();
         let mut candidates = Vec::new();
@@ -140,6 +143,7 @@ impl Inventory {
                 stream.led.as_ref().map_or(0, |led| led.source_count + stream.consumer_count);
             let taken = taken.entry(&stream.account).or_default();
             let count = usize::try_from(count.min(CHILDREN_PER_STREAM_MAX)).unwrap_or_default();
+            // No account can get more than `CHILDREN_MAX`, so further candidates are pointless.
             let count = count.min(CHILDREN_MAX - *taken);
             *taken += count;
             candidates.extend(std::iter::repeat_n(stream, count));

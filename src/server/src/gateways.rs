@@ -244,6 +244,8 @@ impl Control {
                 self.gateways.report(&name.clone(), event);
             }
             GatewayEvent::InboundRegistered { name, conn } => {
+                // Tell the server that has connected about all other clusters that we know, so that
+                // it can connect to them too.
                 let id = &self.info().server_id;
                 let mut bytes = Vec::new();
                 for (other, urls) in self.gateways.addresses() {
@@ -293,7 +295,8 @@ impl Control {
         drop(options);
         let learn = |known: &mut Remote| known.learn(discovered, is_complete);
         let changed = self.gateways.known.borrow_mut().get_mut(name).map(learn);
-        // `changed` is `None` for a cluster that is not known yet.
+        // `changed` is `None` for a cluster that is not known yet. It is `Some(false)` if the
+        // gossip had nothing new, and then there is nothing to pass on.
         if changed.is_none() && self.gateways.has_capacity() {
             self.add_gateway(name.to_owned(), Vec::new(), discovered);
         }
@@ -356,7 +359,8 @@ struct Dialler {
     tls_names: TlsNames,
     random: fastrand::Rng,
     events: mpsc::UnboundedReceiver<GatewayEvent>,
-    /// The host and port of a URL at which a server has just answered, during a failover.
+    /// The host and port at which another server of the cluster answered while the last link was
+    /// away. The next dial starts there.
     found: Option<String>,
 }
 
@@ -378,6 +382,7 @@ impl Dialler {
                 self.control.gateways.known.borrow_mut().remove(&self.name);
                 return self.control.announce_jetstream_peers();
             }
+            // No delay is needed if another server is already known to answer.
             if self.found.is_none() {
                 tokio::time::sleep(delay + JITTER.mul_f64(self.random.f64())).await;
             }
@@ -404,6 +409,7 @@ impl Dialler {
         let mut urls = self.control.gateways.urls_of(&self.name);
         self.random.shuffle(&mut urls);
         let found = self.found.take();
+        // If a server has just answered at one of the URLs, try that URL first.
         urls.sort_by_key(|url| Some(url.address()) != found);
         let is_reported = is_reported(&self.control.options(), attempt, is_first);
         let kind = if self.is_configured { "explicit" } else { "implicit" };
@@ -525,6 +531,7 @@ pub(super) fn rules(
 
 /// The authenticator for inbound gateways.
 fn authenticator(gateway: &GatewayOptions) -> Authenticator {
+    // If the peer's certificate identifies it, no password is checked.
     let is_mapped = gateway.tls.as_ref().is_some_and(TlsOptions::maps_servers);
     let method = match &gateway.login {
         Some(login) if !is_mapped => AuthMethod::User(User {

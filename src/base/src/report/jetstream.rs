@@ -34,10 +34,10 @@ pub struct JetStreamRequest {
     pub consumer: String,
     /// If set, asks for one page of stream descriptions and nothing else.
     ///
-    /// A page has as many streams as a shard can describe in one turn of its event loop. The list
-    /// is empty for the first page. After that it has one entry per shard: the
-    /// [`next_page`](JetStreamReport::next_page) of that shard's last report, which is `None` once
-    /// the shard is done.
+    /// A page has as many streams as a shard can describe in one iteration of its event loop. The
+    /// vector says where each shard continues. It is empty in the request for the first page. After
+    /// that it has one entry per shard: the [`next_page`](JetStreamReport::next_page) of that
+    /// shard's last report, which is `None` once the shard is done.
     pub page: Option<Vec<Option<u64>>>,
 }
 

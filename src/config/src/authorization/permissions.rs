@@ -1,8 +1,8 @@
 //! Permissions of users: `permissions { publish, subscribe, allow_responses }`.
 //!
 //! `publish` and `subscribe` have the syntax of a cluster's `import` and `export`, so they share
-//! its parser, `rules`. An unknown key is an error, unless the file refers to it as a variable
-//! (`used`).
+//! its parser, `rules`. An unknown key is an error, unless it defines a variable that the file
+//! refers to as `$key`. Such a value is marked `used`.
 
 use std::sync::Arc;
 

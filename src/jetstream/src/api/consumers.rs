@@ -157,6 +157,8 @@ impl Consumer {
             delivered: self.state.delivered,
             ack_floor: self.state.ack_floor,
             num_ack_pending: self.state.pending_count(),
+            // `redelivered_count` includes the messages that have used up `max_deliver`. With a
+            // limit of 1, those were never redelivered.
             num_redelivered: if self.config.max_deliver == 1 {
                 0
             } else {
@@ -227,7 +229,8 @@ impl<'a> ConsumerInfo<'a> {
         let consumer = &stream.consumers[slot];
         let is_bound = consumer.has_push_interest(&**bus, stream.account);
         let mut info = consumer.info(core, &stream.config.name, is_bound);
-        // Clients poll this count after unsubscribing, so exclude requests without interest.
+        // Clients poll `num_waiting` after unsubscribing, so count only the pull requests whose
+        // reply subject still has a subscriber. `charge` bills the shard for the scan.
         core.charge(consumer.pulls.waiting.len());
         let waiting = consumer.pulls.waiting.iter();
         info.num_waiting =
@@ -256,9 +259,11 @@ pub(super) fn create(
     let (stream, core) = handle.stream()?;
     prepare_sourcing(stream, core, request, &mut config)?;
     core.ledger.limit_consumer(stream.account, &stream.config, &mut config)?;
+    // Note the threshold before `config.check` fills in a default.
     let requested_threshold =
         config.inactive_threshold.max(stream.config.consumer_limits.inactive_threshold);
     let name = if config.name.is_empty() { &config.durable_name } else { &config.name };
+    // The slot of the consumer, if one of this name exists.
     let known = handle.name(name)?;
     let (stream, core) = handle.stream()?;
     if let Some(slot) = known {
@@ -267,7 +272,9 @@ pub(super) fn create(
     }
     let mut config = config.check(&stream.config, pedantic)?;
     Options::check_stream(&config, &stream.config)?;
-    // A consumer may keep the replica count that it had before its stream was scaled.
+    // With interest or work queue retention, a consumer must have as many replicas as its stream,
+    // which is what 0 asks for. But an existing consumer may keep the count that it had before its
+    // stream was scaled.
     let kept = known.map_or(0, |slot| stream.consumers[slot].config.num_replicas);
     if stream.config.retention != Retention::Limits
         && ![0, kept, stream.config.num_replicas].contains(&config.num_replicas)
@@ -298,8 +305,9 @@ pub(super) fn create(
                 return Err(CONSUMER_EXISTS);
             }
             // Permissions protect a durable consumer by its name in the request subject, so a
-            // request without that name must not update it. Only mirrors and sources resume their
-            // consumers that way.
+            // request whose subject lacks that name must not update the consumer. The exception is
+            // the consumer of a mirror or source (`sourcing`), which is resumed by just such a
+            // request.
             let is_durable = !consumer.config.durable_name.is_empty();
             if request.consumer().is_empty() && is_durable && !consumer.config.sourcing {
                 return Err(CONSUMER_NAME_IN_USE);
@@ -418,6 +426,8 @@ pub(super) fn unpin(
     Ok(b"{}".to_vec())
 }
 
+/// Has the consumer deliver failed messages again, with fresh delivery counts. nats-server has no
+/// such request.
 pub(super) fn redrive(
     mut handle: ConsumerHandle<'_>,
     request: &Request<'_>,
@@ -453,11 +463,14 @@ fn prepare_sourcing(
     }
     // The response returns the identity in its `Nats-Stream-Identity` header.
     request.identity.replace(identity);
+    // Only a request with both flags and a name is adapted. A plain `direct` consumer, for example,
+    // is never durable, and is created as requested.
     if !config.direct || !config.sourcing || config.name.is_empty() {
         return Ok(());
     }
     if stream.config.retention == Retention::Limits {
-        // Retries reuse the name, so make it unique.
+        // The mirror or source sends the same name with each retry. A random suffix gives each
+        // attempt its own consumer.
         config.name = format!("{}-{}", config.name, core.random_name(8));
         return Ok(());
     }

@@ -38,8 +38,7 @@ pub(crate) enum Reader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wait {
     Disk(Pending),
-    /// A commit, or a quorum's confirmation that this server still leads the stream (a *read
-    /// barrier*).
+    /// A commit, or a quorum's confirmation that this server still leads the stream.
     Commit,
 }
 
@@ -113,6 +112,7 @@ impl Readers {
         let ready = self.for_disk.extract_if(.., |(pending, _)| !messages.is_loading(*pending));
         core.ready_readers.extend(ready.map(|(_, waiting)| waiting));
         if self.for_disk.is_empty() {
+            // Free the list's memory.
             self.for_disk = Vec::new();
         }
     }
@@ -158,9 +158,9 @@ impl<'a> LoadedMessage<'a> {
 /// A parked request is charged at least this many bytes, which also limits the disk reads in
 /// flight.
 const REQUEST_BYTES_MIN: usize = 4096;
-/// Copying this many bytes of a body is charged as one subject visit, the unit in which a shard
-/// meters its work. The router's own charge is not enough, since it covers only bytes that reach a
-/// subscriber.
+/// A shard meters its work, so that no request keeps it busy for long. The unit is the cost of
+/// visiting one subject in a search, and copying this many bytes of a body counts as one unit. The
+/// router also charges for bytes, but only for those that reach a subscriber.
 pub(super) const COPIED_BYTES_PER_VISIT: usize = 512;
 
 impl MessageLog {
@@ -187,8 +187,10 @@ impl MessageLog {
         Ok(is_found && payload.is_some_and(|payload| payload.ends_with(b"\r\n")))
     }
 
-    /// Records that a consumer waits for the commit of a message.
+    /// Records that a consumer waits for the commit of a message, so that an `Evicted` copy is made
+    /// if a limit removes the message first.
     pub(crate) fn await_commit(&mut self, seq: u64) {
+        // Forget the messages that have committed since.
         while self.readers.awaited.first().is_some_and(|first| self.is_visible(*first)) {
             self.readers.awaited.pop_first();
         }
@@ -251,7 +253,7 @@ pub(crate) struct BatchedGet {
 pub(crate) struct Batch {
     /// What remains of `max_bytes`.
     pub(crate) bytes_left: usize,
-    /// Matching messages that were not selected.
+    /// The number of messages that match the request, but are not part of this batch.
     pub(crate) left: u64,
     /// The last sequence sent.
     pub(crate) last_seq: u64,

@@ -64,6 +64,9 @@ impl Cron {
         let mut from = after.checked_add(1.second()).ok()?;
         for _ in 0..TRANSITIONS_MAX {
             // Search one UTC offset at a time, since a DST transition skips or repeats local times.
+            // `next` assumes that the offset at `from` stays in force. If the offset changes first,
+            // `next` is wrong, and we search again from the change. So 02:30 has no match on a
+            // night that skips from 02:00 to 03:00, and two on a night that repeats that hour.
             let offset = self.zone.to_offset(from);
             let next = offset.to_timestamp(self.time_from(offset.to_datetime(from))?).ok()?;
             let change = self.zone.following(from).next().map(|change| change.timestamp());
@@ -95,7 +98,8 @@ impl Cron {
     fn is_day(&self, day: Date) -> bool {
         let in_month = self.day.has(day.day());
         let in_week = self.weekday.has(day.weekday().to_sunday_zero_offset());
-        // If both day fields are restricted, either may match.
+        // As in standard cron, if both day fields are restricted, either may match: day `13` with
+        // weekday `fri` means every 13th and every Friday.
         let is_both = self.day.is_wildcard || self.weekday.is_wildcard;
         let matches_day = if is_both { in_month && in_week } else { in_month || in_week };
         self.month.has(day.month()) && matches_day
@@ -119,6 +123,8 @@ impl Cron {
 }
 
 impl Field {
+    /// Parses a list of values and ranges, such as `1,10-20,*/15`. `names` are the words for the
+    /// values from `min` upwards.
     fn parse(text: &str, min: u8, max: u8, names: &[&str]) -> Option<Self> {
         let mut field = Self::default();
         for range in text.split(',').filter(|range| !range.is_empty()) {
@@ -136,6 +142,7 @@ impl Field {
             let (first, last) = match range.split_once('-') {
                 _ if is_wildcard => (min, max),
                 Some((first, last)) => (number(first)?, number(last)?),
+                // `5/15` means every 15th value from 5 on.
                 None if step.is_some() => (number(range)?, max),
                 None => (number(range)?, number(range)?),
             };

@@ -56,9 +56,9 @@ pub struct Assignment {
     pub is_restored: bool,
     /// Whether the group has restarted empty, and no message has been reported since.
     pub(crate) is_blank: bool,
-    /// Whether the group is known to have started in this epoch: a leader has reached the target,
-    /// or the epoch continues from a restored replica. From then on, a replica without state needs
-    /// a valid [`StartPermit`] to start empty.
+    /// Whether the group is *formed*, that is, known to have started in this epoch: a leader has
+    /// made the Raft membership match the target, or the epoch continues from a restored replica.
+    /// From then on, a replica without state needs a valid [`StartPermit`] to start empty.
     pub(crate) is_formed: bool,
     /// Whether an operator has agreed that the group starts a new epoch if it has lost its
     /// majority.
@@ -112,8 +112,11 @@ impl Assignment {
         }
     }
 
-    /// While the group is not formed, gives [`StartPermit::AnyBoot`] to the `unheard` replicas,
-    /// from which its leader has not heard. Any other replica loses that permit.
+    /// Updates which replicas may be created empty. `unheard` are the replicas from which the
+    /// group's leader has had no acknowledgement.
+    ///
+    /// While the group is not formed, those replicas get [`StartPermit::AnyBoot`]. A replica loses
+    /// that permit once the leader has heard from it.
     pub(crate) fn update_permits(&mut self, unheard: &[ReplicaId]) {
         for at in 0..self.replicas.len() {
             self.replicas[at].permit = self.next_permit(&self.replicas[at], unheard);
@@ -240,9 +243,12 @@ impl Replica {
     }
 }
 
-/// When a server that has no partition for a replica may create it empty. Otherwise the server
-/// reports the replica as lost: it may have run before, and forgotten its votes. A *boot id* is
-/// random for each start of a server.
+/// Says when a server may create a replica empty, if it finds no partition for the replica.
+///
+/// A missing partition can mean that the replica is new, or that it has run before and lost its
+/// data. In the second case it has forgotten its votes, and could vote twice in one term. So
+/// without a valid permit, the server reports the replica as lost. A *boot id* is a random number
+/// that changes with each start of a server.
 ///
 /// The permit is encoded as one integer. Three values are reserved, and all others are boot ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -401,7 +407,8 @@ pub struct Server {
 pub enum ServerState {
     /// The server is a member and takes replicas.
     Active,
-    /// The server takes no replicas until those that it has have been given new targets.
+    /// The server takes no new replicas, until each replica that it has is assigned to another
+    /// server.
     Evacuating,
     /// An operator removed the server. It may register again after a restart.
     Removed,

@@ -1,12 +1,13 @@
 //! The rules of the `queue_balance` option: when a member of a queue group is stuck, and which
 //! member gets its requests instead.
 //!
-//! By default a member is drawn at random. Its *delay* is how much longer its requests have waited
-//! than its fastest response took. It is *stuck* if its [delay](Load::delay) exceeds 250 ms and
-//! four times the group's usual latency. While the stuck members are a minority, their requests go
-//! to a member that *keeps up*, whose delay is at most 25 ms or twice the usual latency. If no
-//! member keeps up, the stuck member gets the request: it is better that some requests fail than
-//! that the working members collapse under the extra load.
+//! By default a member is drawn at random. Its *delay* is the time that its unanswered requests
+//! have waited, minus the time of its fastest response. The member is *stuck* if its
+//! [delay](Load::delay) exceeds both 250 ms and four times the group's usual latency. While the
+//! stuck members are a minority, their requests go to a member that *keeps up*, whose delay is at
+//! most 25 ms or twice the usual latency. If no member keeps up, the stuck member gets the request:
+//! it is better that some requests fail than that the working members collapse under the extra
+//! load.
 //!
 //! For example, a group usually responds in 100 ms. A member is then stuck at a delay of more than
 //! 400 ms, and its requests go to members whose delay is at most 200 ms.
@@ -108,16 +109,18 @@ impl Health {
     }
 }
 
-/// Orders the members of a comparison. The lowest wins.
+/// Orders the candidates for a request: by outstanding requests, then by the time that a member has
+/// still to rest (see `busyness`). The lowest wins.
 pub(super) type Rank = (u32, Duration);
 
-/// The rank of a member under [`Policy::LeastRequests`]. `weight` is the number of members that it
-/// stands for.
+/// The rank of a member under [`Policy::LeastRequests`]. `weight` is the number of subscribers that
+/// the member stands for: another server with 3 subscribers is one member of weight 3.
 ///
 /// At low load all members have no outstanding request, so a slow member would be as likely to win
 /// as a fast member. To break the tie, a member *rests* after a response for as long as the request
 /// took: after a request that took 200 ms, rested members are preferred for 200 ms.
 pub(super) fn busyness(load: &Load, weight: u32, now: Time) -> Rank {
+    // A response from one of several subscribers does not show that the others need a rest.
     let rest_left = if weight == 1 { load.rest_left(now) } else { Duration::ZERO };
     (load.outstanding() / weight.max(1), rest_left)
 }

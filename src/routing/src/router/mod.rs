@@ -275,8 +275,9 @@ impl<'a> Origin<'a> {
         self.is_redirected() && self.provenance().is_multiplexed()
     }
 
-    /// Whether the message may go to other servers of the cluster. A redirected queue message may
-    /// do so regardless.
+    /// Whether the message may go to other servers of the cluster. If it came from a route or a
+    /// hub, serving those servers is the sender's job. A redirected queue message may go there
+    /// regardless.
     const fn may_leave(&self) -> bool {
         !matches!(
             self.provenance(),
@@ -301,8 +302,8 @@ impl<'a> Origin<'a> {
             || (matches!(self.provenance(), Provenance::Route(_)) && self.may_detour())
     }
 
-    /// Whether no other server has redirected the message. If each server sent it on in search of a
-    /// better member, it could go round in circles.
+    /// Whether this server may still redirect the message, because no other server has. If each
+    /// server sent it on in search of a better queue member, it could go round in circles.
     pub(crate) const fn may_detour(&self) -> bool {
         !self.is_redirected() || matches!(self, Self::Shard { is_first_redirect: true, .. })
     }

@@ -7,8 +7,8 @@
 /// apply only with `strict_permissions`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
-    /// The subject stands for a subject to which the sender may not publish, for example the same
-    /// subject without its domain or gateway prefix.
+    /// The sender may publish to the subject as written, but not to what it stands for. For
+    /// example, `$JS.hub.API.INFO` is also checked without its domain, as `$JS.API.INFO`.
     Alias,
     /// A reply subject leads to an API of the server.
     ApiReply,

@@ -70,7 +70,8 @@ impl SessionKeeper<'_> {
     pub(crate) fn on_line(&mut self, slot: ConnSlot, line: SessionLine) -> Result<(), Disconnect> {
         let violation = Err(CloseReason::ProtocolViolation.into());
         let SessionLine::Start { window, ticket } = line else { return violation };
-        // Only the accepting side sends a ticket. If we have dialled, our output starts now.
+        // Only the accepting side sends a ticket. If we have dialled, which an entry in
+        // `destinations` without a session shows, the ticket starts our side of the session.
         if let Some(ticket) = ticket
             && session_of(&mut self.conns.links, slot).is_none()
             && self.conns.resumptions.destinations.contains_key(&slot)

@@ -2,9 +2,12 @@
 //! *mailboxes* that carry messages to other shards.
 //!
 //! Backpressure asks how urgently a queue needs a publisher to slow down: the queue's `Pressure`.
-//! The answer depends on why the publisher would wait. `of_link` is for a link to another server,
-//! which slows all who fill it. `of_slowest` is for the slowest recipient of a publisher whose
-//! recipients all lag.
+//! The answer depends on why the publisher would wait. A connection to another server slows all
+//! publishers that fill its queue (`of_link`). And a publisher whose recipients all lag waits for
+//! the slowest of them (`of_slowest`).
+//!
+//! The levels are `Low` (nobody waits), `Draining` (only publishers that are already slowed),
+//! `Full` (publishers are slowed) and `AtLimit` (publishers get only a trickle).
 //!
 //! Both compare the queue with three *marks*, in ascending order: above `high_water` the recipient
 //! is behind, from `pause` the queue is full, and `max` is its limit.
@@ -89,6 +92,7 @@ impl<'a> Queues<'a> {
             // in case that peer returns. The peer may never return. The session ends instead if the
             // link reaches its limit.
             _ if link.is_away() => Pressure::Low,
+            // With `no_fast_producer_stall`, messages for a slow recipient are dropped instead.
             _ if self.options.drop_for_slow && source != Source::Internal => Pressure::Low,
             HoldCause::Link(..) => self.of_link(link, account, source),
             HoldCause::Slowest => self.of_slowest(link, account, source),
@@ -110,6 +114,8 @@ impl<'a> Queues<'a> {
         // to a connection that is at its limit. JetStream ignores that too, since the messages of
         // connections alone can cause it.
         let is_held = source != Source::Internal && link.lag.held_accounts.contains(&account);
+        // `own` is this account's part of the queue. An account with little in the queue is not
+        // stopped because other accounts have filled it.
         if is_held || (is_at_limit && own > marks.high_water) {
             Pressure::AtLimit
         } else if own >= marks.pause && source == Source::Client {
@@ -158,6 +164,7 @@ impl<'a> Queues<'a> {
             Recipients::Full => Pressure::AtLimit,
             _ if own <= marks.high_water_of(link) => Pressure::Low,
             _ if !is_full => Pressure::Draining,
+            // The peer's recipients keep up, so only the connection to the peer is slow.
             Recipients::KeepUp if link.leads_to_server() => Pressure::Full,
             Recipients::KeepUp | Recipients::Lag => Pressure::AtLimit,
         }

@@ -92,7 +92,8 @@ impl SegmentList {
     pub(super) fn start_compaction(&mut self, permit: &Rc<()>) {
         if self.compaction.is_running()
             || self.compaction.retry_at.is_some()
-            // An excision erases a message in place, without copying its segment.
+            // An excision erases a message by changing its segment's file in place. It and a
+            // compaction never run at the same time.
             || self.excision.is_busy()
         {
             return;
@@ -137,6 +138,8 @@ impl SegmentList {
         };
         match running.task.take() {
             Some(Ok((summary, footer))) => {
+                // The job's summary is a copy from its start. Keep the flags that were set since,
+                // for example by an erasure.
                 let Summary { needs_rewrite, needs_wipe, .. } = running.output.summary;
                 running.output.summary = Summary { needs_rewrite, needs_wipe, ..summary };
                 running.output.directory = Part::Stored(footer);
@@ -189,8 +192,10 @@ impl SegmentList {
                 || self.is_sparse(index)
                 || is_small(index) && is_small(index + 1)
         };
-        // On a nearly full disk, we start with a segment that fits. That makes space for the larger
-        // segments.
+        // The copy needs disk space before its inputs are deleted, and should use at most half of
+        // what is free. So the `seed`, the segment that we start from, is a segment that fits, or
+        // else exceeds `space` least. Compacting it makes space for the larger segments. Among
+        // those that fit, the segment that holds up the oldest secure erasure goes first.
         let space = (self.shared.free_bytes.get() / 2).max(small);
         let due = (0..count).filter(|index| is_eligible(*index) && is_due(*index));
         let seed = due.min_by_key(|index| {
@@ -200,7 +205,9 @@ impl SegmentList {
         let mut range = seed..seed + 1;
         let mut bytes = summary(seed).live_bytes();
         let target = self.segment_target().clamp(small, space);
-        // Absorbing a neighbour that is no larger at most doubles the work.
+        // Add neighbours while the output stays within `target`. A neighbour that is not due itself
+        // is added only if that is cheap: its live bytes are few, or at most double the bytes to
+        // copy.
         let absorbs = |index: usize, bytes: u64| {
             let live = is_eligible(index).then(|| summary(index).live_bytes())?;
             ((is_due(index) || live <= bytes.max(small)) && bytes + live <= target).then_some(live)
@@ -219,6 +226,7 @@ impl SegmentList {
         Some(range)
     }
 
+    /// The size below which a file, or a gain in space, counts as small.
     fn small_bytes(&self) -> u64 {
         (self.shared.options.segment_bytes / 128).max(self.shared.options.batch_bytes as u64 * 4)
     }
@@ -229,6 +237,7 @@ impl SegmentList {
     /// and tries again.
     fn install(&mut self, running: &Running) -> Result<(), Miss> {
         let indexes = self.inputs(running);
+        // The output is useless if it lacks repaired messages, or if all its inputs are gone.
         let (false, Some(&start)) = (running.is_stale, indexes.first()) else {
             self.discard(running);
             return Ok(());

@@ -30,6 +30,7 @@ impl SegmentList {
     pub(super) fn next(&self, seq: u64) -> Result<Option<(usize, u64)>, Miss> {
         for index in self.position(seq)..self.segments.len() {
             let first = self.segments[index].summary.first;
+            // A segment's `first` is always live, so the live set need not be loaded.
             if seq <= first {
                 return Ok(Some((index, first)));
             }
@@ -47,8 +48,8 @@ impl SegmentList {
         Ok(self.live_set(index)?.previous(seq).map(|previous| (index, previous)))
     }
 
-    /// The last sequence of the segment that holds the live `seq` if the segment has no gaps, and
-    /// otherwise `seq`.
+    /// A sequence up to which all messages from the live `seq` on are live: the end of its segment
+    /// if that has no gaps, and otherwise `seq` itself.
     pub(super) fn dense_until(&self, seq: u64) -> u64 {
         let segment = self.segments.get(self.position(seq));
         segment
@@ -64,7 +65,8 @@ impl SegmentList {
 
     /// Replaces `out` with the body of a message. Returns false if there is no such message.
     pub(super) fn read_body(&mut self, seq: u64, out: &mut Vec<u8>) -> Result<bool, Miss> {
-        // This partition has a reader, so its newly written bodies are worth caching again.
+        // A partition stops caching newly written bodies when it has used up this credit, so that
+        // data which nobody reads does not fill the cache. Each read renews the credit.
         self.cache_credit = self.shared.options.cache_bytes;
         let Some((index, _)) = self.locate(seq)? else { return Ok(false) };
         let (records, bodies) = self.batch(index, seq, true)?;
@@ -110,10 +112,12 @@ impl SegmentList {
         let records = match directory.get(directory.partition_point(|entry| entry.last_time < time))
         {
             Some(entry) => Some(self.records(index, entry.first)?),
+            // All written batches are older than `time`, which leaves only the open batch.
             None => (index + 1 == self.segments.len()).then(|| self.open.records.clone()),
         };
         let found = records
             .and_then(|records| records.all().iter().find(|record| record.time >= time).copied());
+        // Batches still list removed messages, so go on to the first live message.
         let next = self.next(found.map_or(end, |record| record.seq))?;
         Ok(next.map_or(self.last_seq + 1, |(_, seq)| seq))
     }

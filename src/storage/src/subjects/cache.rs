@@ -92,6 +92,7 @@ impl Cache {
     pub(super) fn block(&self, version: Version, subject: &[u8]) -> Option<Arc<Block>> {
         let up_to = (Bound::Unbounded, Bound::Included(subject));
         let (_, slot) = self.versions.get(&version)?.blocks.range::<[u8], _>(up_to).next_back()?;
+        // The nearest cached block may end before `subject`, if the right block is not cached.
         slot.row.reaches(subject).then(|| slot.reference())
     }
 
@@ -107,6 +108,7 @@ impl Cache {
     pub(super) fn insert(&mut self, version: Version, row: Row) {
         let bytes = row.bytes();
         self.evict(bytes);
+        // The version may have been invalidated while the row was being read.
         let Some(rows) = self.versions.get_mut(&version) else { return };
         let (is_new, address) = match row {
             Row::Block(block) => {

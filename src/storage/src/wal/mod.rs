@@ -6,9 +6,11 @@
 //! that are written in the same turn share one fsync. A record with a lower [`Urgency`] allows its
 //! write or its fsync to be delayed.
 //!
-//! The WAL is a series of numbered files. After a checkpoint, the files that recovery no longer
-//! needs are released and recycled. A recycled file still holds old messages, so a secure erasure
-//! *renews* the WAL: it moves on to fresh files, and deletes all earlier files.
+//! The WAL is a series of numbered files. A *checkpoint* saves the state of the partitions outside
+//! the WAL, so that recovery need not replay the records that led to that state. The files that
+//! recovery no longer needs are then released and recycled. A recycled file still holds old
+//! messages, so a secure erasure *renews* the WAL: the WAL moves on to fresh files, and deletes all
+//! earlier files.
 
 mod block;
 mod files;
@@ -49,7 +51,7 @@ struct Shared {
     io: Io,
     codec: Codec,
     writer: RefCell<Writer>,
-    /// The entries in memory, in the order of eviction.
+    /// The Raft log entries whose data is still in memory, in the order of eviction.
     cache: RefCell<VecDeque<Cached>>,
     cached_bytes: Cell<u64>,
     cache_bytes_max: u64,
@@ -100,11 +102,12 @@ impl Wal {
         recovered.sync(io.fs())?;
         let mut used = std::mem::take(&mut recovered.files);
         let end = recovered.end;
+        // Files after the end of the log are ready for later blocks.
         let ready = used.split_off(used.partition_point(|file| file.number <= end.file));
         let files = Files::new(io.clone(), recovered.location.clone(), options, used, ready);
         let blocks = std::mem::take(&mut recovered.blocks);
-        // If a record begins in the last block, no later block says yet that the record is durable.
-        // See `confirm`.
+        // Only a later block can say that a record is durable. So if a record begins in the last
+        // block, `confirm` still has an empty block to write.
         let is_unconfirmed = blocks.back().is_some_and(|last| last.last_record >= last.at.record);
         let mut writer = Writer::new(io.clone(), options, files, codec.sealer(), end, blocks);
         writer.is_unconfirmed = is_unconfirmed;
@@ -160,7 +163,10 @@ impl Wal {
     }
 
     /// Syncs the last records, and then writes an empty block that says that they are durable.
-    /// Recovery can then tell their corruption from a torn write.
+    ///
+    /// A damaged last block looks like a write that a crash has interrupted. With the empty block
+    /// behind the records, recovery knows that they were complete, and that damage to them is
+    /// corruption.
     pub(crate) fn confirm(&self) {
         self.0.writer.borrow_mut().confirm();
     }
@@ -235,7 +241,7 @@ impl Wal {
         self.0.writer.borrow().files.footprint()
     }
 
-    /// The bytes of the full files that a replay from `cursor` needs.
+    /// The size of the files that a replay from `cursor` needs, without the file being written.
     pub(crate) fn pinned_bytes(&self, cursor: Cursor) -> u64 {
         self.0.writer.borrow().files.bytes_before_active(cursor.file)
     }
@@ -350,6 +356,8 @@ impl Wal {
         writer.blocks.front().map_or(writer.cursor.record, |block| block.at.record)
     }
 
+    /// Drops the oldest entries from memory until at most `budget` bytes remain. It stops early at
+    /// an entry that is not durable yet.
     fn evict(&self, budget: u64) {
         let durable = self.durable_record();
         while self.0.cached_bytes.get() > budget {

@@ -111,6 +111,7 @@ pub(crate) const REQUEST_MAX: usize = 16 << 10;
 /// Maximum number of headers.
 const HEADERS_MAX: usize = 64;
 const KEY_LEN: usize = 16;
+/// The constant that RFC 6455 appends to the client's key to compute `Sec-WebSocket-Accept`.
 const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 /// Parses and validates a possibly incomplete upgrade request.
@@ -186,8 +187,8 @@ fn path<'a>(request: &Request<'_, 'a>) -> &'a str {
 fn check_origin(headers: &[Header<'_>], host: &str, rules: &Rules) -> Result<(), &'static str> {
     let Some(origin) = value(headers, "origin").or_else(|| value(headers, "sec-websocket-origin"))
     else {
-        // The check only protects users of browsers from other sites' scripts, and browsers always
-        // send an origin.
+        // Allow a request without an origin. The check exists to stop another site's script from
+        // connecting through a user's browser, and browsers always send an origin.
         return Ok(());
     };
     if !rules.same_origin && rules.allowed_origins.is_empty() {
@@ -213,6 +214,7 @@ impl Origin {
         let rest = rest.split('/').next()?;
         let default_port = if scheme == "https" { 443 } else { 80 };
         let (host, port) = match rest.rsplit_once(':') {
+            // In `[::1]`, the last colon belongs to the IPv6 address, and there is no port.
             Some((host, port)) if !port.ends_with(']') => (host, port.parse().ok()?),
             Some(_) | None => (rest, default_port),
         };
@@ -262,6 +264,8 @@ fn agree(request: &Request<'_, '_>, rules: &Rules) -> Negotiated {
     }
 }
 
+/// A NATS extension to the handshake. With the value `true`, the client asks to send its frames
+/// unmasked, and the server agrees.
 const NO_MASKING: &str = "nats-no-masking";
 
 fn offers_compression(headers: &[Header<'_>]) -> bool {

@@ -65,18 +65,21 @@ impl Replica {
         let at = self.outgoing.iter().position(|transfer| transfer.to == from && transfer.id == id);
         match (message, at) {
             (Transfer::Request { index_min, is_repair, position }, _) => {
+                // A new request replaces any earlier transfer to that replica.
                 self.outgoing.retain(|transfer| transfer.to != from);
                 let may_send = is_repair || (self.is_leader() && term == self.consensus.term());
                 if !may_send || self.membership.member(from.replica.0).is_none() {
                     return self.send(&from, Body::Transfer(id, Transfer::Abort), shard);
                 }
                 // The receiver keeps the messages that it has, so both replicas must have the same
-                // history. The sender of a repair may be behind the receiver, and can compare only
-                // positions that it has committed.
+                // history, and we check the receiver's position against our log. The sender of a
+                // repair may be behind the receiver, so it skips the check for a position that it
+                // has not committed.
                 let is_known =
                     |position: &Position| !is_repair || position.index <= self.committed();
-                // If the receiver's position is too old to compare, it may have another history. A
-                // snapshot would destroy that data, so we refuse.
+                // `lacks` means that the position is certainly not in our log. `has_forgotten`
+                // means that it is too old to compare. The receiver may then have another history,
+                // which a snapshot would destroy, so we refuse a snapshot in that case too.
                 let is_foreign =
                     |position| self.lacks(position) || (!is_repair && self.has_forgotten(position));
                 if position.filter(is_known).is_some_and(is_foreign) {
@@ -120,6 +123,7 @@ impl Replica {
                     );
                 }
             }
+            // The receiver still waits for a transfer that we have dropped.
             (Transfer::Ack { is_probe: true, .. }, None) => {
                 self.send(&from, Body::Transfer(id, Transfer::Abort), shard);
             }
@@ -181,6 +185,7 @@ impl Replica {
     /// leader then rolls the changes back. Their entries stay in the log, and are applied when they
     /// commit.
     fn unblock_snapshots(&mut self, shard: &mut Shard) {
+        // The ticks for which entries have waited without any commit. A wait of one tick is normal.
         let stalled_ticks = self.leadership.stalled_ticks;
         if stalled_ticks < 2 || self.outgoing.iter().all(|transfer| transfer.is_repair) {
             return;
@@ -196,6 +201,8 @@ impl Replica {
         if !is_blocked || self.speculative.is_none() {
             return;
         }
+        // JetStream must stop changing the partition before the rollback. It does so only when it
+        // has polled the `Stopped` event, so the rollback may be left to a later call.
         self.stop_serving(shard);
         if self.service.is_stopped() {
             self.roll_back();
@@ -207,9 +214,12 @@ impl Replica {
     /// transfer has failed.
     fn advance_transfer(&mut self, outgoing: &mut Outgoing, shard: &mut Shard) -> Option<()> {
         if let Stage::Queued { request } = &outgoing.stage {
+            // A replica that needs a snapshot itself, or has failed, has no state to send.
             if self.needs_snapshot() || self.failure.is_some() {
                 return None;
             }
+            // The state that we send must be as new as the receiver demands. It must also include
+            // what we had applied before any rollback, and the current membership.
             let index_min =
                 outgoing.index_min.max(self.consensus.log().applied()).max(self.membership.index);
             if self.applied < index_min && outgoing.is_repair && outgoing.ticks >= BEHIND_TICKS {
@@ -268,6 +278,8 @@ impl Replica {
             // the receiver has is small, but takes as much work to produce.
             shard.budget = shard.budget.saturating_sub(bytes_max.max(1));
             outgoing.window.push_back(shard.catchup.charge(chunk.len() as u64));
+            // Tell the receiver how new the chunk's data can be. A snapshot that we received
+            // ourselves may have left data from beyond our commit index.
             let commit = self.committed().max(self.hard.snapshot_index_min);
             let source = Source { commit, position: self.committed_position(), snapshot_hash };
             let message = Transfer::Chunk { number: outgoing.sent_chunks, source };

@@ -238,7 +238,8 @@ impl Metadata {
         self.leadership.as_ref().is_some_and(|leadership| leadership.is_announced)
     }
 
-    /// Whether this server's cluster has ever had a stream. The server then never leaves it.
+    /// Whether this server's cluster has ever had a stream. Until then, the server may still leave
+    /// the cluster for another.
     pub(super) fn has_history(&self) -> bool {
         self.seat.identity().is_bound
     }
@@ -317,6 +318,8 @@ impl Metadata {
     /// Rebuilds the view, and sends it to the other shards if it has changed.
     fn update_view(&mut self, shard: &mut Shard) {
         let is_open = self.feed.header.phase.is_open(shard.options.clustered);
+        // Name a leader only if it can take requests. We know that of ourselves. For another
+        // server, the sign is that the catalog is open, that is, accepts assignments.
         let leader = shard.groups.leader(METADATA).map(|member| member.node);
         let leader =
             leader.filter(|node| if *node == shard.view.node { self.is_leader() } else { is_open });
@@ -354,6 +357,9 @@ impl Metadata {
         })
     }
 
+    /// What the other shards need to know about the catalog's progress. `is_recovered` means that
+    /// the catalog will not change further without another server, so a standalone server can
+    /// finish its start.
     fn readiness(&self, shard: &Shard) -> Readiness {
         let is_current = self.is_registered(shard);
         // In these cases the catalog cannot advance, so the server's start must not wait for it.
@@ -380,6 +386,7 @@ impl Leadership {
 /// Whether this server runs standalone although its metadata group has other voters, as when a
 /// cluster member is started without its cluster configuration.
 fn is_detached(shard: &Shard, status: Option<&Status>) -> bool {
+    // `voters[1]` has the old voters during a membership change.
     let is_alone = |status: &Status| {
         status.voters[0] == [status.identity.replica] && status.voters[1].is_empty()
     };
