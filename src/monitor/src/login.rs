@@ -28,8 +28,8 @@ pub(super) enum Access {
 /// so passwords that have been verified are remembered.
 #[derive(Default)]
 pub(super) struct Logins {
-    /// The verified passwords. Each entry includes the configured hash, so it stops matching when a
-    /// reload changes the user's password.
+    /// The comparisons of a password with a bcrypt hash that have succeeded, newest first. Each
+    /// includes the configured hash, so it stops matching when a reload changes the password.
     verified: RefCell<VecDeque<HashJob>>,
 }
 
@@ -78,6 +78,8 @@ impl Logins {
     }
 }
 
+/// Wraps `users` in the authenticator that client logins use. Only its password check is needed, so
+/// the other settings are empty.
 fn authenticator(users: Vec<HttpUser>) -> Authenticator {
     let user = |HttpUser { name, password }| User { name, password, ..User::default() };
     Authenticator::new(AuthConfig {

@@ -9,7 +9,7 @@ pub(super) struct Query {
 }
 
 impl Query {
-    /// Parses the text after `?`. Like Go, skips pairs that cannot be decoded.
+    /// Parses the text after `?`. Like Go, skips pairs that contain `;` or cannot be decoded.
     pub(super) fn parse(text: &str) -> Self {
         let pairs = text
             .split('&')

@@ -1,9 +1,12 @@
 //! The messages that nodes exchange, apart from the Raft messages of their groups.
 //!
-//! A *node* is one shard's part of replication. The *catalog* is the cluster's list of servers and
-//! streams, replicated by the *metadata group*, and a stream's entry is its *assignment*. A group
-//! begins a new *epoch* when it is forced to continue without a quorum. A replica that is left
-//! behind then is *abandoned*: its data is kept, but not served.
+//! A *node* is one shard's part of replication, although a `NodeId` identifies a whole server. Each
+//! stream is replicated by a Raft *group*, and each replica keeps its data in a *partition*. The
+//! *catalog* is the cluster's list of servers and streams, replicated by the *metadata group*, and
+//! a stream's entry is its *assignment*.
+//!
+//! A group begins a new *epoch* when it is forced to continue without a quorum. A replica that is
+//! left behind then is *abandoned*: its data is kept, but clients cannot read it.
 //!
 //! Every frame starts with an `Envelope`, whose `Kind` says what follows:
 //!
@@ -79,7 +82,8 @@ pub(crate) struct Heartbeat {
     /// Whether the sender's cluster is forming, has had a stream, and so on. `None` until its
     /// metadata replica has that state.
     pub(crate) phase: Option<Phase>,
-    /// The last clusters that the sender knows to have been dissolved.
+    /// The last clusters that the sender knows to have been *dissolved*: given up in favour of
+    /// another cluster before they had a stream. This tells members that have missed the event.
     pub(crate) dissolved: Vec<u64>,
     /// The number of members in the sender's catalog.
     pub(crate) servers: usize,
@@ -158,7 +162,8 @@ pub(crate) enum Report {
     /// An operator's decision, from the server in whose store it was made.
     Decided(Decision),
     /// The leader has committed an entry of its term, and exactly these replicas have not
-    /// acknowledged any entry to it.
+    /// acknowledged any entry to it. While the group is being founded, only they may still start
+    /// empty after a restart of their server.
     Unheard { epoch: u64, replicas: Vec<ReplicaId> },
 }
 
@@ -204,6 +209,8 @@ impl Decision {
                 records.any(|record| (record.member, record.epoch) == (self.member, *epoch))
             }
             Action::Adopt(request) => {
+                // The catalog must not know the partition yet. If the group has to be created, no
+                // other stream may have its name.
                 let is_free = catalog.find(&request.namespace, &request.name).is_none();
                 !catalog.header().ids.is_allocated(self.member.partition)
                     && (assignment.is_some() || is_free)

@@ -101,6 +101,8 @@ impl AdaptiveLevel {
         elapsed: Duration,
     ) {
         let level = self.level(target);
+        // The backoff has expired, so probe the next higher level. The probe is judged by one
+        // window, which must have no bytes from the lower level, so these bytes are not counted.
         if level < target && !self.is_probing && now >= self.probe_at {
             self.window = Window::default();
             self.cap = level.above();
@@ -124,6 +126,8 @@ impl AdaptiveLevel {
             self.is_probing = false;
             self.stable_windows = 0;
             self.bad_windows = 0;
+            // Only a good window keeps the probed level; a fair window does not. If the level is
+            // still below the target, the next probe follows after the shortest wait.
             if rating == Rating::Good {
                 self.probe_at = now + RETRY_MIN;
             } else {

@@ -45,7 +45,8 @@ pub struct Rules {
     pub publish: Lists,
     /// Subjects to subscribe to, each optionally followed by a space and a queue group.
     pub subscribe: Lists,
-    /// `allow_responses`. If set, an empty publish allow list allows nothing else.
+    /// `allow_responses`. If it is set and the publish allow list is empty, the user may publish
+    /// only responses.
     pub responses: Option<Responses>,
 }
 
@@ -140,7 +141,8 @@ impl Permissions {
     #[must_use]
     pub fn may_publish_to_some(&self, filter: &[u8]) -> bool {
         let Lists { allow, deny } = &self.rules.publish;
-        // Responses may go to any subject.
+        // The allow list does not restrict responses, which may go to any subject. And a leaf node
+        // needs no allow entry for `$MQTT.`, as in nats-server.
         let is_allowed = allow.is_empty()
             || self.rules.responses.is_some()
             || namespace::has_mqtt_prefix(filter)
@@ -183,9 +185,10 @@ impl Permissions {
 
     /// Whether strict enforcement withholds an internal MQTT message from a leaf node.
     ///
-    /// A message that carries a topic is withheld unless the leaf node may subscribe to that topic.
-    /// The state of MQTT sessions embeds messages of any topic, so a leaf node with a deny list
-    /// gets it only if an entry of its allow list starts with `$MQTT.`.
+    /// A message on `$MQTT.msgs.<topic>` or `$MQTT.rmsgs.<topic>` is withheld unless the leaf node
+    /// may subscribe to that topic. The other `$MQTT.` subjects carry the state of sessions, which
+    /// embeds messages of any topic, and so could leak a denied topic. A leaf node with a deny list
+    /// therefore gets them only if an entry of its allow list starts with `$MQTT.`.
     fn withholds_mqtt_state(&self, subject: &[u8], reply: Option<&[u8]>) -> bool {
         if !namespace::has_mqtt_prefix(subject) {
             return false;

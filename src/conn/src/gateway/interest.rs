@@ -27,8 +27,10 @@ const PONGS_MAX: u32 = 64;
 const REPLY_PREFIX: &[u8] = b"_GR_.";
 
 /// Whether interest in a subject can cross any gateway. Gateway replies, the subjects that detect
-/// leaf node loops, and fence groups cannot. A fence group is a queue group through which a
-/// stream's leader ignores publishes that were routed before its election.
+/// leaf node loops, and fence groups cannot.
+///
+/// A *fence group* is a queue group with a new name for each election of a stream's leader. The
+/// leader subscribes in it, so that it gets no publishes that were routed before its election.
 fn is_advertised(key: &InterestKey<'_>) -> bool {
     !key.subject.starts_with(REPLY_PREFIX)
         && !key.subject.starts_with(LOOP_PREFIX)
@@ -72,7 +74,8 @@ pub struct Update<'a> {
     pub key: InterestKey<'a>,
     /// Whether the update is `RS+`.
     pub is_subscribed: bool,
-    /// The account must be switched to interest-only mode first.
+    /// This is the gateway's first update in the account, so the caller must first tell the peer to
+    /// switch the account to interest-only mode.
     pub is_first_of_account: bool,
 }
 
@@ -224,7 +227,8 @@ impl GatewayInterest {
         SyncProgress::Pending
     }
 
-    /// Decides on a PING. Its PONG tells the peer that it has all interest, so it follows the sync.
+    /// Decides when to answer a PING. The peer takes the PONG as proof that it has received all our
+    /// interest, so the PONG waits for the end of the sync.
     ///
     /// # Errors
     /// If the peer has sent more than 64 PINGs during the sync.

@@ -176,6 +176,8 @@ impl Inbound {
         let origin = view.origin(&origin_name(&leaf.connect), cid);
         let supports_trace_only = leaf.connect.protocol >= MESSAGE_TRACES;
         out.push(Action::Join {
+            // A peer that dials us can still ask to act as the hub, and a hub has no origin
+            // cluster.
             origin: (!leaf.connect.is_hub).then_some(origin),
             link: Box::new(LeafLink { supports_trace_only, ..link_rules(leaf, view) }),
         });
@@ -185,6 +187,7 @@ impl Inbound {
         let verdict = extension::on_request(session, view, out);
         send_binding(verdict, session, view, out);
         let min_version = view.listener.and_then(|listener| listener.min_version);
+        // A missing or unparsable version is `None`, which compares as older than any minimum.
         if let Some(min) = min_version.filter(|min| version < Some(*min)) {
             let text = format!("connection rejected since minimum version required is \"{min}\"");
             return Err(log_and_reject(CloseReason::MinimumVersionRequired, &text, out));
@@ -197,9 +200,10 @@ impl Inbound {
 /// The name that identifies where a leaf node's interest comes from, so that the interest is not
 /// sent back there. Normally the leaf node's cluster name; empty if CONNECT gives none.
 ///
-/// A nats-server without a `server_name` names no cluster, so its id and its account stand in. Both
-/// stay the same if it reconnects while this server still has its old connection. Under a new name,
-/// it would be sent the interest of that old connection, and take that for a loop.
+/// A nats-server without a `server_name` names no cluster, so its id (in `name`) and its account
+/// stand in. Both stay the same if it reconnects while this server still has its old connection. If
+/// each connection had its own origin, the new connection would be sent the interest of the old
+/// connection. The leaf node would find its own loop detection subject in that, and report a loop.
 fn origin_name(connect: &LeafConnect) -> String {
     let LeafConnect { cluster, name, remote_account, .. } = connect;
     if cluster.is_empty() && !name.is_empty() && !remote_account.is_empty() {

@@ -117,8 +117,8 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The origin cluster of the leaf node on the connection `cid`, which goes by `name`. The leaf
-    /// node's messages and interest are never sent back to that cluster.
+    /// The origin cluster of the leaf node on the connection `cid`, normally the `name` that its
+    /// CONNECT gives. The leaf node's messages and interest are never sent back to that cluster.
     ///
     /// A leaf node without a valid name is an origin of its own. If all such leaf nodes shared an
     /// origin, they would count as members of one cluster, between which a hub forwards nothing.

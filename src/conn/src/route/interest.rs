@@ -12,11 +12,14 @@
 //!
 //! Nothing outlives a route: after a reconnect, both servers send all their interest again.
 //!
-//! Two features constrain the order of a sync. A *fence group* is a queue group with a random name,
-//! in which a stream's leader subscribes so that it gets only publishes that were routed after its
-//! election. These groups are sent first. A *barrier round* is a PING on every route, whose PONGs
-//! tell waiting clients that the whole cluster knows their subscriptions (`sub_barrier: cluster`).
-//! That PING is sent last.
+//! Two features constrain the order of a sync. The first is *fence groups*. A stream's new leader
+//! must get only publishes that were routed after its election. So it subscribes in a queue group
+//! with a random name, and ignores publishes that do not name that group. A sync sends these groups
+//! before the clients' other interest.
+//!
+//! The second is `sub_barrier: cluster`, with which a client's PONG waits until the whole cluster
+//! knows the client's subscriptions. The server finds that out with a *barrier round*: it sends a
+//! PING on every route, and waits for the PONGs. On a route that is syncing, the PING is sent last.
 //!
 //! # Peers that merge origins
 //!
@@ -56,8 +59,10 @@ pub struct InterestView<'a> {
 }
 
 impl InterestView<'_> {
-    /// The number of subscribers among this server's clients and leaf nodes. The interest of hubs
-    /// is not advertised, because each member of the cluster has its own connection to them.
+    /// The number of subscribers among this server's clients and leaf nodes.
+    ///
+    /// `leafs` also counts the interest of hubs, the servers to which this server is a leaf node.
+    /// That is subtracted, because each member of the cluster has its own connection to the hubs.
     fn merged_weight(&self, key: InterestKey<'_>) -> u32 {
         let leafs = self.leafs.sum(key).own.saturating_sub(self.origins.hubs().sum(key).own);
         self.clients.sum(key).all().saturating_add(leafs)
@@ -208,10 +213,11 @@ impl RouteInterest {
         if self.exchange.keeps_origins {
             return Some(update);
         }
-        // The peer has one entry for all origins. If another origin has the same plain interest,
-        // the peer already knows of it, and would count a second `RS+` twice towards its leaf
-        // nodes. During a sync we send the update anyway, because the sync may not have reached
-        // that other origin yet.
+        // The peer has one entry for all origins, so it gets the merged weight. A queue group needs
+        // every change of its weight. For plain interest, the two weights differ if another origin
+        // subscribes too. The peer then has the entry already: `RS-` would wrongly remove it, and a
+        // second `RS+` would count twice towards the peer's leaf nodes. During a sync we send the
+        // merged weight anyway, because the sync may not have reached that other origin yet.
         let weight = view.merged_weight(key);
         let is_needed = key.queue.is_some() || weight == update.weight || self.is_syncing();
         is_needed.then_some(Update { leafs: None, key, weight })
@@ -318,6 +324,8 @@ impl RouteInterest {
             // server. Other servers advertise their leaf nodes themselves.
             let weight = if leafs.is_some() { sum.own } else { sum.all() };
             if weight > 0
+                // Of the clients' table, the `Fences` pass sends only the fence groups, and the
+                // `Clients` pass only the rest.
                 && (leafs.is_some() || key.is_fence() == (pass.source == Source::Fences))
                 && view.import.permits(key.subject)
                 && let Some(update) = self.adapt(Update { leafs, key, weight }, view)

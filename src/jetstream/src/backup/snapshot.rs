@@ -47,6 +47,7 @@ pub(crate) struct Snapshot {
     _permit: Permit,
     /// Charges the memory of `consumers` to the account.
     memory: Permit,
+    /// The snapshot's index in the shard's table of snapshots.
     slot: u32,
     account: AccountId,
     /// The stream's index in the shard's table of streams, and its id. Another stream may take over
@@ -178,6 +179,7 @@ impl Streams {
     /// Handles the acknowledgement of a chunk.
     pub(crate) fn on_snapshot_ack(&mut self, slot: u32, message: &Delivered) {
         let Some(snapshot) = self.jobs.snapshots.get_mut(slot as usize) else { return };
+        // A late acknowledgement may be for an earlier snapshot that had the same slot.
         if message.subject.starts_with(snapshot.ack_prefix.as_bytes()) {
             snapshot.credits += 1;
             snapshot.last_activity = self.core.now;
@@ -185,6 +187,7 @@ impl Streams {
         }
     }
 
+    /// Runs one step of the snapshot in `slot`. Ends the snapshot if it is complete or has failed.
     pub(crate) fn step_snapshot(&mut self, slot: u32, bus: &mut GatedBus<'_>) -> Step {
         let Some(snapshot) = self.jobs.snapshots.get_mut(slot as usize) else { return Step::Done };
         let (stream_slot, id) = snapshot.stream;
@@ -287,6 +290,8 @@ impl Snapshot {
         bus: &mut GatedBus<'_>,
         stream: &mut Stream,
     ) -> Result<Step, &'static str> {
+        // `begin` has returned by the first step, so the response is in the outbox by now, or has
+        // been sent. The outbox's present end therefore lies behind that response.
         let outbox = &stream.commits.outbox;
         let has_responded = outbox.has_passed(*self.response.get_or_insert_with(|| outbox.end()));
         // `visible` is the proof that the copied state has committed, which `send_visible` demands.
@@ -301,6 +306,8 @@ impl Snapshot {
         // and the window bounds them.
         let is_away = self.sent > 0 && bus.is_only_away(self.account, &self.deliver);
         if !is_away && !bus.has_literal_interest(self.account, &self.deliver, None) {
+            // Only the first chunk waits for a subscriber. After that, no interest means that the
+            // client has gone.
             let is_late = self.sent > 0 || core.now >= self.started + INTEREST_TIMEOUT;
             let next = core.now + INTEREST_POLL_INTERVAL;
             return if is_late { Err("408 No Interest") } else { Ok(Step::Blocked(Some(next))) };
@@ -335,12 +342,15 @@ impl Snapshot {
                 Ok(Step::Blocked(Some(until)))
             };
         }
+        // `read` has asked to be woken when the next message is readable.
         if self.is_blocked && self.compressed.len() < self.chunk {
             return Ok(Step::Blocked(None));
         }
         if !self.is_encoded || self.compressed.len() >= self.chunk {
             return Ok(Step::More);
         }
+        // Less than a chunk remains. It has no reply subject, so the client does not acknowledge
+        // it.
         if !self.compressed.is_empty() {
             self.compressed.extend_from_slice(b"\r\n");
             let to = Destination::response(self.account, &self.deliver);
@@ -360,6 +370,7 @@ impl Snapshot {
                 work = self.uncompressed.len().max(work + MESSAGE_OVERHEAD * 4);
                 continue;
             }
+            // All consumers are in the archive, so release their memory and the account's charge.
             self.consumers.shrink_to_fit();
             self.memory.resize(0);
             match self.read_message(core, stream) {
@@ -390,6 +401,7 @@ impl Snapshot {
     fn read_message(&mut self, core: &mut Core, stream: &Stream) -> Result<Option<usize>, Wait> {
         let next = stream.messages.next_from(self.next)?;
         let Some(meta) = next.filter(|meta| meta.seq <= self.last) else { return Ok(None) };
+        // False if the message was lost to corruption. It is then left out.
         if stream.read_body(core, &meta)? {
             let found = LoadedMessage { stored: &meta, body: &core.body };
             let (headers, payload) = (found.headers(), found.payload());

@@ -53,8 +53,8 @@ pub(crate) struct Arrival<'a> {
 pub(crate) enum Origin {
     /// Published by a client.
     Publisher,
-    /// Copied from a source, with its [`latest`](crate::mirror::config::SourceProgress::latest)
-    /// timestamp.
+    /// Copied from a source. Has the [`latest`](crate::mirror::config::SourceProgress::latest)
+    /// timestamp among the messages that were copied from that source, if it is known.
     Source(Option<WallTime>),
     /// Produced by a schedule.
     Schedule,
@@ -189,6 +189,7 @@ impl Intake {
         text.extend_from_slice(b"{\"error\":");
         json::write(text, error);
         text.push(b',');
+        // Continue like a PubAck with the sequence 0, without the prefix's opening brace.
         text.extend_from_slice(&self.ack_prefix[1..]);
         text.extend_from_slice(b"0}\r\n");
     }
@@ -281,13 +282,19 @@ impl Appender<'_> {
         if let (Origin::Source(latest), Some((_, progress))) = (origin, &mut effects.source) {
             progress.latest = latest;
         }
+        // `Some` if the stream stores other bytes than it has received, for example a counter's new
+        // total. The limits apply to the stored bytes.
         let rewritten = validator.rewrite(&headers, subject, None, header_len, &body, origin)?;
         let (header_len, len) = rewritten
             .as_ref()
             .map_or((header_len, body.len()), |new| (new.header_len, new.body.len()));
         let size = message_size(log.config.storage, subject.len(), header_len as usize, len - 2);
         let has_interest = self.has_interest(subject);
+        // A message that interest retention drops takes no storage, but its id is still remembered
+        // for deduplication.
         let (bytes, ids) = (if has_interest { size } else { 0 }, usize::from(effects.id.is_some()));
+        // Records a refusal for lack of room, for the server log and the stream's statistics. A
+        // trace-only message would not have been stored, so its refusal does not count.
         let on_rejected = |error: &ApiError| {
             if is_trace_only {
                 return;
@@ -317,6 +324,7 @@ impl Appender<'_> {
             return Ok(Accepted { seq, is_duplicate: false, is_stored: has_interest, count: None });
         }
         if let Some(staged) = staged {
+            // Remember that this MQTT message is stored, in case the client repeats its PUBREL.
             self.contents.ids.released.insert(self.contents.log.table(), staged);
         }
         let (body, count) = rewritten.map_or((body, None), |new| (new.body, new.count));
@@ -344,6 +352,8 @@ impl Appender<'_> {
         if let Some(admission) = admission {
             self.log().rejections.on_stored();
             self.store(core, bus, seq, message, rollup, admission);
+            // Record how far the source has been copied. Only a mirror can refuse: it inherits
+            // source headers from its origin, and tracks them only within a memory quota.
             if let Some((key, progress)) = source
                 && self.log().source_tracker.admits(&self.log().config, &key, &progress)
             {
@@ -382,6 +392,8 @@ impl Appender<'_> {
     ) {
         let subject = message.subject;
         self.republish_message(core, bus, seq, &message);
+        // A mirror keeps its origin's sequences, which may have gaps: if 10 follows 7, this skips 8
+        // and 9. For other messages `seq` is the next sequence already.
         self.log().messages.skip_to(seq - 1);
         let seq = self.contents.put(core, message, admission);
         self.roll_up(core, subject, seq, rollup);

@@ -80,9 +80,11 @@ pub fn subject(topic: &str) -> Result<String, TopicError> {
     Ok(tokens(topic))
 }
 
-/// Converts a topic filter. Unlike `a.>` in NATS, `a/#` in MQTT also matches `a`, which the caller
-/// must handle. No topic has a level `*` or `>`, so in a filter they are wildcards, as in
-/// nats-server.
+/// Converts a topic filter to a subject filter.
+///
+/// Unlike `a.>` in NATS, `a/#` in MQTT also matches `a`, which the caller must handle. A level `*`
+/// or `>` could match no topic literally, because `check` rejects such topics. So a filter may use
+/// these levels as NATS wildcards, as in nats-server.
 ///
 /// # Errors
 /// If the filter is invalid.
@@ -132,6 +134,8 @@ pub fn write(subject: &[u8], out: &mut Vec<u8>) -> bool {
         }
         let mut rest = token;
         while let Some(slash) = memchr::memchr(b'/', rest) {
+            // Inside a token, only the escape `//` has a meaning. A single slash, as in the subject
+            // `a/b`, would come back from MQTT as the different subject `a.b`.
             if rest.get(slash + 1) != Some(&b'/') {
                 return false;
             }

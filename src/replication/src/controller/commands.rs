@@ -29,6 +29,7 @@ impl Controller<'_> {
         }
         let (cluster, nodes) = self.place(&request.spec, request.preferred_cluster.as_deref())?;
         let mut header = self.catalog().header().clone();
+        // A cluster that has had a stream is never again dissolved in favour of another cluster.
         header.phase = Phase::Used;
         self.table.put_header(header);
         let group = GroupId(self.allocate(0));
@@ -48,7 +49,9 @@ impl Controller<'_> {
         Ok(group)
     }
 
-    /// Changes a group's definition and specification, and moves or scales the group if necessary.
+    /// Changes a group's `definition` (JetStream's opaque description of the stream) and its `spec`
+    /// (replica count, placement and storage). Moves or scales the group if necessary.
+    ///
     /// When it scales down, the replica on `leader` is preferred among equally healthy replicas.
     pub(crate) fn update(
         &mut self,
@@ -90,6 +93,7 @@ impl Controller<'_> {
         Ok(())
     }
 
+    /// Deletes all groups of `namespace`, which for JetStream is an account.
     pub(crate) fn purge(&mut self, namespace: &str) -> Result<(), Error> {
         let groups: Vec<_> =
             self.catalog().list(namespace).map(|assignment| assignment.group).collect();
@@ -135,6 +139,8 @@ impl Controller<'_> {
         nodes.retain(|node| {
             self.catalog().server(*node).is_some_and(|server| server.state.is_member())
         });
+        // Restore the placement and the replica count, but keep the current storage reservation. It
+        // belongs with the stream's definition, which a cancellation does not restore.
         assignment.spec = Spec { reserved_bytes: assignment.spec.reserved_bytes, ..spec };
         assignment.cluster = cluster;
         self.retarget(&mut assignment, &nodes);
@@ -167,14 +173,15 @@ impl Controller<'_> {
             return self.evacuate_peer(group, node);
         }
         if !self.peers.is_online(node) && assignment.replica_on(node).is_some() {
-            // A group that still has a quorum gives up a replica only if a replacement exists. A
-            // group without a quorum may shrink.
+            // The replica's server is offline. A group that still has a quorum gives up a replica
+            // only if a replacement exists. A group without a quorum may shrink.
             let is_online = |replica: &&Replica| {
                 replica.loss.is_none() && self.peers.is_online(replica.member.node)
             };
             let has_quorum =
                 2 * assignment.replicas.iter().filter(is_online).count() > assignment.spec.replicas;
             if has_quorum && target_nodes(&assignment).contains(&node) {
+                // Only a check that a replacement exists. The chosen servers are not used here.
                 self.replace(&assignment, &assignment.spec, node)?;
             }
             give_up(&mut assignment, |other| other == node);
@@ -263,13 +270,17 @@ impl Controller<'_> {
             })
         };
         let mut kept: Vec<_> = assignment.target().filter(may_stay).collect();
+        // Keep first the replicas on healthy servers, among those the full members before the
+        // replicas that are still joining, and among those the leader.
         kept.sort_by_key(|replica| {
             let node = replica.member.node;
             (self.peers.is_suspect(node), replica.stage != Stage::Member, Some(node) != leader)
         });
         let mut nodes = Vec::new();
         for server in kept.iter().filter_map(|replica| self.catalog().server(replica.member.node)) {
-            // The old tags may have suspended the `unique_tag` rule, so a move checks it again.
+            // `unique_tag` demands, say, a different `az:` tag for each replica, unless the
+            // placement names such a tag itself. Replicas that were placed with `az:1` may thus
+            // share a zone, so a move to other tags checks the rule again.
             if nodes.len() < spec.replicas && (!moves || placement.is_unique(server, &nodes)) {
                 nodes.push(server.id);
             }
@@ -322,6 +333,8 @@ impl Controller<'_> {
 
     /// Starts a reconfiguration that can be cancelled.
     fn reconfigure(&mut self, assignment: &mut Assignment, cluster: String, nodes: &[NodeId]) {
+        // If a reconfiguration is already under way, keep its origin, so that cancelling returns to
+        // the state before both changes.
         let origin = assignment.origin.take().unwrap_or_else(|| Origin {
             spec: assignment.spec.clone(),
             cluster: assignment.cluster.clone(),

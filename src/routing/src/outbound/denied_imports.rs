@@ -18,13 +18,16 @@ use ringmesh_base::subject;
 pub struct DeniedImports {
     list: Box<Permissions>,
     /// A wildcard or queue subscription that overlaps one of these filters turns the filtering on.
-    /// The list is empty from then on.
+    /// That is recorded by clearing `triggers`, so filtering is on exactly if `triggers` is empty.
     triggers: Vec<String>,
 }
 
 impl DeniedImports {
-    /// `entries` are filters, each with an optional queue group; `None` if there are none.
-    /// `implicit` are the filters that nats-server adds to the list by itself.
+    /// `entries` are the denied filters, each with an optional queue group. Returns `None` if there
+    /// are none.
+    ///
+    /// `implicit` are the JetStream subjects that nats-server adds to its deny list by itself. Here
+    /// they can turn the filtering on, but withhold nothing.
     #[must_use]
     pub fn new<'a>(entries: Vec<String>, implicit: impl Iterator<Item = &'a str>) -> Option<Self> {
         if entries.is_empty() {

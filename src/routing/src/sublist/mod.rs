@@ -65,7 +65,8 @@ pub struct QueueMembership<'a> {
 pub struct Matches {
     /// Subscriptions without a queue group. Each receives the message.
     pub plain: Vec<Member>,
-    /// How many leading entries of `plain` are [known](Sublist::cache_permissions) to be permitted.
+    /// How many leading entries of `plain` are [known](Sublist::cache_permissions) to be allowed to
+    /// receive the subject. `None` until the subscribers' permissions have been checked.
     permitted: Option<u32>,
     /// Queue groups. One member of each receives the message.
     pub queues: Vec<QueueMatch>,
@@ -293,7 +294,9 @@ impl Sublist {
     #[inline]
     pub fn search(&mut self, subject: &[u8]) -> (&Matches, &mut Groups) {
         self.stats.num_matches += 1;
-        // Consecutive messages often have the same subject, which then needs no hashing.
+        // Try a known cache slot first, which needs no hashing: the slot that `publishers` has just
+        // found, or else the slot of the previous search, because consecutive messages often have
+        // the same subject.
         let known = self.publishers_of.take().or(self.latest);
         self.latest = None;
         if self.is_empty() {
@@ -338,7 +341,9 @@ impl Sublist {
         let hash = self.hashing.bytes(subject);
         self.publishers_of = self.cache.find(hash, subject);
         if self.publishers_of.is_none() && self.is_empty() {
-            // Searches of an empty sublist bypass the cache, so admit the subject here.
+            // An account may have publishers but no subscriptions on this shard. `search` then
+            // bypasses the cache, so the subject would never get a slot in which to cache its
+            // publishers. Offer the subject to the cache here, with an empty result.
             self.found.clear();
             let probe = self.cache.probe(hash, subject);
             self.cache.store(probe, (hash, subject), || self.hashing.class(subject), &self.found);
@@ -429,8 +434,10 @@ impl Sublist {
             || self.has_shared(filter, Some(name))
     }
 
-    /// The total weight of the subscriptions that match `subject` and for which `counts` holds. The
-    /// clients of one queue group always count, as 1 together.
+    /// The total weight of the subscriptions that match `subject` and for which `counts` holds.
+    ///
+    /// Local clients in queue groups are the exception. `counts` is not asked about them, and each
+    /// group that has such clients adds 1, whether it has one client or 100.
     pub(crate) fn matching_weight(
         &mut self,
         subject: &[u8],
@@ -516,8 +523,8 @@ impl Matches {
         self.permitted.unwrap_or(0) as usize
     }
 
-    /// Moves the permitted plain members to the front, and marks fully permitted queue groups. Runs
-    /// once per result.
+    /// Moves the plain members that may receive the subject to the front, and marks the queue
+    /// groups whose members all may. Runs once per result.
     fn cache_permissions(
         &mut self,
         groups: &Groups,

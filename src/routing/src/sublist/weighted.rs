@@ -1,8 +1,11 @@
 //! Weighted member selection for one queue group of one filter.
 //!
-//! Clients may be numerous, so their weights are in a Fenwick tree and selection is logarithmic. A
-//! client can be excluded with all its subscriptions, because it is the publisher or is closing.
+//! Clients may be numerous, so their weights are in a Fenwick tree and selection is logarithmic.
 //! Other members (shards and servers) are few and are scanned linearly.
+//!
+//! A client can be left out in two ways, each with all its subscriptions. The argument `except`
+//! skips the publisher for one call. `set_selectable` *excludes* a client that has refused a
+//! message or is closing, by setting its weight to zero.
 //!
 //! A client's weight is the number of its subscriptions in the group. If the clients A, B and C
 //! have the weights 1, 2 and 1, the caller draws an offset from 0 to 3: 0 selects A, 1 and 2 select
@@ -153,9 +156,12 @@ impl WeightedMembers {
         }
     }
 
-    /// Visits the members that belong to clients, except for the client `except`. If there are more
-    /// than [`SAMPLE_MAX`], they are divided into that many ranges. One random member of each range
-    /// is then visited, together with the size of its range.
+    /// Offers the balancer a sample of the clients' members, without the client `except`. `visit`
+    /// gets each sampled member, and how many members it stands for.
+    ///
+    /// Up to [`SAMPLE_MAX`] members are all visited. More are divided into that many ranges, and
+    /// one random member stands for each range: 20 members make four ranges of 3 and four ranges of
+    /// 2.
     #[inline]
     pub(super) fn sample_clients(
         &self,
@@ -164,6 +170,7 @@ impl WeightedMembers {
         mut visit: impl FnMut(ConnSlot, Member, u32),
     ) {
         let total = self.client_weight(except);
+        // Two shortcuts for small groups, which need no random numbers.
         if total == 1
             && let Some((client, member)) = self.client_at(except, 0)
         {
@@ -174,6 +181,7 @@ impl WeightedMembers {
             && tree.clients.len() <= SAMPLE_MAX as usize
         {
             for client in tree.clients.iter().filter(|client| Some(client.slot) != except) {
+                // An excluded client has the weight 0, so none of its members is visited.
                 for member in client.members.as_slice().iter().take(client.weight as usize) {
                     visit(client.slot, *member, 1);
                 }
@@ -270,7 +278,7 @@ impl MemberTree {
 
     fn client_at(&self, except: Option<ConnSlot>, mut at: u32) -> Option<(ConnSlot, Member)> {
         // `at` was drawn from a total without the excepted client, so step over that client's
-        // range.
+        // range. With the weights 1, 2 and 1 and B excepted, offset 1 becomes 3, which selects C.
         if let Some(position) = except.and_then(|client| self.position(client))
             && at >= self.sums.before(position)
         {
@@ -299,6 +307,8 @@ impl MemberTree {
     /// Swap-removes a client whose weight is zero.
     fn free(&mut self, position: usize) {
         let last = self.clients.len() - 1;
+        // The last client moves to `position`. `sums` can only drop a last weight of zero, so take
+        // that client's weight out first, and add it again at the new position.
         let moved = self.clients[last].weight;
         self.set_weight(last, 0);
         self.unindex(position);
@@ -350,6 +360,8 @@ impl FenwickTree {
     /// Appends a zero weight.
     fn push(&mut self) {
         let number = self.0.len() + 1;
+        // The new entry sums the weights `covered + 1..=number`, of which all but the last exist
+        // already. Entry 4, for example, starts as the sum of the weights 1 to 3.
         let covered = number - (number & number.wrapping_neg());
         self.0.push(0);
         self.0[number - 1] = self.before(number - 1) - self.before(covered);

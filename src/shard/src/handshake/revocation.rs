@@ -57,6 +57,7 @@ impl Reader<'_> {
         match tls.map_or(Err(TlsError::NotCleared(Role::Server)), Tls::clear_peer) {
             Ok(()) => {
                 self.leaf().restart_handshake_timeout(slot);
+                // No new bytes have arrived, but TLS now releases the input that it has withheld.
                 self.received_wrapped(token, &[]);
             }
             Err(error) => {

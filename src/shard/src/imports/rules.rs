@@ -30,8 +30,8 @@ impl<'a> ImportRules<'a> {
         Self { options }
     }
 
-    /// Whether a remote JetStream server handles this subject for the account.
-    /// `serves_api` says whether this server does.
+    /// Whether a request is forwarded in the system account to a server with JetStream.
+    /// `serves_api` says whether this server answers JetStream API requests itself.
     pub(super) fn is_for_jetstream(
         self,
         account: AccountId,
@@ -51,12 +51,17 @@ impl<'a> ImportRules<'a> {
     pub(super) fn may_overtake_interest(self, account: AccountId, subject: &[u8]) -> bool {
         subject.starts_with(PREFIX)
             && self.options.accounts.get(account).jetstream
+            // The consumer must be able to live on another server. So this server either has
+            // replicated JetStream, or has no JetStream and is in a cluster.
             && !self.options.has_standalone_jetstream()
             && (self.options.routes.enabled || self.options.jetstream.is_some())
     }
 
-    /// The subject that is matched against the imports of a message's account. The prefix of this
-    /// server's JetStream domain is removed, unless an import names the prefixed subject.
+    /// The subject that is matched against the imports of a message's account.
+    ///
+    /// In the domain `hub`, `$JS.hub.API.INFO` is matched as `$JS.API.INFO`. The domain stays in
+    /// the subject if an import matches the subject as it is, or if the request without the domain
+    /// would be forwarded to another JetStream server.
     pub(super) fn subject_for_imports(self, message: &Message<'_>, serves_api: bool) -> SubjectBuf {
         let Message { account, subject, .. } = *message;
         let local = self.in_own_domain(subject).filter(|local| {
@@ -81,8 +86,9 @@ impl<'a> ImportRules<'a> {
     /// Whether the import that is being applied at `hop` is the only way for a request to reach a
     /// service.
     ///
-    /// `request` is the message as the client published it, `hop` is the account that it has
-    /// reached through earlier imports, and `next` is its copy in the exporting account.
+    /// Imports can form a chain: A imports from B, which imports from C. For the step from B to C,
+    /// `request` is the message as the client published it in A, `hop` is its account and subject
+    /// in B, and `next` is its copy in C.
     pub(super) fn is_only_service(
         self,
         request: &Message<'_>,

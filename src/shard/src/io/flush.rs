@@ -96,6 +96,7 @@ impl Writer<'_> {
         evict::evict_if_exhausted(&mut self.conns.links, &mut self.conns.sessions, self.cx.now);
         let dirty = self.conns.links.take_dirty();
         for slot in &dirty {
+            // Once the turn's budget is spent, only small queues are still sent.
             if self.conns.sends.bytes >= FLUSH_BYTES_PER_TURN && self.has_much_to_send(*slot) {
                 self.conns.links.postpone_flush(*slot);
             } else {
@@ -108,6 +109,8 @@ impl Writer<'_> {
             self.closer().close_overflowed();
         }
         self.share_pending();
+        // Collect the completions promptly if a paused publisher may be waiting for the queues to
+        // drain, or if the sends are being timed.
         let is_awaited =
             self.flow.backpressure.is_awaited() || self.telemetry.latency.should_sample();
         self.conns.sends.has_follow_up |= self.conns.sends.count > 0 && is_awaited;
@@ -141,6 +144,8 @@ impl Writer<'_> {
             link.active_at = self.cx.now;
         }
         if link.resumable.is_some() {
+            // A resumable link leads to another Ringmesh server, and keeps what it has sent until
+            // the peer acknowledges it. Those bytes must fit in the link's limit too.
             link.trim_retained(pool, self.cx.options.marks_of(link).max);
         }
         self.conns.sends.count_pending(link);
@@ -153,6 +158,8 @@ impl Writer<'_> {
         } else if self.cx.options.is_behind(link) {
             incidents.on_stall(Recipient { slot, link, sessions, accounts }, self.cx.now);
         }
+        // A link to another server *sheds* when it drops messages because its peer does not keep
+        // up. Report the drops, if a report is due.
         if let Some(shedding) = &mut link.shedding
             && let Some((account, messages)) = shedding.take_report(self.cx.now)
         {
@@ -168,6 +175,7 @@ impl Writer<'_> {
         if matches!(link.closing, Closing::Ending | Closing::Gone) {
             return self.closer().advance_closing(slot, false);
         }
+        // A resumable link whose connection has failed keeps its output for the next connection.
         if link.is_down() {
             return;
         }
@@ -192,6 +200,7 @@ impl Writer<'_> {
             self.conns.sends.count_pending(link);
             SendMode::ZeroCopy
         } else if link.refused && !is_writable {
+            // The socket is probably still full, so let the kernel wait for room.
             SendMode::Wait
         } else {
             SendMode::Try
@@ -200,6 +209,7 @@ impl Writer<'_> {
             link.progress_at = self.cx.now;
         }
         link.send = SendState::InFlight;
+        // If the send has waited for writability, `await_writable` has already taken this time.
         if !is_writable {
             link.arrived_at = self.telemetry.latency.send();
         }
@@ -215,13 +225,15 @@ impl Writer<'_> {
             self.conns.timers.watch_progress(token, link, &self.cx.options, self.cx.now);
         }
         if link.resumable.is_some() {
-            // A resumable link, which leads to another Ringmesh server, keeps what it has sent
-            // until the peer acknowledges it. The peer owes that acknowledgement from now on.
+            // From now on, the peer owes an acknowledgement of these bytes.
             self.conns.set_session_timer(slot, self.cx.now);
         }
     }
 
     /// Defers the choice of the next batch until the socket is writable.
+    ///
+    /// This is for a low-bandwidth route. Nothing can overtake a batch once it is built, so
+    /// building it late lets newer messages of other accounts get ahead of one account's backlog.
     fn await_writable(&mut self, token: Token) {
         let Some(link) = self.conns.links.known_mut(ConnSlot::of(token)) else { return };
         link.send = SendState::InFlight;
@@ -268,6 +280,8 @@ impl Writer<'_> {
         if link.lag.is_behind() {
             update_lag(link, &self.cx.options, now);
         }
+        // On a low-bandwidth route with a backlog, the socket is the bottleneck even if it took the
+        // whole batch.
         link.refused = !whole || (link.low_bandwidth().is_some() && link.has_work());
         if link.record_send(now, bytes, whole) {
             let rate = link.low_bandwidth().map(|low_bandwidth| low_bandwidth.rate);

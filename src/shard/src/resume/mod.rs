@@ -19,12 +19,14 @@
 //!  frames  ◀═════════════════════ `stream` ═══════▶ frames
 //! ```
 //!
-//! If that takes too long, the link goes `away`: the rest of the server treats it as closed, but it
-//! keeps its messages for a while, in case the peer returns.
+//! The names in backticks are the submodules that perform each step. If resuming takes too long,
+//! the link goes `away`: the rest of the server treats it as closed, but it keeps its messages for
+//! a while, in case the peer returns.
 //!
-//! On both sides the new connection begins as an ordinary one, with a slot and a session of its
-//! own, so it passes the same TLS and WebSocket handshakes and the same checks as any other. That
-//! session then closes with the reason `SessionResumed`, and only its socket and transport live on.
+//! On both sides the new connection begins as an ordinary connection, with its own slot and its own
+//! protocol state (a `Session`, which is unrelated to resumable sessions). So it passes the same
+//! TLS and WebSocket handshakes and the same checks as any other. It is then closed with the reason
+//! `SessionResumed`, and the old link takes over its socket and transport.
 
 mod attempt;
 mod away;
@@ -44,7 +46,7 @@ pub(crate) use state::{Destination, Resumptions};
 
 use crate::owners::{Connections, Context};
 
-/// The session of a link that is not closing.
+/// The resumable session of the link in `slot`; `None` if the link has none, or is closing.
 fn session_of(links: &mut LinkTable, slot: ConnSlot) -> Option<&mut Resumable> {
     let is_open = links.is_open(slot);
     links.at_mut(slot).filter(|_| is_open)?.resumable.as_deref_mut()

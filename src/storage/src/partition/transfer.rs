@@ -1,9 +1,10 @@
 //! The wire format of snapshots, which catch up a whole replica, and of repairs, which fetch only
 //! the messages that a replica has lost to corruption.
 //!
-//! The receiver sends a [`Request`]. The sender responds with a stream of [`Record`]s, cut into
-//! numbered chunks at arbitrary offsets: a header, the partition's key-value table, the messages
-//! and gaps in sequence order, and an end. A repair has no table.
+//! A replica's storage, its *partition*, has messages and a key-value table for the stream's other
+//! state. The receiver sends a [`Request`]. The sender responds with a stream of [`Record`]s, cut
+//! into numbered chunks at arbitrary offsets: a header, the table, the messages and gaps in
+//! sequence order, and an end. A repair has no table.
 
 use bytes::Bytes;
 use ringmesh_base::varint;
@@ -17,6 +18,7 @@ use crate::types::Lost;
 pub(super) const RANGES_MAX: usize = 1024;
 const ANNOTATION_BYTES_MAX: usize = 1 << 20;
 
+/// The first byte of a record. Lower values begin an `Effect`.
 const HEADER: u8 = 0x80;
 const ABSENT: u8 = 0x81;
 const LOST: u8 = 0x82;
@@ -26,8 +28,8 @@ const END: u8 = 0x83;
 #[derive(Clone, Debug)]
 pub(super) struct Request {
     pub(super) is_snapshot: bool,
-    /// The Raft log index that the receiver has applied, if only in part. The sender must have
-    /// committed at least this index, and the messages up to `last_seq`.
+    /// The index of the last Raft entry that the receiver has applied, or has begun to apply. The
+    /// sender must have committed at least this index, and the messages up to `last_seq`.
     pub(super) index: u64,
     pub(super) last_seq: u64,
     /// How many secure erasures the receiver has applied, so that the sender notices missed ones.
@@ -95,7 +97,11 @@ pub(super) enum Record<'a> {
     },
     /// A range that the receiver lacks and the sender has lost.
     Lost(Lost),
-    /// The last record. The earlier records may reflect removals from log entries up to this index.
+    /// The last record, with a Raft log index.
+    ///
+    /// The sender keeps running during the transfer. If the header has index 100, and entry 105
+    /// removes a message before it is sent, the transfer lacks that message. This index, then at
+    /// least 105, is the last entry whose removals the transfer may reflect.
     End(u64),
 }
 

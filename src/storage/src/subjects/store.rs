@@ -1,6 +1,8 @@
-//! What the subject indexes of a shard share: one database, one cache, and one memory budget for
-//! their *overlays*, which hold the changes since the last checkpoint. Each partition has an index,
-//! which maps its subjects to the sequences of their messages.
+//! What the subject indexes of a shard share: one database, one cache, and one memory budget.
+//!
+//! A *partition* stores one replica of a stream, and its index maps its subjects to the sequences
+//! of their messages. An index collects its changes in memory, in an *overlay*, until the shard's
+//! next checkpoint writes them to the database.
 //!
 //! All indexes take part in the shard's checkpoint together:
 //!
@@ -33,8 +35,8 @@ use crate::io::{Fs, Io, Queue};
 use crate::options::Options;
 use crate::types::PartitionId;
 
-/// A handle to the shared state. Its background jobs complete through [`Io`], and then wake the
-/// partitions that wait for them.
+/// A handle to the shared state. Its work on other threads completes through [`Io`], and then wakes
+/// the partitions that wait for it.
 #[derive(Clone)]
 pub(crate) struct SubjectStore(Rc<Shared>);
 
@@ -109,6 +111,8 @@ impl SubjectStore {
     /// The first checkpoint drops the rows of all partitions that have no index by then.
     pub(crate) fn index(&self, partition: PartitionId, stamp: u64) -> DurableIndex {
         let record = self.record(partition, stamp);
+        // Keep the partition's rows only if the index builds on them. An index that is empty or
+        // must be rebuilt leaves any old rows to be dropped.
         if record.is_some() && stamp != STAMP_EMPTY {
             self.0.unclaimed.borrow_mut().remove(&partition.0);
         }
@@ -225,6 +229,8 @@ impl SubjectStore {
             loader.discard(error);
         }
         let new = written.snapshot.as_ref().map(|snapshot| snapshot.root.file_number);
+        // A writer that met corruption may have left a half-written new file. Its number counts as
+        // used too, so that `retire` removes that file.
         let has_new_file = new == Some(self.0.next_file.get()) || written.corruption.is_some();
         self.0.next_file.update(|number| number + u64::from(has_new_file));
         // If the database was discarded as unreadable meanwhile, this checkpoint has built on it,
@@ -279,6 +285,8 @@ impl SubjectStore {
         let current = number(&self.0.loader.snapshot.borrow());
         let is_replaced = has_new_file || number(&old) != current;
         let next = self.0.next_file.get();
+        // No file is obsolete, and dropping `old` here closes nothing, because it is absent or has
+        // other references. So no worker is needed.
         if !is_replaced && old.as_ref().is_none_or(|old| Arc::strong_count(old) > 1) {
             return;
         }
@@ -293,10 +301,12 @@ impl SubjectStore {
     }
 }
 
-/// Adds a frozen index to the checkpoint's job. Returns whether the checkpoint changes the index.
+/// Adds a frozen index to the checkpoint's `writer`. Returns whether the checkpoint changes the
+/// index.
 fn add_update(writer: &mut Writer, frozen: &Frozen) -> bool {
     let mut state = frozen.state.borrow_mut();
     state.refresh();
+    // False if the index has been rolled back or frozen again since `frozen` was taken.
     let is_intact = state.freezes == frozen.freezes;
     if is_intact && frozen.stamp == state.base.stamp && state.frozen.is_empty() {
         return false;
@@ -305,6 +315,9 @@ fn add_update(writer: &mut Writer, frozen: &Frozen) -> bool {
     if is_intact && frozen.stamp != STAMP_EMPTY {
         writer.updates.push(update);
     } else {
+        // The index is empty or `frozen` is outdated, so drop the partition's rows instead of
+        // updating them. If those rows may name a securely erased subject, the file must also be
+        // copied, because dropped rows stay readable in it.
         writer.drops_erased |= !update.erased.is_empty() && state.base.stamp != STAMP_EMPTY;
         writer.dropped.insert(update.partition);
     }

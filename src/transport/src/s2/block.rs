@@ -49,6 +49,8 @@ pub(super) fn decode(tags: &[u8], uncompressed: &mut [u8]) -> Result<(), S2Error
             }
             1 => {
                 let low = usize::from(*tags.get(read).ok_or(S2Error::CorruptBlock)?);
+                // The tag's top three bits are the high bits of an 11-bit offset. Its middle three
+                // bits are the length minus 4.
                 let new_offset = (usize::from(tag & 0xe0) << 3) | low;
                 // S2's extension of Snappy: offset zero repeats the previous copy's offset.
                 if new_offset == 0 {
@@ -77,6 +79,8 @@ pub(super) fn decode(tags: &[u8], uncompressed: &mut [u8]) -> Result<(), S2Error
 /// A literal's length and how many bytes after the tag it takes.
 fn literal_len(tag: u8, tags: &[u8], read: usize) -> Result<(usize, usize), S2Error> {
     let field = usize::from(tag >> 2);
+    // The values 0 to 59 are the length minus one. The values 60 to 63 say that the length minus
+    // one follows in 1 to 4 bytes.
     if field < 60 {
         return Ok((field + 1, 0));
     }
@@ -87,6 +91,8 @@ fn literal_len(tag: u8, tags: &[u8], read: usize) -> Result<(usize, usize), S2Er
 /// A repeat's length and how many bytes after the tag it takes, including its offset byte, which is
 /// zero.
 fn repeat_len(tag: u8, tags: &[u8], read: usize) -> Result<(usize, usize), S2Error> {
+    // The values 0 to 4 stand for the lengths 4 to 8. The values 5 to 7 say that 1 to 3 more bytes
+    // follow, to which the format adds a fixed base.
     Ok(match tag >> 2 & 7 {
         5 => (read_le(tags, read + 1, 1)? + 8, 2),
         6 => (read_le(tags, read + 1, 2)? + 260, 3),

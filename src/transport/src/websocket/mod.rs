@@ -216,7 +216,10 @@ impl WebSocket {
         self.buffered.len()
     }
 
-    /// Decodes frames until the output exceeds the input by [`STEP`]. Returns the remaining input.
+    /// Decodes frames, and returns the input that remains.
+    ///
+    /// A few kilobytes of compressed messages can inflate to megabytes. So decoding stops once the
+    /// output exceeds the input by [`STEP`], which uncompressed frames never do.
     fn open_some<'a>(
         &mut self,
         deflate: &mut Deflate,
@@ -284,6 +287,8 @@ impl WebSocket {
         Ok(Frame { kind, is_final, missing, mask, phase: 0 })
     }
 
+    /// Checks that a frame with this opcode and a payload of `len` bytes is allowed now, and
+    /// classifies it. For a message's first frame, also records whether the message is compressed.
     fn kind(
         &mut self,
         opcode: u8,
@@ -378,6 +383,7 @@ impl WebSocket {
                 let payload = std::mem::take(&mut self.control);
                 check_close(&payload)?;
                 self.peer_has_closed = true;
+                // Answer with the peer's own status code (RFC 6455, section 5.5.1).
                 self.close_frame = CloseFrame::Pending(payload);
             }
         }
@@ -460,6 +466,7 @@ fn status(code: u16, text: &str) -> Vec<u8> {
     payload
 }
 
+/// The 125 bytes of a control frame, minus two for the status code.
 const CONTROL_TEXT_MAX: usize = 123;
 
 fn check_close(payload: &[u8]) -> Result<(), FrameError> {
@@ -469,6 +476,7 @@ fn check_close(payload: &[u8]) -> Result<(), FrameError> {
         return if is_empty { Ok(()) } else { Err(error()) };
     };
     let code = u16::from_be_bytes([*high, *low]);
+    // The other codes are unassigned, or must never be sent, such as 1005 and 1006.
     if !matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999) {
         return Err(FrameError::new(format!("invalid close status code {code}")));
     }

@@ -1,8 +1,8 @@
 //! Messages from leaf nodes and hubs.
 //!
-//! A *hub* is a server to which this server connects as a leaf node. Both send `LMSG`, but they are
-//! trusted differently, which the message's `Policy` expresses. A leaf node that violates its
-//! publish permissions is disconnected.
+//! A *hub* is a server to which this server connects as a leaf node. Hubs and this server's own
+//! leaf nodes both send `LMSG`, but they are trusted differently, which the message's `Policy`
+//! expresses. A leaf node that violates its publish permissions is disconnected.
 //!
 //! A leaf node can *extend* its hub's JetStream, that is, join the hub's JetStream cluster. Its
 //! connection then also carries replication traffic, to which `max_payload` does not apply.
@@ -61,9 +61,12 @@ impl LeafDriver<'_> {
         let cluster = leaf.cluster_name.clone();
         // A stream's leader subscribes in a *fence group*, a queue group with a new name for each
         // election, so that it gets no message that was routed before its election. Only a hub
-        // names fence groups in its messages. A hub is the peer that has no origin cluster.
+        // names fence groups in its messages. `cluster` is the name of a leaf node's cluster, and
+        // is `None` exactly if the peer is a hub.
         let fencing = Fencing::of(slot, leaf.supports_fences && cluster.is_none());
         let groups = Some(routed.queues.raw());
+        // Such a message is a second copy, meant only for queue groups. Plain subscribers must not
+        // get it again.
         let is_redirected = routed.queues_only;
         let origin =
             Origin::Leaf { slot, cluster: cluster.as_deref(), groups, is_redirected, fencing };
