@@ -48,8 +48,10 @@ pub enum FreePages {
 }
 
 /// Returns free pages of the calling thread and of the shared arenas to the kernel, if
-/// [`Heap::enable_trim`] was called. mimalloc does so only in later allocations and frees, of which
-/// an idle thread has too few.
+/// [`Heap::enable_trim`] was called.
+///
+/// By itself, mimalloc returns pages only as a side effect of later allocations and frees. A thread
+/// that has gone idle makes too few of those, and would keep its memory.
 pub fn trim_heap(pages: FreePages) {
     if let Some(collect) = COLLECT.get() {
         collect(pages == FreePages::All);

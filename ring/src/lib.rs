@@ -12,11 +12,12 @@
 //! - an operation owns its buffers until its final completion.
 //!
 //! The caller must have at most one send in flight per socket, and must not close a socket that has
-//! operations in flight. A send that only awaits its [`Outcome::Released`] does not count for either
-//! rule. A handle that is used after its close fails with [`Errno::BAD_FILE`], even if the kernel
-//! has reused the descriptor.
+//! operations in flight. A send that only awaits its [`Outcome::Released`] does not count for
+//! either rule. A handle that is used after its close fails with [`Errno::BAD_FILE`], even if the
+//! kernel has reused the descriptor.
 //!
-//! A connection belongs to the first ring that uses it. Another ring may use or close it only after
+//! Each thread has its own ring, and can wake another thread's ring with that ring's *doorbell*. A
+//! connection belongs to the first ring that uses it. Another ring may use or close it only after
 //! [`Op::Detach`].
 
 #![cfg_attr(not(test), warn(missing_docs))]
@@ -70,9 +71,11 @@ pub use time::{Clocks, Time, WallTime};
 
 /// Maximum bytes per completion of [`Op::Receive`].
 pub const RECEIVE_BYTES_MAX: usize = 16 << 10;
-/// Maximum bytes per [`Op::ReceiveOnce`], chosen so that the data and its copy stay near L2 size.
-/// With 1 KiB and 4 KiB messages to one subscriber, 512 KiB per turn measured 10-15 % less CPU than
-/// 1 MiB.
+/// Maximum bytes per [`Op::ReceiveOnce`], chosen so that the data and its copy roughly fit the
+/// CPU's L2 cache.
+///
+/// With messages of 1 KiB or 4 KiB and one subscriber, reading 512 KiB per turn took 10-15 % less
+/// CPU than reading 1 MiB.
 pub const BULK_RECEIVE_BYTES_MAX: usize = 512 << 10;
 
 /// An I/O backend and its clocks.
@@ -444,7 +447,8 @@ pub enum Outcome {
         error: Option<Errno>,
         /// Whether the kernel still refers to the bytes.
         zero_copy: ZeroCopy,
-        /// Whether the completion was delivered promptly, rather than after the ring slept.
+        /// False if the ring slept between the send and this completion. The time of the completion
+        /// then does not show how long the send took.
         timely: bool,
     },
     /// The kernel no longer refers to the memory of a zero-copy send. That takes a round trip, or

@@ -1,5 +1,12 @@
 //! One turn of a simulated ring: submit operations, poll sockets, deliver completions.
 //!
+//! A *turn* is one iteration of a shard's event loop. The `World` holds all simulated servers,
+//! their rings and the network. A ring is identified by its index, a socket by its descriptor
+//! `number`, and one side of a TCP connection is an `end`. To avoid polling every socket, whatever
+//! changes a socket *touches* it, and a turn looks only at the touched sockets.
+//!
+//! A simulated ring cannot block. To *sleep*, it records when it is to wake up, and returns.
+//!
 //! Invariant: completions of one socket keep their order; those of different sockets come in any.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -103,6 +110,9 @@ impl World {
         let mut completions = Completions::default();
         let deferred = mem::take(&mut self.rings[ring].deferred);
         let started = mem::take(&mut self.rings[ring].pushed);
+        // The io_uring backend runs non-blocking sends and some other operations without a
+        // submission queue entry. A turn `is_free` if it has only such operations, and no
+        // completions left over from the previous turn. Only such a turn can go to sleep.
         let tries = started.iter().filter(|(_, op)| is_try(op)).count();
         let needs_no_entry = |(_, op): &(Token, Op)| is_try(op) || is_direct(op);
         let is_free = deferred.is_empty() && started.iter().all(needs_no_entry);
@@ -123,6 +133,9 @@ impl World {
         }
         self.poll_sockets(ring, &mut completions);
         if may_sleep && completions.has_only_full_sends(tries) {
+            // A non-blocking send that has written everything need not end the wait (see
+            // `SendMode::Try`). If nothing else has completed, sleep, and deliver these completions
+            // first in the next turn.
             self.rings[ring].deferred = completions.deferred();
         }
         let is_idle = is_free && completions.by_source.is_empty();
@@ -167,12 +180,15 @@ impl World {
         state.sleeps += u64::from(state.asleep_until.is_some());
     }
 
+    /// Whether another thread has rung the ring's doorbell to wake it, since the end of its last
+    /// turn.
     fn is_rung(&mut self, ring: usize) -> bool {
         let state = &mut self.rings[ring];
         state.rung |= state.bell.take();
         state.rung
     }
 
+    /// Appends the completions to `done` in a random order that keeps the order within each source.
     fn deliver(&mut self, ring: usize, mut completions: Completions, done: &mut Vec<Completion>) {
         let mut order: Vec<_> = completions
             .by_source
@@ -224,6 +240,7 @@ impl World {
             || self.has_ready_socket(ring)
     }
 
+    /// Whether any socket is ready. Drops the sockets that it finds not ready from `touched`.
     fn has_ready_socket(&mut self, ring: usize) -> bool {
         while let Some(number) = self.rings[ring].touched.pop_first() {
             if self.is_ready(ring, number) {
@@ -244,7 +261,8 @@ impl World {
         assert!(ready.is_empty(), "sockets {ready:?} of ring {ring} are ready and not touched");
     }
 
-    /// Whether one of the ring's operations on a socket can make progress.
+    /// Whether one of the ring's operations on a socket can make progress. An operation that has
+    /// not been polled yet (`fresh`) always counts, because it may fail at once.
     fn is_ready(&self, ring: usize, number: usize) -> bool {
         let server = &self.servers[self.rings[ring].server];
         if let Some(listener) = server.listener_ref(number) {
@@ -267,6 +285,8 @@ impl World {
         receive.is_some_and(receives) || send.is_some_and(sends)
     }
 
+    /// Whether a send would return at once: there is room, or it fails because sending is shut
+    /// down.
     fn is_writable(&self, end: EndId) -> bool {
         self.end_ref(end).send_shut || self.free_window(end) > 0
     }
@@ -297,8 +317,8 @@ impl World {
             Op::CancelReceive { socket } => self.cancel(server, number(socket), token),
             Op::Send { socket, batch, mode } => {
                 self.start_sending(ring, token, number(socket), SendOp::Batch(batch, mode));
-                // A non-blocking send always completes in this turn, regardless of the socket
-                // limit.
+                // A non-blocking send always completes in this turn, even if `sockets_per_turn_max`
+                // keeps `poll_sockets` from reaching its socket.
                 if mode == SendMode::Try {
                     self.progress_send(ring, number(socket), completions);
                 }
@@ -427,7 +447,8 @@ impl World {
                 Ok(None) => break None,
                 Err(error) => break Some(error),
             }
-            // Another shard may be the one to take the next.
+            // Several rings accept on this listener, so at random leave the next connection to
+            // another.
             if is_shared && self.order.below(2) == 0 {
                 break None;
             }
@@ -440,7 +461,8 @@ impl World {
         }
     }
 
-    /// The next connection, none if no connection waits, or why the accept ends.
+    /// Accepts the next connection, or returns `Ok(None)` if none waits. `Err` ends the multishot
+    /// accept, with or without an error number.
     fn accept_one(
         &mut self,
         server: usize,
@@ -501,8 +523,8 @@ impl World {
         if self.network.happens(self.options.faults.rearm) {
             return Some(EndReason::Rearm);
         }
-        // A kernel picks the buffer first, so a receive that starts with none fails without data
-        // too.
+        // The kernel picks a buffer before it looks for data. A new receive that finds no free
+        // buffer therefore fails even if no data waits.
         let exhausted = fresh && buffers.is_exhausted();
         let no_buffers = self.network.happens(self.options.faults.no_buffers);
         (no_buffers || exhausted).then_some(EndReason::NoBuffers)
@@ -516,6 +538,7 @@ impl World {
     ) -> ReadResult {
         let faults = &self.options.faults;
         let waiting = self.end_ref(end).waiting();
+        // A cancellation races with the data that is waiting, so at random the data comes first.
         if cancelled && (waiting == 0 || self.order.below(2) == 0) {
             let late = self.network.happens(faults.late_cancel);
             return if late { ReadResult::Pending } else { ReadResult::End(EndReason::Cancelled) };

@@ -181,7 +181,8 @@ impl SessionTable {
         self.publisher(slot).is_none_or(Publisher::is_paused)
     }
 
-    /// Whether buffered input must be processed before the socket is read again.
+    /// Whether buffered input must be processed before the socket is read again. That is so while a
+    /// connection is paused, and while a route has input that it has not decoded yet.
     #[must_use]
     pub fn is_behind(&self, slot: ConnSlot) -> bool {
         match self.route(slot) {

@@ -5,9 +5,9 @@
 //! not succeed within about two seconds, the route is *away* until it resumes or closes.
 //!
 //! A peer whose routes are all away keeps those routes, because they may still resume, and the mesh
-//! (this crate's state machine of cluster membership) does not dial it. To everything else it has
-//! left: streams elect a new leader, the system account forgets the server, and clients no longer
-//! learn its URLs.
+//! (this crate's state machine of cluster membership) does not dial it. The rest of this server
+//! treats the peer as if it had left the cluster: streams elect a new leader, the system account
+//! forgets the server, and clients no longer learn its URLs.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnId;
@@ -42,6 +42,7 @@ impl Mesh {
     /// Also closes the routes of an away peer that has restarted, which shows as a connected server
     /// with the same name and a new id. Each call handles one such peer.
     pub(super) fn update_presence(&mut self, step: &mut Step<'_>) {
+        // `remote.is_away` is what was last announced. The routes show what is true now.
         let has_changed =
             |remote: &Remote| remote.is_away != self.present_conns(remote).next().is_none();
         let changed = self.remotes.iter().filter(|(_, remote)| has_changed(remote));
@@ -62,6 +63,8 @@ impl Mesh {
         remote.is_away = !remote.is_away;
         if !remote.is_away {
             step.out.push(Action::RemoteJoined { id, name: remote.name.clone() });
+            // The peer's client URLs were withdrawn when it went away. Advertise them again, unless
+            // the peer is shutting down or they have been restored already.
             if !remote.is_lame_duck && remote.client_urls == ClientUrls::default() {
                 let info = remote.info.clone();
                 self.apply_client_urls(&info, step);

@@ -147,6 +147,8 @@ fn is_zero(value: &Value) -> bool {
     }
 }
 
+/// Whether `actual` has every setting of `wanted`. A zero value in `wanted` matches anything,
+/// because it means "not set", and a server may fill in its default.
 fn is_contained(wanted: &Value, actual: &Value) -> bool {
     match (wanted, actual) {
         _ if is_zero(wanted) => true,
@@ -190,6 +192,7 @@ impl StreamInfo {
         self.config.name()
     }
 
+    /// The state of the stream's mirror, or of each of its sources.
     pub(crate) fn links(&self) -> impl Iterator<Item = &Config> {
         self.mirror.iter().chain(&self.sources)
     }
@@ -297,12 +300,16 @@ impl ConsumerInfo {
 
     /// Whether a mirror or source has created the consumer, so that the stream keeps each message
     /// until the mirror or source has copied it.
+    ///
+    /// A consumer with `direct` also feeds a mirror or source, but is temporary.
     pub(crate) fn is_sourcing(&self) -> bool {
         self.config.has("sourcing") && !self.config.has("direct")
     }
 
     /// Whether the consumer belongs to a connected client, and ends soon after that client does.
     /// Watchers of buckets and ordered consumers are examples.
+    ///
+    /// The temporary consumer of a mirror or source, which has `direct` set, counts too.
     pub(crate) fn is_transient(&self) -> bool {
         const MINUTE: u64 = 60_000_000_000;
         let config = &self.config;

@@ -74,6 +74,9 @@ fn is_same(old: &Stream, new: &Stream, all: &[Stream]) -> bool {
     // copying stream is full, its copier keeps changing, because each attempt to resume resets the
     // copier. Ignore the copiers if all copying streams are migrated too: the positions of those
     // streams show any real progress.
+    //
+    // `links` are the mirrors and sources in the survey that read this stream. If there are more
+    // copiers than that, some copier belongs to a stream that is not migrated.
     let links = all.iter().flat_map(|stream| stream.info.links());
     let links = links.filter(|link| link.name() == new.info.name() && !link.has("external"));
     let copiers = new.consumers.iter().filter(|consumer| consumer.config.is_flow_controlled());
@@ -106,6 +109,8 @@ fn is_same(old: &Stream, new: &Stream, all: &[Stream]) -> bool {
 /// count, because the destination generates them too.
 async fn has_publishes(migration: &Migration, old: &Stream, new: &Stream) -> Result<bool> {
     let (from, to) = (old.info.state.last_seq, new.info.state.last_seq);
+    // Unless the server adds messages itself, any change of the last sequence is a client's doing.
+    // So is a sequence that has gone back.
     if to < from || !new.info.config.generates_messages() {
         return Ok(from != to);
     }

@@ -40,7 +40,9 @@ pub(crate) fn config(target: &Config, created: &str) -> Config {
     // The limit may have been lowered after a larger message was stored.
     config.remove(&["max_msg_size"]);
     // Give the copy a private subject, because a stream without subjects would subscribe to its own
-    // name. A stream with schedules keeps its subjects, because the schedules need their targets.
+    // name. There are two exceptions. A stream that only mirrors or sources other streams
+    // subscribes to nothing. A stream with message schedules keeps its subjects, because the
+    // schedules need their targets.
     let takes_publishes = config.has("subjects") || config.upstreams().next().is_none();
     if takes_publishes && !config.has("allow_msg_schedules") {
         config.remove(&["subject_transform"]);
@@ -62,7 +64,8 @@ pub(crate) async fn remove(destination: &System, name: &str) -> Result<()> {
     }
 }
 
-/// Starts a restore in the place of an unfinished copy.
+/// Deletes the unfinished copy of a stream, if there is one, and starts to restore a snapshot under
+/// its name. Retries for up to `PATIENCE` while the name is taken.
 pub(crate) async fn replace<'a>(destination: &'a System, config: &Config) -> Result<Restore<'a>> {
     let start = Instant::now();
     loop {

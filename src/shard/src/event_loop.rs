@@ -25,8 +25,10 @@ use crate::Engine;
 /// The index in the tokens of listeners. No connection has this index. The token's generation tells
 /// the listeners apart.
 const LISTENERS: u32 = u32::MAX;
-/// A bound on the number of `ListenerKind`s. A listener's token generation is its kind plus this
-/// for each earlier listener of that kind: 0 and 16 for two listeners of kind 0.
+/// A bound on the number of `ListenerKind`s.
+///
+/// A listener's token generation is `kind + n * KINDS_MAX`, where `n` counts the earlier listeners
+/// of its kind. Two listeners of kind 3 get the generations 3 and 19.
 const KINDS_MAX: u32 = 16;
 /// The backoff after an accept error such as `EMFILE`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -127,7 +129,8 @@ impl<R: Ring> Shard<R> {
         let sleeps_before = self.ring.counters().sleeps;
         self.ring.turn(wait, &mut self.done)?;
         if !self.acceptors.iter().any(|acceptor| acceptor.kind == ListenerKind::Clients) {
-            // A close queued in the previous turn has now been executed.
+            // If the previous turn removed the last client listener, the ring has now closed its
+            // socket. Tell whoever has asked the engine to stop accepting.
             self.engine.conns.accepting.on_listener_closed();
         }
         let now = self.ring.now();
@@ -139,7 +142,9 @@ impl<R: Ring> Shard<R> {
             return Ok(());
         }
         // Estimate when the input arrived, for latency measurement. If the ring had to wait, the
-        // input has only just arrived. Otherwise it may have been ready since before this turn.
+        // input has only just arrived. Otherwise it may have been ready since before this turn. A
+        // ring that was allowed to wait and had nothing from the previous turn to submit counts as
+        // having waited, because busy polling waits without sleeping.
         let waited = slept || (!wait.is_zero() && !self.pushed);
         let arrived_at = if waited { now } else { before };
         self.engine.begin_turn(self.ring.clocks(), arrived_at);
@@ -171,6 +176,7 @@ impl<R: Ring> Shard<R> {
         Ok(())
     }
 
+    /// How long the ring may wait: until the engine has work, or a failed accept is to be retried.
     fn wait(&self) -> Duration {
         let unarmed = self.acceptors.iter().filter(|acceptor| !acceptor.armed);
         let now = self.ring.now();
@@ -220,7 +226,9 @@ impl<R: Ring> Shard<R> {
         }
     }
 
-    /// Closes the listeners on which the engine has stopped accepting.
+    /// Closes the listeners on which the engine has stopped accepting. A socket must not be closed
+    /// with an operation in flight, so an accept is cancelled first, and a later turn closes the
+    /// socket.
     fn close_stopped_listeners(&mut self) {
         let mut at = 0;
         while let Some(acceptor) = self.acceptors.get_mut(at) {

@@ -76,13 +76,15 @@ impl ConsumerFile {
     /// `None` if the file is cut short, or has another format.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
+        // The magic byte and the format version. The rest of the file consists of varints.
         let mut rest = bytes.strip_prefix(&[0x16, 0x02])?;
         let mut number = || varint::parse(&mut rest).ok();
         let (ack_floor, delivered) = ((number()?, number()?), (number()?, number()?));
         let mut file = Self { ack_floor, delivered, ..Self::default() };
         let count = number()?;
         if count > 0 {
-            // Zigzag encoding. A NAK delay can put a timestamp after the base.
+            // Each timestamp is stored as the seconds by which it precedes `base`. A NAK delay can
+            // put a timestamp after `base`, so these numbers are signed, in zigzag encoding.
             let signed = |number: u64| (number >> 1).cast_signed() ^ -(number & 1).cast_signed();
             let base = signed(number()?);
             for _ in 0..count {

@@ -20,8 +20,9 @@ pub enum Dialect {
     Route {
         /// Whether control lines include the account.
         names_accounts: bool,
-        /// Whether `LS-` names the cluster of the leaf nodes that have unsubscribed. nats-server up
-        /// to 2.10.22 omits that name.
+        /// Whether the peer's `LS-` names the *origin*, the cluster of the leaf nodes that have
+        /// unsubscribed. nats-server up to 2.10.22 omits that name, so its `LS-` is parsed as
+        /// `RS-`.
         keeps_origins: bool,
     },
     /// A leaf node connection, which is bound to one account.

@@ -6,6 +6,9 @@
 //!
 //! A mirror or source reads this stream through a consumer that is marked `direct` or `sourcing`.
 //! The rules of work queues do not apply to such a consumer.
+//!
+//! The parameter `log` is the stream's configuration and messages, and `core` is the state that all
+//! streams of the shard share.
 
 use ringmesh_auth::permissions::Principal;
 use serde::Serialize;
@@ -73,6 +76,7 @@ impl Consumers {
             if other.filters.is_empty() {
                 return Err(WORKQUEUE_FILTERS);
             }
+            // Count the comparison as work of the shard, because a stream may have many filters.
             log.messages.charge(other.filters.len());
             if index.overlaps(&other.filters)? {
                 return Err(WORKQUEUE_FILTERS);
@@ -93,6 +97,7 @@ impl Consumers {
     ) -> Result<u32, ApiError> {
         self.admit(core, log, &config, creator)?;
         self.check_work_queue(log, &config, None)?;
+        // This fails if the disk is full and has no room left for consumer definitions.
         resize_consumer(core, log, None, Some(&config))?;
         Ok(self.insert(core, log, name, config))
     }
@@ -126,6 +131,8 @@ impl Consumers {
     ) {
         self.subscribe_to_acks(core, bus, log);
         let consumer = &mut self[slot];
+        // If the cluster has members of another JetStream domain, requests must carry the domain
+        // prefix, which these subjects lack. A `direct` consumer always pushes, and takes no pulls.
         if !core.options.requires_domain_prefix && !consumer.config.direct {
             for call in ["MSG.NEXT", "RESET"] {
                 let subject =
@@ -138,6 +145,8 @@ impl Consumers {
                 ));
             }
         }
+        // End the pull requests that waited at the former leader, check whether the deliver subject
+        // has a subscriber (`bind`), and start the consumer's timer (`arm`).
         consumer.end_inherited_pulls(core, bus, log.account);
         consumer.bind(core, bus, log.account, log.slot);
         consumer.arm(core, log.slot);
@@ -159,8 +168,8 @@ impl Consumers {
         let changes_subject = config.deliver_subject != before.config.deliver_subject;
         if changes_subject && before.has_push_interest(&**bus, log.account) {
             // The old deliver subject still has a subscriber, which normally forbids the change.
-            // But the new leader of a mirror or source may replace a former leader that no longer
-            // responds.
+            // But that subscriber may be the former leader of a mirror or source, and the update
+            // may come from its successor. Allow the change if the subscriber no longer responds.
             let parent = log.stream_ref();
             let consumer = &mut self[slot];
             let is_sourcing = config.sourcing && config.flow_control;
@@ -191,7 +200,8 @@ impl Consumers {
         consumer.bind(core, bus, account, log.slot);
         consumer.wake(core, log.slot);
         if is_persisted {
-            // An ordered consumer that was created on a full disk is not persisted yet.
+            // A consumer normally has its `persistence` from its creation. An ordered consumer that
+            // was created on a full disk does not, and gets it now.
             let table = &log.messages;
             consumer.persistence.get_or_insert_with(|| Persistence::new(table, &consumer.name));
         }

@@ -23,11 +23,13 @@ pub(crate) enum OriginApi {
 }
 
 impl OriginApi {
-    /// Finds the account from which `own` imports both `subject` and the deliver subject. If there
-    /// is no such account, the request stays in `own`.
+    /// Finds the account from which the account `own` imports both the API `subject`, as a service,
+    /// and the deliver subject, as a stream. If there is no such account, the request stays in
+    /// `own`.
     ///
     /// # Errors
-    /// If the filter in `subject` is wider than the import.
+    /// If `subject` creates a consumer whose filter is wider than the import allows, such as
+    /// `orders.>` where only the API subject for `orders.eu` is imported.
     pub(crate) fn external(
         accounts: &Accounts,
         own: AccountId,
@@ -36,6 +38,8 @@ impl OriginApi {
     ) -> Result<Self, ApiError> {
         let account = accounts.get(own);
         let deliver = deliver.as_bytes();
+        // The import must not rename the deliver subject: `wanted_by` translates it to the
+        // exporter's subject, which must be the same.
         let imports_deliveries = |exporter: &str| {
             let mut streams = account.streams.iter().filter(|import| *import.exporter == *exporter);
             streams
@@ -77,6 +81,8 @@ impl OriginApi {
         match self {
             Self::Own(_, subject) => publish(bus, to(subject.as_bytes()), reply, header_len, body),
             Self::Imported(own, crossing) => {
+                // Add the `Nats-Request-Info` header, which tells the exporter's side which account
+                // asks.
                 let (header_len, body) = crossing::on_behalf_of(accounts, *own, header_len, body);
                 publish(bus, to(crossing.subject().as_bytes()), reply, header_len, &body)
             }

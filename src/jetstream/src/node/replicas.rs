@@ -1,12 +1,16 @@
 //! Runs a stream for each Raft group that this shard leads, and serves the calls to those streams.
 //!
-//! The replication node reports when a group starts serving here, begins to transfer its
-//! leadership, or stops. This module starts, drains and stops the stream to match. In the other
-//! direction, it passes on what streams ask of the node, such as read barriers.
+//! The replication node (`ctx.node`) runs Raft for this shard. It reports when a group starts
+//! *serving* here, which means that this replica leads and accepts writes. It also reports when the
+//! group begins to transfer its leadership, or stops serving. This module starts, drains and stops
+//! the stream to match. In the other direction, it passes on what streams ask of the node, such as
+//! read barriers.
 //!
 //! A *call* is a request from another shard or server. To *drain* a stream is to withdraw its
 //! subscriptions, so that its last writes can commit before the transfer. A *read barrier* is a
-//! round of heartbeats in which a quorum confirms that this replica still leads.
+//! round of heartbeats in which a quorum confirms that this replica still leads. A *reader* is a
+//! stream that runs on a follower, only to answer direct gets. A stream's *view* has the cluster
+//! information for its API responses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -106,8 +110,8 @@ impl Replicas {
         }
     }
 
-    /// Fills in the `cluster` block of the streams that have only now started, because their
-    /// accounts were not known before.
+    /// Fills in the `cluster` block of each leading stream that lacks it. A stream lacks it if it
+    /// has started later than `on_serving`, because its account was not known then.
     pub(super) fn set_missing_views(&self, ctx: &mut Context) {
         let missing =
             ctx.streams.iter().filter(|stream| !stream.is_reader && stream.view.cluster.is_null());
@@ -216,10 +220,12 @@ impl Replicas {
             Event::ConsumersChanged(group) => self.consumer_backups.schedule(group, ctx),
             Event::RestoreFailed(group) => end_restore(group, false, ctx),
             Event::ReadBarrier { group, number } => match ctx.node.read_barrier(group) {
+                // A sole voter needs no confirmation.
                 Some(Barrier::Passed) => ctx.with_streams(bus, |streams, bus| {
                     streams.on_read_confirmed(group, number, bus)
                 }),
                 Some(Barrier::Pending(index)) => _ = self.barriers.insert((group, index), number),
+                // This replica no longer serves, so it cannot confirm the read.
                 None => {}
             },
         }
@@ -325,12 +331,13 @@ impl Replicas {
         Ok(error.and_then(|error| serde_json::to_vec(&error).ok()).unwrap_or_default().into())
     }
 
+    /// Makes `poll` reply to `caller` once this shard has removed the deleted stream of `group`.
     pub(super) fn await_removal(&mut self, group: GroupId, caller: Caller, now: Time) {
         self.removals.push((group, caller, now + REMOVAL_TIMEOUT));
     }
 
-    /// Backs up consumers, reports committed restores, and replies to the callers whose streams are
-    /// gone.
+    /// Copies changed consumer definitions to the cluster's list of streams, reports committed
+    /// restores, and replies to the callers whose streams are gone.
     pub(super) fn poll(&mut self, ctx: &mut Context, bus: &mut dyn MessageBus) {
         self.consumer_backups.poll(ctx);
         self.restored.retain(|group, change_id| {
@@ -346,6 +353,7 @@ impl Replicas {
         });
         for (group, caller, deadline) in std::mem::take(&mut self.removals) {
             if ctx.node.hosted(group).is_none() && !self.led.contains_key(&group) {
+                // Reply once the other shards and servers know that the stream has unsubscribed.
                 ctx.reply_after_barrier(caller, BARRIER_TIMEOUT);
             } else if ctx.now < deadline {
                 self.removals.push((group, caller, deadline));
@@ -380,9 +388,10 @@ pub(super) fn start(
     };
     let mut definition = index::decode(assignment).ok_or(StartError::LaterVersion)?;
     if assignment.epoch > 0 {
-        // The group was forced to continue without a quorum, and may have restarted empty. It would
-        // then reuse sequences, so give it a new creation time, from which sources see a new
-        // identity. A partition that still has its definition keeps the creation time stored there.
+        // An epoch above 0 means that the group was forced to continue without a quorum, and may
+        // have restarted empty. The stream would then reuse sequences, so give it a new creation
+        // time, which tells its mirrors and sources that it is a new stream. If the replica's
+        // storage (`partition`) still has the definition, the creation time stored there wins.
         definition.created = ctx.streams.core.date();
     }
     ctx.with_streams(bus, |streams, bus| streams.start(group, partition, definition, role, bus))

@@ -20,8 +20,10 @@ struct Retained {
     source: String,
 }
 
-/// The subjects that an imported stream must have instead of its own, if they differ. nats-server
-/// limits the subject of the session stream to its JetStream domain, and we do not.
+/// The subjects to give an imported stream, or `None` if it keeps the subjects that it has.
+///
+/// nats-server puts its JetStream domain into the subject of the session stream. Ringmesh's session
+/// stream takes all of `$MQTT.sess.>`.
 #[must_use]
 pub fn subjects_of(stream: &str) -> Option<Vec<String>> {
     (stream == SESSIONS).then(|| vec!["$MQTT.sess.>".into()])
@@ -34,7 +36,8 @@ pub fn convert_message(stream: &str, header_len: u32, body: &[u8]) -> Option<(u3
     if stream == RETAINED && header_len == 0 { convert_retained(body) } else { None }
 }
 
-/// Returns the length of the headers, and the body.
+/// Converts a retained message from the JSON of nats-server 2.10 to headers and a payload. Returns
+/// the length of the headers and the whole body, or `None` if the JSON is invalid.
 fn convert_retained(json: &[u8]) -> Option<(u32, Vec<u8>)> {
     let Retained { origin, topic, msg, flags, source } = serde_json::from_slice(json).ok()?;
     let flags = format!("{flags:x}");

@@ -1,6 +1,7 @@
-//! The catalog: the state that the metadata group replicates to every server.
+//! The catalog: the cluster's list of servers and streams. A Raft group, the *metadata group*,
+//! replicates it to every server.
 //!
-//! It consists of *records*, each of which is one key in the group's partition:
+//! It consists of *records*, each of which is one key in that group's storage, its *partition*:
 //!
 //! - a `Server` for each member of the cluster;
 //! - an `Assignment` for each Raft group, which says on which servers its replicas belong;
@@ -39,6 +40,7 @@ pub struct Catalog {
     header: Rc<Header>,
     servers: BTreeMap<NodeId, Rc<Server>>,
     assignments: BTreeMap<GroupId, Rc<Assignment>>,
+    /// The groups by namespace, and then by name.
     names: BTreeMap<String, BTreeMap<String, GroupId>>,
     loads: BTreeMap<NodeId, Load>,
 }
@@ -82,6 +84,7 @@ impl Catalog {
 
     /// The member with this name, or else a removed server that still has replicas.
     pub fn server_named(&self, name: &str) -> Option<&Server> {
+        // A server `is_gone` if the cluster has given up its replicas.
         let leaving =
             self.records().filter(|server| !server.is_gone && self.load(server.id).replicas > 0);
         self.servers().chain(leaving).find(|server| server.profile.name == name)
@@ -179,7 +182,9 @@ impl Catalog {
                 *count = count.wrapping_add_signed(sign * isize::from(applies));
             };
             add(&mut load.replicas, true);
+            // The first replica is the one that was chosen to lead first.
             add(&mut load.leaders, position == 0);
+            // A replica that is lost will never run again, so it counts against no limit.
             if replica.loss.is_none() {
                 add(&mut load.ha_assets, spec.replicas > 1);
                 let bytes =

@@ -2,7 +2,9 @@
 //! group.
 //!
 //! The *metadata group* is the Raft group that replicates the *catalog*, the list of the cluster's
-//! servers and streams. The `Table` is the catalog as read from this server's replica.
+//! servers and streams. The `Table` is the catalog as read from this server's replica. A
+//! *partition* is the storage of one replica, and its *hard state* is a small value that it
+//! persists beside its log.
 //!
 //! The identity has the server's node id and its *membership*: which cluster it belongs to, in
 //! which epoch of the metadata group, and under which replica id. A new membership is written
@@ -54,6 +56,8 @@ pub(super) struct Seat {
 }
 
 impl Seat {
+    /// Loads the identity, or draws a new one, and starts the metadata replica if the server
+    /// belongs to a cluster.
     pub(super) fn open(shard: &mut Shard, table: &mut Table) -> Result<Self, OpenError> {
         let stored = shard.store.partition(IDENTITY);
         let state = stored.as_ref().map(Partition::hard_state).unwrap_or_default();
@@ -69,14 +73,20 @@ impl Seat {
         }
         let metadata = identity.membership.map(|membership| membership.metadata.partition);
         let partition = metadata.and_then(|id| shard.store.partition(PartitionId(id)));
+        // A partition that has neither applied an entry nor stored its Raft identity is as good as
+        // missing.
         let partition = partition
             .filter(|partition| partition.applied() > 0 || Groups::identity(partition).is_some());
         let ids: Vec<_> =
             shard.store.partitions().iter().map(|partition| partition.id().0).collect();
+        // The partitions of streams are *managed* by the catalog. A cluster member can fetch a lost
+        // catalog from its peers, but a standalone server cannot, so it refuses to start.
         let has_streams = identity.is_bound || ids.iter().any(|id| is_managed(*id));
         if !shard.options.clustered && partition.is_none() && has_streams {
             return Err(OpenError::CatalogLost);
         }
+        // What is neither a stream, the identity nor the current metadata replica is left over from
+        // an earlier metadata replica.
         let is_obsolete = |id: &u64| !is_managed(*id) && *id != IDENTITY.0 && Some(*id) != metadata;
         ids.into_iter().filter(is_obsolete).for_each(|id| shard.remove_later(id));
 
@@ -87,10 +97,10 @@ impl Seat {
         seat.resume(shard, table, partition);
         seat.persist();
         if seat.identity.membership.is_none() {
-            // The node id must be in both copies of the manifest before anything is stored under
-            // it. If it were only in the WAL, one corrupt block could make the server draw a new
-            // id. The server would then take its own replicas for leftovers of another server, and
-            // delete them.
+            // Take a checkpoint, which puts the node id into both copies of the store's manifest
+            // file, before anything is stored under that id. If the id were only in the WAL, one
+            // corrupt block could make the server draw a new id. The server would then take its own
+            // replicas for leftovers of another server, and delete them.
             shard.store.checkpoint_blocking(shard.now);
         }
         Ok(seat)
@@ -152,8 +162,8 @@ impl Seat {
 
     /// Founds, joins or leaves a cluster. Each of these discards the present metadata replica.
     pub(super) fn take_step(&mut self, shard: &mut Shard, table: &mut Table, step: Step) {
-        // A server that was an observer and now runs without its hub stops being an observer only
-        // here. Until this step, it can still return to the hub, in case that was a mistake.
+        // A former observer that is now configured without its hub keeps the stored flag until this
+        // step. Up to here it can still return to the hub, in case the change was a mistake.
         self.identity.is_observer = self.is_observer(shard);
         match step {
             Step::Found => {
@@ -225,6 +235,8 @@ impl Seat {
         {
             true
         } else if !shard.options.clustered && is_alone(&partition) {
+            // A standalone server has no leader to fetch the catalog from, so it continues with
+            // what is left.
             tracing::error!("JetStream metadata is damaged: its latest changes may be lost");
             let raised = self.raise_epoch(Rescue::Safe).expect("it has a membership");
             launch::force(shard, raft_identity(raised), &partition)
@@ -300,8 +312,9 @@ impl Seat {
     fn raise_epoch(&mut self, rescue: Rescue) -> Option<ClusterMembership> {
         let membership = self.identity.membership.as_mut()?;
         let low_bits = u64::from(self.rng.u16(2..));
-        // An operator's rescue skips more epochs, so that it outranks a concurrent automatic
-        // rescue.
+        // Round up to the next multiple of 2^16, or of 2^24 for an operator's rescue, which thus
+        // outranks a concurrent automatic rescue. From epoch 5, the new epoch is `0x1_0000` or
+        // `0x100_0000`, plus `low_bits`.
         let skipped = if rescue == Rescue::Operator { 0xff_ffff } else { 0xffff };
         membership.epoch = (membership.epoch | skipped).saturating_add(1 + low_bits);
         membership.metadata.replica = ReplicaId(self.rng.u64(1..));

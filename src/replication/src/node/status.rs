@@ -3,8 +3,9 @@
 //!
 //! The *catalog* is the cluster's replicated list of servers and streams, and a stream's entry is
 //! its *assignment*. The stream's Raft group is *hosted* if the assignment puts one of its replicas
-//! on this shard. Only shard 0 has the catalog, so on other shards it looks empty. A group *serves*
-//! on the replica that leads it and accepts writes.
+//! on this shard. Only shard 0 has the catalog, so on other shards it looks empty. The *metadata
+//! group* is the Raft group that replicates the catalog. A group *serves* on the replica that leads
+//! it and accepts writes.
 
 use std::rc::Rc;
 
@@ -34,7 +35,7 @@ impl Node {
         self.replicas.get(group)
     }
 
-    /// The partition of a hosted replica, leader or not. Mutate it only while the group serves.
+    /// The storage of a hosted replica, leader or not. Mutate it only while the group serves.
     pub fn partition(&self, group: GroupId) -> Option<&Partition> {
         self.replicas.partition(group)
     }
@@ -79,6 +80,8 @@ impl Node {
             return Err(Unhealthy::Storage);
         }
         self.metadata.as_ref().map_or(Ok(()), |metadata| metadata.health(&self.shard))?;
+        // After a start, the shard is unhealthy until it has had its assignments from an up-to-date
+        // catalog.
         self.replicas.has_synced().then_some(()).ok_or(Unhealthy::MetadataBehind)
     }
 
@@ -87,8 +90,8 @@ impl Node {
         self.replicas.health(&self.shard, group)
     }
 
-    /// The number of this shard's partitions that have messages, and that the catalog does not
-    /// know. See [`Unhealthy::UnknownReplica`].
+    /// The number of replicas in this shard's store that have messages, and that the catalog does
+    /// not know. See [`Unhealthy::UnknownReplica`].
     pub fn unknown_partitions(&self) -> usize {
         self.replicas.unknown_partitions()
     }
@@ -133,6 +136,8 @@ impl Node {
             let peer = peers.get(server.id);
             let heartbeat = peers.heartbeat(server.id);
             let is_own = self.id() == Some(server.id);
+            // A peer reports in its heartbeats how much of the catalog it has applied. This server
+            // is not among its own peers, and is shown without lag.
             let applied = peer
                 .map_or(if is_own { commit } else { 0 }, |peer| peer.heartbeat.progress.applied);
             let last_contact =

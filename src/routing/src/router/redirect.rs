@@ -64,6 +64,8 @@ impl Router {
             return None;
         }
         let owner = |member: Member| Some(self.subscriptions.get(member.id.index())?.owner);
+        // `matches.plain` are the subscriptions outside queue groups. Only a Ringmesh server can be
+        // told to skip them.
         let repeats = |slot: ConnSlot| {
             links.at(slot).is_some_and(|link| !link.kind.supports_queues_only())
                 && matches
@@ -110,6 +112,8 @@ impl Router {
         let scope = self.redirect_scope(message);
         let (matches, groups) = self.sublists[message.account].search(message.subject);
         let queue = matches.queues.iter().find(|queue| *queue.name == *group);
+        // As in `redirect_among`: if another server has redirected the message here and this
+        // shard's own members have not taken it, it goes no further, or it could circle for ever.
         let queue = queue.filter(|queue| {
             !(message.origin.was_redirected_remotely() && groups.has_clients(queue))
         });

@@ -53,6 +53,10 @@ impl Closer<'_> {
         }
         let has_close_frame =
             link.wire.transport().is_some_and(|transport| transport.has_pending_close());
+        // Whether output can no longer reach the peer. A read error with a pending WebSocket Close
+        // frame is an exception: invalid input causes it, and the frame tells the peer what was
+        // wrong. A link to another Ringmesh server cannot send while it waits to be resumed on a
+        // new connection.
         let dead = end.reason == CloseReason::WriteError
             || (end.reason == CloseReason::ReadError && !has_close_frame)
             || link.resumable.as_ref().is_some_and(|session| !session.can_send());
@@ -86,6 +90,7 @@ impl Closer<'_> {
             transport.set_close_frame(websocket::status(end.reason), end.reason.as_str());
         }
         if dead || slow {
+            // With a send in flight, `advance_closing` discards the queue once that send has ended.
             if !link.is_sending() {
                 link.discard(pool);
             }
@@ -94,6 +99,7 @@ impl Closer<'_> {
             let is_stale = end.reason == CloseReason::StaleConnection;
             let linger = if is_stale { STALE_LINGER } else { LINGER };
             self.conns.timers.schedule(self.cx.now + linger, token, Timer::Linger);
+            // Have the remaining output flushed.
             self.conns.links.touch(slot);
             if end.reason != CloseReason::ClientClosed {
                 // Keep reading, because unread input would reset the connection.
@@ -105,6 +111,7 @@ impl Closer<'_> {
     /// Removes a session and starts the teardown of its subscriptions.
     fn remove_session(&mut self, slot: ConnSlot) {
         let Some(mut client) = self.conns.sessions.remove(slot) else {
+            // The connection is a route, which has another type of session.
             return crate::protocols::route::unregister(self, slot);
         };
         if client.phase == Phase::Callout {
@@ -120,12 +127,15 @@ impl Closer<'_> {
             self.cx.shared.open_connections(client.kind).fetch_sub(1, Ordering::Relaxed);
         }
         if client.rate_limiter.is_some() {
+            // The user's next connection inherits what this connection has sent beyond its rate
+            // limit. Otherwise a client could evade the limit by reconnecting.
             client.leave_rate_debt(&mut self.cx.shared.rate_debts(), self.cx.now);
         }
         let ids = self.take_subscriptions(slot, &client);
         self.tear_down(slot, ids, EndedSession::Client(client));
     }
 
+    /// Logs a closed connection and, unless it is a gateway, keeps its report for `/connz`.
     pub(crate) fn record_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
         // `/connz` does not list closed routes.
         let (Some(link), Some(client)) = (self.conns.links.at(slot), self.conns.sessions.get(slot))
@@ -259,7 +269,7 @@ impl Closer<'_> {
 }
 
 impl Connections {
-    /// Discards buffered input and recycles the block of a partial payload.
+    /// Discards buffered input, and recycles the buffer of a payload that has only partly arrived.
     pub(crate) fn drop_input(&mut self, input: &mut Input) {
         let body = std::mem::take(input).partial.and_then(|mut partial| partial.body.take());
         if let Some(body) = body {

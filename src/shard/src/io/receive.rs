@@ -74,8 +74,8 @@ impl Reader<'_> {
                 self.telemetry.counters.receive_no_buffers += 1;
                 self.conns.starved.0.push_back(token);
             }
-            // The shard has postponed the input of this receive, and arms the next receive once it
-            // has processed that input.
+            // The shard had used up its work budget for this turn, and has postponed the input of
+            // this receive. It arms the next receive once it has processed that input.
             EndReason::Rearm if self.flow.budget.is_postponed(token) => {}
             EndReason::Cancelled | EndReason::Rearm => self.arm_unless_paused(slot),
         }
@@ -119,6 +119,9 @@ impl Reader<'_> {
             .route(slot)
             .is_some_and(|route| route.undecoded && !route.is_paused())
         {
+            // The route's transport has stopped partway through decoding its input. That input has
+            // already been received, so no completion would prompt the rest: schedule it for the
+            // next turn.
             self.peers.routes.defer_decoding(self.conns.links.token(slot));
         }
         if has_ended && !self.conns.sessions.is_behind(slot) {

@@ -63,9 +63,12 @@ impl Pipeline<'_> {
         {
             return 0;
         }
+        // A response to a request from another cluster needs a gateway prefix on its subject, which
+        // the fast path does not add.
         if !self.routing.router.replies.is_empty() && self.routing.router.has_reply_mapping(last) {
             return 0;
         }
+        // `stride` is the length of one message in `bytes`, with its control line.
         let (count, stride) = last.count(bytes, self.flow.budget.messages(last.work));
         if count == 0 {
             return 0;
@@ -90,6 +93,7 @@ impl Pipeline<'_> {
         self.flow.budget.spend(messages * last.work);
         if let Some(publisher) = self.conns.sessions.known_publisher_mut(slot) {
             publisher.active_at = self.cx.now;
+            // The publisher's next PONG waits until these shards have processed the messages.
             publisher.touched_shards |= shards;
         }
         self.recorder().count_in(slot, messages, messages * size);
@@ -239,8 +243,8 @@ impl Pipeline<'_> {
         }
     }
 
-    /// Redirects a routed message for queue groups that have no local member any more. Returns the
-    /// shards to which it was posted.
+    /// Finds another member for each queue group that a route has named in `groups`, and that has
+    /// no local member any more. Returns the shards to which the message was posted.
     pub(crate) fn redirect_routed(
         &mut self,
         route: Token,
@@ -294,6 +298,8 @@ impl Pipeline<'_> {
         wants_responders: bool,
         message: &Message<'_>,
     ) -> Box<Outcome> {
+        // Some subjects are reserved for certain kinds of publisher (*principals*). For example, a
+        // NATS client must not write the state of MQTT sessions. Such a message reaches nobody.
         if !message.principal.may_address(message.account, message.subject) {
             return Box::default();
         }
@@ -313,6 +319,7 @@ impl Pipeline<'_> {
             self.trace_recorder().note_recipients(traced, message, &outcome);
         }
         self.conns.tracer(self.cx).forwarded(&mut self.routing.router.forwarded);
+        // The router lists its delivery attempts (`offers`) only while tracing is on.
         if !outcome.offers.is_empty() {
             self.conns.tracer(self.cx).deliveries(
                 message,
@@ -322,6 +329,7 @@ impl Pipeline<'_> {
             );
         }
         if let Some(reply) = message.reply.filter(|reply| delivery.local > 0 && is_tracked(reply)) {
+            // The reply subject shows that the latency of this service request is being measured.
             self.routing.imports.note_tracked_delivery(message.account, reply, self.cx.now);
         }
         let size = (message.body.len() - CRLF.len()) as u64;
@@ -337,6 +345,7 @@ impl Pipeline<'_> {
             self.deliver_to_importing_streams(message, &outcome.importing_streams);
         }
         while let Some(id) = outcome.exhausted.pop() {
+            // This subscription has reached its auto-unsubscribe limit.
             self.subscriptions().end_exhausted(id);
         }
         if !outcome.internal.is_empty() {
@@ -353,6 +362,9 @@ impl Pipeline<'_> {
         wants_responders: bool,
         message: &Message<'_>,
     ) {
+        // Two kinds of JetStream request get no 503 here. An operation that the account may not use
+        // is rejected separately. A request to a stream or consumer is retried (`defer`), because
+        // the first pull from a new consumer can arrive before that consumer's interest.
         if self.reject_out_of_scope(message) || (wants_responders && self.defer(slot, message)) {
             return;
         }
@@ -402,7 +414,8 @@ impl Connections {
         PublishLimits { max_payload: cx.options.limits.max_payload.min(own), headers }
     }
 
-    /// Checks the CRLF after a payload. `at` is its offset in the operation.
+    /// Checks that `behind`, the bytes after a payload, starts with CRLF. `at` is the offset of
+    /// those bytes in the operation.
     #[inline]
     pub(crate) fn check_payload_end(
         &self,

@@ -103,8 +103,8 @@ impl Resumer<'_> {
             self.on_other_server(attempt, slot);
             return None;
         }
-        // Two URLs may lead to the peer. If both attempts were admitted, the responses could
-        // arrive in the wrong order.
+        // Two URLs may lead to the peer, so let only one attempt at a time send a claim. If the
+        // peer admitted two, its responses could arrive in the wrong order.
         let mut attempts = self.conns.resumptions.attempts.values();
         if attempts.any(|other| other.session == session && other.stage != Stage::AwaitingInfo) {
             return None;
@@ -112,9 +112,10 @@ impl Resumer<'_> {
         session_of(&mut self.conns.links, slot)?.claim(self.cx.now)
     }
 
-    /// Handles an attempt that has reached another server than the peer of the link in `slot`.
+    /// Handles an attempt that was answered by a server other than the peer of the link in `slot`.
     fn on_other_server(&mut self, attempt: ConnSlot, slot: ConnSlot) {
         let Some(session) = session_of(&mut self.conns.links, slot) else { return };
+        // While the link's own connection may still work, another server's answer proves nothing.
         if !session.recovery.on_other_server(self.cx.now) {
             return;
         }
@@ -172,8 +173,8 @@ impl Resumer<'_> {
 }
 
 impl Connections {
-    /// Records a connection that this server has dialled, for the control plane or for a `session`.
-    /// Returns whether its CONNECT should ask for a new session.
+    /// Records a connection that this server has dialled: an attempt to resume `session`, or a new
+    /// link if that is `None`. Returns whether its CONNECT should ask for a new session.
     pub(crate) fn on_dialled(
         &mut self,
         cx: &Context,
@@ -188,7 +189,8 @@ impl Connections {
             self.timers.schedule(cx.now + HANDSHAKE_TIMEOUT, token, Timer::ResumeAttempt);
             return false;
         }
-        // No network lies under a Unix socket, and its failure means that the peer is gone.
+        // Ask for no session if resuming is turned off, or on a Unix socket. No network lies under
+        // such a socket, so its failure means that the peer is gone.
         if cx.options.routes.resume_window.is_zero() || destination.address == UNIX_PEER {
             return false;
         }

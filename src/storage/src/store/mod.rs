@@ -1,13 +1,14 @@
 //! A shard's store: its durable partitions, and the WAL and checkpoints that they share. A
 //! *partition* is one replica of a stream, and is either *durable*, on disk, or *volatile*, in
-//! memory only.
+//! memory only. A *checkpoint* saves the state of the durable partitions, so that recovery need not
+//! replay the WAL before it.
 //!
-//! This file is the interface for the *host*, the shard that owns the store. The store does no I/O
-//! while it runs. It queues file operations, which the host submits to the ring, and the host hands
-//! back their completions. For example, a publish appends to a partition, and `take_dirty` names
-//! that partition. The host appends the changes to the partition's log, and `take_ops` yields the
-//! WAL write. When the write has completed, `take_ready` names the partition, whose entry is now
-//! durable.
+//! This file is the interface for the *host*, the shard that owns the store. The store does not
+//! perform its I/O itself. It queues file operations, which the host submits to the ring, and the
+//! host hands back their completions. For example, a publish appends to a partition, and
+//! `take_dirty` names that partition. The host appends the changes to the partition's Raft log,
+//! which is stored in the WAL, and `take_ops` yields the WAL write. When the write has completed,
+//! `take_ready` names the partition, whose entry is now durable.
 
 mod checkpointer;
 mod durable;
@@ -222,6 +223,8 @@ impl Store {
             let is_up_to_date = !durable.checkpointer.is_running()
                 && durable.wal.is_durable()
                 && !durable.is_checkpoint_due();
+            // A failed store never becomes up to date, and a full store may not, so do not wait for
+            // that.
             durable.io.is_idle()
                 && (is_up_to_date
                     || durable.failure.is_some()
@@ -254,6 +257,8 @@ impl Store {
     }
 
     /// Whether even removals must pause, because the disk is full and a checkpoint is overdue.
+    ///
+    /// Removals are written to the WAL too, and would use up the space that the checkpoint needs.
     #[must_use]
     pub fn must_pause(&self) -> bool {
         self.durable
@@ -261,8 +266,11 @@ impl Store {
             .is_some_and(|durable| durable.failure.is_none() && durable.is_using_up_margin())
     }
 
-    /// The size of the largest message that fits on the disk, where it may be written twice. The
-    /// caller must reject a larger one, which would stall the WAL.
+    /// The size of the largest message that fits on the disk. The caller must reject a larger one,
+    /// which would stall the WAL.
+    ///
+    /// This is half of the free space, because a message may be written both to the WAL and to its
+    /// partition's own files.
     #[must_use]
     pub fn message_bytes_max(&self) -> u64 {
         self.durable.as_ref().map_or(u64::MAX, |durable| durable.space.free / 2)

@@ -4,8 +4,9 @@
 //! belongs to. A checkpoint takes effect when it is written to the shard's *manifest* file. redb's
 //! header, which points to the root of its tree, is therefore not written to this file. It stays in
 //! memory and is stored in the manifest, so a commit takes effect when its checkpoint does, or not
-//! at all. redb is copy-on-write: a commit leaves the pages of its parent intact, so neither a torn
-//! write nor a failed attempt can damage the state that the manifest names.
+//! at all. redb is copy-on-write: a commit leaves the pages of its *parent*, the commit that it
+//! builds on, intact, so neither a torn write nor a failed attempt can damage the state that the
+//! manifest names.
 //!
 //! A commit may, however, reuse the pages of its grandparent, and a reused page has a valid
 //! checksum. To detect that, each commit first writes a *marker* with its own number and its
@@ -125,15 +126,16 @@ impl PageFile {
         sealer.append(&mut frame, KIND_MARKER, self.place(at), &payload);
         self.file.write(at, &frame)?;
         if parent + 1 != commit {
-            // The previous attempt failed, but may have reached the manifest all the same. This
-            // commit overwrites its pages, so the marker that rules it out must be durable first.
+            // Say this is commit 9 with parent 7. The checkpoint of commit 8 has failed, but may
+            // have reached the manifest all the same. Commit 9 overwrites the pages of 8, so the
+            // marker that rules out 8 must be durable first.
             self.sync()?;
         }
         Ok(commit)
     }
 
-    /// Keeps the pages of `commit` from being reused while the guard lives. Returns `None` if they
-    /// may have been reused already.
+    /// Keeps the pages of `commit` from being reused while the guard lives, by blocking
+    /// `start_commit`. Returns `None` if they may have been reused already.
     pub(super) fn pin(&self, commit: u64) -> Option<MutexGuard<'_, u64>> {
         Some(lock(&self.oldest_intact)).filter(|oldest| **oldest <= commit)
     }
@@ -248,6 +250,7 @@ impl StorageBackend for Backend {
         if lock(&self.state).is_closed {
             return Err(BackendError::Unsupported);
         }
+        // Offset 0 is redb's header, which is kept in memory.
         if offset > 0 {
             return self.file.read_pages(offset, out).map_err(|error| self.record(error));
         }

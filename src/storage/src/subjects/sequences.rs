@@ -118,8 +118,11 @@ impl Sequences {
         true
     }
 
-    /// Frees up to `lists_max` lists, and returns how many it freed. This leaves the set invalid:
-    /// call only this method again, until it returns less than `lists_max`.
+    /// Frees up to `lists_max` lists of a discarded set, and returns how many it freed. Dropping a
+    /// huge set at once would stall the shard.
+    ///
+    /// This leaves the set invalid: call only this method again, until it returns less than
+    /// `lists_max`.
     pub(super) fn free_some(&mut self, lists_max: usize) -> usize {
         let Self::Many(many) = self else { return 0 };
         let count = many.lists.len().min(lists_max);
@@ -146,6 +149,7 @@ impl Lists {
         let index = self.list_from(seq);
         let Some(list) = self.lists.get(index) else { return self.len };
         let len = |list: &VecDeque<u64>| list.len() as u64;
+        // Add up the lists from whichever end is nearer.
         let before = if index <= self.lists.len() / 2 {
             self.lists.range(..index).map(len).sum()
         } else {
@@ -174,6 +178,7 @@ impl Lists {
     }
 
     fn remove(&mut self, seq: u64) -> bool {
+        // Limits remove the oldest message first, so that case skips both searches.
         let is_first = self.lists[0][0] == seq;
         let index = if is_first { 0 } else { self.list_from(seq) };
         let Some(list) = self.lists.get_mut(index) else { return false };

@@ -1,11 +1,13 @@
 //! The files of a WAL: their preparation, rotation and recycling.
 //!
-//! The WAL writes *blocks* into preallocated files. Worker threads prepare the next files ahead of
-//! time, so that an append does not wait for an allocation. Files grow during a burst of writes,
-//! and once a checkpoint has made a file obsolete, it is recycled under a new number.
+//! The WAL packs its records into *blocks*, each of which is one write to a preallocated file.
+//! Worker threads prepare the next files ahead of time, so that an append does not wait for an
+//! allocation. During a burst of writes, new files are made larger. Once a checkpoint has made a
+//! file obsolete, it is recycled under a new number.
 //!
-//! A recycled file still holds old messages. A *renewal*, which a secure erasure needs, therefore
-//! moves on to fresh files, and lets all earlier files be deleted.
+//! A recycled file still holds old messages, and keeps its size. To erase a message securely or to
+//! free disk space, the store therefore asks for a *renewal*: the WAL moves on to small, newly
+//! created files, and all earlier files are deleted instead of recycled.
 //!
 //! A file gets its numbered name only once it is allocated and has a durable header, so a missing
 //! or short file is always damage. The checksums of its blocks cover its number, which invalidates
@@ -31,11 +33,14 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const READY_FILES: usize = 2;
 /// If a file fills within this time, the next files are larger.
 const GROWTH_PERIOD: Duration = Duration::from_secs(2);
-/// The mean block size below which blocks are *small*. Most such blocks hold a lone publish. Files
-/// are zero-filled only while blocks are small. With larger blocks, writing each file twice delays
-/// other work by more than the fsyncs gain.
+/// The mean block size below which blocks are *small*. Most such blocks hold a lone publish.
+///
+/// While blocks are small, new files are filled with zeros in advance. The fsync of a block then
+/// need not update the file's metadata, and is faster. But each file is written twice, first with
+/// zeros and then with blocks. With larger blocks, that delays other work by more than the fsyncs
+/// gain.
 const SMALL_BLOCK_BYTES: u64 = 2 * PAGE as u64;
-/// The mean block size from which files grow as fast as they are filled.
+/// The mean block size from which `BURST_DIVISOR` no longer limits the size of new files.
 const BULK_BLOCK_BYTES: u64 = 32 << 10;
 /// With blocks below `BULK_BLOCK_BYTES`, a new file is at most a quarter of what has been written
 /// since the last renewal.
@@ -44,6 +49,7 @@ const BULK_BLOCK_BYTES: u64 = 32 << 10;
 const BURST_DIVISOR: u64 = 4;
 /// The size of a direct write of zeros. A larger one would delay the blocks that share the disk.
 const ZERO_FILL_BYTES: usize = 32 << 10;
+/// The name of a new file until it is complete and gets its number.
 const TEMPORARY: &str = "new";
 
 /// The directory of one WAL.
@@ -75,12 +81,14 @@ pub(super) struct Files {
     pool: Vec<WalFile>,
     preparing: Option<Task<WalFile>>,
     removing: VecDeque<Task<()>>,
-    /// The last number that is durably in use.
+    /// The number of the newest file that has been prepared.
     pub(super) last_number: u64,
     /// The first file of the last renewal. Files below this number take no more blocks and are not
     /// recycled.
     pub(super) boundary: u64,
+    /// The size for new files. `rotate` adapts it to the rate of writes.
     size: u64,
+    /// The configured bounds of `size`.
     size_min: u64,
     size_max: u64,
     /// A further cap on the size of new files, for a small disk.
@@ -106,6 +114,8 @@ impl Location {
         self.directory.join(format!("{number:010}.wal"))
     }
 
+    /// The position that the checksum of a block covers, so that the block is invalid anywhere
+    /// else.
     pub(super) const fn place(&self, number: u64, offset: u64) -> Place {
         Place { file: self.id.wrapping_add(number), offset }
     }
@@ -151,6 +161,8 @@ impl Location {
         created
     }
 
+    /// Makes a new or recycled file the WAL's file `number`: writes its header, and then renames
+    /// it.
     fn install(
         &self,
         fs: &Fs,
@@ -257,11 +269,13 @@ impl Files {
             .sum()
     }
 
-    /// Continues in the next file, if one is ready. The active file received `blocks` blocks.
+    /// Continues in the next file, and returns false if none is ready. `blocks` is the number of
+    /// blocks that filled the active file, or 0 if a renewal leaves that file before it is full.
     pub(super) fn rotate(&mut self, blocks: u64) -> bool {
         let Some(position) =
             self.ready.iter().position(|file| file.number >= self.boundary).or_else(|| {
-                // On a full disk an old file is better than none.
+                // Only files from before the renewal are ready. If the active file is full and no
+                // new file can be created, use one of them, because the WAL would stall otherwise.
                 (self.retry_at.is_some() && !self.ready.is_empty() && blocks > 0).then_some(0)
             })
         else {
@@ -269,6 +283,8 @@ impl Files {
         };
         let now = self.io.now();
         let filled = self.active().size;
+        // Choose the size and allocation of future files from how this file was filled. During a
+        // renewal, keep what `renew` has chosen.
         if !self.is_renewing() {
             let is_fast = now.since(self.rotated_at) < GROWTH_PERIOD;
             let block_bytes = filled / blocks.max(1);
@@ -290,6 +306,7 @@ impl Files {
 
     /// Moves on to small files that never held a block.
     pub(super) fn renew(&mut self) {
+        // A file that is being prepared may be a recycled file, so the renewal starts after it.
         self.boundary = self.last_number + 1 + u64::from(self.preparing.is_some());
         self.size = self.size_min;
         self.preallocation = preallocation(self.syncs_blocks);
@@ -298,6 +315,7 @@ impl Files {
         self.remove(pool);
     }
 
+    /// Whether the WAL still writes to a file from before the last renewal.
     pub(super) fn is_renewing(&self) -> bool {
         self.active().number < self.boundary
     }
@@ -310,6 +328,7 @@ impl Files {
         let size = self.next_size();
         let mut pooled = 0;
         let is_kept = |file: &mut WalFile| {
+            // Recycling does not resize a file, so keep only files of about the size now wanted.
             let fits = file.number >= self.boundary && file.size <= size && file.size > size / 2;
             pooled += if fits { file.size } else { 0 };
             fits && pooled <= pool_bytes
@@ -318,7 +337,8 @@ impl Files {
         self.remove(obsolete);
     }
 
-    /// The first file to keep, so that up to `bytes` before the file `start` stay readable.
+    /// The first file to keep, so that lagging followers can still read up to `bytes` before the
+    /// file `start`. Files from before the last renewal are not kept.
     pub(super) fn first_retained(&self, start: u64, bytes: u64) -> u64 {
         let mut total = 0;
         let earlier =
@@ -348,6 +368,8 @@ impl Files {
             self.on_prepared(result);
         }
         let usable = self.ready.iter().filter(|file| file.number >= self.boundary).count();
+        // After a failure, wait for `retry_at`, unless there is a file to recycle: that needs no
+        // free space.
         if !(is_needed || self.is_renewing()) || usable >= READY_FILES {
             self.retry_at = None;
         } else if self.preparing.is_none()
@@ -367,7 +389,8 @@ impl Files {
             Err(error) => {
                 self.size = self.size_min;
                 self.retry_at = Some(self.io.now() + RETRY_INTERVAL);
-                // The number that was in preparation is used again, now for a fresh file.
+                // `renew` may have put the boundary after the file that has now failed. The next
+                // attempt reuses that number for a fresh file, so the renewal can start there.
                 self.boundary = self.boundary.min(self.last_number + 1);
                 self.io.report(error);
             }

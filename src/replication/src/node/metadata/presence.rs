@@ -92,6 +92,7 @@ impl Metadata {
         Ok(())
     }
 
+    /// The first reason why this server is not a working member of its cluster, if there is any.
     pub(in crate::node) fn health(&self, shard: &Shard) -> Result<(), Unhealthy> {
         let own = self.feed.servers.get(&shard.view.node);
         let status = shard.groups.status(METADATA);
@@ -104,6 +105,8 @@ impl Metadata {
         } else if is_detached(shard, status.as_ref()) {
             Err(Unhealthy::Detached)
         } else if own.is_some_and(|server| {
+            // A removed server may register again after a restart, so a removal counts only for the
+            // run of the process (`boot_id`) that it has hit.
             server.state == ServerState::Removed && server.boot == shard.options.boot_id
         }) {
             Err(Unhealthy::Removed)
@@ -112,6 +115,8 @@ impl Metadata {
         {
             Err(Unhealthy::NameTaken)
         } else if let Some(rival) = bootstrap::rival(&self.peers, self.peers.own().servers) {
+            // Only a rival cluster with at least as many members counts, so that one stray server
+            // does not make a whole cluster unhealthy.
             Err(Unhealthy::Conflict(rival.profile.name.clone()))
         } else if let Some(loss) = self.metadata_loss(shard) {
             Err(loss)
@@ -149,6 +154,8 @@ impl Metadata {
         let identity = self.seat.identity();
         let status = shard.groups.status(METADATA);
         let applied = status.as_ref().map_or(0, |status| status.applied);
+        // Note when the replica has first applied all that it knows to be committed. Until then its
+        // catalog may be outdated, and must not decide on an automatic rescue.
         self.has_replayed |= status.as_ref().is_some_and(|status| {
             // A sole member does not persist its commit index, because its whole log commits
             // anyway.
@@ -191,6 +198,7 @@ impl Metadata {
         if !shard.options.clustered || shard.now < self.next_heartbeat {
             return;
         }
+        // Peers act on the identity in a heartbeat, so a crash must not be able to take it back.
         if !self.seat.is_durable() {
             self.next_heartbeat = shard.now + DURABILITY_INTERVAL;
             return;
@@ -215,6 +223,8 @@ impl Metadata {
         let identity = self.seat.identity();
         let step = match (shard.options.clustered, identity.membership, self.peers.own().phase) {
             (true, ..) => bootstrap::next_step(&self.peers, identity),
+            // A standalone server founds a cluster of its own. If it is a member but has no
+            // catalog, or its cluster was dissolved, it leaves first.
             (false, None, _) => Some(Step::Found),
             (false, Some(_), None | Some(Phase::Dissolved)) => {
                 Some(Step::Leave { is_dissolved: false })
@@ -252,8 +262,10 @@ impl Metadata {
     fn has_lost_partner(&self, shard: &Shard) -> bool {
         let catalog = self.table.catalog();
         // In a group of two voters, every quorum includes this server, so it has every committed
-        // entry. During a membership change, that must hold for both the old and the new voters,
-        // the two *halves*.
+        // entry. During a membership change, `voters` has two *halves*, the old and the new voters,
+        // and a quorum needs a majority of each. So it is enough that either half has two voters,
+        // if this server is in both. All voters must also be listed in the catalog, because
+        // `bootstrap::has_lost_partner` judges by the catalog.
         let is_in_every_quorum = |Status { voters, identity, .. }| {
             let is_listed =
                 |id: &ReplicaId| catalog.servers().any(|server| server.metadata.replica == *id);
@@ -288,6 +300,8 @@ impl Metadata {
             return None;
         };
         let catalog = self.table.catalog();
+        // A cluster without file storage rescues itself once all members are online. So report the
+        // member that it waits for, if any, instead of the loss.
         if !memory_only::applies(&self.peers, catalog) {
             return Some(loss);
         }
@@ -305,6 +319,8 @@ impl Metadata {
     /// Logs once why no cluster has formed, after the connections have been stable for 5 s.
     fn warn_if_unformed(&mut self, shard: &Shard) {
         let topology = self.peers.topology();
+        // A server that is `inhibited` must not found a cluster, and a server with a history of
+        // streams has a cluster already. Neither is waiting for a cluster to form.
         let is_stalled = !topology.inhibited
             && !self.has_history()
             && !self.feed.header.phase.is_open(shard.options.clustered)

@@ -51,7 +51,8 @@ impl RouteDriver<'_> {
                 self.count_subscription(slot, before, weight);
             }
         }
-        // The route's next PONG waits until the other shards have the change.
+        // Delay our next PONG on this route until the other shards have applied the change. The
+        // peer can then take that PONG to mean that its interest is in effect on the whole server.
         self.conns.touch_shards(slot, self.cx.mail.others());
     }
 

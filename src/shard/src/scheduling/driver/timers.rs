@@ -31,9 +31,9 @@ impl Watchdog<'_> {
         let Some(client) = self.conns.sessions.get_mut(slot) else { return };
         let interval = self.cx.options.ping_interval_of(client);
         // The first PING only measures the round-trip time, so postpone it while we are slowing the
-        // client down. Such a client may have published everything and closed its socket, with
-        // messages still in its kernel's send buffer. Our PING would make that kernel reset the
-        // connection and discard those messages.
+        // client down, for its rate limit or for a slow recipient (`is_paced`). Such a client may
+        // have published everything and closed its socket, with messages still in its kernel's send
+        // buffer. Our PING would make that kernel reset the connection and discard those messages.
         let is_limited =
             matches!(client.publisher.pause_reason(), Some(PauseReason::RateLimit { .. }));
         if after_connect
@@ -65,6 +65,8 @@ impl Watchdog<'_> {
             }
             KeepAlive::Close => {
                 let reason = CloseReason::StaleConnection;
+                // A link with a resumable session goes away instead of closing. Its timeout is
+                // `Ignored` if it is away already, or if its peer is making progress after all.
                 let timeout = self.conns.time_out(slot, now, interval, reason);
                 if timeout != Timeout::Ignored {
                     self.count_stale(slot);
