@@ -143,6 +143,8 @@ impl Streams {
         let backlog = self.backlogs.streams.entry(slot).or_default();
         let tally =
             backlog.tally.get_or_insert_with(|| Tally::new(&mut self.core.quotas, message.account));
+        // A backlog that has long waited for the disk or a quorum takes only a limited amount of
+        // requests.
         if tally.refuses(&message) {
             self.reject(&message, bus);
             return None;
@@ -217,8 +219,8 @@ impl Streams {
         None
     }
 
-    /// Queues a newer definition if its stream is busy. Otherwise returns it, for the caller to
-    /// apply.
+    /// Queues a newer version of a stream's configuration if the stream is busy. Otherwise returns
+    /// it, for the caller to apply.
     pub(super) fn defer_update(&mut self, slot: u32, definition: Definition) -> Option<Definition> {
         if !self.is_busy(slot) || definition.version <= self.streams[slot as usize].version {
             return Some(definition);
@@ -310,7 +312,8 @@ impl Streams {
                 tally.observe(is_waiting, self.core.now);
             }
         }
-        // Orphans block their account, so they get a fresh budget that no task can have used up.
+        // Newer messages of an account wait behind its orphans, so the orphans get a fresh budget
+        // that no task can have used up.
         self.core.visited.set(0);
         for _ in 0..self.backlogs.orphans.len() {
             if self.core.is_budget_spent() {
@@ -377,8 +380,9 @@ impl Streams {
                 if Subscription::of(&message) != Subscription::Api
                     && self.streams[slot as usize].messages.is_rebuilding_index()
                 {
-                    // Keep waiting until the index is rebuilt. A publish that gave up on its
-                    // prefetch would block the shard for the rest of the rebuild.
+                    // Keep the count below `PREFETCHES_MAX`, so that the message waits until the
+                    // subject index is rebuilt. A publish that gave up on its prefetch would block
+                    // the shard for the rest of the rebuild.
                     backlog.prefetches = backlog.prefetches.min(1);
                 }
                 let is_first_miss = backlog.prefetches == 0;
@@ -391,6 +395,9 @@ impl Streams {
                     self.prefetch_backlog(slot);
                 }
                 let tasks = &mut self.streams[slot as usize].tasks;
+                // The message must wait, so the stream sleeps until a disk read or an allowance
+                // wakes it. But if `must_wait` has started a scan, the stream stays awake to run
+                // that task.
                 tasks.is_waiting = !tasks.is_running();
                 let backlog = self.backlogs.streams.entry(slot).or_default();
                 backlog.queue.push_front(Deferred::Message { message, _permit });

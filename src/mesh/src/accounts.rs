@@ -11,11 +11,13 @@
 //! dial     CONNECT, INFO route_account=A ─────────────▶
 //! ```
 //!
-//! A dedicated route needs only the name of its account, so either server may load the account
-//! itself later.
+//! A dedicated route needs only the name of its account, so it can be set up before either server
+//! has loaded the account.
 //!
 //! Invariant: an account's interest reaches each peer over either its dedicated route or the pool,
-//! never both. The pool is the fallback while the peer's consent is pending or refused.
+//! never both. The pool is the fallback while the peer's consent is pending or refused. For each
+//! peer (a `Remote`), `pooled` lists the pinned accounts that fall back in this way, `accounts` has
+//! the dedicated routes, and `slots` has the routes of the pool.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -42,6 +44,7 @@ impl Mesh {
     /// locally is always included, even if `remote` has refused it. An account that a peer has
     /// pinned is included only once `remote` has confirmed it.
     pub(super) fn expected_accounts(&self, remote: &Remote) -> BTreeSet<String> {
+        // Without a pool, a single route carries all accounts.
         if remote.pool_size.is_none() {
             return BTreeSet::new();
         }
@@ -123,6 +126,8 @@ impl Mesh {
         let was_peer_pinned = self.peer_pinned.contains(account);
         for id in self.remote_ids() {
             let Some(remote) = self.remotes.get_mut(&id) else { continue };
+            // No request is needed if a peer had pinned the account before we did, and `remote` has
+            // confirmed it since.
             let is_agreed = was_peer_pinned && !remote.pooled.contains_key(account);
             if !is_agreed && remote.pool_size.is_some() {
                 remote.pooled.entry(account.to_owned()).or_insert(PoolFallback::Unconfirmed);
@@ -177,6 +182,7 @@ impl Mesh {
             remote.pooled.entry(account.clone()).or_insert(PoolFallback::Unconfirmed);
         }
         self.account_confirmed(remote, &account, step);
+        // The response is the request without its account, which was taken out above.
         step.send_info(id, &info);
         self.schedule_missing(remote, soon);
         self.schedule_repair(remote, step.now);

@@ -27,7 +27,8 @@ use super::state::{Mesh, Step};
 use super::target::Endpoint;
 
 impl Mesh {
-    /// Gossips a peer whose first pooled route, or a dedicated route, has just registered.
+    /// Announces a peer to the other peers, because its first pooled route or a dedicated route has
+    /// just registered. `id` is that route, and `info` is the peer's INFO.
     pub(super) fn forward(&mut self, id: ConnId, info: &RouteInfo, step: &mut Step<'_>) {
         let Some(conn) = self.conns.get(&id) else { return };
         let is_configured = conn.key().is_some_and(|key| key.target.is_configured());
@@ -36,6 +37,7 @@ impl Mesh {
             Role::Acceptor => false,
             Role::Solicitor { gossip_mode, .. } => !is_configured && gossip_mode != GOSSIP_OVERRIDE,
         };
+        // Another server has announced the peer, so we tell only those who may have missed that.
         if is_from_gossip || info.gossip_mode == GOSSIP_DISABLED {
             return self.gossip_reconnected(info, step);
         }
@@ -44,7 +46,10 @@ impl Mesh {
         let is_announced = self.remotes.get(&info.server_id).is_some_and(has_pool);
         for (other, remote) in &self.remotes {
             let is_for_account = !account.is_empty();
-            // Ringmesh dials all pinned accounts on the first gossip about a peer.
+            // If the peer has a pooled route, it has been announced already. Announcing a dedicated
+            // route too is then useless to a Ringmesh server, which dials all pinned accounts at
+            // the first announcement, and to a server without a pool, which has no dedicated
+            // routes.
             let is_redundant = is_for_account
                 && is_announced
                 && (remote.is_ringmesh || remote.pool_size.is_none());
@@ -106,6 +111,7 @@ impl Mesh {
         if !info.gateway.is_empty() {
             return handle_gateway_gossip(&info, step);
         }
+        // An INFO about a third server is an announcement that the peer has forwarded.
         if info.server_id != conn.remote_id {
             return self.handle_gossip(&info, step);
         }
@@ -149,6 +155,7 @@ impl Mesh {
         if is_known || !has_lane {
             return;
         }
+        // The server is in our configured `routes`, so dial it there, without further backoff.
         if self.is_listed(info) {
             return self.dial_listed(info, step);
         }

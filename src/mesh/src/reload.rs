@@ -131,9 +131,13 @@ impl Mesh {
         registered.map(|(id, _)| *id).collect()
     }
 
+    /// Updates the URLs that clients are told, after this server's own URLs or `no_advertise` may
+    /// have changed.
     fn change_client_urls(&mut self, before: &MeshOptions, step: &mut Step<'_>) {
         let earlier = self.urls.list();
         self.urls.set_own(self.options.client_urls.clone().advertised(self.options.no_advertise));
+        // `no_advertise` also hides the URLs of peers, so derive those again from each peer's INFO.
+        // A peer in lame duck mode stays hidden, because it is about to stop.
         if before.no_advertise != self.options.no_advertise {
             for remote in self.remotes.values_mut() {
                 let had = std::mem::take(&mut remote.client_urls);

@@ -120,6 +120,8 @@ fn resolve(
         },
         SignalTarget::Prefix(digits) => {
             let running = running(program);
+            // The target is a pid pattern such as `12*`. Only a bare `*` fails if no server runs.
+            // With digits, it is not an error that nothing matches.
             if running.is_empty() && digits.is_empty() {
                 return Err(not_found());
             }

@@ -7,9 +7,9 @@
 //!   heartbeats. To make that possible, every leader records the reply subjects (*inboxes*) of pull
 //!   requests that ask for heartbeats. Clients that pull continuously reuse their inbox, so few
 //!   requests cause a write.
-//! - A delivery may have been recorded but not sent, and without acknowledgements nothing repeats
-//!   it. A push consumer therefore sends a heartbeat at once, from which an ordered client sees the
-//!   gap.
+//! - The former leader may have recorded a delivery but not sent it. With `ack_policy: none`, the
+//!   message is never redelivered. Such a push consumer therefore sends a heartbeat at once, from
+//!   which an ordered client sees the gap.
 //!
 //! The client of an ordered consumer must not get that 409. On nats-server such a consumer does not
 //! move with its stream's leader, so the Go client passes the 409 to the application as an error,
@@ -18,9 +18,9 @@
 //! and pulls again.
 //!
 //! A new leader does not know what is left, so it reports the size of the largest request that the
-//! consumer has had. With smaller numbers, a client might not pull again. A huge constant would not
-//! do either: the JavaScript client adds any excess to its next request, and would be sent the
-//! whole stream at once.
+//! consumer has had. With smaller numbers, a client might think that messages are still to come,
+//! and not pull again. A huge constant would not do either: the JavaScript client adds any excess
+//! to its next request, and would be sent the whole stream at once.
 
 use std::collections::BTreeSet;
 
@@ -158,9 +158,10 @@ impl Consumer {
         }
         let key = Key::Inboxes(&self.name).encode();
         let mut value = Vec::new();
-        // Append until the list has about twice as many subjects as there are waiting requests, and
-        // then rewrite it. Longer lists are rewritten less often, so the cost per request is
-        // constant.
+        // The subjects of ended requests stay in the stored list. Append until the list has about
+        // twice as many subjects as there are waiting requests, and then rewrite it with only the
+        // subjects of waiting requests. Longer lists are rewritten less often, so the cost per
+        // request is constant.
         if subjects.len() < INBOXES_MAX.min(2 * self.pulls.waiting.len() + ENDED_MAX) {
             subjects.insert(reply.into());
             codec::append(&mut value, &reply);

@@ -15,6 +15,9 @@
 //! An origin on nats-server keeps its identity when it restarts empty. A source therefore resumes
 //! at the timestamp of its latest message, and copies any later message, whatever its sequence.
 //!
+//! With `mirror_direct`, a mirror also answers the direct gets that are addressed to its origin. It
+//! starts to do so once it has nearly caught up.
+//!
 //! Flow control bounds the data in flight, and failed requests are retried with exponential
 //! backoff.
 
@@ -216,6 +219,7 @@ impl Sources {
     ) {
         let has_rival = has_rival_for_origin_gets(bus, log);
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
+        // A message from the origin updates only `last_seen`, so move the deadline now.
         if upstream.phase == Phase::Active
             && let Some(last_seen) = upstream.last_seen
         {
@@ -224,12 +228,16 @@ impl Sources {
         if upstream.due <= core.now {
             match upstream.phase {
                 Phase::Backoff => {
+                    // The origin is offline, and the mirror was not known to lag. Answer the
+                    // origin's direct gets, unless another stream (a *rival*) answers them.
                     if upstream.is_origin_offline() && upstream.lag < DIRECT_GET_LAG_MAX {
                         self.update_origin_gets(core, bus, log, !has_rival);
                     }
                     return self.request_consumer(core, bus, log, number);
                 }
                 Phase::Active => {
+                    // The heartbeats have stopped, so the mirror may be falling behind. Leave the
+                    // direct gets to the rival, if there is one.
                     if has_rival {
                         self.serve_origin_gets(core, bus, log, false);
                     }
@@ -328,6 +336,8 @@ impl Sources {
                 upstream.level = if upstream.level == 5 { 4 } else { 0 };
                 return self.request_consumer(core, bus, log, number);
             }
+            // The origin no longer has the identity that our request named, so its sequences have
+            // started again. Ask anew, without the old position and identity.
             if error.err_code == IDENTITY_MISMATCH && !upstream.identity.is_empty() {
                 upstream.start_over();
                 upstream.identity = Box::default();
@@ -340,6 +350,8 @@ impl Sources {
             upstream.fail(core, bus, Some(upstream.invalid_response()));
             return upstream.arm(core, log.slot);
         };
+        // The link acknowledges only through its responses to flow control, so a consumer that the
+        // user has named must take those as acknowledgements.
         if upstream.source.consumer.is_some() && config.ack_policy != AckPolicy::FlowControl {
             let is_mirror = upstream.is_mirror;
             let error =
@@ -350,6 +362,8 @@ impl Sources {
         let identity = headers::value(block, b"Nats-Stream-Identity").unwrap_or_default();
         let before =
             std::mem::replace(&mut upstream.identity, String::from_utf8_lossy(identity).into());
+        // The origin reports an identity that is new to this link. `before` is empty if the link
+        // knew no identity, and `stored` is the progress recorded with the copied messages.
         if before != upstream.identity && !upstream.identity.is_empty() {
             let stored = log.source_tracker.get(&upstream.key);
             if upstream.is_mirror {
@@ -377,8 +391,9 @@ impl Sources {
         // delivered nothing yet, that is, if `consumer_seq` is 0.
         let SequencePair { consumer_seq, stream_seq, .. } = response.delivered;
         // Timestamps need not ascend, so a start by time may have passed messages that were never
-        // copied. In that case start by sequence instead. A durable consumer is safe, because it
-        // resumes from its acknowledgements.
+        // copied. For example, we have copied up to 100, and the consumer starts after 103, because
+        // the origin's clock was set back before 101. In that case start by sequence instead. A
+        // durable consumer is safe, because it resumes from its acknowledgements.
         let may_have_skipped = consumer_seq > 0 || stream_seq > upstream.seq;
         if upstream.starts_by_time && may_have_skipped && config.ack_policy == AckPolicy::None {
             upstream.starts_by_time = false;
@@ -392,6 +407,8 @@ impl Sources {
         upstream.arm(core, log.slot);
         let early = upstream.take_early();
         if upstream.is_mirror {
+            // The consumer will deliver nothing up to `start`, for example because the origin has
+            // deleted those messages. A mirror keeps the origin's sequences, so it skips them too.
             log.messages.skip_to(start);
             self.update_origin_gets(core, bus, log, response.num_pending < DIRECT_GET_LAG_MAX);
         }
@@ -410,6 +427,8 @@ impl Sources {
             return self.origin_gets.drain(..).for_each(|id| bus.unsubscribe(id));
         }
         let Some(mirror) = &log.config.mirror else { return };
+        // Either the mirror has subscribed already, or the cluster has several domains. API
+        // requests must then carry a domain prefix, which these subjects lack.
         if !self.origin_gets.is_empty() || core.options.requires_domain_prefix {
             return;
         }
@@ -424,8 +443,10 @@ impl Sources {
         }
     }
 
-    /// Serves the origin's direct gets if the mirror has messages and is not known to lag. A new
-    /// leader cannot wait for a delivery to find that out: the origin may be idle or unreachable.
+    /// Serves the origin's direct gets if the mirror has messages and is not known to lag.
+    ///
+    /// Otherwise only `copy` would start to serve them, at the next delivery. A new leader of the
+    /// mirror might never get a delivery, because the origin may be idle or unreachable.
     fn update_origin_gets(
         &mut self,
         core: &Core,
@@ -613,6 +634,7 @@ fn copy_headers(out: &mut Vec<u8>, block: &[u8], source: Option<&str>) -> u32 {
             out.extend_from_slice(b"NATS/1.0\r\n");
         }
         line(out, "Nats-Stream-Source", source);
+        // Count the version line too, which may just have been added.
         lines += 2;
     }
     // Drop a block that has only the version line.

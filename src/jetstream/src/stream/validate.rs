@@ -113,7 +113,8 @@ impl Validator<'_> {
         }
     }
 
-    /// Enforces the record size limit of nats-server's file store, so that it can restore backups.
+    /// Enforces the record size limit of nats-server's file store, so that nats-server can restore
+    /// our backups.
     pub(super) fn check_record_size(
         &self,
         subject: &[u8],
@@ -158,8 +159,11 @@ impl Validator<'_> {
         if headers.ttl.is_some() && !self.config.allow_msg_ttl { Err(TTL_DISABLED) } else { Ok(()) }
     }
 
-    /// Checks the expected-sequence headers against `last`. `is_written_by_batch` means that the
-    /// current batch has already written to the expected subject.
+    /// Checks the expected-sequence headers. `last` is the last sequence of the whole stream.
+    ///
+    /// `is_written_by_batch` means that an earlier message of the same atomic batch has the
+    /// expected subject. That message is not stored yet, so the stored sequence is outdated, and
+    /// the expectation fails.
     pub(crate) fn check_sequences(
         &self,
         headers: &PublishHeaders<'_>,
@@ -237,7 +241,8 @@ impl Validator<'_> {
         if full.is_some() && config.discard_new_per_subject && !rolls_up {
             return Err(SUBJECT_MESSAGES_MAX);
         }
-        // The per-subject limit evicts the oldest message, which frees capacity.
+        // If the subject is at its limit (`full`), the new message evicts the subject's oldest
+        // message, which frees capacity in the stream.
         let evicted = full.and_then(|_| blocking(|| self.messages.oldest_of(subject)));
         let freed = evicted.map(|(_, footprint)| self.messages.size_of(subject, footprint));
         self.check_totals(size, freed)
@@ -278,6 +283,8 @@ impl StreamConfig {
         headers: &PublishHeaders<'_>,
         origin: Origin,
     ) -> Result<Expires, ApiError> {
+        // A message that was copied from another stream may have a TTL header although this stream
+        // does not allow TTLs. Ignore the header then.
         if origin != Origin::Publisher && !self.allow_msg_ttl {
             return Ok(Expires::ByAge);
         }

@@ -74,7 +74,9 @@ impl Positions {
         if own.stream_seq > position.stream_seq || own.time > position.time {
             position.stream_seq = own.stream_seq;
             position.time = own.time;
-            // If the consumer has started over, its old consumer sequence no longer applies.
+            // A consumer that is recreated or reset counts its deliveries from 1 again. If message
+            // 7 was first delivered with consumer sequence 40, and message 8 with 1, then 40 no
+            // longer applies. Keeping it would make redeliveries of 8 look stale.
             if deliveries == 1
                 && own.consumer_seq <= std::mem::replace(first_deliveries_after, own.consumer_seq)
             {
@@ -85,6 +87,8 @@ impl Positions {
             position.consumer_seq.max(own.consumer_seq).max(reported.unwrap_or(0));
     }
 
+    /// Whether the delivery with the ack subject `ack` lies at or before the known position of its
+    /// consumer.
     pub(super) fn is_stale(&self, ack: &[u8]) -> bool {
         let Some((consumer, deliveries, own)) = parse(ack) else { return false };
         self.by_consumer.get(consumer).is_some_and(|Known { position: known, .. }| {

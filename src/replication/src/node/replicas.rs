@@ -54,7 +54,8 @@ pub(super) struct Replicas {
     /// Groups to reconcile again once the catalog is current: their replica is in [`Run::Waiting`],
     /// or they have an abandoned replica that we have not inspected yet.
     waiting: BTreeSet<GroupId>,
-    /// Groups with a single replica that do not serve yet. `is_recovered` waits for them.
+    /// Groups with a single replica that has started, but does not handle requests yet. Such a
+    /// group needs no other server, so `is_recovered` waits for it.
     starting: BTreeSet<GroupId>,
     /// Stored partitions that no assignment mentions.
     unclaimed: BTreeSet<u64>,
@@ -85,6 +86,8 @@ impl Replicas {
             blank: BTreeSet::new(),
             waiting: BTreeSet::new(),
             starting: BTreeSet::new(),
+            // The other partitions hold the server's identity and metadata. No assignment mentions
+            // them, and they must never be swept.
             unclaimed: stored.filter(|id| is_managed(*id)).collect(),
             unknown: BTreeSet::new(),
             needs_sweep: false,
@@ -98,6 +101,7 @@ impl Replicas {
             update.changes.into_iter().map(|(group, assignment)| (group, assignment.map(Rc::new))),
         );
         self.feed = update.state;
+        // While assignments are missing, a partition that is in use could look unclaimed.
         self.needs_sweep = self.feed.is_complete;
         if self.feed.is_current {
             for group in std::mem::take(&mut self.waiting) {
@@ -229,6 +233,7 @@ impl Replicas {
         self.feed.is_recovered && self.incoming.is_empty() && self.starting.is_empty()
     }
 
+    /// Whether the local replica of `group` is healthy, and if not, why.
     pub(super) fn health(&self, shard: &Shard, group: GroupId) -> Result<(), Unhealthy> {
         let replica = self.entries.get(&group).and_then(|entry| entry.replica.as_ref());
         let (Some((member, run)), Some(assignment)) = (replica, self.get(group)) else {
@@ -246,7 +251,8 @@ impl Replicas {
         // that before it stops the next server. `voters[1]` has the outgoing voters, and is empty
         // unless a membership change is under way.
         let votes = status.voters[0].contains(&member.replica) && status.voters[1].is_empty();
-        // If a stream is moving here and its old server is down, that is not this server's fault.
+        // A replica that is joining has no leader if the stream is moving here and its old server
+        // is down. This server is not at fault then, so it counts as healthy.
         let awaits_source = status.role == Role::Joining
             && status.leader.is_none()
             && assignment.replicas.iter().any(|replica| replica.stage == Stage::Leaving)
@@ -264,6 +270,8 @@ impl Replicas {
     /// Applies a new version of a group's assignment, or its deletion if `new` is `None`.
     fn reconcile(&mut self, shard: &mut Shard, group: GroupId, new: Option<Rc<Assignment>>) {
         let old = self.entries.remove(&group);
+        // Release all partitions of the old assignment. Those that the new assignment mentions too
+        // are claimed again below, and the rest are left to the sweep.
         let old_claims = old.iter().flat_map(|entry| entry.assignment.members());
         self.unclaimed.extend(
             old_claims.filter(|member| is_local(shard, member)).map(|member| member.partition),
@@ -368,6 +376,7 @@ impl Replicas {
                 }
             }
             Run::Waiting => _ = self.waiting.insert(assignment.group),
+            // A replica in memory is lost at every restart, which deserves no warning.
             Run::Lost(_) if !assignment.spec.durable => {}
             Run::Lost(_) => tracing::warn!("JetStream replica of {assignment} has lost state"),
         }
@@ -391,6 +400,8 @@ impl Replicas {
         shard.groups.remove(group);
         self.running.remove(&partition.id());
         self.blank.remove(&partition.id());
+        // A partition in memory is deleted with its replica. A partition on disk is left to the
+        // sweep, because the assignment may still mention it, for example as abandoned.
         if !partition.is_durable() {
             shard.remove_later(partition.id().0);
         }
@@ -463,6 +474,9 @@ impl Replicas {
             }
         }
         if self.feed.is_current {
+            // What is still unclaimed has an id that the catalog has not issued. An outdated
+            // catalog may yet learn of that id, so only a current catalog makes the partition
+            // unknown.
             self.has_synced = true;
             for partition in std::mem::take(&mut self.unclaimed) {
                 let stored = shard.store.partition(PartitionId(partition));

@@ -23,8 +23,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) enum Traffic {
     /// A message from a connection, or a system event. It may be shed.
     BestEffort,
-    /// The server's own responses, deliveries and requests. They are never shed: JetStream waits
-    /// for the link instead.
+    /// The server's own responses, deliveries and requests. They are never shed. Instead, JetStream
+    /// stops producing them until the link has room.
     Served,
     /// Replication has its own flow control. It neither waits nor is shed.
     Replication,

@@ -39,8 +39,10 @@ use ringmesh_ring::Time;
 /// How long a reply may take, besides the round trip. The peer may
 /// [delay](super::ACKNOWLEDGE_DELAY) it by a third of this.
 const PATIENCE: Duration = Duration::from_millis(1500);
-/// The delay of the first heartbeat after data. Without it, a server that only receives would take
-/// a dead connection for the end of the traffic.
+/// How soon the dialling side sends a heartbeat once data has stopped arriving.
+///
+/// A server that only receives awaits no reply, so it could not otherwise tell a dead connection
+/// from a peer that has nothing more to send.
 const FIRST_HEARTBEAT: Duration = Duration::from_secs(2);
 /// How long a failed link may take to resume before it goes away: a connect timeout and a retry.
 const AWAY_AFTER: Duration = Duration::from_secs(2);
@@ -204,7 +206,10 @@ impl Recovery {
 
     pub(super) fn on_input(&mut self, now: Time) {
         self.heard_at = now;
+        // Any input shows that the peer is alive, so the wait for a reply starts anew. The wait
+        // ends only in `on_frame`, when the peer has acknowledged all output.
         self.awaited_since = self.awaited_since.map(|_| now);
+        // Input proves only one direction. If the peer is deaf, the other direction still fails.
         if self.symptom() == Some(Symptom::Silent) && !self.is_peer_deaf {
             self.end_fault();
         }
@@ -237,8 +242,10 @@ impl Recovery {
         resumed_after
     }
 
-    /// Records that the connection has failed, or is about to be replaced. Input that is left on it
-    /// still counts. Returns whether this is the first connection to fail during the fault.
+    /// Records that the connection has failed, or is about to be replaced. Input that is left on
+    /// the old connection is still processed.
+    ///
+    /// Returns whether this is the first connection to fail during the fault.
     pub fn on_loss(&mut self, now: Time, reason: CloseReason) -> bool {
         let is_first = !matches!(self.symptom(), Some(Symptom::Failed | Symptom::Replaced));
         let fault = self.begin_fault(now, Symptom::Failed);
@@ -325,7 +332,8 @@ impl Recovery {
         Some(self.heard_at + delay)
     }
 
-    /// From when the session has a reason to dial.
+    /// From when the session has a reason to dial. `Time::ZERO` means at once, and `None` that it
+    /// has no reason.
     pub(super) fn needs_attempt_from(&self) -> Option<Time> {
         match self.role {
             Role::Dials | Role::Probes if self.is_down() => Some(Time::ZERO),
@@ -347,6 +355,8 @@ impl Recovery {
         if let Some(fault) = self.fault.as_mut().filter(|fault| fault.away_at <= now) {
             fault.ends_at.get_or_insert(now + self.window);
         }
+        // The link is away exactly while its fault has an `ends_at`. Compare that with what the
+        // caller was last told, `is_away`, and report any change.
         let end = self.fault.as_ref().and_then(|fault| Some((fault.ends_at?, fault.reason)));
         match (std::mem::replace(&mut self.is_away, end.is_some()), end) {
             (false, Some((_, reason))) => return Some(Due::Away(reason)),
@@ -364,6 +374,7 @@ impl Recovery {
     pub(super) fn deadline(&self) -> Option<Time> {
         let ends_at = self.fault.as_ref().and_then(|fault| fault.ends_at);
         let change_at = match &self.fault {
+            // `poll` has yet to report that the link has gone away or is back.
             _ if self.is_away != ends_at.is_some() => Some(Time::ZERO),
             Some(fault) => Some(ends_at.unwrap_or(fault.away_at)),
             None => self.overdue_at(),

@@ -131,6 +131,7 @@ impl Publication<'_> {
         slot: ConnSlot,
         message: &Message<'_>,
     ) -> bool {
+        // A `Nats-Trace-Only` message is not delivered. Only record that it would have been.
         if message.is_trace_only() {
             return self.accept(id, 0, message);
         }

@@ -114,10 +114,13 @@ impl Connections {
         input: &[u8],
     ) -> bool {
         let accounts = &cx.options.accounts;
+        // A route that is dedicated to one account omits the account's name from its updates.
         let pinned = || self.sessions.route(slot)?.pinned_account().map(str::as_bytes);
         let name = named.or_else(pinned).filter(|name| accounts.may_reserve(name));
         let Some(name) = name else { return false };
         let Some(dialect) = Dialect::of(&self.sessions, slot) else { return false };
+        // Include the accounts of the updates that follow in `input`, so that one pause serves them
+        // all.
         let mut names = accounts_to_reserve(dialect, input, accounts);
         names.insert(String::from_utf8_lossy(name).into());
         let Some(publisher) = self.sessions.known_publisher_mut(slot) else { return false };

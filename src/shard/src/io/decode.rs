@@ -24,7 +24,8 @@ use crate::handshake::tls::TlsProgress;
 
 /// The capacity that the decode buffer retains between reads.
 const DECODE_CAPACITY: usize = 1 << 20;
-/// The maximum buffered input of a route, in bytes, that awaits decoding or the control plane.
+/// The most input of a route, in bytes, that may wait to be decoded or for the route's pause to
+/// end. Above this, the shard stops receiving from the route.
 const BUFFERED_INPUT_MAX: usize = 256 << 10;
 
 impl Reader<'_> {
@@ -70,6 +71,8 @@ impl Reader<'_> {
         if !self.logins.upgrades.has(slot) {
             self.read(slot, decoded);
         } else if let Some((hub, key)) = self.peers.leafs.upgrade_request(slot) {
+            // We have dialled a hub over WebSocket, and this is its HTTP response. Frames that
+            // arrived with the response are buffered in the transport, so decode those next.
             if self.handshaker().received_upgrade_response(slot, &hub, &key, decoded) {
                 self.decode_buffered(slot);
             }
@@ -86,7 +89,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Decodes the input that was buffered while the connection was paused.
+    /// Decodes the input that was buffered while the connection was paused. Routes are left to
+    /// `decode_deferred`.
     pub(crate) fn decode_buffered(&mut self, slot: ConnSlot) {
         let transport = self.conns.links.at(slot).and_then(|link| link.wire.transport());
         let has_more = transport.is_some_and(|transport| transport.buffered_bytes() > 0);
@@ -133,6 +137,8 @@ impl Reader<'_> {
             };
             self.closer().close(slot, Disconnect { reason, error: None });
         } else if has_ended && opened == Ok(Progress::Done) {
+            // The peer has ended the stream, as with TLS `close_notify`, and all input before that
+            // has been decoded.
             self.on_eof(slot);
         }
         opened.unwrap_or(Progress::Done)
@@ -172,6 +178,7 @@ impl Reader<'_> {
         decoded.clear();
         let opened = transport.open(&mut pool.scratch, wire, &mut decoded);
         route.undecoded = opened == Ok(Progress::Paused);
+        // The chunk may contain a PONG that updates the round-trip time. See `choose_level`.
         let rtt = route.rtt;
         link.queue_transport_output(pool);
         self.conns.links.touch(slot);

@@ -24,7 +24,8 @@
 //! Every message takes this path, unless a client repeats the `PUB` line of its previous message,
 //! which has passed these stages already (see [`deliver`]). Most stages are skipped for most
 //! messages. A stage runs only if the connection's [`Stages`] say that it is needed, or if the
-//! message names a reserved subject.
+//! subject may be *reserved* for the server's own use, as `$JS.API.>` and `_GR_.>` are.
+//! `may_have_prefix` is the quick test for that: does the subject start with `$` or `_G`?
 
 mod authorize;
 pub(super) mod deliver;
@@ -66,6 +67,8 @@ impl Pipeline<'_> {
         message: &Message<'_>,
     ) -> Ingested {
         let sender = Sender { slot, account: message.account, policy };
+        // A reply with a gateway prefix (`_GR_.`) is addressed to the server that sent the request,
+        // so it goes to that server instead of being matched here.
         if policy.trust == Trust::Peer
             && self.cx.options.has_gateways()
             && crate::protocols::gateway::route_reply(self, slot, message)
@@ -115,6 +118,7 @@ impl Pipeline<'_> {
                 Ingested::Dropped
             }
             TraceDecision::Denied(dest) => {
+                // The sender is a leaf node or a hub. Refuse only the trace, not the message.
                 self.conns.log(self.cx).violation(sender.slot, Violation::Publish(&dest), b"");
                 self.ingest_untraced(stages, message)
             }
@@ -175,6 +179,8 @@ impl Pipeline<'_> {
         }
         let slot = sender.slot;
         let original_subject = message.subject;
+        // The shard tracks which JetStream deliveries a client has yet to acknowledge, to report
+        // them if the client disconnects. `note_ack` and `note_pull` keep that record.
         if original_subject.starts_with(ACK_PREFIX) {
             self.conns.note_ack(slot, message);
         }
@@ -189,6 +195,7 @@ impl Pipeline<'_> {
         } else {
             message
         };
+        // A pedantic client gets `-ERR`, but its message is still published.
         if stages.is_pedantic && !subject::is_valid_literal(original_subject) {
             self.responder().refuse(slot, ErrorText::InvalidPublishSubject);
         }
@@ -228,6 +235,8 @@ impl Pipeline<'_> {
             self.recorder().log_rule(sender.slot, subject, rule);
         }
         self.trace_recorder().record_trace_violation(message.traced, violation);
+        // A client gets `-ERR`. A leaf node has been sent its permissions, so it is disconnected if
+        // it violates them. Any other denial drops the message without `-ERR`.
         let outcome = match (sender.policy.trust, denial) {
             (Trust::Client, _) => Ingested::Dropped,
             (Trust::Leaf, Denial::Permission(_)) => Ingested::Fatal,
@@ -250,6 +259,7 @@ impl Pipeline<'_> {
             // `+OK` precedes the deliveries, which may include one to the publisher.
             self.responder().acknowledge(slot);
         }
+        // The message answers a service request whose latency is being measured.
         if is_tracked(message.subject) {
             self.report_tracked_response(slot, message);
         }
@@ -282,8 +292,9 @@ impl Pipeline<'_> {
             shards = imported.shards;
         }
         let needs_responder = wants_responders && !is_imported;
-        // If the only subscribers are behind links that have lost their peer, report "no
-        // responders". A queued request could run long after the client has given up.
+        // Subscribers are *away* if the connection to their server has failed, but may still
+        // resume. If all subscribers are away, report "no responders", because a queued request
+        // could run long after the client has given up.
         let delivery = if needs_responder && self.is_refused(slot, message, message) {
             Delivery::default()
         } else {
@@ -296,6 +307,8 @@ impl Pipeline<'_> {
             && self.routing.router.is_away_request(message)
             && !self.may_be_diverted(stages, message)
         {
+            // A leaf node or hub has sent a request whose subscribers are all away. Tell that
+            // server, so that it can refuse further requests itself.
             self.subscriptions().on_away_request(stages.token, message);
         }
         self.finish_ingest(sender, shards | delivery.shards);

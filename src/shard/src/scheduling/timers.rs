@@ -92,6 +92,9 @@ impl Timers {
         }
         let deadline = options.write_deadline_of(link);
         // The link is closed after `misses_max` consecutive deadlines, counted from `since`.
+        // Progress on the socket moves `since` forward without moving the timer, so the timer may
+        // find that no deadline has passed. With a deadline of 10 s and progress at second 4, the
+        // timer fires at second 10, counts no miss, and is set for second 14.
         let (since, misses_max) = options.write_patience(link);
         let end_of = |count: u32| since + deadline.saturating_mul(count);
         let misses = (1..=misses_max).rfind(|count| end_of(*count) <= now).unwrap_or(0);

@@ -45,9 +45,11 @@ impl Durable {
         }
     }
 
-    /// Whether a file in use may lack the current key. The WAL counts as long as a *scrub* is
-    /// replacing its files. Only a checkpoint rewrites the subject index, so this also requests a
-    /// checkpoint if the index needs one.
+    /// Whether a file in use may lack the current key. The WAL's files may lack it until the
+    /// *scrub*, which replaces them with new files, has ended.
+    ///
+    /// Only a checkpoint rewrites the subject index, so this also requests a checkpoint if the
+    /// index needs one.
     pub(super) fn has_outdated_files(&self) -> bool {
         if self.subjects.is_outdated() && !self.checkpointer.is_running() {
             self.wal.set_checkpoint_requested(true);

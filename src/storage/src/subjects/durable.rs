@@ -1,4 +1,5 @@
-//! The subject index of a durable partition: which sequences does each subject have?
+//! The subject index of a *partition*, which stores one stream on disk: which sequences does each
+//! subject have?
 //!
 //! A stream can have more subjects than fit into memory, but a publish must not wait for the disk.
 //! The index therefore has two parts. The shard's database has the index as of the last checkpoint,
@@ -45,6 +46,8 @@ pub(crate) struct DurableIndex {
 /// Dropping this value abandons the checkpoint, and so does freezing the index again.
 pub(crate) struct Frozen {
     pub(super) state: Rc<RefCell<Layers>>,
+    /// How often the index had been frozen or rolled back. If the index has another count when the
+    /// checkpoint finishes, the checkpoint has written outdated changes.
     pub(super) freezes: u64,
     pub(super) stamp: u64,
 }
@@ -86,6 +89,7 @@ impl DurableIndex {
     /// pending until [`poll`](Self::poll) has scanned the whole index.
     pub(crate) fn drop_range(&self, first: u64, last: u64) {
         let state = &mut *self.state_mut();
+        // A rebuild has indexed only the sequences below `end`, so there is nothing to remove.
         if matches!(state.coverage, Coverage::Below(end) if first >= end) {
             return;
         }
@@ -132,6 +136,7 @@ impl DurableIndex {
     /// subject. This call looks up all subjects for which that is still unknown, and can be
     /// pending.
     pub(crate) fn subject_count(&self) -> Result<u64, Pending> {
+        // Return `Pending` during a rebuild or a sweep, like any other read.
         drop(self.readable()?);
         self.state_mut().subject_count()
     }
@@ -226,6 +231,7 @@ impl DurableIndex {
     }
 
     fn readable(&self) -> Result<Ref<'_, Layers>, Pending> {
+        // A caller inside `blocking` wants an answer now, so run the sweep to its end.
         while is_blocking() && !self.step_sweep()? {}
         let state = self.state();
         if state.coverage == Coverage::Complete && state.sweep.is_none() {
@@ -250,11 +256,14 @@ impl DurableIndex {
         result
     }
 
+    /// Makes the store report the partition as ready, so that its pending calls are repeated.
     fn wake(&self) {
         let state = self.state.borrow();
         state.loader.wake(state.source.partition);
     }
 
+    /// Borrows the layers. If the shard has discarded the database as corrupt since the last
+    /// access, and the index had rows there, this first starts a rebuild. So does `state_mut`.
     fn state(&self) -> Ref<'_, Layers> {
         if !self.state.borrow().is_current() {
             self.state.borrow_mut().refresh();

@@ -26,8 +26,8 @@ struct Subject {
 
 /// The most subjects and lists of sequences that one call of `free_some` frees.
 const FREED_MAX: usize = 1024;
-/// A seek steps over this many subjects one by one, in case its target is near, before it searches
-/// the tree.
+/// After a `Visit::Seek`, `subjects` steps over this many subjects one by one, in case the target
+/// is near, before it searches the tree.
 const STEPS_MAX: usize = 8;
 
 impl VolatileIndex {
@@ -88,7 +88,8 @@ impl VolatileIndex {
         self.subjects.get(subject).map_or(0, |known| known.seqs.len() - known.seqs.count_below(seq))
     }
 
-    /// Visits subjects in byte order. A seek never moves backwards.
+    /// Visits subjects in byte order. `visit` can skip ahead, but never back, by returning
+    /// `Visit::Seek` with the subject at which to continue.
     pub(crate) fn subjects(
         &self,
         from: Bound<&[u8]>,

@@ -1,15 +1,16 @@
 //! Writes a checkpoint's changes to the subject database. This runs on a worker thread.
 //!
-//! The database maps the subjects of each partition to the sequences of their messages. Normally
-//! the changes are merged into its existing file. From time to time, the writer also copies the
-//! live rows to a new file, and abandons the old file. A copy:
+//! The database maps the subjects of each *partition* (a stream's storage) to the sequences of
+//! their messages. Normally the changes are merged into the existing file. From time to time, the
+//! writer also copies the live rows to a new file, and abandons the old file. A copy:
 //!
 //! - drops the rows of partitions that were cleared or removed, and so returns their space;
 //! - encrypts the rows with the current key, after a key rotation;
 //! - destroys the free pages that may still hold the name of an erased subject.
 //!
-//! A copy is expensive, so an erasure may wait for it. With 40 MiB of live rows, the copy happens
-//! at the third checkpoint, counting the checkpoint that has the erasure.
+//! A copy is expensive, so after an erasure it waits one checkpoint for every 16 MiB of live rows.
+//! With 40 MiB, the copy happens at the third checkpoint, counting the checkpoint that has the
+//! erasure.
 //!
 //! Each partition has one `Record` in the database, and *rows* of two kinds: *blocks* of subjects,
 //! and *pages* with the older sequences of a subject. The keys of its rows start with its
@@ -104,16 +105,19 @@ impl Writer {
     }
 
     fn write(&self, fs: &Fs) -> Result<Option<Arc<Snapshot>>> {
+        // If all partitions of the old file are dropped, the file is not needed at all.
         let is_kept = |partition| !self.dropped.contains(partition);
         let old = self.snapshot.as_ref().filter(|snapshot| snapshot.records.keys().any(is_kept));
         let new = match old {
             None if self.updates.is_empty() => return Ok(None),
             None => self.create(fs)?.commit(|transaction| self.apply(transaction))?,
+            // The encryption key has changed, so copy all rows to a file with the new key.
             Some(old) if old.root.fingerprint != self.codec.fingerprint() => {
                 self.create(fs)?.commit(|transaction| {
                     copy(old, transaction).and_then(|()| self.apply(transaction))
                 })?
             }
+            // Nothing has changed, and no erasure is counting checkpoints until its copy.
             Some(old) if self.is_empty() && old.root.erasure_age == 0 => {
                 return Ok(Some(old.clone()));
             }
@@ -145,8 +149,8 @@ impl Writer {
         for update in &self.updates {
             has_erased |= update.apply(transaction)?;
         }
-        // Count the commits since an erased subject was left in the file; 0 means that there is
-        // none.
+        // Count the checkpoints since the name of an erased subject was left in the file, so that
+        // `compact` knows when to copy. 0 means that the file has no such name.
         let age = &mut transaction.root.erasure_age;
         *age += u64::from(has_erased || *age > 0);
         Ok(())
@@ -190,6 +194,8 @@ impl Update {
         let has_erased = transaction.with_rows(|table| {
             let mut rows = Rows { table, record: &mut record };
             self.layers.iter().try_for_each(|layer| rows.merge(layer))?;
+            // A subject that still has other messages stays in the index, so its name need not be
+            // destroyed.
             for subject in &self.erased {
                 if !rows.contains(subject)? {
                     return Ok(true);
@@ -226,6 +232,8 @@ fn copy(from: &Snapshot, to: &mut Transaction) -> Result<()> {
 fn copy_rows(from: &Snapshot, to: &Transaction, record: &mut Record) -> Result<()> {
     let generation = record.generation;
     let mut out = Builder::new(&[]);
+    // Walk the blocks in order of their subjects. Each block's upper bound is where the next block
+    // starts, and the last block has no bound.
     let mut low = Some(Key::from(&[][..]));
     while let Some(subject) = low {
         let Row::Block(block) = from.read(generation, &Address::Block(subject))? else {

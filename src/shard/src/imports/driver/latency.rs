@@ -25,7 +25,8 @@ use crate::imports::request_info::RequestInfo;
 use crate::imports::responses::name_of;
 
 impl Pipeline<'_> {
-    /// Starts to measure a request if it is sampled. Returns its reply subject for the exporter.
+    /// Starts to measure a request if it is sampled. Returns the reply subject that the exporter is
+    /// to see: `reply`, with a mark if the request is measured.
     #[cold]
     pub(super) fn measure_request(
         &mut self,
@@ -52,7 +53,10 @@ impl Pipeline<'_> {
             });
             return None;
         };
+        // Pull requests and fast batches have special reply subjects, and are not measured.
         let Some(name) = measurable_name(&reply) else { return Some(reply) };
+        // If the requester subscribes to its reply subject now, the loss of that subscription later
+        // shows that the requester has given up.
         let inbox = request.reply.filter(|inbox| self.routing.router.has_interest(importer, inbox));
         let timeout = service.responses.threshold;
         let sampled = Sampled { tracking, metric, importer, inbox: inbox.map(Into::into), timeout };
@@ -60,6 +64,7 @@ impl Pipeline<'_> {
         if let Some(at) = latency.start(Key { exporter, name }, sampled, self.cx.now) {
             self.conns.timers.schedule(at, NO_CONNECTION, Timer::ServiceLatency);
         }
+        // At its first measurement, the shard subscribes to the responders' reports.
         if let Some(subject) =
             latency.first_subscription(&self.cx.options.server_id, self.cx.mail.shard)
         {
@@ -71,7 +76,8 @@ impl Pipeline<'_> {
         Some(self.routing.imports.latency.mark(reply))
     }
 
-    /// Reports on a connection's response to a tracked request, ahead of that response.
+    /// Sends the report for a connection's response to a marked reply subject. The caller delivers
+    /// the response itself afterwards.
     #[cold]
     pub(crate) fn report_tracked_response(&mut self, slot: ConnSlot, response: &Message<'_>) {
         let answered =
