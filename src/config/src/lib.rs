@@ -252,6 +252,7 @@ fn store(program: &str, args: &[String]) -> Invocation {
             return Invocation::Exit { stdout: help.to_string(), stderr: String::new(), code: 0 };
         }
     };
+    // Without a configuration file, only the environment can provide the key.
     if config.is_none() {
         let key = std::env::var("JETSTREAM_KEY").ok().filter(|key| !key.is_empty());
         let encryption = key.map(|key| Encryption {
@@ -388,6 +389,8 @@ fn finish(
     notices.extend(settings.operator.iter().flat_map(|operator| operator.notices.clone()));
     let needs_default_port = settings.cluster.needs_default_port();
     let options = settings.into_options(environment)?;
+    // If the `cluster` block needed the default port and the options have no routes, validation has
+    // withheld that port (see `standalone_warning`).
     let outcome = if options.has_routes() { DefaultPort::Open } else { DefaultPort::Withheld };
     Ok(Loaded {
         flags: flags.clone(),
@@ -437,8 +440,10 @@ impl File {
     }
 
     /// The warning about a route listener that is more open than the client listener, or that stays
-    /// closed for that reason. This depends on the flags and on other blocks, so there is no
-    /// warning if the options do not load.
+    /// closed for that reason. For example, clients need credentials and routes do not.
+    ///
+    /// This depends on the flags and on other blocks, so there is no warning if the options do not
+    /// load.
     fn exposure(&self, flags: &Flags) -> Option<String> {
         let loaded = finish(self.reader.settings.clone(), flags, Environment::default()).ok()?;
         let text = loaded.standalone_warning().or_else(|| exposure::warning(&loaded.options))?;

@@ -98,6 +98,7 @@ impl Consumer {
         let floor = first_seq.max(self.config.number("opt_start_seq")).saturating_sub(1);
         state.pending.retain(|seq, _| *seq > floor);
         state.redelivered.retain(|seq, _| *seq > floor);
+        // The ack floor must stay below the first pending message.
         let ceiling = state.pending.keys().next().map_or(u64::MAX, |first| first - 1);
         state.ack_floor.stream_seq = state.ack_floor.stream_seq.max(floor).min(ceiling);
         state.delivered.stream_seq = state.delivered.stream_seq.max(state.ack_floor.stream_seq);
@@ -116,11 +117,17 @@ impl Consumer {
         let Progress { delivered, pending, redelivered, .. } = &self.state;
         // With key backlogs, any message above the ack floor may still be waiting for its key.
         let end = if self.state.backlogs.is_empty() { delivered } else { &self.state.ack_floor };
+        // A message that is in `redelivered` but not pending has reached `max_deliver`. It was
+        // never acknowledged, so a work queue or an interest stream keeps it.
         seq <= end.stream_seq && !pending.contains_key(&seq) && !redelivered.contains_key(&seq)
     }
 
     /// Whether the consumer may have given up on some messages at `max_deliver`, without the state
     /// saying which.
+    ///
+    /// Such messages are normally listed in `redelivered`. An empty list proves nothing if
+    /// `max_deliver` is 1, because no message is ever redelivered then, or if `info` counts
+    /// redelivered messages that the snapshot has left out.
     pub(crate) fn may_have_given_up(&self, info: &ConsumerInfo) -> bool {
         let limit = self.config.number("max_deliver");
         self.state.redelivered.is_empty()
@@ -138,6 +145,8 @@ pub(crate) fn foresee_losses(migration: &Migration, step: &Move) {
             report_probe(migration, step, info);
         }
         let has_counts = info.config.number("max_deliver") > 1 && info.num_redelivered > 0;
+        // The delivery counts are lost if the snapshot omits them. They are also lost if the stream
+        // is copied while the applications run (`Live`), instead of being restored from a snapshot.
         if has_counts && (!is_reported || step.method == Method::Live) {
             report_counts(migration, step, &info.name);
         }
@@ -183,6 +192,8 @@ pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consu
     } else {
         Snapshot::open(origin, name, true).await?.consumers
     };
+    // A `direct` consumer is the server's own temporary reader for a mirror or source, and is not
+    // copied.
     let infos = step.origin.consumers.iter().filter(|info| !info.config.has("direct"));
     let reads = stream::iter(infos).map(|info| async {
         let Some(mut consumer) =
@@ -257,6 +268,9 @@ pub(crate) fn find_deleted<'a>(
 }
 
 /// Whether a work queue keeps `job` only because it precedes the start of a mirror or source.
+///
+/// For example, the queue's only consumer belongs to a source that started at sequence 100. Nobody
+/// will ever acknowledge job 40. (A *flow-controlled* consumer belongs to a mirror or source.)
 pub(crate) fn is_passed_over(step: &Move, job: &Message) -> bool {
     let readers = || step.origin.consumers.iter().filter(|info| info.config.accepts(&job.subject));
     step.target.text("retention") == "workqueue"

@@ -42,6 +42,9 @@ pub(crate) async fn find(
     let events = advisory_subject(stream, name);
     let mut advisories =
         system.client.subscribe(events.clone()).await.map_err(Error::unavailable)?;
+    // After the names, an ack subject has the delivery count, the stream sequence, the consumer
+    // sequence, a timestamp and the number of messages left. We know only the stream sequence of
+    // each message, and fill the other tokens with stand-ins.
     let subject = |seq: &u64| format!("$JS.ACK.{stream}.{name}.1.{seq}.{number}.1.0");
     let ack_wait = info.config.number("ack_wait");
     let body = |seq: &u64| nak(delay(*seq).unwrap_or(ack_wait));
@@ -59,7 +62,9 @@ pub(crate) async fn find(
             let sent = system.client.publish(subject(seq), body(seq).into()).await;
             sent.map_err(Error::unavailable)?;
         }
-        // The advisories precede this response.
+        // The server sends the advisories of the batch before this response, so the loop below can
+        // collect them without waiting. `unconstrained` keeps tokio's task budget from ending that
+        // loop early.
         system.request(&subject(last), body(last), PATIENCE / 6).await?;
         while let Some(Some(message)) = unconstrained(advisories.next()).now_or_never() {
             let advisory = serde_json::from_slice::<Advisory>(&message.payload);
@@ -72,7 +77,8 @@ pub(crate) async fn find(
         let text = format!("the consumer {name} still delivers: stop its workers");
         return Err(Error::new(Kind::OriginChanged, text));
     }
-    // An election loses acknowledgements, and a permission may withhold the advisories.
+    // The result cannot be trusted if advisories are missing, or if the consumer has moved back. A
+    // leader election can lose acknowledgements, and our permissions may deny us the advisories.
     if found.len() < after.num_ack_pending || after.delivered.consumer_seq != number {
         return Err(system.silence(&events));
     }

@@ -102,6 +102,8 @@ impl Recipient {
         let subject = String::from_utf8_lossy(&response.subject);
         let mut tokens = subject.split('.').skip(2);
         let from = tokens.next().unwrap_or_default();
+        // `MqttTakeovers` is the subscription to the PubAcks of all saved records. A PubAck with
+        // our own `<node>` answers our own request, and is handled like any other response below.
         if response.subscription == InternalId::MqttTakeovers && from != node.name() {
             // The subject is `$MQTT.JSA.<node>.SP.<hash>.<last token>`, and the hash identifies the
             // session.
@@ -159,7 +161,8 @@ pub(crate) struct ConsumerInfo {
 
 impl ConsumerInfo {
     /// Whether a message is known to be acknowledged. A message above the ack floor may be
-    /// acknowledged too, but the info does not say.
+    /// acknowledged too, but the info does not say. A consumer whose `consumer_seq` is 0 has
+    /// delivered nothing, so its ack floor says nothing about acknowledgements.
     pub(crate) const fn has_acknowledged(&self, seq: u64) -> bool {
         self.position.consumer_seq > 0 && seq <= self.ack_floor
     }
@@ -219,7 +222,7 @@ pub(crate) struct Failure {
 
 impl Failure {
     /// Whether the same request may succeed later, as after an election. It may even have taken
-    /// effect.
+    /// effect. Code 0 stands for a response that could not be parsed (see `Reply::of`).
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self.code, 0 | 408 | 429 | 503)
             || OFFLINE.contains(&self.err_code)

@@ -146,6 +146,7 @@ impl<C: Claims> Jwt<C> {
         let mut claims: Value =
             serde_json::from_slice(&claims).map_err(|error| claims_error(&error))?;
         drop_nulls(&mut claims);
+        // A version 1 signature covers only the claims. Version 2 signs `<header>.<claims>`.
         let signed = if upgrade_v1(&mut claims) { body } else { signed };
         let body: Body = serde_json::from_value(claims).map_err(|error| claims_error(&error))?;
         Ok((Self::checked(body, signature.into())?, signed))
@@ -246,9 +247,11 @@ struct Kind {
 /// must know that a version 1 signature does not cover the header.
 fn upgrade_v1(claims: &mut Value) -> bool {
     let Some(claims) = claims.as_object_mut() else { return false };
+    // Only version 1 has `type` at the top level.
     let Some(kind) = claims.remove("type") else { return false };
     let mut nats = claims.remove("nats").unwrap_or_else(|| Value::Object(Map::default()));
     if let Some(nats) = nats.as_object_mut() {
+        // A limit that a version 1 user omits is unlimited (-1). Version 2 would read it as 0.
         if kind == User::TYPE {
             for limit in ["subs", "data", "payload"] {
                 nats.entry(limit).or_insert_with(|| (-1).into());

@@ -66,8 +66,8 @@ impl Transform {
         Ok(Self { src: src.into(), dest: segments.collect::<Result<_, _>>()? })
     }
 
-    /// Compiles a reversible transform, which only reorders whole tokens. Each `*` in the
-    /// destination refers to the next one in the source.
+    /// Compiles a reversible transform, which only reorders whole tokens. The first `*` in the
+    /// destination stands for the first `*` in the source, and so on.
     ///
     /// # Errors
     /// The source or the destination is invalid.
@@ -192,7 +192,8 @@ impl Transform {
         tokens.last().unwrap_or_default()
     }
 
-    /// A filter that covers every result of a destination.
+    /// A filter for the results of a destination, in which each function becomes `*`. For example,
+    /// `new.{{wildcard(1)}}.>` gives `new.*.>`.
     #[must_use]
     pub fn filter_of(dest: &str) -> String {
         // Only the kind of segment matters here, so any table of wildcard positions will do.
@@ -220,6 +221,8 @@ impl Segment {
         };
         match call {
             Call::Partition(buckets, numbers) => {
+                // If the source has no `*`, every wildcard number selects the subject's first
+                // token.
                 let named = numbers.into_iter().map(|number| match stars {
                     [] => Ok(0),
                     [..] => index(number),

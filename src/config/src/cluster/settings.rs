@@ -170,6 +170,7 @@ impl ClusterSettings {
         if options.pool_size.is_none() && !options.accounts.is_empty() {
             return Err("pool_size cannot be negative if pinned accounts are specified".into());
         }
+        // With pooling, the system account is always pinned, whether or not `accounts` lists it.
         if let Some(system) = parent.system_account
             && options.pool_size.is_some()
             && !options.accounts.iter().any(|name| name == system)
@@ -216,6 +217,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), &'static str> {
     if name.contains(' ') {
         return Err("cluster name cannot contain spaces");
     }
+    // On a route, `_` stands for the cluster of a leaf node that has none.
     if name == "_" {
         return Err("cluster name is reserved");
     }

@@ -45,8 +45,9 @@ impl Flags {
         over(&mut settings.client_advertise, &self.client_advertise);
         over(&mut settings.debug, &self.debug);
         over(&mut settings.trace, &self.trace);
-        // Go applies flags in the order of their names, so `-DV` and `-DVV` override `-D`. They
-        // override `-V` here too, and `-VV` is applied last.
+        // Several flags set the same settings, and the flag that is applied last wins, whatever its
+        // place on the command line. The order is `-D` and `-V`, then `-DV`, `-DVV` and `-VV`. For
+        // example, `-DV -D=false` enables debug logging, as in nats-server.
         for combined in [&self.debug_trace, &self.debug_trace_verbose] {
             over(&mut settings.debug, combined);
             over(&mut settings.trace, combined);
@@ -198,6 +199,7 @@ pub(super) enum CommandLine {
 
 /// Parses the arguments that follow the program's name.
 pub(super) fn parse(program: &'static str, args: &[String]) -> CommandLine {
+    // `word` is the first argument that is not a flag, as in `ringmesh version`.
     let (matches, word) = match go_syntax::parse(Cli::command(), args) {
         Ok(parsed) => parsed,
         // nats-server prints its whole help and exits with 0. That pushes the error off the screen,

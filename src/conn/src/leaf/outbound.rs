@@ -301,6 +301,8 @@ impl Outbound {
         out: &mut Vec<Action>,
     ) -> Result<(), Disconnect> {
         let mut info = LeafInfo::parse(json).ok_or(PROTOCOL_VIOLATION)?;
+        // A leaf node can *extend* its hub's JetStream, that is, join the hub's JetStream cluster.
+        // Each end then sends an INFO only to prove that it is a member of that cluster.
         if let Some(proof) = info.ringmesh_member.take() {
             return extension::on_proof(proof, session, view, out);
         }
@@ -313,6 +315,7 @@ impl Outbound {
             Phase::Dialled { .. } | Phase::Compressed { .. } => {
                 self.on_greeting(&info, session, view, out)
             }
+            // `connect_info` marks an INFO that confirms CONNECT and carries our permissions.
             Phase::Connecting { .. } if info.connect_info => self.join(info, session, view, out),
             // The permissions changed: reconnect to resynchronize interest.
             Phase::Joined { import, export }
@@ -380,6 +383,7 @@ impl Outbound {
             session.state.init_leaf().compression = Some(compression.clone());
             if mode.compresses() {
                 send_mode(mode, session, view, out);
+                // The INFO that names the mode goes out uncompressed. Compression starts after it.
                 out.extend([Action::SealOutput, Action::Compress(compression)]);
                 Phase::Compressed { deadline, mode }
             } else {
@@ -438,6 +442,8 @@ impl Outbound {
         })));
         session.handshake = HandshakeProgress::Connected;
         let name = if info.cluster.is_empty() { &info.server_name } else { &info.cluster };
+        // The *origin* names the peer's cluster, so that messages from that cluster are not sent
+        // back to it. It is used only if the peer acts as our leaf node.
         let origin = view.origin(name, session.cid);
         let leaf = session.state.init_leaf();
         leaf.granted = granted_subscriptions(&info);
@@ -467,6 +473,7 @@ impl Outbound {
             Action::Advertise,
             Action::Report(hub.index, bound),
         ]);
+        // Our CONNECT has asked to join the hub's JetStream cluster, and this INFO has the answer.
         if hub.connect.ringmesh_extension.is_some() {
             extension::on_verdict(&info, acts_as_hub, permissions.as_deref(), leaf, view, out);
             extension::reconcile_extension(session, view, out)?;
@@ -489,6 +496,8 @@ impl Outbound {
         let hub_id = (remote.clone(), info.remote_account.clone());
         let mut registry = lock(view.registry);
         let connections = registry.of(view.account.id);
+        // The hub's cluster is already connected to us as a leaf node, so this connection would
+        // close a loop.
         if connections.is_dialled_by(&info.cluster, view.cluster_name) {
             return Err(self.on_loop(view, out));
         }

@@ -60,6 +60,7 @@ impl SubjectPage {
     ) -> Result<(), Pending> {
         self.names.clear();
         self.entries.clear();
+        // `charge` adds to `messages.visited`, the work done in this iteration of the event loop.
         messages.charge(1);
         let Some(wildcard) = memchr2(b'*', b'>', filter) else {
             messages.subject(filter)?.into_iter().for_each(|state| self.push(filter, state));
@@ -121,9 +122,19 @@ impl Skip {
 
 /// Whether `filter` matches `subject`. If not, sets `next` to a lower bound for the next match, or
 /// clears `next` if there is no useful bound.
+///
+/// For the filter `a.*.m`:
+///
+/// | subject | `next` | because |
+/// |---|---|---|
+/// | `a.x.c` | `a.x.m` | the wanted token is still to come under `a.x.` |
+/// | `a.x.z` | `a.x/` | the scan has passed the wanted token, so the rest of `a.x.` cannot match |
+/// | `a.x.m.1` | `a.x.m/` | every subject under `a.x.m.` has too many tokens |
+/// | `a.x` | empty | the subject has too few tokens, and the next subject may match |
 fn matches(filter: &[u8], subject: &[u8], next: &mut Vec<u8>) -> bool {
     next.clear();
     let mut tokens = filter.split(|byte| *byte == b'.').peekable();
+    // Where the subject's next token starts; beyond the end once all its tokens are consumed.
     let mut at = 0;
     while let Some(wanted) = tokens.next() {
         let Some(rest) = subject.get(at..) else { return false };

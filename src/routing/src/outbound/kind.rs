@@ -4,10 +4,11 @@
 //! and only some servers understand Ringmesh's protocol extensions. A *link* is one connection's
 //! socket and outbound queue. A *hub* is a server to which this server connects as a leaf node.
 //!
-//! A *fence group* is a queue group with a random name, in which a stream's newly elected leader
-//! subscribes. A message that names the group was routed after the election, so no earlier leader
-//! can have stored it. A peer that does not understand fence groups gets a PING instead, and its
-//! messages are safe from the PONG on (see `router::fence`).
+//! A stream's newly elected leader must not store a message that an earlier leader has stored
+//! already. So the new leader subscribes in a *fence group*, a queue group with a random name. A
+//! message that names the group was routed after the election, so no earlier leader can have stored
+//! it. A peer that does not understand fence groups gets a PING instead, and the messages that
+//! follow its PONG count as routed after the election (see `router::fence`).
 
 use std::collections::VecDeque;
 
@@ -209,6 +210,7 @@ impl LeafLink {
     #[must_use]
     pub(crate) fn may_belong_to_hub(&self, name: Option<&Name>) -> bool {
         let names = name.zip(self.hub_cluster.as_deref());
+        // Only a hub has no `cluster_name`.
         self.cluster_name.is_none() && names.is_none_or(|(one, other)| one == other)
     }
 }

@@ -61,6 +61,7 @@ impl BalancedRequest {
 /// streams and for the JetStream API, are not.
 #[inline]
 pub(super) fn is_balanced(group: &Name) -> bool {
+    // The names of the servers' own groups all start with `_`, so the first test is a shortcut.
     !group.starts_with(b"_")
         || !(fence::is_group(group) || *group == *RESERVED_QUEUE || *group == *API_QUEUE)
 }
@@ -84,8 +85,9 @@ pub(super) fn service_of<'a>(
 /// Whether every response will pass through this shard, given `inbox`, the subscriptions that match
 /// the reply subject.
 ///
-/// That is normally so, but a request may name the inbox of a client on another server. Remote
-/// members then respond to that server directly, and would look stuck from here.
+/// That is normally so, because the requester is also the subscriber of the inbox. But a client
+/// here may name the inbox of a client on server B as its reply subject. A member of the queue
+/// group on server C then responds to B directly, and would look stuck from here.
 pub(super) fn draws_responses(
     inbox: &Matches,
     subscriptions: &Slab<Subscription>,

@@ -142,11 +142,14 @@ impl RecipientLoad {
     fn note_lagging(&mut self, slot: ConnSlot, link: &Link, account: AccountId, is_slow: bool) {
         self.has_room |= !is_slow && link.lag.reported != Recipients::Full;
         let pending_bytes = link.pending_of(account);
+        // `reported` is what another server has said about its own subscribers: some keep up, all
+        // lag, or all lag and one is about to overflow. For a client it is always `KeepUp`.
         let urgency = match link.lag.reported {
+            // No publisher waits for a recipient that has stopped reading, so any other lagging
+            // recipient matters more.
             _ if link.has_stopped(self.now) => 0,
             // A link to a server is never closed for its backlog, so it is less urgent than a
-            // client. The arms `Lag` and `Full` are for a server that reports slow clients of its
-            // own.
+            // client.
             Recipients::KeepUp if link.leads_to_server() => usize::from(is_slow),
             Recipients::KeepUp => pending_bytes / BACKLOG_STEP_BYTES,
             // The slow client's own queue on the other server may be as long as this queue, so
@@ -185,9 +188,13 @@ impl RecipientLoad {
             return true;
         }
         let cargo = cargo();
+        // Replication has its own flow control, and never waits for the link.
         if cargo.traffic != Traffic::Replication {
             self.add(slot, cargo);
         }
+        // A slow link sheds once the account's backlog exceeds `marks.drop`, or for a while after
+        // the shard has told it to shed. Only messages from connections and system events are
+        // `BestEffort`. The server's own responses and deliveries are never shed.
         let is_shedding = link.pending_of(account) > marks.drop
             || link.shedding.as_ref().is_some_and(|shedding| shedding.is_active(self.now));
         let is_shed = is_slow && is_shedding && cargo.traffic == Traffic::BestEffort;

@@ -9,9 +9,12 @@ use ringmesh_conn::SessionTable;
 use ringmesh_routing::router::{OriginClusters, Router};
 use ringmesh_routing::sublist::{Importer, Owner};
 
-/// The importer behind a subscription; `None` if this kind of subscription gets no shadows. Other
-/// servers and shards create the shadows for their own subscribers. Of the internal subscribers
-/// only streams import, because the server's APIs must not be reachable from another account.
+/// On whose behalf the shadows of a subscription receive messages; `None` if a subscription of this
+/// `owner` gets no shadows.
+///
+/// Other servers and shards create the shadows for their own subscribers. Among the subscribers
+/// inside the server, only JetStream streams get shadows, because the server's APIs must not be
+/// reachable from another account.
 pub(super) fn importer(sessions: &SessionTable, owner: Owner) -> Option<Importer> {
     match owner {
         // The subscriptions of a closed connection outlive its session until their teardown.
@@ -46,7 +49,8 @@ pub(super) fn affected_by_reload(
     if changed.is_empty() {
         return Vec::new();
     }
-    // Shadows are left out, because their ids are reused while they are rebuilt.
+    // Leave out the subscriptions that are themselves shadows (`Owner::Import`). The rebuild
+    // removes them, and may give their ids to other subscriptions.
     let originals = router.subscriptions.iter().filter(|(_, subscription)| {
         changed.binary_search(&subscription.account).is_ok()
             && !matches!(subscription.owner, Owner::Import(_))

@@ -34,8 +34,10 @@ const FORGET_AFTER: Duration = Duration::from_secs(1);
 /// The publishers, on any shard, that have lately added to a full queue of this shard.
 #[derive(Default)]
 pub(super) struct Stalls {
+    /// The `HoldCause` says which queue a stall is about: the queue of the publisher's slowest
+    /// recipient, an account's backlog on a link to another server, or the queue of JetStream.
     stalls: BTreeMap<(PublisherId, HoldCause), Stall>,
-    /// The verdicts that the publishers' shards have yet to be told.
+    /// The verdicts that the publishers' shards have yet to be told; `true` means held.
     pub(super) changes: VecDeque<(PublisherId, HoldCause, bool)>,
 }
 
@@ -51,6 +53,8 @@ struct Stall {
 }
 
 impl Stall {
+    /// How urgently the queue needs this publisher to slow down. In rising order: `Low`, `Draining`
+    /// (only publishers with a stall stay slowed), `Full`, and `AtLimit` (only a trickle may pass).
     fn pressure(&self, cause: HoldCause, queues: &Queues<'_>) -> Pressure {
         let is_beyond_max_pending = || {
             queues.open_link(self.queue).is_some_and(|link| {
@@ -99,6 +103,8 @@ impl Stalls {
         let queue = queues.links.token(slot);
         let pressure = queues.pressure(queue, account, source, cause);
         let key = (publisher, cause);
+        // Only a full queue starts a stall. An existing stall is also charged while the queue
+        // drains.
         if pressure < Pressure::Full && !self.stalls.contains_key(&key) {
             return;
         }
@@ -165,6 +171,7 @@ impl Holds {
     }
 
     /// Whether an account's JetStream must wait, because its output has overfilled a link.
+    /// JetStream has no connection, so its holds are kept under the token `NO_PUBLISHER`.
     pub(crate) fn blocks_jetstream(&self, account: AccountId) -> bool {
         self.has_account(NO_PUBLISHER, account)
     }

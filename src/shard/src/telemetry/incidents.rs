@@ -20,10 +20,10 @@ use ringmesh_routing::outbound::{Link, heaviest_subjects};
 
 use crate::dispatch;
 
-/// The minimum time between two stalls of one connection.
+/// The minimum time between two recorded stalls of one connection.
 const STALL_INTERVAL: Duration = Duration::from_secs(30);
-/// The queues that may be scanned for subjects per [`SCAN_WINDOW`]. Without a scan, a stall is
-/// postponed, and a slow consumer is recorded without subjects.
+/// The most queues that are scanned for subjects per [`SCAN_WINDOW`]. Beyond that, a stall is not
+/// recorded until a later call, and other incidents are recorded without subjects.
 const SCANS_MAX: u32 = 8;
 const SCAN_WINDOW: Duration = Duration::from_millis(100);
 const SUBJECTS_MAX: usize = 5;
@@ -123,6 +123,7 @@ impl Incidents {
             let (name, user) = names.unwrap_or_default();
             (session.cid, kind, session.peer, account, name, user)
         } else {
+            // The table keeps routes apart from the sessions of all other connections.
             let route = sessions.route(*slot)?;
             let name =
                 route.registration.as_deref().map_or("", |registration| &registration.remote_name);

@@ -1,8 +1,9 @@
-//! The messages and the subject index of a volatile partition, which exists only in memory.
+//! The messages and the subject index of a *volatile partition*: one replica of a stream that is
+//! kept only in memory.
 //!
-//! A leader changes them before the change has committed, and may have to roll back. So an
-//! uncommitted removal moves the message to an undo log, where it stays until the removal commits.
-//! A *change id* is the serial number of such a change.
+//! A Raft leader appends and removes messages before the change has committed, and may have to roll
+//! back. So an uncommitted removal moves the message to an undo log, where it stays until the
+//! removal commits. A *change id* is the serial number of such a change.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -28,6 +29,8 @@ enum Undo {
 
 #[derive(Debug, Default)]
 pub(super) struct Contents {
+    /// The messages, in groups of up to 256 consecutive sequences. Each message is a `Slot`, which
+    /// stores only the `low` byte of its sequence.
     pub(super) chunks: Chunks,
     pub(super) subjects: VolatileIndex,
     pub(super) totals: Totals,
@@ -70,6 +73,7 @@ impl Volatile {
         }
     }
 
+    /// Drops the undo records of the changes up to `change_id`, which have committed.
     pub(super) fn commit(&mut self, change_id: ChangeId, signals: &Signals) {
         for (_, undo) in
             self.undo.drain(..self.undo.partition_point(|(other, _)| *other <= change_id))
@@ -171,6 +175,8 @@ impl Contents {
         self.chunks.next(low).map_or(end, |(seq, _)| seq)
     }
 
+    /// Finds the first message at or after sequence `from` that `matches` accepts. After `limit`
+    /// messages it pauses, and returns the sequence at which to continue.
     pub(super) fn scan(
         &self,
         from: u64,

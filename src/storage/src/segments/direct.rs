@@ -47,6 +47,7 @@ impl SegmentList {
         if first <= self.retired_seq {
             return None;
         }
+        // The newest messages are still in memory, in the open batch. Write that batch to its file.
         self.close_batch(Batch::default());
         let start = self.position(first);
         let mut spans = Vec::new();
@@ -58,6 +59,8 @@ impl SegmentList {
             spans.push(Span { file: self.segments[index].summary.file, offset, len: end - offset });
         }
         let reference = Some(Reference(spans)).filter(Reference::is_bounded)?;
+        // Recovery may now need these files. If one of the segments is dropped, its file must stay
+        // until a later checkpoint has made the log entry unnecessary.
         self.segments.range_mut(start..).for_each(|segment| segment.is_referenced = true);
         // These bytes bypass the WAL, but bring the next checkpoint forward as if they were in it.
         self.add_debt(reference.0.iter().map(|span| span.len).sum());

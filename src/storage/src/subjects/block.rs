@@ -102,7 +102,9 @@ impl Block {
         let mut matched = 0;
         while let Some((shared, suffix, value)) = parse_entry(&mut rest) {
             // If this entry shares more with the previous entry than `subject` does, it also sorts
-            // before `subject`. If it shares less, it sorts after `subject`.
+            // before `subject`. If it shares less, it sorts after `subject`. Say we look for `abd`,
+            // and the previous entry was `abc`, so `matched` is 2. Then `abcx` shares 3 bytes and
+            // is skipped, while `ax` shares 1 byte and proves that `abd` is absent.
             match shared.cmp(&matched) {
                 Ordering::Greater => continue,
                 Ordering::Less => return None,
@@ -193,6 +195,9 @@ impl Builder {
 
     /// Ends the run at the exclusive bound `high`, and returns the remaining blocks.
     pub(super) fn finish(mut self, high: Option<&[u8]>) -> Vec<Block> {
+        // The last block is less than half full. Redistribute the entries of the last two blocks,
+        // so that 4,000 and 200 bytes become about 2,360 and 1,840. A previous block that exceeds
+        // `ROW_BYTES_MAX`, as one huge entry can make it, is left alone.
         if self.current.size() < ROW_BYTES_MAX / 2
             && let Some(previous) = self.previous.take_if(|encoder| encoder.size() <= ROW_BYTES_MAX)
         {
@@ -204,6 +209,8 @@ impl Builder {
                 let mut cursor = Cursor::new(&encoder.entries);
                 while let Some((subject, value)) = cursor.entry() {
                     self.push(subject, value);
+                    // The first of the two blocks is complete. The second block takes all that is
+                    // left.
                     if self.previous.is_some() {
                         self.bytes_max = ROW_BYTES_MAX;
                     }

@@ -56,7 +56,8 @@ impl Replica {
             // durable. A sole voter can lead that early, and after a crash it would reuse a term
             // that its learners have already seen.
             let may_send = self.is_durable(self.vote_mark);
-            // A heartbeat response says nothing about entries, so it need not wait for them.
+            // A heartbeat response says nothing about entries, so it need not wait for them. It
+            // waits only for the *hard state*: the term, the vote and the commit index.
             let may_respond = self.is_durable(self.hard_state_mark);
             for message in mem::take(&mut ready.messages) {
                 if may_send { self.send_raft(message, shard) } else { held.push(message) }
@@ -104,6 +105,7 @@ impl Replica {
         }
     }
 
+    /// Counts the ticks for `is_outpaced`.
     pub(super) fn tick_writes(&mut self) {
         // Writes that follow a snapshot wait for a whole checkpoint, so their delay says nothing
         // about the disk.
@@ -142,6 +144,9 @@ impl Replica {
             let is_unreplicated = self.is_unreplicated(run);
             self.consensus.store(run, is_unreplicated);
         }
+        // Save the commit index at once if the group is watched, or if the saved index does not yet
+        // cover the latest membership entry. In both cases the server acts on what has committed,
+        // and must still know it after a restart.
         if (self.is_watched && !self.is_alone()) || self.membership_index_max > self.hard.commit {
             self.save_commit(self.committed());
         } else if !entries.is_empty() && self.has_unsaved_commit() {
@@ -156,7 +161,7 @@ impl Replica {
     /// That is safe only while the group has one member, because no other replica may ever hold an
     /// entry that this replica can lose. So early commits end when a membership change is proposed,
     /// and that entry's fsync covers all earlier entries. The catalog is a watched group, and is
-    /// always synced.
+    /// always synced. So is the first entry of a term, which is the only entry without data.
     fn is_unreplicated(&self, entries: &[Entry]) -> bool {
         self.is_alone()
             && !self.is_watched
@@ -201,6 +206,7 @@ impl Replica {
         }
     }
 
+    /// Writes the hard state to the WAL, unless the stream is kept only in memory.
     pub(super) fn save(&mut self) {
         if self.partition.is_durable() {
             self.partition.set_hard_state(self.hard.encode());
@@ -238,9 +244,14 @@ impl Replica {
 
     /// Applies committed entries, up to the bytes that `shard.budget` has left for this poll.
     pub(super) fn apply(&mut self, shard: &mut Shard) {
+        // Applying must wait while a former leader has yet to stop writing to the partition, and
+        // while the replica needs a snapshot.
         if !self.roll_back_lost_changes(shard) || self.needs_snapshot() {
             return;
         }
+        // The disk of the group's only member has failed, and the member goes on serving reads. It
+        // has no uncommitted entry of its own (`speculative`) and can log no more, so leave the
+        // partition as it is.
         if self.is_serving() && self.is_read_only(shard) && self.speculative.is_none() {
             return;
         }
@@ -271,6 +282,7 @@ impl Replica {
             // `speculative` names the last entry that this replica proposed as leader, until that
             // entry commits.
             let is_own = self.speculative.is_some();
+            // The leader's own entries only have to be marked as committed, which needs no budget.
             if shard.budget == 0 && !is_own {
                 break;
             }
@@ -285,6 +297,8 @@ impl Replica {
             if entry.kind == KIND_MEMBERSHIP && index > self.membership.index {
                 self.apply_membership(&entry, shard)?;
             }
+            // The annotation also has the `Lineage`, which records the leaderships that wrote the
+            // log. So a new term changes the annotation too.
             if entry.kind == KIND_MEMBERSHIP || entry.term != self.partition.annotation().term {
                 let mut lineage = Lineage::of_annotation(&self.partition.annotation().data);
                 lineage.record(&entry);
@@ -343,6 +357,9 @@ impl Replica {
         let mut next = Membership::parse(&entry.data).ok_or(Failure::InvalidEntry)?;
         next.index = entry.index;
         let was_alone = self.membership.members().count() == 1;
+        // The entries of a group with one member may refer to that member's own files. So no entry
+        // up to `shared_after`, where the group last grew from one member, is sent to another
+        // replica.
         next.shared_after = if was_alone { entry.index } else { self.membership.shared_after };
         // The change may make the library offer a snapshot to a new member. The offer has the
         // applied index, which must include this entry.
@@ -378,6 +395,8 @@ impl Replica {
         // When the shard's cache is over half full, keep nothing for followers that are down.
         let is_tight = total > limit / 2;
         let mut bytes_max = cached.saturating_sub(total.saturating_sub(limit));
+        // Applied entries up to `index` are dropped in any case, and later applied entries only to
+        // get down to `bytes_max`.
         let index = if self.is_leader() {
             let needy =
                 self.others().filter(|member| !is_tight || !shard.links.peer(member).is_down);

@@ -84,6 +84,7 @@ impl GatewayDriver<'_> {
         }
         let timeout = cluster.tls.as_ref().map_or(Duration::ZERO, |tls| tls.timeout);
         self.conns.timers.schedule(self.cx.now + FIRST_INFO_TIMEOUT + timeout, token, Timer::Login);
+        // Start to receive.
         self.conns.arm(slot);
         if let Some(tls) = &cluster.tls
             && let Err(end) = self.conns.start_tls(self.cx, slot, tls)
@@ -99,6 +100,8 @@ impl GatewayDriver<'_> {
         let connect = connect.map_err(|rejection| self.reject(slot, rejection))?;
         let names = self.cx.options.gateways.as_ref().and_then(|rules| rules.names.as_ref());
         self.conns.check_certificate_names(slot, names)?;
+        // Note whether the peer asks for a resumable session. That takes effect only after it has
+        // authenticated.
         self.keeper().on_connect(slot, json);
         let Some(session) = self.conns.sessions.known_mut(slot) else { return Ok(()) };
         session.connect(&connect, self.cx.options.headers, self.cx.now);
@@ -163,6 +166,7 @@ impl GatewayDriver<'_> {
             Action::OpenInbound { server_name, shares_jetstream } => {
                 self.join(slot, server_name, LinkKind::InboundGateway { shares_jetstream });
                 self.keeper().start(slot, None);
+                // Begin to send our interest to the peer.
                 self.start_sync(slot);
             }
             Action::OpenOutbound {
