@@ -15,7 +15,7 @@ use super::keys::{ConfigReader, decode};
 use super::listen_address::ListenAddress;
 use super::options::{Advertise, Options};
 use super::syntax::tree::{Node, Position, Value, ValueKind};
-use super::tls::{Side, TlsOptions, check_mapped_user};
+use super::tls::{Side, TlsOptions, check_mapped_user, default_auth_timeout};
 use super::unsupported;
 
 /// The default port of a gateway URL.
@@ -54,8 +54,7 @@ impl GatewayOptions {
     /// How long a gateway has to authenticate: by default 2 s, or 1 s more than its TLS handshake.
     #[must_use]
     pub fn effective_auth_timeout(&self) -> Duration {
-        let after_tls = self.tls.as_ref().map(|tls| tls.timeout + Duration::from_secs(1));
-        self.auth_timeout.or(after_tls).unwrap_or(Duration::from_secs(2))
+        self.auth_timeout.unwrap_or_else(|| default_auth_timeout(self.tls.as_ref()))
     }
 }
 

@@ -96,6 +96,12 @@ impl TlsOptions {
     }
 }
 
+/// How long a peer has to log in at a listener that sets no `authorization.timeout`: 2 s, or 1 s
+/// more than the listener allows for a TLS handshake. nats-server has the same default.
+pub(crate) fn default_auth_timeout(tls: Option<&TlsOptions>) -> Duration {
+    tls.map_or(Duration::from_secs(2), |tls| tls.timeout.saturating_add(Duration::from_secs(1)))
+}
+
 /// Rejects `verify_and_map` in a block that configures no user. A peer's certificate must name that
 /// user, so no server could connect.
 pub(super) fn check_mapped_user(

@@ -316,12 +316,10 @@ impl<'a> Leaf<'a> {
         let remotes = options.leaf_remotes.iter().map(Remote::new).collect();
         let Some(listener) = &options.leafnodes else { return Self { remotes, ..Self::default() } };
         let tls = listener.tls.as_ref();
-        // The default, in seconds, if the listener has no timeout of its own.
-        let auth_timeout = tls.map_or(2.0, |tls| tls.timeout.as_secs_f64() + 1.0);
         Self {
             host: &listener.host,
             port: listener.port.into(),
-            auth_timeout: listener.auth_timeout.map_or(Float(auth_timeout), seconds),
+            auth_timeout: seconds(listener.auth_timeout),
             tls_timeout: seconds(tls_timeout(tls)),
             tls_required: tls.is_some(),
             tls_verify: tls.is_some_and(|tls| tls.verify),

@@ -70,7 +70,7 @@ fn for_leafnodes(
         return for_clients(
             options,
             accounts,
-            Some(&ListenerAuth { timeout, no_auth_user, ..ListenerAuth::default() }),
+            Some(&ListenerAuth { timeout: Some(timeout), no_auth_user, ..ListenerAuth::default() }),
         );
     }
     let users = leafnodes.users.iter().map(|user| User {
@@ -86,7 +86,7 @@ fn for_leafnodes(
         no_auth_user: None,
         allows_anonymous: false,
         permissions: None,
-        timeout: timeout.unwrap_or(options.authorization.timeout),
+        timeout,
     })
 }
 

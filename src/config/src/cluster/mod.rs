@@ -13,7 +13,7 @@ use std::time::Duration;
 use ringmesh_transport::{Compression, Mode};
 
 use super::options::{Advertise, WriteTimeout};
-use super::tls::TlsOptions;
+use super::tls::{TlsOptions, default_auth_timeout};
 use permissions::RoutePermissions;
 use route_url::{CLUSTER_PORT_DEFAULT, RouteUrl};
 
@@ -104,7 +104,7 @@ impl Default for ClusterOptions {
             no_advertise: false,
             routes: Vec::new(),
             authorization: None,
-            auth_timeout: AUTH_TIMEOUT_DEFAULT,
+            auth_timeout: default_auth_timeout(None),
             connect_retries: 0,
             connect_backoff: false,
             pool_size: Some(POOL_SIZE_DEFAULT),
@@ -145,5 +145,3 @@ pub(super) const POOL_SIZE_DEFAULT: u16 = 3;
 
 /// Eight times the client default, because a route carries the traffic of many clients.
 pub(super) const MAX_PENDING_DEFAULT: u64 = 512 << 20;
-
-pub(super) const AUTH_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);

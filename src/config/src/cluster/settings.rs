@@ -12,13 +12,12 @@ use ringmesh_transport::Compression;
 use super::permissions::RoutePermissions;
 use super::route_url::{CLUSTER_PORT_DEFAULT, RouteUrl, Url};
 use super::{
-    AUTH_TIMEOUT_DEFAULT, ClusterOptions, MAX_PENDING_DEFAULT, PING_INTERVAL_MAX,
-    POOL_SIZE_DEFAULT, RouteAuthorization,
+    ClusterOptions, MAX_PENDING_DEFAULT, PING_INTERVAL_MAX, POOL_SIZE_DEFAULT, RouteAuthorization,
 };
 use crate::compression::CompressionSettings;
 use crate::options::{Advertise, WriteTimeout};
 use crate::settings::port_number;
-use crate::tls::{TlsOptions, check_mapped_user};
+use crate::tls::{TlsOptions, check_mapped_user, default_auth_timeout};
 
 /// Unvalidated cluster settings.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -141,13 +140,11 @@ impl ClusterSettings {
         options.write_deadline =
             time("write_deadline", self.write_deadline, parent.write_deadline)?;
         options.write_timeout = self.write_timeout.unwrap_or_default();
-        // The default leaves a second for CONNECT after the slowest allowed TLS handshake.
-        let tls_timeout = self.tls.as_ref().map(|tls| tls.timeout + Duration::from_secs(1));
         options.auth_timeout = match self.auth_timeout_seconds {
             Some(seconds) if seconds != 0.0 => {
                 Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX)
             }
-            _ => tls_timeout.unwrap_or(AUTH_TIMEOUT_DEFAULT),
+            _ => default_auth_timeout(self.tls.as_ref()),
         };
         Ok(options)
     }

@@ -22,7 +22,7 @@ use super::keys::{ConfigReader, decode};
 use super::listen_address::ListenAddress;
 use super::options::{Advertise, Options, WriteTimeout};
 use super::syntax::tree::{Node, Position, Value, ValueKind};
-use super::tls::{Side, TlsOptions};
+use super::tls::{Side, TlsOptions, default_auth_timeout};
 use super::unsupported;
 use remotes::{LeafRemote, ParentSettings, RemoteSettings, into_remotes, positive};
 
@@ -53,8 +53,8 @@ pub struct LeafnodeOptions {
     pub account: Option<String>,
     /// `isolate_leafnode_interest`: do not propagate interest between leaf nodes.
     pub are_isolated: bool,
-    /// `authorization.timeout`: the authentication timeout.
-    pub auth_timeout: Option<Duration>,
+    /// `authorization.timeout`: the time to log in; by default 2 s, or 1 s more than `tls.timeout`.
+    pub auth_timeout: Duration,
     /// `compression`.
     pub compression: Compression,
     /// `min_version`: older servers are refused.
@@ -331,6 +331,10 @@ impl LeafnodeSettings {
             check_users(&mut users, options)?;
             check_account(account.as_deref(), options)?;
         }
+        let auth_timeout = Duration::try_from_secs_f64(self.auth_timeout_seconds)
+            .ok()
+            .filter(|timeout| !timeout.is_zero())
+            .unwrap_or_else(|| default_auth_timeout(self.tls.as_ref()));
         Ok(Some(LeafnodeOptions {
             host,
             port,
@@ -342,9 +346,7 @@ impl LeafnodeSettings {
             users,
             account,
             are_isolated: self.are_isolated,
-            auth_timeout: Duration::try_from_secs_f64(self.auth_timeout_seconds)
-                .ok()
-                .filter(|timeout| !timeout.is_zero()),
+            auth_timeout,
             compression: self.compression.validate(Compression::of(Mode::Auto))?,
             min_version: self.min_version,
         }))

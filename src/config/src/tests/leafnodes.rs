@@ -25,6 +25,19 @@ fn nkey_user_rejects_name_and_password() {
 }
 
 #[test]
+fn the_time_to_log_in_follows_the_tls_timeout_of_the_listener() {
+    for (inside, seconds) in [
+        ("", 2),
+        ("tls { timeout: 4 }", 5),
+        ("tls { timeout: 4 }, authorization { timeout: 3 }", 3),
+    ] {
+        let text = format!("authorization {{ timeout: 9 }}\nleafnodes {{ port: 1\n{inside} }}");
+        let leafnodes = options(&text).unwrap().leafnodes.unwrap();
+        assert_eq!(leafnodes.auth_timeout.as_secs(), seconds, "{inside}");
+    }
+}
+
+#[test]
 fn parses_nkey_user() {
     for user in [format!("nkey: {KEY}"), format!("users: [{{nkey: {KEY}}}]")] {
         let text = format!("leafnodes {{ port: 1, authorization {{ {user} }} }}");
