@@ -51,7 +51,12 @@ fn expiry(message: &Message, config: &Config) -> u64 {
     if message.header("Nats-Schedule").is_some() && config.has("allow_msg_schedules") {
         return 0;
     }
-    let ttl = message.header("Nats-TTL").filter(|ttl| *ttl != "never").map(ttl_nanos);
+    let ttl = match message.header("Nats-TTL") {
+        // Such a message is exempt from `max_age` too, if the stream heeds the header.
+        Some("never") if config.has("allow_msg_ttl") => return u64::MAX,
+        Some("never") | None => None,
+        Some(ttl) => Some(ttl_nanos(ttl)),
+    };
     let max_age = Some(config.number("max_age")).filter(|age| *age > 0);
     let age = ttl.into_iter().chain(max_age).min();
     age.map_or(u64::MAX, |age| message.time.saturating_add(age).saturating_sub(SKEW))
@@ -468,6 +473,17 @@ mod tests {
             };
             let config = serde_json::from_value(json!({"max_age": max_age * SECOND})).unwrap();
             assert_eq!(expiry(&message, &config), seconds * SECOND, "{ttl}");
+        }
+    }
+
+    #[test]
+    fn a_message_that_never_expires_must_be_present_beyond_max_age() {
+        let headers = b"NATS/1.0\r\nNats-TTL: never\r\n\r\n".to_vec();
+        let message =
+            Message { seq: 1, time: 1, subject: "a".into(), headers, payload: Vec::new() };
+        for allows_ttl in [true, false] {
+            let config = json!({"max_age": 1, "allow_msg_ttl": allows_ttl});
+            assert_eq!(may_expire(&message, &serde_json::from_value(config).unwrap()), !allows_ttl);
         }
     }
 }
