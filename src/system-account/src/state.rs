@@ -237,7 +237,9 @@ impl Events {
         self.sync_accounts(now, out);
         let all = self.counts.refresh_at <= now;
         if all {
-            self.counts.refresh_at = now + COUNTS_REFRESH;
+            // Only one query counts at a time. If one is running, the refresh follows it.
+            let delay = if self.queries.is_counting() { COUNTS_DEBOUNCE } else { COUNTS_REFRESH };
+            self.counts.refresh_at = now + delay;
         }
         if self.counts.due.is_some_and(|due| due <= now) || all {
             self.count(now, all, out);

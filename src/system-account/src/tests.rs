@@ -493,6 +493,26 @@ fn connection_counts_are_published_on_change_and_periodically() {
 }
 
 #[test]
+fn a_refresh_of_all_counts_that_falls_due_during_a_query_follows_the_query() {
+    let mut world = World::new();
+    let next_count = |world: &mut World| loop {
+        let due = queries(&world.wait());
+        if let Some((id, _)) = due.iter().find(|(_, query)| *query == Query::Accounts) {
+            return *id;
+        }
+    };
+    world.handle(Event::Changed([AccountId::SYSTEM].into()));
+    let query_id = next_count(&mut world);
+    world.now = world.now + Duration::from_secs(30);
+    world.wait();
+    world.handle(Event::QueryResult { query_id, response: clients(A, 2) });
+
+    let query_id = next_count(&mut world);
+    let out = world.handle(Event::QueryResult { query_id, response: clients(A, 2) });
+    assert!(published(&out).iter().any(|(subject, _)| subject == "$SYS.ACCOUNT.A.SERVER.CONNS"));
+}
+
+#[test]
 fn publishes_client_advisories() {
     let mut world = World::new();
     let client = |end| ConnectionReport {
