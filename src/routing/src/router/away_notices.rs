@@ -9,6 +9,7 @@
 //! requests itself. If those come from a third server, it sends a notice in turn. The notice is
 //! withdrawn once the subject has a reachable subscriber, or none at all.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
@@ -17,10 +18,10 @@ use ringmesh_ring::{Time, Token};
 
 use super::{Message, Origin, Router};
 
-/// The most notices that a shard has in force at once.
+/// The most notices that a shard has in force for one account.
 ///
-/// The limit bounds the work of checking each notice again whenever the subscriptions of its
-/// account change. Requests on further subjects get no notice, and time out.
+/// The limit bounds the work of checking each notice again whenever the account's subscriptions
+/// change. The account's requests on further subjects get no notice, and time out.
 const NOTICES_MAX: usize = 256;
 /// How soon a notice is repeated if requests keep coming.
 ///
@@ -39,68 +40,113 @@ pub struct Notice {
     /// Whether the link is a route.
     is_routed: bool,
     sent_at: Time,
-    /// The value of a counter of changes to the account's subscriptions, when the notice was last
-    /// known to be true. The notice needs no new check until the counter changes.
-    generation: u64,
+}
+
+/// The notices that are in force. Only accounts that have a notice have an entry.
+#[derive(Default)]
+pub(super) struct Notices(BTreeMap<AccountId, AccountNotices>);
+
+#[derive(Default)]
+struct AccountNotices {
+    notices: Vec<Notice>,
+    /// The generation of the account's subscriptions at which the notices were last checked. The
+    /// generation changes with every change of a subscription.
+    checked_at: Option<u64>,
+}
+
+impl Notices {
+    /// Records a notice. Returns whether it must be sent: it is new, or it is due to be repeated.
+    fn record(&mut self, new: Notice) -> bool {
+        let notices = &mut self.0.entry(new.account).or_default().notices;
+        let is_same = |old: &&mut Notice| old.link == new.link && old.subject == new.subject;
+        if let Some(old) = notices.iter_mut().find(is_same) {
+            let is_due = new.sent_at.since(old.sent_at) >= REPEAT_AFTER;
+            if is_due {
+                old.sent_at = new.sent_at;
+            }
+            return is_due;
+        }
+        let has_room = notices.len() < NOTICES_MAX;
+        if has_room {
+            notices.push(new);
+        }
+        has_room
+    }
+}
+
+/// Whether a message has arrived over a route. Such a message is not forwarded to other routes, so
+/// their subscribers do not count for it.
+const fn is_routed(message: &Message<'_>) -> bool {
+    matches!(message.origin, Origin::Route { .. })
 }
 
 impl Router {
     /// Whether a message from another server is a request that only away subscribers get here.
     #[inline]
     pub fn is_away_request(&mut self, message: &Message<'_>) -> bool {
-        let is_routed = matches!(message.origin, Origin::Route { .. });
         message.reply.is_some()
-            && self.is_only_away_for(message.account, message.subject, is_routed)
+            && self.is_only_away_for(message.account, message.subject, is_routed(message))
     }
 
     /// Records [such a request](Self::is_away_request) from `link`. Returns whether the caller must
     /// send a notice.
     pub fn note_away_request(&mut self, link: Token, request: &Message<'_>, now: Time) -> bool {
-        let Message { account, subject, origin, .. } = *request;
-        let is_same = |notice: &&mut Notice| {
-            notice.link == link && notice.account == account && *notice.subject == *subject
-        };
-        if let Some(notice) = self.away_notices.iter_mut().find(is_same) {
-            let is_due = now.since(notice.sent_at) >= REPEAT_AFTER;
-            if is_due {
-                notice.sent_at = now;
-            }
-            return is_due;
-        }
-        let has_room = self.away_notices.len() < NOTICES_MAX;
-        if has_room {
-            self.away_notices.push(Notice {
-                link,
-                account,
-                subject: subject.into(),
-                is_routed: matches!(origin, Origin::Route { .. }),
-                sent_at: now,
-                generation: self.generation(account),
-            });
-        }
-        has_room
+        self.away_notices.record(Notice {
+            link,
+            account: request.account,
+            subject: request.subject.into(),
+            is_routed: is_routed(request),
+            sent_at: now,
+        })
     }
 
     /// Removes all notices. The caller must withdraw them.
     pub fn take_notices(&mut self) -> Vec<Notice> {
-        std::mem::take(&mut self.away_notices)
+        let accounts = std::mem::take(&mut self.away_notices.0);
+        accounts.into_values().flat_map(|account| account.notices).collect()
     }
 
     /// Removes the notices that are no longer true. The caller must withdraw them.
     pub fn take_outdated_notices(&mut self) -> Vec<Notice> {
+        let mut outdated = Vec::new();
         // The router updates its record of away subscriptions in several steps. Until it has
         // finished, every subject looks reachable.
-        if self.away_notices.is_empty() || !self.is_away_current() {
-            return Vec::new();
+        if self.away_notices.0.is_empty() || !self.is_away_current() {
+            return outdated;
         }
-        let mut notices = self.take_notices();
-        let is_outdated = |notice: &mut Notice| {
-            let generation = self.generation(notice.account);
-            std::mem::replace(&mut notice.generation, generation) != generation
-                && !self.is_only_away_for(notice.account, &notice.subject, notice.is_routed)
-        };
-        let outdated = notices.extract_if(.., is_outdated).collect();
-        self.away_notices = notices;
+        let mut accounts = std::mem::take(&mut self.away_notices.0);
+        accounts.retain(|&account, AccountNotices { notices, checked_at }| {
+            let generation = self.generation(account);
+            if checked_at.replace(generation) != Some(generation) {
+                outdated.extend(notices.extract_if(.., |notice| {
+                    !self.is_only_away_for(account, &notice.subject, notice.is_routed)
+                }));
+            }
+            !notices.is_empty()
+        });
+        self.away_notices.0 = accounts;
         outdated
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmesh_base::subject::Subject;
+
+    use super::*;
+
+    fn notice(account: AccountId, subject: &str) -> Notice {
+        let subject = Subject::new(subject.as_bytes()).unwrap().into();
+        Notice { link: Token::new(0, 0), account, subject, is_routed: true, sent_at: Time::ZERO }
+    }
+
+    #[test]
+    fn an_account_at_its_limit_leaves_room_for_other_accounts() {
+        let mut notices = Notices::default();
+        for number in 0..=NOTICES_MAX {
+            let is_sent = notices.record(notice(AccountId::GLOBAL, &format!("device.{number}")));
+            assert_eq!(is_sent, number < NOTICES_MAX);
+        }
+        assert!(notices.record(notice(AccountId::SYSTEM, "device.0")));
     }
 }

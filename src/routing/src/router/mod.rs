@@ -434,7 +434,7 @@ pub struct Router {
     /// The part of the interest whose links are *away*: they count as closed, but may still resume.
     away: away::AwayInterest,
     /// What this shard has told other servers about that interest.
-    away_notices: Vec<Notice>,
+    away_notices: away_notices::Notices,
     /// The subscriptions that stand, in an exporting account, for the subscribers of the accounts
     /// that import its streams.
     shadows: shadows::Shadows,
@@ -501,7 +501,7 @@ impl Router {
             hasher: FixedState::with_seed(seed),
             proxies: HashMap::with_hasher(FixedState::with_seed(seed)),
             away: away::AwayInterest::default(),
-            away_notices: Vec::new(),
+            away_notices: away_notices::Notices::default(),
             shadows: shadows::Shadows::new(seed),
             marks,
             route_marks: marks,
