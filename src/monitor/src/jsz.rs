@@ -95,8 +95,7 @@ pub(super) async fn jsz(source: &dyn Source, params: Params) -> Jsz {
     };
     // Get the totals and the accounts first. `add_streams` then fetches the streams in pages.
     let report = report(source, JetStreamRequest { streams: false, ..request.clone() }).await;
-    // Whether JetStream is enabled, even if no stream exists.
-    let has_streams = report.is_some();
+    let is_enabled = report.is_some();
     let mut report = report.unwrap_or_default();
     if streams {
         add_streams(&mut report, source, request).await;
@@ -105,10 +104,10 @@ pub(super) async fn jsz(source: &dyn Source, params: Params) -> Jsz {
         stats: Stats::new(&report),
         server_id: source.details().server_id.clone(),
         now: time(source.clocks().wall),
-        disabled: !has_streams,
+        disabled: !is_enabled,
         config: Config::new(&report),
-        limits: has_streams.then(|| Limits::new(&report)),
-        format: has_streams.then_some(Format {
+        limits: is_enabled.then(|| Limits::new(&report)),
+        format: is_enabled.then_some(Format {
             level: report.format_level,
             supported_level: report.supported_format_level,
         }),

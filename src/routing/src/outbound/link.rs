@@ -842,15 +842,18 @@ impl Link {
     /// does not count, because a socket with room accepts bytes even if the peer is dead.
     #[must_use]
     pub fn drains(&self, now: Time, within: Duration) -> bool {
-        (self.refused || self.is_sending())
-            && self.pending_bytes() > 0
-            && now - self.progress_at < within
+        self.waits_for_socket() && self.pending_bytes() > 0 && now - self.progress_at < within
     }
 
     /// Whether the peer has stopped reading, rather than reading slowly.
     #[must_use]
     pub fn has_stopped(&self, now: Time) -> bool {
-        (self.refused || self.is_sending()) && now - self.progress_at >= STOPPED_AFTER
+        self.waits_for_socket() && now - self.progress_at >= STOPPED_AFTER
+    }
+
+    /// Whether the socket has been offered bytes that it has not taken yet.
+    fn waits_for_socket(&self) -> bool {
+        self.refused || self.is_sending()
     }
 }
 

@@ -88,9 +88,7 @@ pub(super) enum Phase {
     /// the restart, and log entries that are yet to be applied may refer to them. An append at 1
     /// MiB would destroy them. So nothing is written to the file until a new checkpoint has
     /// finished. `epoch` is the number of checkpoints that had begun before.
-    Recovered {
-        epoch: u64,
-    },
+    Recovered { epoch: u64 },
     /// The segment takes no more messages.
     Sealed,
 }

@@ -159,7 +159,7 @@ impl Replica {
         }
         // A former leader may still have uncommitted changes in its copy of the stream. Reads wait
         // until those are rolled back.
-        if !self.service.is_stopped() || !self.partition.is_readable() {
+        if !self.service.is_idle() || !self.partition.is_readable() {
             return;
         }
         let answered = &mut self.follower_reads.answered;

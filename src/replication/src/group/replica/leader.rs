@@ -388,7 +388,7 @@ impl Replica {
             self.leadership.leader_transfer = None;
             self.leadership.leader_transfer_tick_min =
                 self.leadership.ticks.saturating_add(LEADER_TRANSFER_TICKS);
-        } else if self.service.is_stopped() {
+        } else if self.service.is_idle() {
             self.consensus.transfer_leadership(to);
         }
     }

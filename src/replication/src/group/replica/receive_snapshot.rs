@@ -186,7 +186,7 @@ impl Replica {
 
     fn request_snapshot(&mut self, shard: &mut Shard) {
         // If this replica has led the group, the stream's code may still be using the partition.
-        if !self.service.is_stopped() {
+        if !self.service.is_idle() {
             return;
         }
         let Some(leader) = self.leader() else { return };

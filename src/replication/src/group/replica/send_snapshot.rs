@@ -204,7 +204,7 @@ impl Replica {
         // JetStream must stop changing the partition before the rollback. It does so only when it
         // has polled the `Stopped` event, so the rollback may be left to a later call.
         self.stop_serving(shard);
-        if self.service.is_stopped() {
+        if self.service.is_idle() {
             self.roll_back();
             self.apply(shard);
         }

@@ -39,7 +39,7 @@ pub(super) enum Service {
 impl Service {
     /// Whether the host has let go of the partition, and Raft has taken it back. This is not yet
     /// true in the state `Stopped`, in which the host's changes may still need a rollback.
-    pub(super) fn is_stopped(self) -> bool {
+    pub(super) fn is_idle(self) -> bool {
         self == Self::Idle
     }
 }
