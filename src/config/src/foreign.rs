@@ -11,8 +11,11 @@ use super::settings::Settings;
 use super::syntax::parser::{self, Inputs};
 use super::{NATS_SERVER, keys};
 
-/// The `store_dir` of a nats-server with these arguments; `None` if it has no JetStream, or its
-/// configuration is unreadable.
+/// The `store_dir` of a nats-server with these arguments; `None` if nothing shows that it has
+/// JetStream.
+///
+/// If its configuration file is unreadable, only the flags count. With `-js` and no `-sd`, the
+/// result is then the default directory, although the file may have named a different directory.
 ///
 /// `resolve` turns a path as that process sees it into a path that this process can open.
 /// `variable` reads that process's environment. Errors in other settings are ignored, because

@@ -67,7 +67,8 @@ pub(super) struct Lookups {
     loads: RefCell<BTreeMap<Box<str>, Load>>,
     /// The prefix of reply subjects, which end in the number of the request.
     inbox: String,
-    /// The best response to each request so far. It is empty if no resolver had the account.
+    /// The first non-empty response to each request. It is empty until a resolver that has the
+    /// account responds.
     requests: RefCell<BTreeMap<u64, watch::Sender<String>>>,
     last_request: Cell<u64>,
     request_slots: Rc<FairSlots>,

@@ -44,7 +44,7 @@ pub(super) struct Incoming {
     /// A batch that exceeded the turn's budget.
     partial_batch: Option<(ShardId, MessageBatch)>,
     /// The cached recipients of the last *run*: a series of messages that differ only in their
-    /// bodies.
+    /// bodies, which all have the same length.
     last_run: Option<Box<CachedPublish>>,
     /// For each sending shard, the client that sent the JetStream API request at the start of that
     /// shard's next batch.
@@ -90,9 +90,13 @@ const BUDGET_DIVISOR: u64 = 2;
 /// The extra *hops* (redirections) of a queue message, for members that leave while it is in
 /// flight.
 ///
-/// If 3 other shards have members, a message is passed among them until it has made more than 3 + 6
-/// hops, and then goes to another server. On a server with 4 shards, it is dropped after 4 + 2 * 6
-/// hops.
+/// Two limits use it. Take a server with 4 shards, where 3 other shards have members:
+///
+/// - `redirect_group` passes the message among those shards until it has made more than 3 + 6 hops,
+///   and then looks for a member on another server.
+/// - `redirect_unserved` drops the message after 4 + 2 * 6 hops. The second 6 are for the way to
+///   the other server: reaching the shard that has the route takes a hop too, and by then that
+///   server's member may have left as well.
 const SPARE_HOPS: usize = 6;
 
 impl MailboxDriver<'_> {
@@ -117,11 +121,15 @@ impl MailboxDriver<'_> {
         // current run in the batch, and `bodies_at` is how many bytes of that run's bodies have
         // been delivered.
         while let Some((mut batched, run)) = batch.message(at, self.cx.mail.shard) {
+            // The publisher, and whether it is another server that relays the message.
             let source = (batched.source, batched.message.origin.provenance() != Provenance::Local);
             // The publisher changes, so report whether the previous publisher's recipients keep up.
+            // `replace` returns that previous publisher. The last one is reported after the loop.
             if last != Some(source) {
                 self.flow_control().report_load(last.replace(source));
             }
+            // `batched` is always the run's first message. All bodies of a run have the same
+            // length, so giving it the first undelivered body turns it into the next message.
             let rest = Run { bodies: &run.bodies[bodies_at..], ..run };
             batched.message.body = &rest.bodies[..batched.message.body.len()];
             // `deliver_run` is the fast path. It returns how many bytes of bodies it has delivered,
@@ -188,6 +196,7 @@ impl MailboxDriver<'_> {
         let Origin::Shard { groups, route_groups, .. } = batched.message.origin else {
             return false;
         };
+        // Give up on a message that keeps missing members, so that it cannot circle for ever.
         if usize::from(batched.source.hops) >= self.cx.mail.shards() + 2 * SPARE_HOPS {
             return false;
         }
@@ -243,6 +252,7 @@ impl MailboxDriver<'_> {
         if hops <= shards.len() as usize + SPARE_HOPS && next.is_some() {
             return next.map(RemoteTarget::Shard);
         }
+        // No shard has a member that takes the message, so try the other servers.
         router.redirect_among(links, message, group, |target| {
             !matches!(target, RemoteTarget::Shard(_))
         })

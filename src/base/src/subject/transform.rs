@@ -194,6 +194,10 @@ impl Transform {
 
     /// A filter for the results of a destination, in which each function becomes `*`. For example,
     /// `new.{{wildcard(1)}}.>` gives `new.*.>`.
+    ///
+    /// The filter misses results in which a split or slice function yields several tokens:
+    /// `new.{{split(1,-)}}` gives `new.*`, but can produce `new.a.b`. The check for `republish`
+    /// cycles, which uses the filter, therefore misses such cycles, as nats-server's check does.
     #[must_use]
     pub fn filter_of(dest: &str) -> String {
         // Only the kind of segment matters here, so any table of wildcard positions will do.

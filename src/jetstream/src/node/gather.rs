@@ -137,6 +137,9 @@ impl Gathers {
         let gather = self.active.get_mut(&id)?;
         gather.replies[part] = match finished.outcome {
             Outcome::Done(_) if !finished.payload.is_empty() => Listed::Found(finished.payload),
+            // A call retries refusals by itself, and ends with `Retry` only if its stream has been
+            // deleted. A list then omits the stream. An update passes this check, but the caller
+            // looks the stream up again before it applies the update.
             Outcome::Done(_) | Outcome::Retry(_) => Listed::Empty,
             Outcome::Proceed(..) | Outcome::Unavailable => Listed::Missing,
         };

@@ -121,7 +121,10 @@ fn tokens(topic: &str) -> String {
     subject
 }
 
-/// Converts a subject to a topic. Returns false if it has no valid equivalent.
+/// Converts a subject to a topic. Returns false if it has no equivalent.
+///
+/// `+` and `#` are ordinary characters in a subject, and are copied although MQTT forbids them in a
+/// topic name. nats-server does the same: both servers deliver the subject `a.b+c` as `a/b+c`.
 #[must_use]
 pub fn write(subject: &[u8], out: &mut Vec<u8>) -> bool {
     out.clear();

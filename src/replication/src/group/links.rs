@@ -11,8 +11,9 @@
 //! s, that makes only one tick, so it does not blame its peers for its own pause. Its own
 //! heartbeats do go by the clock, so a shard that rarely runs sends a heartbeat whenever it does.
 //!
-//! A server's *credit* is the number of bytes that the transport takes for that server per *turn*,
-//! one iteration of the event loop. It is 0 while the transport is backlogged.
+//! The transport sets a *credit* for each server: about how many bytes each link to that server may
+//! send per *turn*, one iteration of the event loop. Sending does not use the credit up. The
+//! transport counts what was sent, and sets the credit to 0 while it is backlogged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -49,7 +50,7 @@ pub(super) struct Links {
 struct Node {
     /// The server's shard count, or 0 while it is unknown.
     shards: u32,
-    /// The bytes per turn that the transport takes, if it has a limit.
+    /// The bytes per turn that each link to the server may send, if the transport has set a limit.
     credit: Option<usize>,
 }
 
@@ -118,6 +119,7 @@ impl Links {
     /// The shard that hosts a member. That depends on its server's shard count. While the count is
     /// unknown we use shard 0, whose first frame tells us the count.
     pub(super) fn address(&self, member: &Member) -> Address {
+        // `shard_of` treats the unknown count, 0, as 1.
         let shards = self.nodes.get(&member.node).map_or(1, |node| node.shards);
         Address { node: member.node, shard: crate::catalog::shard_of(member.partition, shards) }
     }
@@ -234,9 +236,10 @@ impl Links {
             // A frame was lost or the sender restarted, so partial messages cannot be completed.
             link.reassembly = Reassembly::default();
         }
-        // A gap between frames lengthens the timeout only if it shows a delay: the sender was due
-        // to send heartbeats, and no frame was lost. A gap beyond the longest timeout was an
-        // outage, and does not count either.
+        // A gap between frames lengthens the timeout only if it shows a delay: no frame was lost,
+        // and the sender was due to send heartbeats. A sender sets `wants_heartbeats` when it
+        // watches the link, and then it sends heartbeats too. A gap beyond the longest timeout was
+        // an outage, and does not count either.
         let gap_ticks = previous_at.map_or(0, |at| timeouts::ticks(now.since(at)));
         if is_in_order
             && previous.is_some_and(|previous| previous.wants_heartbeats)
@@ -306,13 +309,16 @@ impl Links {
     pub(super) fn take_frames(&mut self, now: Time, frames: &mut Vec<(Address, Gather)>) {
         for address in mem::take(&mut self.pending) {
             // `classes` is how many priorities may send, from the highest down. Without credit only
-            // control messages are sent, so that heartbeats and votes still flow.
+            // control messages are sent, so that heartbeats and votes still flow. `usize::MAX` lets
+            // those messages use full-sized frames. With the smallest frames, the votes of
+            // thousands of groups would take many turns to send.
             let (classes, credit) = match self.credit(address.node) {
                 0 => (1, usize::MAX),
                 credit => (PRIORITIES, credit),
             };
-            // A frame counts as a heartbeat only when it has arrived in full, so a slow link needs
-            // small frames.
+            // The credit is divided among the turn's frames: 16 KiB gives 4 frames of 4 KiB. A slow
+            // link has little credit and so gets small frames, which it needs, because a frame
+            // counts as a heartbeat only when it has arrived in full.
             let frame_bytes = (credit / FRAMES_PER_TURN).clamp(FRAME_BYTES_MIN, self.frame_bytes);
             let Some(link) = self.links.get_mut(&address) else { continue };
             link.sent_at = now;
@@ -349,6 +355,9 @@ impl PeerLink {
 
     /// Marks the link as down, and drops its queued log entries and snapshot chunks. Control
     /// messages stay queued.
+    ///
+    /// A dropped message may be half sent. The next message of that priority begins with a fragment
+    /// that is flagged `FIRST`, which makes the receiver discard the half that it has.
     fn go_down(&mut self) {
         self.is_down = true;
         self.queues[Priority::Entries as usize] = Queue::default();
