@@ -238,6 +238,12 @@ fn leaf_config(remote: &str) -> String {
     format!("leafnodes {{ reconnect: \"10ms\", remotes: [{{ {remote} }}] }}")
 }
 
+/// A hub whose leaf nodes redial as soon as it is killed. With sessions, they would first wait 30 s
+/// for it to come back.
+fn hub_without_sessions(inside: &str) -> Broker {
+    Broker::new(&format!("resume_window: 0\nleafnodes {{ listen: {{leaf}}\n{inside} }}"))
+}
+
 fn url(address: &str) -> String {
     format!("url: \"nats://{address}\"")
 }
@@ -260,7 +266,7 @@ fn first_info_timeout_closes_a_silent_hub(kind: Kind) {
 
 #[test]
 fn failed_dials_are_reported_at_intervals() {
-    let mut hub = Broker::new("leafnodes { listen: {leaf} }");
+    let mut hub = hub_without_sessions("");
     let config = leaf_config(&url(&hub.address(Listener::Leaf)));
     let reconnecting = Broker::new(&format!("reconnect_error_reports: 3\n{config}"));
     reconnecting.await_log("JetStream using domains");
@@ -295,8 +301,7 @@ fn leaf_nodes_dial_advertised_addresses_unless_disabled() {
         ("no_advertise: true", "", false),
         ("", "ignore_discovered_servers: true", false),
     ] {
-        let listener = format!("listen: {{leaf}}, advertise: {advertised:?}\n{of_hub}");
-        let mut hub = Broker::new(&format!("leafnodes {{ {listener} }}"));
+        let mut hub = hub_without_sessions(&format!("advertise: {advertised:?}\n{of_hub}"));
         let remote = format!("{}\n{of_remote}", url(&hub.address(Listener::Leaf)));
         let leaf = Broker::new(&leaf_config(&remote));
         leaf.await_log("JetStream using domains");

@@ -178,7 +178,6 @@ fn leaf_node_reconnects_to_a_restarted_hub(kind: Kind) {
         count(&mut hub.client(), &mut there, "x");
         for _ in 0..2 {
             hub.broker.kill();
-            leaf.broker.await_log("Leafnode connection closed");
             hub = Hub::start_at(of, &address, "", "");
             let mut here = hub.client();
             count(&mut here, &mut there, "x");
@@ -261,7 +260,10 @@ fn monitoring_reports_the_hub(kind: Kind) {
     for hub in HUBS {
         let hub = Hub::start(hub, "", "");
         let url = format!("nats-leaf://{}", hub.leaf_address());
-        let text = format!("server_name: SP\nleafnodes {{ remotes: [ {{ url: {url:?} }} ] }}\n");
+        // The link to a killed Ringmesh hub closes only when its window has passed.
+        let window = if kind == Kind::NatsServer { "" } else { "resume_window: \"1s\"" };
+        let remotes = format!("leafnodes {{ remotes: [ {{ url: {url:?} }} ] }}");
+        let text = format!("server_name: SP\n{remotes}\n{window}\n");
         let (broker, _home) = start(kind, &text, &["-m", "-1"]);
         let monitor_json =
             |path: &str| http::get(TcpStream::connect(broker.monitor_address()).unwrap(), path);

@@ -46,9 +46,11 @@ fn clients_leave_descriptors_for_routes() {
     let full = start(&cluster(""));
     let mut local = full.client();
     let _idle = flood(&full, Listener::Client);
-    // Together these peers need more than the share of routes, so each must return its part.
+    // Together these peers need more than the share of routes, so each must return its part. A
+    // route to a killed peer keeps its descriptor until the window has passed.
+    let seed = format!("\"nats://{}\"", full.address(Listener::Route));
     for _ in 0..5 {
-        let peer = Broker::new(&cluster(&format!("\"nats://{}\"", full.address(Listener::Route))));
+        let peer = Broker::new(&format!("resume_window: \"1s\"\n{}", cluster(&seed)));
         await_interest(&mut peer.client(), &mut local);
     }
 

@@ -60,20 +60,20 @@ fn run_seeds(name: &'static str, usual: Range<u64>, plan: fn(u64) -> Plan) -> St
 #[test]
 fn delivery_is_ordered_and_exactly_once_without_faults() {
     let name = "delivery_is_ordered_and_exactly_once_without_faults";
-    run_seeds(name, 0..80, Plan::fault_free);
+    run_seeds(name, 0..40, Plan::fault_free);
 }
 
 #[test]
 fn mesh_and_interest_converge_after_faults() {
     let name = "mesh_and_interest_converge_after_faults";
-    run_seeds(name, 0..120, Plan::with_faults);
+    run_seeds(name, 0..60, Plan::with_faults);
 }
 
 #[test]
 #[ignore = "takes minutes; the same checks on more seeds"]
 fn many_more_seeds() {
-    run_seeds("delivery_is_ordered_and_exactly_once_without_faults", 80..256, Plan::fault_free);
-    run_seeds("mesh_and_interest_converge_after_faults", 120..384, Plan::with_faults);
+    run_seeds("delivery_is_ordered_and_exactly_once_without_faults", 40..256, Plan::fault_free);
+    run_seeds("mesh_and_interest_converge_after_faults", 60..384, Plan::with_faults);
 }
 
 #[test]
