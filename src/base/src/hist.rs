@@ -147,8 +147,8 @@ impl Default for Hist {
 fn bucket_of(nanos: u64) -> usize {
     let nanos = nanos.min(VALUE_MAX_NANOS);
     // Shift away all but the top five bits, which leaves a value from 16 to 31. Each bit that is
-    // shifted away skips 16 buckets. For example, 1,100 has the shift 6, and falls into bucket 6 *
-    // 16 + 17. Values below 32 have the shift 0, and are their own bucket number.
+    // shifted away skips 16 buckets. For example, 1,100 has the shift 6, and falls into bucket
+    // `6 * 16 + 17`. Values below 32 have the shift 0, and are their own bucket number.
     let shift = (nanos | (STEPS - 1)).ilog2() + 1 - STEP_BITS;
     let shift = shift.saturating_sub(1);
     // The sum stays under BUCKETS (checked below at compile time), far inside any usize.

@@ -342,7 +342,7 @@ impl Settings {
             authorization.permissions = self.permissions;
         }
         authorization.callout = self.callout;
-        // Unless it is configured, the time to log in is a second longer than the TLS timeout.
+        // With TLS, the default time to log in is a second longer than the TLS timeout.
         if let Some(seconds) = self.auth_timeout_seconds
             && seconds != 0.0
         {

@@ -181,7 +181,8 @@ impl Mesh {
     /// the replacement is dialled, which applies even if there is no backoff.
     fn record_loss(&mut self, conn: &Conn, lifetime: Duration, now: Time) -> Duration {
         // A route that both servers had accepted, and that lasted, shows that the peer works, so
-        // the backoff of all its addresses ends. Any other route counts as a failed dial.
+        // the backoff of all its addresses ends. Any other route that we have dialled counts as a
+        // failed dial.
         if conn.is_confirmed() && lifetime >= STABLE_LIFETIME {
             let targets = self.targets.values_mut();
             for target in targets.filter(|target| target.remote.as_ref() == Some(&conn.remote_id)) {

@@ -406,9 +406,9 @@ impl Mesh {
     /// Postpones the dials of a target at which a dial has failed, or a route did not last.
     pub(super) fn back_off(&mut self, id: &TargetId, now: Time) {
         let Some(target) = self.targets.get(id) else { return };
-        // Retries are one second apart at first, and `persistence` says for how many retries; after
-        // those, the delay doubles. It doubles from the start for a *spare* address, on which
-        // presumably nobody listens, such as `::1` for a `localhost` that works over IPv4.
+        // After five quick retries, the delay is one second, and `persistence` says when it begins
+        // to double. It doubles right away for a *spare* address, on which presumably nobody
+        // listens, such as `::1` for a `localhost` that works over IPv4.
         let persistence = if self.options.connect_backoff || self.is_spare_address(id, target) {
             Persistence::Retries(0)
         } else if id.is_configured() {

@@ -510,8 +510,8 @@ impl Control {
         /// The timer resolution. Below it, clients are closed in batches.
         const GAP_MIN: Duration = Duration::from_millis(1);
         // Spread the closes over the time that is left, so that the clients do not all reconnect at
-        // once. With 100 s left, 1,000 clients are closed about 100 ms apart, and 1,000,000 clients
-        // in batches of 10 every millisecond.
+        // once. With 100 s left, 1,000 clients are closed 50 to 100 ms apart, and 1,000,000 clients
+        // in batches of 10, about every millisecond.
         let every = (duration.saturating_sub(grace) / count(clients)).min(GAP_MAX);
         let batch_size =
             if every < GAP_MIN { GAP_MIN.as_nanos() / every.as_nanos().max(1) } else { 1 };

@@ -141,8 +141,8 @@ impl Permissions {
     #[must_use]
     pub fn may_publish_to_some(&self, filter: &[u8]) -> bool {
         let Lists { allow, deny } = &self.rules.publish;
-        // The allow list does not restrict responses, which may go to any subject. And a leaf node
-        // needs no allow entry for `$MQTT.`, as in nats-server.
+        // The allow list does not restrict responses, which may go to any subject. And unless
+        // enforcement is strict, a leaf node needs no allow entry for `$MQTT.`, as in nats-server.
         let is_allowed = allow.is_empty()
             || self.rules.responses.is_some()
             || namespace::has_mqtt_prefix(filter)
