@@ -302,7 +302,7 @@ impl Outbound {
     ) -> Result<(), Disconnect> {
         let mut info = LeafInfo::parse(json).ok_or(PROTOCOL_VIOLATION)?;
         // A leaf node can *extend* its hub's JetStream, that is, join the hub's JetStream cluster.
-        // Each end then sends an INFO only to prove that it is a member of that cluster.
+        // Each end then proves its membership of that cluster in an INFO that carries nothing else.
         if let Some(proof) = info.ringmesh_member.take() {
             return extension::on_proof(proof, session, view, out);
         }

@@ -145,8 +145,8 @@ impl RecipientLoad {
         // `reported` is what another server has said about its own subscribers: some keep up, all
         // lag, or all lag and one is about to overflow. For a client it is always `KeepUp`.
         let urgency = match link.lag.reported {
-            // No publisher waits for a recipient that has stopped reading, so any other lagging
-            // recipient matters more.
+            // Publishers do not wait for their slowest recipient if it has stopped reading, so such
+            // a recipient gets the lowest urgency.
             _ if link.has_stopped(self.now) => 0,
             // A link to a server is never closed for its backlog, so it is less urgent than a
             // client.

@@ -110,8 +110,9 @@ impl LoginDriver<'_> {
     /// Decides what to do with the input of a connection that has not logged in. Returns whether
     /// the caller may parse the next operation.
     ///
-    /// A client that starts with anything but CONNECT is logged in here without credentials, or is
-    /// rejected. Input that arrives during a bcrypt check or an auth callout has to wait.
+    /// A client that starts with anything but CONNECT is logged in here without credentials, passed
+    /// to the auth callout, or rejected. Input that arrives during a bcrypt check or an auth
+    /// callout has to wait.
     #[cold]
     pub(crate) fn screen_input(
         &mut self,

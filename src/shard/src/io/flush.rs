@@ -96,7 +96,7 @@ impl Writer<'_> {
         evict::evict_if_exhausted(&mut self.conns.links, &mut self.conns.sessions, self.cx.now);
         let dirty = self.conns.links.take_dirty();
         for slot in &dirty {
-            // Once the turn's budget is spent, only small queues are still sent.
+            // Once this turn has sent `FLUSH_BYTES_PER_TURN`, only small queues are still sent.
             if self.conns.sends.bytes >= FLUSH_BYTES_PER_TURN && self.has_much_to_send(*slot) {
                 self.conns.links.postpone_flush(*slot);
             } else {

@@ -119,9 +119,9 @@ pub(crate) fn send_interest(
         return;
     };
     if is_subscribed {
-        // Other clusters may not know this interest yet, and would drop a response to it. So for 2
-        // s, a request whose reply subject matches gets a prefix on that subject. The prefix names
-        // this server, so that the response finds its way back.
+        // Other clusters may not know this interest yet, and would drop a response to it. So for
+        // 2 s, a request whose reply subject matches gets a prefix on that subject. The prefix
+        // names this server, so that the response finds its way back.
         subscriptions.routing.router.replies.note_interest(
             key.account,
             key.subject,

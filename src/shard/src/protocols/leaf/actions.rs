@@ -104,7 +104,7 @@ impl LeafDriver<'_> {
                 self.login().open_session(slot, *identity);
                 self.conns.schedule_first_ping(self.cx, token, self.cx.options.ping_interval);
             }
-            // Close the previous connection of the same leaf node.
+            // Close a connection that this connection replaces, on whichever shard it is.
             Action::Evict(ConnId { shard, token }) => {
                 if shard != self.cx.mail.shard {
                     self.cx.mail.post(shard, ShardMessage::Evict(token));

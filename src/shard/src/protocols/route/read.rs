@@ -35,8 +35,8 @@ impl RouteDriver<'_> {
             Step::Failed(error) if !awaits_connect => Err(error.into()),
             Step::Op { op: RouteOp::Message(_) | RouteOp::Interest(_), .. } if awaits_info => {
                 // The peer has gone from its CONNECT straight to traffic, without an INFO. Tell the
-                // control plane, which pauses the route until it responds. This operation is then
-                // parsed again.
+                // control plane, and pause the route until the control plane responds. This
+                // operation is then parsed again.
                 self.on_info(slot, None);
                 Ok(0)
             }

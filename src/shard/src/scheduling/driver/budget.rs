@@ -108,8 +108,8 @@ impl Reader<'_> {
 
     /// Moves this turn's bulk input to the run queue, copying it to release the ring's buffers.
     ///
-    /// `Budget::should_yield` has set the remaining budget to 0. So `received` finds each
-    /// connection's share used up, buffers the input and queues the connection.
+    /// `Budget::should_yield` has set the remaining budget to 0. So `received` finds that the turn
+    /// is over, buffers the input and queues the connection.
     fn defer_bulk(&mut self) {
         let mut chunks = self.flow.budget.take_chunks();
         for (token, bytes) in chunks.drain(..) {
