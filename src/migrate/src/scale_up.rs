@@ -58,8 +58,8 @@ impl<'a> ScaleUp<'a> {
     /// Whether the copy must change its leader after [`finish`](Self::finish).
     ///
     /// A stream of nats-server 2.15 has no leader for a moment while it gets its replicas. If the
-    /// stream itself mirrors or sources another stream, it stops fetching that stream's messages at
-    /// that moment, and resumes only after the next leader change.
+    /// stream's own mirror or source is active in that moment, it stops fetching messages until the
+    /// next leader change.
     pub(crate) fn needs_election(&self) -> bool {
         self.config.upstreams().next().is_some()
     }

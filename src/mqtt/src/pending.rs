@@ -79,8 +79,8 @@ pub(crate) enum Step {
 impl Purpose {
     /// Whether the session repeats the request after a timeout, instead of closing its connection.
     ///
-    /// These requests follow from a PUBREC, or from a SUBSCRIBE that has had its SUBACK. A client
-    /// that reconnects would not send those packets again.
+    /// A client that reconnects would not prompt these requests: it repeats neither a PUBREC nor a
+    /// SUBSCRIBE that has had its SUBACK, and the packet ids are saved for our own deliveries.
     pub(crate) const fn is_repeated(&self) -> bool {
         matches!(
             self,

@@ -11,7 +11,7 @@
 //! A handler may start a task that outlasts one turn of the event loop, such as a large purge. The
 //! request is then *suspended*, and a `Completion` says which response to build when the task has
 //! finished. A get request that must wait for the disk or for a commit is *parked* instead: it is
-//! put aside, and handled again from the start.
+//! put aside, and later starts again, or continues if it is in the middle of a batch.
 //!
 //! Responses go through a `GatedBus`, which holds them back until the stream's changes have
 //! committed. A *slot* is the index of a stream in its shard, or of a consumer in its stream.

@@ -127,8 +127,8 @@ pub(crate) struct ConsumerConfig {
     pub(crate) num_replicas: i64,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) mem_storage: bool,
-    /// Marks an internal push consumer, such as a mirror reads its origin with. It is never durable
-    /// or persisted.
+    /// Marks an internal push consumer, through which a mirror or source reads its origin. It is
+    /// never durable or persisted.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) direct: bool,
     /// Marks a consumer that a mirror or a source has created on its origin stream.
@@ -396,7 +396,7 @@ impl ConsumerConfig {
         let limits = &stream.consumer_limits;
         let has_acks = self.ack_policy != AckPolicy::None;
         // Inherit the stream's limit, except in a push consumer without acks, for which
-        // `check_push` rejects any `max_ack_pending`.
+        // `check_push` rejects a positive `max_ack_pending`.
         if self.max_ack_pending == 0 && limits.max_ack_pending > 0 && (has_acks || !self.is_push())
         {
             if pedantic {

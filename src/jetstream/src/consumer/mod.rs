@@ -1,9 +1,9 @@
 //! A consumer on its stream's leader.
 //!
 //! A consumer has no Raft group of its own. It lives in its stream, and writes its state to the
-//! stream's log. When a message arrives or a client pulls, the consumer is *woken*. At the end of
-//! that *turn*, one iteration of the event loop, `deliver` then sends what it can. `acks` handles
-//! what comes back.
+//! stream's log. When a message arrives, the consumer is *woken*, and `deliver` sends what it can
+//! at the end of that *turn*, one iteration of the event loop. A pull request normally runs
+//! `deliver` at once. `acks` handles what comes back.
 //!
 //! [`Consumer`] composes the parts below, and connects them to the stream and the bus. No part sees
 //! the whole consumer. Work that involves several parts is a method of `Consumer` in the module for

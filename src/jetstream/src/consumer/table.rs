@@ -54,8 +54,8 @@ pub(crate) struct Consumers {
     seed: u64,
     /// Subscriptions to acknowledgements and flow control, from the first consumer on.
     ack_subscriptions: Vec<SubscriptionId>,
-    /// Whether we have warned that some consumers are missing from the cluster's metadata. A memory
-    /// stream keeps the definitions of its durable consumers there too, as far as they fit.
+    /// Whether we have warned that some consumers are missing from the cluster's metadata. A
+    /// clustered stream keeps its durable consumers' definitions there too, as far as they fit.
     pub(super) has_omitted: bool,
 }
 

@@ -5,8 +5,8 @@
 //! the most up-to-date replica of each.
 //!
 //! The log is stored like a stream. Each log entry is one message (a *record*), whose sequence is
-//! the entry's index. So `is_message` on a record says that it holds a log entry which has not been
-//! removed, whatever that entry's commands are.
+//! the entry's index. So `is_message` on a record says that it holds a log entry, whatever that
+//! entry's commands are.
 
 use std::path::{Path, PathBuf};
 

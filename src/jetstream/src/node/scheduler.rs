@@ -23,8 +23,8 @@ const QUANTUM_MIN: usize = 4 << 10;
 const QUANTUM_MAX: usize = 64 << 10;
 /// Once an account has this many bytes queued, its further large packets are dropped.
 ///
-/// A caller reserves room for the reply that it expects, and all its reservations stay within half
-/// of this amount. So the limit is reached only if replies are larger than expected, or their
+/// A caller reserves room for the reply that it expects, and its quota for that is about half of
+/// this amount. So the limit is normally reached only if replies are larger than expected, or their
 /// callers have stopped waiting.
 const QUEUE_BYTES_MAX: usize = 128 << 20;
 /// How long an incomplete packet is kept after its last fragment.
