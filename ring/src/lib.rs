@@ -447,8 +447,8 @@ pub enum Outcome {
         error: Option<Errno>,
         /// Whether the kernel still refers to the bytes.
         zero_copy: ZeroCopy,
-        /// False if the ring slept between the send and this completion. The time of the completion
-        /// then does not show how long the send took.
+        /// False if the send finished before the ring slept, and is reported only after that sleep.
+        /// The time of the completion then does not show how long the send took.
         timely: bool,
     },
     /// The kernel no longer refers to the memory of a zero-copy send. That takes a round trip, or

@@ -110,9 +110,10 @@ impl World {
         let mut completions = Completions::default();
         let deferred = mem::take(&mut self.rings[ring].deferred);
         let started = mem::take(&mut self.rings[ring].pushed);
-        // The io_uring backend runs non-blocking sends and some other operations without a
-        // submission queue entry. A turn `is_free` if it has only such operations, and no
-        // completions left over from the previous turn. Only such a turn can go to sleep.
+        // The io_uring backend can submit non-blocking sends and sleep in one system call, and it
+        // runs some other operations directly in `push`. A turn `is_free` if it has only such
+        // operations, and no completions left over from the previous turn. Only such a turn can go
+        // to sleep.
         let tries = started.iter().filter(|(_, op)| is_try(op)).count();
         let needs_no_entry = |(_, op): &(Token, Op)| is_try(op) || is_direct(op);
         let is_free = deferred.is_empty() && started.iter().all(needs_no_entry);
@@ -261,8 +262,8 @@ impl World {
         assert!(ready.is_empty(), "sockets {ready:?} of ring {ring} are ready and not touched");
     }
 
-    /// Whether one of the ring's operations on a socket can make progress. An operation that has
-    /// not been polled yet (`fresh`) always counts, because it may fail at once.
+    /// Whether one of the ring's operations on a socket can make progress. An accept or a receive
+    /// that has not been polled yet (`fresh`) always counts, because it may fail at once.
     fn is_ready(&self, ring: usize, number: usize) -> bool {
         let server = &self.servers[self.rings[ring].server];
         if let Some(listener) = server.listener_ref(number) {

@@ -128,8 +128,8 @@ pub struct ReplicaConfig {
     pub group: GroupId,
     /// The replica's Raft id.
     pub replica: ReplicaId,
-    /// How often a replica was forced to become the group's only voter, without a quorum. Replicas
-    /// of different epochs ignore each other.
+    /// Increases, possibly by more than one, whenever the group is forced to continue from one
+    /// replica or restarts empty. Replicas of different epochs ignore each other.
     pub epoch: u64,
     /// The initial voters, if the group is new and this replica is one of them; the first campaigns
     /// at once. Empty for a replica that joins an existing group: it neither votes nor campaigns

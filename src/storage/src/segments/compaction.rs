@@ -206,8 +206,8 @@ impl SegmentList {
         let mut bytes = summary(seed).live_bytes();
         let target = self.segment_target().clamp(small, space);
         // Add neighbours while the output stays within `target`. A neighbour that is not due itself
-        // is added only if that is cheap: its live bytes are few, or at most double the bytes to
-        // copy.
+        // is added only if that is cheap: its live bytes are few, or no more than we already
+        // have to copy.
         let absorbs = |index: usize, bytes: u64| {
             let live = is_eligible(index).then(|| summary(index).live_bytes())?;
             ((is_due(index) || live <= bytes.max(small)) && bytes + live <= target).then_some(live)

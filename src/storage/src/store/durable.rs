@@ -196,7 +196,8 @@ impl Durable {
         if is_congested { Health::Congested } else { Health::Ok }
     }
 
-    /// Whether the disk is out of space. The WAL has a retry time only while it waits for space.
+    /// Whether the disk is out of space. The store also counts as full while the WAL waits to retry
+    /// a write or the creation of a file, even if the cause is another, such as a lack of memory.
     pub(super) fn is_full(&self) -> bool {
         self.space.is_full || self.wal.retry_at().is_some()
     }

@@ -117,9 +117,9 @@ impl Replica {
         if self.partition.has_changes() {
             self.propose(shard);
         }
-        // While a group has one member, an entry may only point to messages in that member's own
-        // files. From now on, entries must contain their messages, so that other replicas can use
-        // them. A new replica gets the earlier data from a snapshot.
+        // While a group has one member, an entry may point to messages in that member's own files
+        // instead of containing them. From now on, entries must contain their messages, so that
+        // other replicas can use them. A new replica gets the earlier data from a snapshot.
         self.partition.set_replicated(true);
         self.append(KIND_MEMBERSHIP, next.encode(), shard);
     }
