@@ -51,12 +51,13 @@ fn expiry(message: &Message, config: &Config) -> u64 {
     if message.header("Nats-Schedule").is_some() && config.has("allow_msg_schedules") {
         return 0;
     }
-    let ttl = match message.header("Nats-TTL") {
-        // Such a message is exempt from `max_age` too, if the stream heeds the header.
-        Some("never") if config.has("allow_msg_ttl") => return u64::MAX,
-        Some("never") | None => None,
-        Some(ttl) => Some(ttl_nanos(ttl)),
-    };
+    let header = message.header("Nats-TTL");
+    let is_forever = header.is_some_and(|ttl| ttl.eq_ignore_ascii_case("never"));
+    // Such a message is exempt from `max_age` too, if the stream heeds the header.
+    if is_forever && config.has("allow_msg_ttl") {
+        return u64::MAX;
+    }
+    let ttl = if is_forever { None } else { header.map(ttl_nanos) };
     let max_age = Some(config.number("max_age")).filter(|age| *age > 0);
     let age = ttl.into_iter().chain(max_age).min();
     age.map_or(u64::MAX, |age| message.time.saturating_add(age).saturating_sub(SKEW))
@@ -478,7 +479,7 @@ mod tests {
 
     #[test]
     fn a_message_that_never_expires_must_be_present_beyond_max_age() {
-        let headers = b"NATS/1.0\r\nNats-TTL: never\r\n\r\n".to_vec();
+        let headers = b"NATS/1.0\r\nNats-TTL: Never\r\n\r\n".to_vec();
         let message =
             Message { seq: 1, time: 1, subject: "a".into(), headers, payload: Vec::new() };
         for allows_ttl in [true, false] {

@@ -163,10 +163,10 @@ pub(crate) enum Ttl {
     After(Duration),
 }
 
-/// Parses `never`, a number of seconds, or a duration such as `1h30m`.
+/// Parses `never` in any case, a number of seconds, or a duration such as `1h30m`.
 pub(crate) fn ttl(text: &[u8]) -> Result<Ttl, ApiError> {
     let text = std::str::from_utf8(text).map_err(|_| TTL_INVALID)?.trim();
-    if text == "never" {
+    if text.eq_ignore_ascii_case("never") {
         return Ok(Ttl::Never);
     }
     let seconds = match text.parse::<u64>() {
@@ -244,6 +244,7 @@ mod tests {
             assert_eq!(ttl(text.as_bytes()).ok(), expected, "{text}");
         };
         check("never", Some(Ttl::Never));
+        check("Never", Some(Ttl::Never));
         check("2", Some(Ttl::After(Duration::from_secs(2))));
         check("1m30s", Some(Ttl::After(Duration::from_secs(90))));
         check("1.9s", Some(Ttl::After(Duration::from_secs(1))));
