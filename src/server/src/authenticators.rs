@@ -64,8 +64,10 @@ fn for_leafnodes(
     leafnodes: &LeafnodeOptions,
     tunnel: Option<&ListenerAuth>,
 ) -> Authenticator {
-    let timeout = leafnodes.auth_timeout;
+    let timeout = leafnodes.effective_auth_timeout();
     if leafnodes.users.is_empty() {
+        // The login may wait for an auth callout, which can take as long as a client has to log in.
+        let timeout = leafnodes.auth_timeout.unwrap_or(timeout.max(options.authorization.timeout));
         let no_auth_user = tunnel.and_then(|tunnel| tunnel.no_auth_user.clone());
         return for_clients(
             options,

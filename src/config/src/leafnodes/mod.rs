@@ -53,12 +53,20 @@ pub struct LeafnodeOptions {
     pub account: Option<String>,
     /// `isolate_leafnode_interest`: do not propagate interest between leaf nodes.
     pub are_isolated: bool,
-    /// `authorization.timeout`: the time to log in; by default 2 s, or 1 s more than `tls.timeout`.
-    pub auth_timeout: Duration,
+    /// `authorization.timeout`: the time to log in.
+    pub auth_timeout: Option<Duration>,
     /// `compression`.
     pub compression: Compression,
     /// `min_version`: older servers are refused.
     pub min_version: Option<Version>,
+}
+
+impl LeafnodeOptions {
+    /// How long a leaf node has to log in: by default 2 s, or 1 s more than its TLS handshake.
+    #[must_use]
+    pub fn effective_auth_timeout(&self) -> Duration {
+        self.auth_timeout.unwrap_or_else(|| default_auth_timeout(self.tls.as_ref()))
+    }
 }
 
 /// Write timeout overrides for leaf node connections. `None` is no override.
@@ -331,10 +339,6 @@ impl LeafnodeSettings {
             check_users(&mut users, options)?;
             check_account(account.as_deref(), options)?;
         }
-        let auth_timeout = Duration::try_from_secs_f64(self.auth_timeout_seconds)
-            .ok()
-            .filter(|timeout| !timeout.is_zero())
-            .unwrap_or_else(|| default_auth_timeout(self.tls.as_ref()));
         Ok(Some(LeafnodeOptions {
             host,
             port,
@@ -346,7 +350,9 @@ impl LeafnodeSettings {
             users,
             account,
             are_isolated: self.are_isolated,
-            auth_timeout,
+            auth_timeout: Duration::try_from_secs_f64(self.auth_timeout_seconds)
+                .ok()
+                .filter(|timeout| !timeout.is_zero()),
             compression: self.compression.validate(Compression::of(Mode::Auto))?,
             min_version: self.min_version,
         }))

@@ -33,7 +33,7 @@ fn the_time_to_log_in_follows_the_tls_timeout_of_the_listener() {
     ] {
         let text = format!("authorization {{ timeout: 9 }}\nleafnodes {{ port: 1\n{inside} }}");
         let leafnodes = options(&text).unwrap().leafnodes.unwrap();
-        assert_eq!(leafnodes.auth_timeout.as_secs(), seconds, "{inside}");
+        assert_eq!(leafnodes.effective_auth_timeout().as_secs(), seconds, "{inside}");
     }
 }
 
