@@ -5,7 +5,7 @@
 //! Raft group. The *registry* is the list of servers in that metadata. A server may create a
 //! replica empty only with the replica's *permit*, which is normally valid for one run of that
 //! server. While the server is offline, the permit is *deferred*: it is issued when the server is
-//! back. //! `may_force` is an operator's consent to continue the group without a quorum.
+//! back. `may_force` is an operator's consent to continue the group without a quorum.
 //!
 //! A review first marks replicas as *lost*: their server was wiped or removed, or they were in
 //! memory and their server has restarted. It then chooses the *target*, the servers that the group
