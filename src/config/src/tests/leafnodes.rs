@@ -26,12 +26,13 @@ fn nkey_user_rejects_name_and_password() {
 
 #[test]
 fn the_time_to_log_in_follows_the_tls_timeout_of_the_listener() {
-    for (inside, seconds) in [
-        ("", 2),
-        ("tls { timeout: 4 }", 5),
-        ("tls { timeout: 4 }, authorization { timeout: 3 }", 3),
-    ] {
-        let text = format!("authorization {{ timeout: 9 }}\nleafnodes {{ port: 1\n{inside} }}");
+    let pem = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(pem.path(), certificate_and_key()).unwrap();
+    let path = pem.path().display();
+    let tls = format!("tls {{ cert_file: \"{path}\", key_file: \"{path}\", timeout: 4 }}");
+    let both = format!("{tls}, authorization {{ timeout: 3 }}");
+    for (inside, seconds) in [("", 2), (&tls, 5), (&both, 3)] {
+        let text = format!("leafnodes {{ port: 1\n{inside} }}");
         let leafnodes = options(&text).unwrap().leafnodes.unwrap();
         assert_eq!(leafnodes.effective_auth_timeout().as_secs(), seconds, "{inside}");
     }
