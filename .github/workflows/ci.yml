@@ -26,7 +26,7 @@ jobs:
           # scripts/check-fixtures compares with the release tags.
           fetch-depth: 0
       - uses: Swatinem/rust-cache@v2
-      - run: .ci/lint
+      - run: .ci/lint --full
 
   test:
     runs-on: ubuntu-24.04
