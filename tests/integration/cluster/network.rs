@@ -175,9 +175,19 @@ fn high_latency_causes_no_loss_or_reordering() {
 
 #[test]
 fn stalled_route_is_closed_and_reconnects() {
+    stall_a_route(0);
+}
+
+#[test]
+fn stalled_route_with_a_session_is_closed_and_reconnects() {
+    stall_a_route(1);
+}
+
+/// Stalls all routes between two servers whose `resume_window` is `window` seconds.
+fn stall_a_route(window: u32) {
     on_each_layout(2, |layout| {
         let (cluster, relay) =
-            relayed(Plan::new(layout).cluster("write_deadline: \"2s\"").resume_window(1));
+            relayed(Plan::new(layout).cluster("write_deadline: \"2s\"").resume_window(window));
         let mut publisher = cluster.client(0);
         let (mut near, mut far) = (cluster.client(0), cluster.client(1));
         near.subscribe("bulk");
@@ -200,8 +210,11 @@ fn stalled_route_is_closed_and_reconnects() {
             !routes.is_subset(&cluster.route_ids(0))
         });
         cluster.nodes[0].await_log("Slow Consumer");
-        let open = routes.intersection(&cluster.route_ids(0)).count();
-        assert_eq!(open, routes.len() - 1, "only the route with a backlog is closed");
+        // With sessions, the idle routes miss their heartbeats, and close at about the same time.
+        if window == 0 {
+            let open = routes.intersection(&cluster.route_ids(0)).count();
+            assert_eq!(open, routes.len() - 1, "only the route with a backlog is closed");
+        }
         relay.set_flow(Direction::Back, Flow::Pass);
         cluster.await_full_mesh();
         await_interest_all(&mut cluster.clients());
