@@ -33,7 +33,7 @@ use super::options::{
     Shards, SubBarrier, User, WriteTimeout,
 };
 use super::syntax::parser::clean;
-use super::tls::TlsOptions;
+use super::tls::{TlsOptions, default_auth_timeout};
 use super::websocket::WebSocketSettings;
 
 /// Unvalidated settings. Durations of type `i64` are in nanoseconds. As in nats-server, 0 usually
@@ -342,14 +342,13 @@ impl Settings {
             authorization.permissions = self.permissions;
         }
         authorization.callout = self.callout;
-        // With TLS, the default time to log in is a second longer than the TLS timeout.
         if let Some(seconds) = self.auth_timeout_seconds
             && seconds != 0.0
         {
             authorization.timeout =
                 Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX);
         } else if let Some(tls) = &options.tls {
-            authorization.timeout = tls.timeout.saturating_add(Duration::from_secs(1));
+            authorization.timeout = default_auth_timeout(Some(tls));
         }
         options
     }

@@ -235,14 +235,8 @@ impl Events {
             self.beat(now, out);
         }
         self.sync_accounts(now, out);
-        let all = self.counts.refresh_at <= now;
-        if all {
-            // Only one query counts at a time. If one is running, the refresh follows it.
-            let delay = if self.queries.is_counting() { COUNTS_DEBOUNCE } else { COUNTS_REFRESH };
-            self.counts.refresh_at = now + delay;
-        }
-        if self.counts.due.is_some_and(|due| due <= now) || all {
-            self.count(now, all, out);
+        if self.counts.due.is_some_and(|due| due <= now) || self.counts.refresh_at <= now {
+            self.count(now, out);
         }
     }
 
@@ -311,12 +305,19 @@ impl Events {
         self.counts.due.get_or_insert(soonest);
     }
 
-    /// Queries the connection counts of changed accounts, or of all.
-    fn count(&mut self, now: Time, all: bool, out: &mut Vec<Action>) {
+    /// Queries the connection counts of the changed accounts, or of all if a refresh is due.
+    fn count(&mut self, now: Time, out: &mut Vec<Action>) {
         if self.queries.is_counting() {
-            // The running query may have missed these changes, so we try again later.
-            self.counts.due = Some(now + COUNTS_DEBOUNCE);
+            // Only one query counts at a time. The running query may have missed these changes, and
+            // may cover only some accounts, so both the changes and a due refresh wait for it.
+            let retry_at = now + COUNTS_DEBOUNCE;
+            self.counts.due = Some(retry_at);
+            self.counts.refresh_at = self.counts.refresh_at.max(retry_at);
             return;
+        }
+        let all = self.counts.refresh_at <= now;
+        if all {
+            self.counts.refresh_at = now + COUNTS_REFRESH;
         }
         self.counts.due = None;
         self.counts.last = now;

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
-use ringmesh_base::subject::SubjectBuf;
+use ringmesh_base::subject::{Subject, SubjectBuf};
 use ringmesh_ring::{Time, Token};
 
 use super::{Message, Origin, Router};
@@ -55,20 +55,29 @@ struct AccountNotices {
 }
 
 impl Notices {
-    /// Records a notice. Returns whether it must be sent: it is new, or it is due to be repeated.
-    fn record(&mut self, new: Notice) -> bool {
-        let notices = &mut self.0.entry(new.account).or_default().notices;
-        let is_same = |old: &&mut Notice| old.link == new.link && old.subject == new.subject;
+    /// Records the notice for a request from `link`. Returns whether the notice must be sent: it is
+    /// new, or it is due to be repeated.
+    fn record(
+        &mut self,
+        link: Token,
+        account: AccountId,
+        subject: &Subject,
+        is_routed: bool,
+        now: Time,
+    ) -> bool {
+        let notices = &mut self.0.entry(account).or_default().notices;
+        let is_same = |old: &&mut Notice| old.link == link && *old.subject == *subject;
         if let Some(old) = notices.iter_mut().find(is_same) {
-            let is_due = new.sent_at.since(old.sent_at) >= REPEAT_AFTER;
+            let is_due = now.since(old.sent_at) >= REPEAT_AFTER;
             if is_due {
-                old.sent_at = new.sent_at;
+                old.sent_at = now;
             }
             return is_due;
         }
         let has_room = notices.len() < NOTICES_MAX;
         if has_room {
-            notices.push(new);
+            let subject = subject.into();
+            notices.push(Notice { link, account, subject, is_routed, sent_at: now });
         }
         has_room
     }
@@ -91,13 +100,7 @@ impl Router {
     /// Records [such a request](Self::is_away_request) from `link`. Returns whether the caller must
     /// send a notice.
     pub fn note_away_request(&mut self, link: Token, request: &Message<'_>, now: Time) -> bool {
-        self.away_notices.record(Notice {
-            link,
-            account: request.account,
-            subject: request.subject.into(),
-            is_routed: is_routed(request),
-            sent_at: now,
-        })
+        self.away_notices.record(link, request.account, request.subject, is_routed(request), now)
     }
 
     /// Removes all notices. The caller must withdraw them.
@@ -131,22 +134,20 @@ impl Router {
 
 #[cfg(test)]
 mod tests {
-    use ringmesh_base::subject::Subject;
-
     use super::*;
 
-    fn notice(account: AccountId, subject: &str) -> Notice {
-        let subject = Subject::new(subject.as_bytes()).unwrap().into();
-        Notice { link: Token::new(0, 0), account, subject, is_routed: true, sent_at: Time::ZERO }
+    fn record(notices: &mut Notices, account: AccountId, subject: &str) -> bool {
+        let subject = Subject::new(subject.as_bytes()).unwrap();
+        notices.record(Token::new(0, 0), account, subject, true, Time::ZERO)
     }
 
     #[test]
     fn an_account_at_its_limit_leaves_room_for_other_accounts() {
         let mut notices = Notices::default();
         for number in 0..=NOTICES_MAX {
-            let is_sent = notices.record(notice(AccountId::GLOBAL, &format!("device.{number}")));
+            let is_sent = record(&mut notices, AccountId::GLOBAL, &format!("device.{number}"));
             assert_eq!(is_sent, number < NOTICES_MAX);
         }
-        assert!(notices.record(notice(AccountId::SYSTEM, "device.0")));
+        assert!(record(&mut notices, AccountId::SYSTEM, "device.0"));
     }
 }
