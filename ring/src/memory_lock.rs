@@ -2,6 +2,8 @@
 
 use std::{fs, io};
 
+use rustix::mm::{MlockAllFlags, mlockall};
+
 /// Locks every page of the process from its first use on, and faults in the first `prefault_bytes`
 /// of each readable mapping: code, stacks, buffer pools and the start of the heap.
 ///
@@ -11,10 +13,7 @@ use std::{fs, io};
 /// # Errors
 /// The mappings exceed `RLIMIT_MEMLOCK`, or `/proc` is not mounted.
 pub fn lock_memory(prefault_bytes: usize) -> io::Result<()> {
-    // SAFETY: the call takes no pointers, and changes the contents of no memory.
-    if unsafe { libc::mlockall(libc::MCL_CURRENT | libc::MCL_FUTURE | libc::MCL_ONFAULT) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
+    mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)?;
     for (start, end) in fs::read_to_string("/proc/self/maps")?.lines().filter_map(readable_range) {
         // SAFETY: the kernel validates the range, and locking changes the contents of no memory.
         // Failure is harmless: the mapping may have been removed since, or be one of the kernel's.

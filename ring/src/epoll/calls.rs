@@ -57,11 +57,8 @@ impl Poller {
 
     /// Stops the events of a registered descriptor that stays open.
     pub(super) fn remove(&self, fd: i32) {
-        let none = std::ptr::null_mut();
-        // SAFETY: a removal does not read the event.
-        let removed =
-            unsafe { libc::epoll_ctl(self.epoll.as_raw_fd(), libc::EPOLL_CTL_DEL, fd, none) };
-        debug_assert_eq!(removed, 0, "the descriptor is registered");
+        let removed = epoll::delete(&self.epoll, borrow(fd));
+        debug_assert_eq!(removed, Ok(()), "the descriptor is registered");
     }
 
     /// Sets the instance's NAPI busy polling.
