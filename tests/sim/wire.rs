@@ -22,17 +22,6 @@ pub struct Delivered<'a> {
     pub payload: &'a [u8],
 }
 
-/// Handles every complete operation in `bytes` and returns the remainder.
-pub fn for_each_op(mut bytes: Vec<u8>, mut on_op: impl FnMut(&ServerOp<'_>)) -> Vec<u8> {
-    let mut at = 0;
-    while let Some((op, len)) = next(&bytes[at..]) {
-        on_op(&op);
-        at += len;
-    }
-    bytes.drain(..at);
-    bytes
-}
-
 /// The first complete operation in `bytes`, and its length.
 ///
 /// # Panics

@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ringmesh_base::stats::Counters;
-use ringmesh_ring::sim::{Faults, Peer, Rng, SimOptions, chosen_seeds};
+use ringmesh_ring::sim::{Faults, Rng, SimOptions, chosen_seeds};
 use ringmesh_transport::Mode;
 
 use super::harness::Cluster;
 use super::plan::{Plan, Shape};
 use super::replay_hint;
-use crate::wire::{self, ServerOp};
+use crate::client::Connection;
+use crate::wire::ServerOp;
 
 const SECOND: Duration = Duration::from_secs(1);
 const SLICE: Duration = Duration::from_millis(50);
@@ -19,8 +20,7 @@ const MAX_PENDING: usize = 4 << 20;
 
 /// A client that subscribes to the messages of all others, and checks each as it arrives.
 struct Client {
-    peer: Peer,
-    unread: Vec<u8>,
+    connection: Connection,
     published: usize,
     /// By client, the messages received from it.
     received: Vec<usize>,
@@ -35,19 +35,20 @@ fn payload(client: usize, number: usize, len: usize) -> Vec<u8> {
 
 impl Client {
     fn read(&mut self) {
-        let bytes = [std::mem::take(&mut self.unread), self.peer.take()].concat();
-        self.unread = wire::for_each_op(bytes, |op| match op {
-            ServerOp::Info(_) | ServerOp::Ok | ServerOp::Pong => {}
-            ServerOp::Ping => self.peer.send(b"PONG\r\n"),
-            ServerOp::Error(text) => panic!("a client received: {text}"),
-            ServerOp::Message(message) => {
-                let words: Vec<_> = str::from_utf8(message.payload).unwrap().split(' ').collect();
-                let [from, number] = [0, 1].map(|at| words[at].parse::<usize>().unwrap());
-                assert_eq!(number, self.received[from], "the next message of client {from}");
-                assert!(message.payload == payload(from, number, words[2].len()), "damaged");
-                self.received[from] += 1;
+        for op in self.connection.receive().ops() {
+            match op {
+                ServerOp::Info(_) | ServerOp::Ok | ServerOp::Ping | ServerOp::Pong => {}
+                ServerOp::Error(text) => panic!("a client received: {text}"),
+                ServerOp::Message(message) => {
+                    let words: Vec<_> =
+                        str::from_utf8(message.payload).unwrap().split(' ').collect();
+                    let [from, number] = [0, 1].map(|at| words[at].parse::<usize>().unwrap());
+                    assert_eq!(number, self.received[from], "the next message of client {from}");
+                    assert!(message.payload == payload(from, number, words[2].len()), "damaged");
+                    self.received[from] += 1;
+                }
             }
-        });
+        }
     }
 }
 
@@ -77,11 +78,9 @@ impl World {
         let shards = usize::from(world.cluster.shape.shards);
         let count = windows.len() * shards;
         for client in 0..count {
-            let peer =
-                world.cluster.sim.world().dial(world.cluster.client_address(client / shards));
-            peer.send(b"CONNECT {\"verbose\":false,\"pedantic\":false}\r\nSUB data 1\r\n");
-            let received = vec![0; count];
-            world.clients.push(Client { peer, unread: Vec::new(), published: 0, received });
+            let connection = world.connect(client / shards, r#""verbose":false,"pedantic":false"#);
+            connection.subscribe("data", 1);
+            world.clients.push(Client { connection, published: 0, received: vec![0; count] });
         }
         world.run_for(2 * SECOND);
         world
@@ -104,12 +103,16 @@ impl World {
         Self::start(shape, SimOptions { window: 1 << 20, ..SimOptions::default() }, &windows)
     }
 
+    fn connect(&self, node: usize, options: &str) -> Connection {
+        let connection =
+            Connection::dial(self.cluster.sim.world(), self.cluster.client_address(node));
+        connection.connect(options);
+        connection
+    }
+
     fn publish(&mut self, client: usize, len: usize) {
-        let Client { peer, published, .. } = &mut self.clients[client];
-        let payload = payload(client, *published, len);
-        peer.send(
-            &[format!("PUB data {}\r\n", payload.len()).as_bytes(), &payload, b"\r\n"].concat(),
-        );
+        let Client { connection, published, .. } = &mut self.clients[client];
+        connection.publish("data", None, None, &payload(client, *published, len));
         *published += 1;
     }
 
@@ -370,17 +373,12 @@ fn time_to_recover(seed: u64, window: u64) -> [Duration; 2] {
     let (home, survivor) = ((dead + 1) % 3, (dead + 1 + rng.below(2)) % 3);
     let options = SimOptions { seed, ..SimOptions::default() };
     let mut world = World::start(shape, options, &[window; 3]);
-    let connect = |node, lines: &str| {
-        let peer = world.cluster.sim.world().dial(world.cluster.client_address(node));
-        let options = r#"{"verbose":false,"headers":true,"no_responders":true}"#;
-        peer.send(format!("CONNECT {options}\r\n{lines}").as_bytes());
-        (peer, Vec::new())
-    };
-    let mut peers = [
-        connect(home, "SUB inbox.* 1\r\n"),
-        connect(dead, "SUB only 1\r\nSUB shared q 2\r\n"),
-        connect(survivor, "SUB shared q 2\r\n"),
-    ];
+    let options = r#""verbose":false,"headers":true,"no_responders":true"#;
+    let mut clients = [home, dead, survivor].map(|node| world.connect(node, options));
+    clients[0].subscribe("inbox.*", 1);
+    clients[1].subscribe("only", 1);
+    clients[1].subscribe("shared q", 2);
+    clients[2].subscribe("shared q", 2);
     world.run_for(SECOND);
     let (death, requests) = (10 + rng.below(40), 300);
     let (mut served, mut answered) = (BTreeSet::new(), BTreeSet::new());
@@ -389,22 +387,20 @@ fn time_to_recover(seed: u64, window: u64) -> [Duration; 2] {
             world.cluster.kill(dead, is_silent);
         }
         for service in SERVICES.iter().filter(|_| number < requests) {
-            peers[0].0.send(format!("PUB {service} inbox.{service}{number} 0\r\n\r\n").as_bytes());
+            clients[0].publish(service, Some(&format!("inbox.{service}{number}")), None, b"");
         }
         world.cluster.run_for(SLICE);
-        for (peer, unread) in &mut peers {
-            let bytes = [std::mem::take(unread), peer.take()].concat();
-            *unread = wire::for_each_op(bytes, |op| match op {
-                ServerOp::Ping => peer.send(b"PONG\r\n"),
-                ServerOp::Message(message) => match message.reply {
+        for client in &mut clients {
+            for op in client.receive().ops() {
+                let ServerOp::Message(message) = op else { continue };
+                match message.reply {
                     Some(reply) => {
                         assert!(served.insert(reply.to_owned()), "a request has arrived twice");
-                        peer.send(format!("PUB {reply} 0\r\n\r\n").as_bytes());
+                        client.publish(reply, None, None, b"");
                     }
                     None => assert!(answered.insert(message.subject.to_owned()), "two responses"),
-                },
-                ServerOp::Info(_) | ServerOp::Ok | ServerOp::Pong | ServerOp::Error(_) => {}
-            });
+                }
+            }
         }
     }
     let last = format!("inbox.shared{}", requests - 1);
