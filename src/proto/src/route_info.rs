@@ -1,8 +1,8 @@
 //! The INFO and CONNECT of the route protocol.
 //!
 //! Fields are written in nats-server's order, and empty ones are omitted. Parsing is lenient: keys
-//! are case-insensitive, unknown ones are ignored, `null` means absent, and the last duplicate
-//! wins. A value of the wrong type closes the connection.
+//! are case-insensitive, unknown ones are ignored, `null` means absent, and a key may be repeated.
+//! A value of the wrong type closes the connection.
 //!
 //! Invariant: encoding and parsing round-trip.
 
@@ -320,7 +320,8 @@ pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, RouteInfoErro
     parse_keys(json, |_| true)
 }
 
-/// Parses through a map, so that the last duplicate key wins.
+/// Parses through a map, so that a repeated key is not an error. The last value of a key wins, and
+/// of two spellings such as `Port` and `port`, the lower-case spelling wins.
 pub(super) fn parse_keys<T: DeserializeOwned>(
     json: &[u8],
     is_known: impl Fn(&str) -> bool,

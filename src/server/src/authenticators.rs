@@ -64,11 +64,8 @@ fn for_leafnodes(
     leafnodes: &LeafnodeOptions,
     tunnel: Option<&ListenerAuth>,
 ) -> Authenticator {
-    let timeout = leafnodes.effective_auth_timeout();
+    let timeout = leafnodes.effective_auth_timeout(options);
     if leafnodes.users.is_empty() {
-        // The login may wait for an auth callout, which can take as long as a client has to log in.
-        let default = timeout.max(options.authorization.timeout);
-        let timeout = leafnodes.auth_timeout.unwrap_or(default);
         let no_auth_user = tunnel.and_then(|tunnel| tunnel.no_auth_user.clone());
         return for_clients(
             options,
