@@ -987,6 +987,14 @@ impl LinkTable {
         known(self.with_pool(slot), slot)
     }
 
+    /// Like [`writer`](Self::writer), for a caller that knows the link to be open, for example
+    /// because the connection still has its session.
+    #[track_caller]
+    pub fn known_writer(&mut self, slot: ConnSlot) -> Option<(&mut Link, &mut Pool)> {
+        debug_assert!(self.is_open(slot), "{slot:?} has no open link");
+        self.writer(slot)
+    }
+
     /// Adds a link to the flush list.
     pub fn touch(&mut self, slot: ConnSlot) {
         if let Some(link) = self.entries.get_mut(slot.index()).and_then(|entry| entry.link.as_mut())

@@ -196,6 +196,15 @@ impl Handshakes {
         self.entries.contains_key(&slot)
     }
 
+    /// The state of a connection that the caller knows to be in its handshake. Asserts that in
+    /// debug builds.
+    #[track_caller]
+    fn known_mut(&mut self, slot: ConnSlot) -> Option<&mut Entry> {
+        let entry = self.entries.get_mut(&slot);
+        debug_assert!(entry.is_some(), "{slot:?} is not in a TLS handshake");
+        entry
+    }
+
     /// Drops the state of a connection.
     pub(crate) fn remove(&mut self, slot: ConnSlot) {
         self.entries.remove(&slot);
@@ -266,12 +275,12 @@ impl Handshaker<'_> {
     /// Handles the handshake timeout. If TLS is optional, a silent client continues in plaintext.
     pub(crate) fn on_tls_timeout(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
-        let Some(entry) = self.logins.handshakes.entries.get(&slot) else { return };
+        let is_optional = self.tls_at(slot).is_none_or(|tls| tls.is_optional);
+        let Some(entry) = self.logins.handshakes.known_mut(slot) else { return };
         // The client has done its part, and the revocation check has a timeout of its own.
         if matches!(entry.stage, Stage::Checking { .. }) {
             return;
         }
-        let is_optional = self.tls_at(slot).is_none_or(|tls| tls.is_optional);
         if matches!(entry.stage, Stage::Awaited) && entry.has_sent_info && is_optional {
             return self.continue_plaintext(token);
         }
@@ -299,7 +308,7 @@ impl Handshaker<'_> {
     /// Handles the input of a connection that is in its handshake.
     pub(crate) fn feed_tls_handshake(&mut self, token: Token, bytes: &[u8]) -> TlsProgress {
         let slot = ConnSlot::of(token);
-        let Some(entry) = self.logins.handshakes.entries.get_mut(&slot) else {
+        let Some(entry) = self.logins.handshakes.known_mut(slot) else {
             return TlsProgress::Pending;
         };
         if let Some(link) = self.conns.links.known_mut(slot) {
@@ -330,7 +339,7 @@ impl Handshaker<'_> {
             self.continue_plaintext(token);
             return TlsProgress::Plaintext;
         };
-        let Some(entry) = self.logins.handshakes.entries.get(&slot) else {
+        let Some(entry) = self.logins.handshakes.known_mut(slot) else {
             return TlsProgress::Pending;
         };
         let is_plaintext = bytes.first() != Some(&HANDSHAKE_RECORD);
@@ -350,9 +359,6 @@ impl Handshaker<'_> {
             self.conns.send_static(slot, HTTPS_REQUIRED);
             return self.fail_handshake(slot, &TlsError::NotTls);
         }
-        let Some(entry) = self.logins.handshakes.entries.get_mut(&slot) else {
-            return TlsProgress::Pending;
-        };
         match Tls::accept(&options.acceptor) {
             Ok(tls) => {
                 entry.stage = Stage::InProgress { tls: None, waiting: Vec::new() };
@@ -417,7 +423,7 @@ impl Handshaker<'_> {
         if let Some(error) = error {
             return self.fail_handshake(slot, &error);
         }
-        let Some(entry) = self.logins.handshakes.entries.get_mut(&slot) else {
+        let Some(entry) = self.logins.handshakes.known_mut(slot) else {
             return TlsProgress::Pending;
         };
         let Stage::InProgress { tls: stored, waiting } = &mut entry.stage else {

@@ -341,6 +341,7 @@ impl Reader<'_> {
 
     /// Stops receiving from a connection with too much buffered input.
     fn limit_buffered_input(&mut self, slot: ConnSlot) {
+        // The connection may be a route, or the read may have closed it.
         let Some(client) = self.conns.sessions.get(slot) else {
             return self.limit_route_input(slot);
         };

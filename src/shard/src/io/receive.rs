@@ -51,6 +51,7 @@ impl Reader<'_> {
     /// Handles the end of a receive operation: arms another receive, or closes the connection.
     pub(crate) fn receive_ended(&mut self, token: Token, reason: EndReason) {
         let slot = ConnSlot::of(token);
+        // A link outlives its receive, which `Engine::complete` has asserted.
         let Some(link) = self.conns.links.get_mut(token) else { return };
         link.receive = ReceiveState::Idle;
         if link.closing != Closing::No {
@@ -136,7 +137,7 @@ impl Connections {
     /// Arms a receive unless one is in flight. Returns whether it did.
     pub(crate) fn arm(&mut self, slot: ConnSlot) -> bool {
         let token = self.links.token(slot);
-        let Some(link) = self.links.at_mut(slot).filter(|link| !link.is_receiving()) else {
+        let Some(link) = self.links.known_mut(slot).filter(|link| !link.is_receiving()) else {
             return false;
         };
         link.receive = if link.receive_mode == ReceiveMode::Light {

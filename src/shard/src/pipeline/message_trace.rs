@@ -435,6 +435,7 @@ impl Connections {
                 .map(|registration| registration.remote_name.to_string());
             return Peer { kind: Peer::ROUTE, cid: route.rid, name: name.unwrap_or_default() };
         }
+        // The router records a hop without checking that its link is still open.
         let Some(client) = self.sessions.get(slot) else {
             return Peer { kind: Peer::CLIENT, cid: 0, name: String::new() };
         };

@@ -114,7 +114,9 @@ impl Resumer<'_> {
 
     /// Handles an attempt that was answered by a server other than the peer of the link in `slot`.
     fn on_other_server(&mut self, attempt: ConnSlot, slot: ConnSlot) {
-        let Some(session) = session_of(&mut self.conns.links, slot) else { return };
+        let session = session_of(&mut self.conns.links, slot);
+        debug_assert!(session.is_some(), "an attempt has outlived its session");
+        let Some(session) = session else { return };
         // While the link's own connection may still work, another server's answer proves nothing.
         if !session.recovery.on_other_server(self.cx.now) {
             return;

@@ -109,7 +109,7 @@ impl Closer<'_> {
         }
         self.subscriptions().set_link_away(slot, false);
         let token = self.conns.links.token(slot);
-        let Some(link) = self.conns.links.at_mut(slot) else { return };
+        let Some(link) = self.conns.links.known_mut(slot) else { return };
         let pending = link.pending_bytes();
         let Some(session) = &mut link.resumable else { return };
         // The link closes while it waits for a new connection, so its messages may be lost.

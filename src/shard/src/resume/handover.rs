@@ -94,9 +94,10 @@ impl Connections {
 
     /// Keeps the socket and the transport of a connection whose protocol session has been removed.
     pub(crate) fn leave(&mut self, cx: &Context, leaving: Leaving) {
-        let Some(link) = self.links.get_mut(leaving.token) else { return };
+        let slot = ConnSlot::of(leaving.token);
+        let Some(link) = self.links.known_mut(slot) else { return };
         link.closing = Closing::Leaving;
-        self.stop_receiving(ConnSlot::of(leaving.token));
+        self.stop_receiving(slot);
         self.timers.schedule(cx.now + LINGER, leaving.token, Timer::Linger);
         self.resumptions.leaving.push(leaving);
     }
@@ -218,7 +219,7 @@ impl Resumer<'_> {
     /// the session on it.
     fn attach(&mut self, slot: ConnSlot, Arriving { connection, offset }: Arriving) {
         let now = self.cx.now;
-        let Some((link, pool)) = self.conns.links.writer(slot) else {
+        let Some((link, pool)) = self.conns.links.known_writer(slot) else {
             return self.conns.close_socket(self.cx, connection.socket);
         };
         // The last input of the old connection may have announced the end of the session. The link

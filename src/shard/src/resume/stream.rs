@@ -95,11 +95,11 @@ impl SessionKeeper<'_> {
             return Ok(());
         }
         self.conns.set_session_timer(slot, self.cx.now);
-        let Some(publisher) = self.conns.sessions.publisher_mut(slot) else { return Ok(()) };
+        let Some(publisher) = self.conns.sessions.known_publisher_mut(slot) else { return Ok(()) };
         let waiting = publisher.input.take();
         let mut input = waiting.as_slice();
         while let Some(data) = self.next_data(slot, &mut input)? {
-            if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
+            if let Some(publisher) = self.conns.sessions.known_publisher_mut(slot) {
                 publisher.input.append(data);
             }
         }
@@ -113,6 +113,7 @@ impl SessionKeeper<'_> {
         slot: ConnSlot,
         input: &mut &'a [u8],
     ) -> Result<Option<&'a [u8]>, Disconnect> {
+        // An operation in an earlier frame may have closed the connection.
         let is_open = self.conns.links.is_open(slot);
         let Some((link, pool)) = self.conns.links.with_pool(slot).filter(|_| is_open) else {
             return Ok(None);

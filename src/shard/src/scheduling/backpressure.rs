@@ -247,6 +247,7 @@ impl Backpressure {
 
     /// Whether the cause for which a publisher was paused has cleared.
     pub(super) fn may_resume(&mut self, token: Token, queues: &Queues<'_>) -> bool {
+        // The connection may have begun to close while it was paused.
         let Some(publisher) = queues.sessions.publisher(ConnSlot::of(token)) else { return true };
         match publisher.pause_reason() {
             Some(PauseReason::InterestBacklog) => !queues.mail.has_backlog(),

@@ -65,6 +65,7 @@ impl Closer<'_> {
     /// handshake, and in which step. Does nothing for any other connection. Routes are logged by
     /// the control plane, which has their handshake.
     pub(crate) fn log_failed_dial(&self, slot: ConnSlot, cause: &str) {
+        // The connection may be a route.
         let Some(session) = self.conns.sessions.get(slot) else { return };
         // An open connection is past its handshake. A dial that tries to resume an interrupted link
         // is not logged either, because the interruption was logged once already.

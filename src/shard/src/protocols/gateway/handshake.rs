@@ -26,7 +26,7 @@ use ringmesh_ring::{OwnedSocket, Token};
 use ringmesh_routing::mailbox::ListenerKind;
 use ringmesh_routing::outbound::LinkKind;
 
-use super::gateway_mut;
+use super::{gateway_mut, known_gateway_mut};
 use crate::ShardEvent;
 use crate::auth::login::LoginProgress;
 use crate::drivers::GatewayDriver;
@@ -95,7 +95,9 @@ impl GatewayDriver<'_> {
 
     /// Handles CONNECT, and starts to authenticate the peer.
     pub(super) fn on_connect(&mut self, slot: ConnSlot, json: &[u8]) -> Result<(), Disconnect> {
-        let Some(gateway) = gateway_mut(&mut self.conns.sessions, slot) else { return Ok(()) };
+        let Some(gateway) = known_gateway_mut(&mut self.conns.sessions, slot) else {
+            return Ok(());
+        };
         let connect = gateway.handshake.on_connect(json);
         let connect = connect.map_err(|rejection| self.reject(slot, rejection))?;
         let names = self.cx.options.gateways.as_ref().and_then(|rules| rules.names.as_ref());
@@ -114,7 +116,9 @@ impl GatewayDriver<'_> {
     /// Checks that an authenticated peer is a gateway of an allowed cluster.
     pub(crate) fn on_authenticated(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
         let Some(rules) = &self.cx.options.gateways else { return Ok(()) };
-        let Some(gateway) = gateway_mut(&mut self.conns.sessions, slot) else { return Ok(()) };
+        let Some(gateway) = known_gateway_mut(&mut self.conns.sessions, slot) else {
+            return Ok(());
+        };
         let admitted =
             gateway.handshake.on_authenticated(&rules.info.gateway, rules.known.as_deref());
         admitted.map_err(|rejection| self.reject(slot, rejection))?;
@@ -134,7 +138,9 @@ impl GatewayDriver<'_> {
             },
         };
         let conn = self.conns.conn_id(self.cx, slot);
-        let Some(gateway) = gateway_mut(&mut self.conns.sessions, slot) else { return Ok(()) };
+        let Some(gateway) = known_gateway_mut(&mut self.conns.sessions, slot) else {
+            return Ok(());
+        };
         let actions = gateway.handshake.on_info(json, &local, conn);
         for action in actions.map_err(|rejection| self.reject(slot, rejection))? {
             self.apply(slot, action);

@@ -15,7 +15,7 @@ use ringmesh_routing::outbound::LinkTable;
 use ringmesh_routing::router::{InterestKey, Sum};
 use ringmesh_routing::sublist::Owner;
 
-use super::gateway_mut;
+use super::{gateway_mut, known_gateway_mut};
 use crate::drivers::{GatewayDriver, Subscriptions};
 use crate::telemetry::protocol_trace::LinkTracer;
 
@@ -26,7 +26,9 @@ impl GatewayDriver<'_> {
         slot: ConnSlot,
         interest: &Interest<'_>,
     ) -> Result<(), Disconnect> {
-        let Some(gateway) = gateway_mut(&mut self.conns.sessions, slot) else { return Ok(()) };
+        let Some(gateway) = known_gateway_mut(&mut self.conns.sessions, slot) else {
+            return Ok(());
+        };
         // Only an outbound gateway receives interest. The form for a leaf node's interest (`LS+`,
         // `LS-`) is not valid on any gateway.
         if !gateway.handshake.accepts_interest() || interest.leaf {
@@ -62,7 +64,7 @@ impl GatewayDriver<'_> {
 
     /// Starts sending this cluster's interest to an inbound gateway at the end of the turn.
     pub(super) fn start_sync(&mut self, slot: ConnSlot) {
-        let Some(gateway) = gateway_mut(&mut self.conns.sessions, slot) else { return };
+        let Some(gateway) = known_gateway_mut(&mut self.conns.sessions, slot) else { return };
         let token = self.conns.links.token(slot);
         gateway.interest.start_sync(token);
         self.peers.gateways.inbound.push(slot);
@@ -78,6 +80,7 @@ impl GatewayDriver<'_> {
         }
         let slot = ConnSlot::of(token);
         let tracer = self.conns.tracer(self.cx).link(slot);
+        // A gateway that is closing still has its link, but no session.
         let Some(gateway) = gateway_mut(&mut self.conns.sessions, slot) else { return };
         let total = &self.routing.interest.total;
         let progress =
@@ -95,7 +98,9 @@ impl GatewayDriver<'_> {
 
     /// Handles PING. During a sync the PONG is withheld until all interest has been sent.
     pub(super) fn on_ping(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
-        let Some(gateway) = gateway_mut(&mut self.conns.sessions, slot) else { return Ok(()) };
+        let Some(gateway) = known_gateway_mut(&mut self.conns.sessions, slot) else {
+            return Ok(());
+        };
         match gateway.interest.on_ping()? {
             Pong::Now => self.barriers().on_ping(slot),
             Pong::AfterSync => {}
@@ -156,7 +161,7 @@ fn write_interest(
 ) {
     let Update { key, is_subscribed, is_first_of_account } = update;
     let Some(rules) = &options.gateways else { return };
-    let Some((link, pool)) = links.writer(slot) else { return };
+    let Some((link, pool)) = links.known_writer(slot) else { return };
     let mut switch = Vec::new();
     if is_first_of_account {
         encode_account(&mut switch, &rules.info.gateway, options.accounts.name(key.account));

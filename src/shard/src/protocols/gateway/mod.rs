@@ -29,3 +29,12 @@ fn gateway_mut(sessions: &mut SessionTable, slot: ConnSlot) -> Option<&mut Gatew
     let session = sessions.get_mut(slot).filter(|session| session.kind.is_gateway())?;
     Some(session.state.init_gateway())
 }
+
+/// Like [`gateway_mut`], for a caller that knows the result to be `Some`. Asserts that in debug
+/// builds.
+#[track_caller]
+fn known_gateway_mut(sessions: &mut SessionTable, slot: ConnSlot) -> Option<&mut Gateway> {
+    let gateway = gateway_mut(sessions, slot);
+    debug_assert!(gateway.is_some(), "{slot:?} has no gateway");
+    gateway
+}

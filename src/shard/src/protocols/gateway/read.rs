@@ -12,7 +12,7 @@ use ringmesh_conn::Disconnect;
 use ringmesh_conn::peer::Dialect;
 use ringmesh_proto::route::{RouteOp, Step};
 
-use super::gateway_mut;
+use super::known_gateway_mut;
 use crate::drivers::GatewayDriver;
 
 impl GatewayDriver<'_> {
@@ -24,7 +24,7 @@ impl GatewayDriver<'_> {
         slot: ConnSlot,
         bytes: &[u8],
     ) -> Result<usize, Disconnect> {
-        let Some(gateway) = gateway_mut(&mut self.conns.sessions, slot) else { return Ok(0) };
+        let Some(gateway) = known_gateway_mut(&mut self.conns.sessions, slot) else { return Ok(0) };
         let awaits_connect = gateway.handshake.is_unauthenticated();
         // Messages arrive only on a connection that the peer has dialled, and interest only on a
         // connection that we have dialled.

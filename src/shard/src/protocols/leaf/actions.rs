@@ -29,6 +29,7 @@ impl LeafDriver<'_> {
             &mut Vec<Action>,
         ) -> Result<(), Disconnect>,
     ) -> Result<(), Disconnect> {
+        // A connection that is evicted as a duplicate may be closing already.
         let Some(session) = self.conns.sessions.get_mut(slot) else { return Ok(()) };
         let conn = ConnId { shard: self.cx.mail.shard, token: self.conns.links.token(slot) };
         let status = self.peers.leafs.extension_status;

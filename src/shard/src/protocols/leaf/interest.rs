@@ -123,8 +123,8 @@ impl LeafDriver<'_> {
         };
         let tracer = Tracer::new(sessions, &self.cx.options).link(slot);
         leafs.advertiser.continue_sync(&interest.total, recipient, |key, weight| {
-            self.telemetry.counters.interest_announced +=
-                u64::from(write_interest(links, slot, &tracer, key, weight));
+            self.telemetry.counters.interest_announced += 1;
+            write_interest(links, slot, &tracer, key, weight);
         });
     }
 }
@@ -181,14 +181,14 @@ fn denied_imports(links: &mut LinkTable, slot: ConnSlot) -> Option<&mut DeniedIm
     links.at_mut(slot)?.kind.leaf_mut()?.denied_imports.as_mut()
 }
 
-/// Queues `LS+`, or `LS-` for weight 0. Returns false if the connection takes no more output.
+/// Queues `LS+`, or `LS-` for weight 0.
 fn write_interest(
     links: &mut LinkTable,
     slot: ConnSlot,
     tracer: &LinkTracer,
     key: InterestKey<'_>,
     weight: u32,
-) -> bool {
+) {
     if weight > 0
         && let Some(denied) = denied_imports(links, slot)
     {
@@ -196,10 +196,9 @@ fn write_interest(
         // direction, nats-server considers only wildcards and not queue groups, hence `false`.
         denied.on_subscription(key.subject, false);
     }
-    let Some((link, pool)) = links.writer(slot) else { return false };
+    let Some((link, pool)) = links.known_writer(slot) else { return };
     let capacity = interest_len_max(None, None, key.subject, key.queue);
     let encode = |out: &mut Vec<u8>| encode_leaf_interest(out, key.subject, key.queue, weight);
     tracer.sent(encode);
     link.queue.write(pool, capacity, encode);
-    true
 }

@@ -263,7 +263,7 @@ impl MqttDriver<'_> {
             return;
         }
         let Retained { subject, qos, payload, .. } = retained;
-        let Some((link, pool)) = self.conns.links.writer(slot) else { return };
+        let Some((link, pool)) = self.conns.links.known_writer(slot) else { return };
         if link.guard.as_ref().is_some_and(|guard| !guard.may_receive(subject.as_bytes())) {
             return;
         }

@@ -30,7 +30,9 @@ pub(crate) fn on_closing(closer: &Closer<'_>, slot: ConnSlot, reason: CloseReaso
 /// is away.
 pub(crate) fn on_away(closer: &mut Closer<'_>, slot: ConnSlot, is_away: bool) {
     emit(closer.cx, RouteEvent::Away { conn: closer.conns.conn_id(closer.cx, slot), is_away });
-    let Some(route) = closer.conns.sessions.route_mut(slot).filter(|_| is_away) else { return };
+    let Some(route) = closer.conns.sessions.known_route_mut(slot).filter(|_| is_away) else {
+        return;
+    };
     let rounds: Vec<_> = route.pings.iter_mut().filter_map(|ping| ping.round.take()).collect();
     for round in rounds {
         closer.barriers().leave_barrier_round(round);

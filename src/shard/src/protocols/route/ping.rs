@@ -45,7 +45,7 @@ impl RouteDriver<'_> {
     /// The PONG also waits until the route has been sent all existing interest, as with
     /// nats-server. A starting peer takes the PONG as the sign that it may greet its clients.
     pub(super) fn on_ping(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
-        let Some(route) = self.conns.sessions.route_mut(slot) else { return Ok(()) };
+        let Some(route) = self.conns.sessions.known_route_mut(slot) else { return Ok(()) };
         // These are the other shards that have got work from this route since its last PING.
         // `route.pongs` has one entry per deferred PONG, with the shards that the PONG still waits
         // for. `post_barrier` asks each of them to confirm, which leads to `on_barrier_done`.
@@ -68,7 +68,7 @@ impl RouteDriver<'_> {
     /// Sends PONG. A route has no `max_pending` that closes it, so the PONGs that the peer has not
     /// read need their own bound.
     fn send_pong(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
-        let Some(route) = self.conns.sessions.route_mut(slot) else { return Ok(()) };
+        let Some(route) = self.conns.sessions.known_route_mut(slot) else { return Ok(()) };
         let link = self.conns.links.at_mut(slot);
         if link.is_some_and(|link| link.control_queue().pending_bytes() == 0) {
             route.pongs_unread = 0;
@@ -84,6 +84,7 @@ impl RouteDriver<'_> {
     /// Records that the shard `from` has processed everything that the peer sent before a PING, and
     /// sends the PONGs that are due.
     pub(crate) fn on_barrier_done(&mut self, slot: ConnSlot, from: ShardId) {
+        // The connection may have begun to close while the barrier was under way.
         let Some(route) = self.conns.sessions.route_mut(slot) else { return };
         if let Some(waiting) = route.pongs.iter_mut().find(|waiting| waiting.contains(from)) {
             waiting.remove(from);
@@ -93,7 +94,7 @@ impl RouteDriver<'_> {
 
     /// Sends the deferred PONGs that no longer wait for anything.
     pub(super) fn send_due_pongs(&mut self, slot: ConnSlot) {
-        let Some(route) = self.conns.sessions.route_mut(slot) else { return };
+        let Some(route) = self.conns.sessions.known_route_mut(slot) else { return };
         if route.interest.is_syncing() {
             return;
         }
@@ -105,7 +106,7 @@ impl RouteDriver<'_> {
     }
 
     pub(super) fn on_pong(&mut self, slot: ConnSlot) {
-        let Some(route) = self.conns.sessions.route_mut(slot) else { return };
+        let Some(route) = self.conns.sessions.known_route_mut(slot) else { return };
         let Some(ping) = route.pings.pop_front() else { return };
         route.rtt = self.cx.now - ping.at;
         route.heartbeat.on_pong(route.rtt);
@@ -146,7 +147,8 @@ impl RouteDriver<'_> {
     pub(crate) fn on_heartbeat(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let now = self.cx.now;
-        let Some(link) = self.conns.links.get_mut(token) else { return };
+        let Some(link) = self.conns.links.known_mut(slot) else { return };
+        // A route that is closing still has its link and its timers, but no session.
         let Some(route) = self.conns.sessions.route_mut(slot) else { return };
         // Silence is excused if this server has stopped reading the route (`is_behind`), or if the
         // peer is still taking a backlog of our output. A socket with room takes bytes even if the
@@ -176,6 +178,7 @@ impl RouteDriver<'_> {
         let slot = ConnSlot::of(token);
         let interval = self.cx.options.routes.ping_interval;
         let max = self.cx.options.routes.ping_max;
+        // A route that is closing still has its link and its timers, but no session.
         let Some(route) = self.conns.sessions.route(slot) else { return Ok(()) };
         // During the handshake, this timer sends no PING and only checks for a timeout.
         if route.phase != RoutePhase::Registered {
@@ -220,7 +223,7 @@ pub(crate) fn ping_for_barrier(
     slot: ConnSlot,
     round: Token,
 ) {
-    let Some(route) = conns.sessions.route_mut(slot) else { return };
+    let Some(route) = conns.sessions.known_route_mut(slot) else { return };
     if !route.interest.defer_round(round) {
         send_ping(cx, conns, slot, Some(round));
     }
