@@ -191,20 +191,6 @@ impl Transform {
         let tokens = subject.splitn(before + 1, |byte| *byte == b'.');
         tokens.last().unwrap_or_default()
     }
-
-    /// A filter for the results of a destination, in which each function becomes `*`. For example,
-    /// `new.{{wildcard(1)}}.>` gives `new.*.>`.
-    ///
-    /// The filter misses results in which a split or slice function yields several tokens:
-    /// `new.{{split(1,-)}}` gives `new.*`, but can produce `new.a.b`. The check for `republish`
-    /// cycles, which uses the filter, therefore misses such cycles, as nats-server's check does.
-    #[must_use]
-    pub fn filter_of(dest: &str) -> String {
-        // Only the kind of segment matters here, so any table of wildcard positions will do.
-        let is_made = |token| !matches!(Segment::parse(token, &[0; 64]), Ok(Segment::Text(_)));
-        let star = |token| if token != ">" && is_made(token) { "*" } else { token };
-        dest.split('.').map(star).collect::<Vec<_>>().join(".")
-    }
 }
 
 impl Segment {

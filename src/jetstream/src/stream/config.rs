@@ -390,8 +390,10 @@ impl StreamConfig {
             republish.dest.clone_from(&transform.dest);
         }
         let (src, dest) = (&republish.src, &republish.dest);
-        let published = Transform::filter_of(dest);
-        if OverlapIndex::new(&self.subjects).count(published.as_bytes())? > 0 {
+        // As in nats-server, a function counts as a literal token, so a stream on `orders.>` may
+        // republish to `{{wildcard(1)}}.events`. If a message does come back, each round adds
+        // headers to it, and the cycle ends when those exceed `STORED_HEADERS_MAX`.
+        if OverlapIndex::new(&self.subjects).count(dest.as_bytes())? > 0 {
             return Err(ApiError::config(
                 "stream configuration for republish destination forms a cycle",
             ));
