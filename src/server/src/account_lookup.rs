@@ -325,8 +325,7 @@ async fn get(
     // programs, and could not reach an account server on the internal network.
     let client = Client { tls: tls.cloned(), ..Client::default() };
     let request = async {
-        let jwt =
-            client.get(location(url, account).map_err(io::Error::other)?, JWT_BYTES_MAX).await?;
+        let jwt = client.get(location(url, account)?, JWT_BYTES_MAX).await?;
         Ok(String::from_utf8_lossy(&jwt).into_owned())
     };
     let response: Result<io::Result<_>, _> = timeout(resolver.timeout(), request).await;
@@ -335,13 +334,20 @@ async fn get(
 }
 
 /// The URL of an account's JWT, with the credentials of the account server.
-fn location(server: &RouteUrl, account: &str) -> Result<Url, url::ParseError> {
+fn location(server: &RouteUrl, account: &str) -> io::Result<Url> {
     let encode = |part: &Option<String>| {
         utf8_percent_encode(part.as_deref().unwrap_or_default(), NON_ALPHANUMERIC).to_string()
     };
     // Empty credentials count as none.
     let login = format!("{}:{}@", encode(&server.user), encode(&server.password));
-    Url::parse(&format!("{}://{login}{}{}{account}", server.scheme, server.address(), server.path))
+    let text = format!("{}://{login}{}{}{account}", server.scheme, server.address(), server.path);
+    Url::parse(&text).map_err(|error| match error {
+        // `url` is built without the Unicode tables that it would need to convert such a name.
+        url::ParseError::IdnaError => {
+            io::Error::other(format!("{error}: write it in its ASCII form (xn--...)"))
+        }
+        _ => io::Error::other(error),
+    })
 }
 
 /// Checks that the account server, if there is one, responds. Otherwise nobody could log in.
