@@ -140,8 +140,7 @@ impl Rig {
         }
         let (listener, address) =
             ringmesh_ring::socket::listen(([127, 0, 0, 1], 0).into()).unwrap();
-        let mut uring =
-            Uring::new(UringOptions { busy_poll: ringmesh_ring::BusyPoll::Off }).unwrap();
+        let mut uring = Uring::new(UringOptions::default()).unwrap();
         let (mut boxes, _controls) = mailbox::connect(1);
         let (hash_requests, _) = mpsc::channel();
         let (seed, clocks) = (uring.random_seed(), uring.clocks());

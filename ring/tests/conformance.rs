@@ -27,6 +27,10 @@ macro_rules! suite {
             use super::support::kernel::Kernel;
             $(#[test] fn $name() { super::every_run(super::$name::<Kernel<ringmesh_ring::uring::Uring>>); })*
         }
+        mod uring_with_ppoll {
+            use super::support::kernel::Kernel;
+            $(#[test] fn $name() { super::every_run(super::$name::<Kernel<ringmesh_ring::uring::Uring, true>>); })*
+        }
         mod epoll {
             use super::support::kernel::Kernel;
             $(#[test] fn $name() { super::every_run(super::$name::<Kernel<ringmesh_ring::epoll::Epoll>>); })*

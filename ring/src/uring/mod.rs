@@ -1,4 +1,4 @@
-//! The io_uring backend, in single-issuer mode with deferred task running.
+//! The io_uring backend, in single-issuer mode.
 //!
 //! The caller *pushes* operations, which become submission entries. Each *turn*, one iteration of
 //! the caller's event loop, submits the entries, may wait, and returns the completions. Another
@@ -8,6 +8,7 @@
 //! completion only on a short write or an error. One `io_uring_enter` per turn therefore submits
 //! all sends and collects all completions, and also sleeps unless the ring is busy polling. Other
 //! operations complete as usual. A send that posts no completion on success is called *silent*.
+//! Before Linux 6.15, a sleep takes a second system call, which `queue` explains.
 //!
 //! Invariant: memory that the kernel may access (batches, addresses, receive buffers) is owned here
 //! until the final completion. Dropping the ring waits for those completions.
@@ -25,7 +26,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use io_uring::{IoUring, cqueue, opcode, squeue, types};
+use io_uring::{cqueue, opcode, squeue, types};
 
 use crate::busy_poll::PollPolicy;
 use crate::busy_time::BusyTime;
@@ -57,6 +58,8 @@ const TURN_COMPLETIONS: usize = 256;
 pub struct UringOptions {
     /// Whether waits poll first.
     pub busy_poll: BusyPoll,
+    /// Sleeps in `ppoll` as before Linux 6.15, so that tests on a newer kernel cover that path.
+    pub force_ppoll: bool,
 }
 
 /// A [`Ring`] backed by io_uring. Bound to the thread that created it.
@@ -120,8 +123,7 @@ impl Uring {
     /// # Errors
     /// If io_uring is unavailable. The error suggests a remedy.
     pub fn new(options: UringOptions) -> Result<Self, StartError> {
-        let ring = build(CQ_ENTRIES).map_err(|error| probe::explain(&error))?;
-        let queues = Queues::new(ring);
+        let queues = Queues::new(options.force_ppoll).map_err(|error| probe::explain(&error))?;
         let provide = |group| Buffers::new(&queues, group).map_err(|error| probe::explain(&error));
         let buffers = provide(buffers::SMALL)?;
         let bulk_buffers = provide(buffers::LARGE)?;
@@ -183,9 +185,12 @@ impl Uring {
     ///
     /// # Errors
     /// The kernel is older than 6.9, or was built without `CONFIG_NET_RX_BUSY_POLL`.
-    pub fn enable_napi(&self, micros: u32) -> io::Result<()> {
+    pub fn enable_napi(&mut self, micros: u32) -> io::Result<()> {
         let mut napi = types::Napi::new().set_busy_poll_timeout(micros).set_prefer_busy_poll(true);
-        self.queues.submitter.register_napi(&mut napi)
+        self.queues.submitter.register_napi(&mut napi)?;
+        // The kernel polls the card only during a wait in `io_uring_enter`.
+        self.queues.sleeps_in_ppoll = false;
+        Ok(())
     }
 
     /// Queues a submission entry, or discards it if the ring is broken.
@@ -634,24 +639,6 @@ impl Drop for Uring {
         std::mem::forget(std::mem::take(&mut self.sends));
         self.files.leak();
         std::mem::forget(std::mem::take(&mut self.dials));
-    }
-}
-
-fn build(cq_entries: u32) -> io::Result<IoUring> {
-    let built = IoUring::builder()
-        .setup_single_issuer()
-        .setup_defer_taskrun()
-        .setup_taskrun_flag()
-        .setup_submit_all()
-        .setup_clamp()
-        .setup_cqsize(cq_entries)
-        .build(SQ_ENTRIES);
-    match built {
-        // The memory limit is shared by all of a user's processes: a smaller ring may still fit.
-        Err(error) if error.raw_os_error() == Some(libc::ENOMEM) && cq_entries > 1024 => {
-            build(cq_entries / 2)
-        }
-        built => built,
     }
 }
 

@@ -2,13 +2,28 @@
 //!
 //! `Queues` owns the ring, and also the submitter and the two queues, which borrow the ring. These
 //! three *views* claim a `'static` lifetime, so `drop` must destroy them before it frees the ring.
+//!
+//! # Sleeping without iowait
+//!
+//! Before Linux 6.15, the kernel can count a thread that sleeps in `io_uring_enter` as waiting for
+//! a disk. Four idle rings on eight CPUs then show 50 % iowait, which hides a real disk problem. On
+//! those kernels, the thread submits its entries, and then sleeps in `ppoll` on the ring.
+//!
+//! Such a ring must not use `IORING_SETUP_DEFER_TASKRUN`. On many kernels, deferred work wakes only
+//! a thread that waits in `io_uring_enter`, so received data would wait until `ppoll` times out.
+//! Linux 6.12.100 behaves like that, although 6.12.117 does not. With `IORING_SETUP_COOP_TASKRUN`,
+//! the work interrupts any sleep, and the completions are ready when `ppoll` returns.
 
 use std::io;
 use std::mem::ManuallyDrop;
+use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::time::Duration;
 
 use io_uring::types::{SubmitArgs, Timespec};
 use io_uring::{CompletionQueue, IoUring, SubmissionQueue, Submitter, squeue};
+use rustix::event::{PollFd, PollFlags, poll};
+
+use super::{CQ_ENTRIES, SQ_ENTRIES};
 
 const ENTER_GETEVENTS: u32 = 1;
 const ENTER_EXT_ARG: u32 = 1 << 3;
@@ -20,29 +35,49 @@ pub(super) struct Queues {
     pub(super) sq: ManuallyDrop<SubmissionQueue<'static>>,
     pub(super) cq: ManuallyDrop<CompletionQueue<'static>>,
     wait_flags: u32,
+    /// Whether a wait sleeps in `ppoll` on `fd`, instead of in `io_uring_enter`.
+    pub(super) sleeps_in_ppoll: bool,
+    fd: RawFd,
     /// Times the kernel was entered.
     pub(super) enters: u64,
     ring: *mut IoUring,
 }
 
 impl Queues {
-    /// Splits the ring and registers its descriptor, which saves a lookup per system call.
-    pub(super) fn new(ring: IoUring) -> Self {
+    /// Creates a ring and registers its descriptor, which saves a lookup per system call.
+    pub(super) fn new(force_ppoll: bool) -> io::Result<Self> {
+        let mut builder = IoUring::builder();
+        builder
+            .setup_single_issuer()
+            .setup_taskrun_flag()
+            .setup_submit_all()
+            .setup_clamp()
+            .setup_cqsize(CQ_ENTRIES);
+        // Only an existing ring tells the kernel's features. Deferred work is also what kernels
+        // before 6.1 refuse, which lack other things that the backend needs.
+        let mut ring: IoUring = builder.clone().setup_defer_taskrun().build(SQ_ENTRIES)?;
         let no_iowait = ring.params().is_feature_no_iowait();
+        let sleeps_in_ppoll = force_ppoll || !no_iowait;
+        if sleeps_in_ppoll {
+            ring = builder.setup_coop_taskrun().build(SQ_ENTRIES)?;
+        }
+        let fd = ring.as_raw_fd();
         let ring = Box::into_raw(Box::new(ring));
         // SAFETY: `ring` was just made by `Box::into_raw` and is freed only in `drop`, after the
         // views; nothing else refers to it.
         let (mut submitter, sq, cq) = unsafe { &mut *ring }.split();
         // Registration is only an optimization.
         let _ = submitter.register_ring_fd();
-        Self {
+        Ok(Self {
             submitter: ManuallyDrop::new(submitter),
             sq: ManuallyDrop::new(sq),
             cq: ManuallyDrop::new(cq),
             wait_flags: ENTER_EXT_ARG | if no_iowait { ENTER_NO_IOWAIT } else { 0 },
+            sleeps_in_ppoll,
+            fd,
             enters: 0,
             ring,
-        }
+        })
     }
 
     /// Whether the kernel has completions that it will post only during an `io_uring_enter`:
@@ -87,6 +122,9 @@ impl Queues {
 
     /// Submits what is queued and waits for a completion, at most `timeout`.
     pub(super) fn wait(&mut self, timeout: Duration) -> io::Result<()> {
+        if self.sleeps_in_ppoll {
+            return self.wait_in_ppoll(timeout);
+        }
         self.enters += 1;
         self.sq.sync();
         let queued = u32::try_from(self.sq.len()).unwrap_or(u32::MAX);
@@ -99,9 +137,27 @@ impl Queues {
         self.cq.sync();
         ignore_transient(entered)
     }
+
+    fn wait_in_ppoll(&mut self, timeout: Duration) -> io::Result<()> {
+        if !self.sq.is_empty() {
+            self.submit()?;
+            // Entries that the kernel has not taken must not wait for the end of a sleep.
+            if !self.sq.is_empty() || !self.cq.is_empty() {
+                return Ok(());
+            }
+        }
+        self.enters += 1;
+        // SAFETY: the ring keeps its descriptor open until `drop`.
+        let fd = unsafe { BorrowedFd::borrow_raw(self.fd) };
+        // A timeout that does not fit a `timespec` is as good as none.
+        let timeout = timeout.try_into().ok();
+        let polled = poll(&mut [PollFd::new(&fd, PollFlags::IN)], timeout.as_ref());
+        self.cq.sync();
+        ignore_transient(polled.map_err(io::Error::from))
+    }
 }
 
-/// Ignores `io_uring_enter` errors that only call for a retry.
+/// Ignores errors that only call for a retry.
 fn ignore_transient(entered: io::Result<usize>) -> io::Result<()> {
     match entered {
         Ok(_) => Ok(()),

@@ -15,7 +15,7 @@ fn more_sends_than_the_queue_holds_reach_the_right_sockets() {
     use std::io::Read;
     use std::os::unix::net::UnixStream;
 
-    let mut ring = Uring::new(UringOptions { busy_poll: BusyPoll::Off }).expect("a ring");
+    let mut ring = Uring::new(UringOptions::default()).expect("a ring");
     let count = SQ_ENTRIES + 100;
     let pairs: Vec<_> = (0..count).map(|_| UnixStream::pair().expect("a pair")).collect();
     for (number, (ours, _)) in (0..).zip(&pairs) {
@@ -50,7 +50,7 @@ fn buffered(polls: bool) -> u64 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a listener");
     let near = TcpStream::connect(listener.local_addr().expect("an address")).expect("a dial");
     let _far = listener.accept().expect("a connection");
-    let mut ring = Uring::new(UringOptions { busy_poll: BusyPoll::Off }).expect("a ring");
+    let mut ring = Uring::new(UringOptions::default()).expect("a ring");
     let token = Token::new(1, 1);
     let socket = Socket::current(near.as_raw_fd());
     let mut done = Vec::new();
@@ -89,7 +89,7 @@ fn wakeup_costs_one_system_call() {
     use std::io::{Read, Write};
     use std::os::unix::net::UnixStream;
 
-    let mut ring = Uring::new(UringOptions { busy_poll: BusyPoll::Off }).expect("a ring");
+    let mut ring = Uring::new(UringOptions::default()).expect("a ring");
     let (ours, mut theirs) = UnixStream::pair().expect("a pair");
     let token = Token::new(1, 1);
     let socket = Socket::current(ours.as_raw_fd());
@@ -131,7 +131,8 @@ fn wakeup_costs_one_system_call() {
     // One call submits the response and sleeps. Occasionally there is a second, when a message
     // arrives during task work and is signalled twice.
     let enters = after.enters - before.enters;
-    assert!((rounds..rounds + rounds / 2).contains(&enters), "{enters} calls");
+    let polls = if ring.queues.sleeps_in_ppoll { rounds } else { 0 };
+    assert!((rounds..rounds + polls + rounds / 2).contains(&enters), "{enters} calls");
     assert_eq!(done.len(), 1, "the last response");
 }
 
@@ -139,7 +140,7 @@ fn wakeup_costs_one_system_call() {
 fn full_submission_queue_is_flushed_before_sleeping() {
     use std::os::unix::net::UnixStream;
 
-    let mut ring = Uring::new(UringOptions { busy_poll: BusyPoll::Off }).expect("a ring");
+    let mut ring = Uring::new(UringOptions::default()).expect("a ring");
     let mut done = Vec::new();
     // The next sleep must rearm the eventfd read, with the submission queue full.
     let bell = ring.doorbell();
@@ -162,7 +163,7 @@ fn pending_wakeup_does_not_delay_sends() {
     use std::io::Read;
     use std::os::unix::net::UnixStream;
 
-    let mut ring = Uring::new(UringOptions { busy_poll: BusyPoll::Off }).expect("a ring");
+    let mut ring = Uring::new(UringOptions::default()).expect("a ring");
     let (ours, mut theirs) = UnixStream::pair().expect("a pair");
     let token = Token::new(1, 1);
     let socket = Socket::current(ours.as_raw_fd());
@@ -177,12 +178,43 @@ fn pending_wakeup_does_not_delay_sends() {
 
 #[test]
 fn doorbell_wakes_the_ring_from_another_thread() {
-    let mut ring = Uring::new(UringOptions { busy_poll: BusyPoll::Off }).expect("a ring");
+    let mut ring = Uring::new(UringOptions::default()).expect("a ring");
     let bell = ring.doorbell();
     let other = std::thread::spawn(move || bell.ring());
     // Far longer than the suite may run: only the bell ends it.
     ring.turn(Duration::from_secs(3600), &mut Vec::new()).expect("a turn");
     other.join().expect("the other thread");
+}
+
+/// Whether the thread is blocked in a system call with this number.
+fn is_blocked_in(thread: rustix::thread::Pid, call: libc::c_long) -> bool {
+    let path = format!("/proc/self/task/{}/syscall", thread.as_raw_nonzero());
+    std::fs::read_to_string(path).expect("the thread's state").starts_with(&format!("{call} "))
+}
+
+#[test]
+fn received_data_ends_a_sleep_in_ppoll() {
+    use std::io::Write;
+    use std::os::unix::net::UnixStream;
+
+    let options = UringOptions { force_ppoll: true, ..UringOptions::default() };
+    let mut ring = Uring::new(options).expect("a ring");
+    let (ours, theirs) = UnixStream::pair().expect("a pair");
+    ring.push(Token::new(1, 1), Op::Receive { socket: Socket::current(ours.as_raw_fd()) });
+    let sleeper = rustix::thread::gettid();
+    for _ in 0..3 {
+        let mut done = Vec::new();
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while !is_blocked_in(sleeper, libc::SYS_ppoll) {
+                    std::thread::yield_now();
+                }
+                (&theirs).write_all(b"!").expect("buffer space");
+            });
+            ring.turn(Duration::MAX, &mut done).expect("a turn");
+        });
+        assert!(matches!(done[..], [Completion { outcome: Outcome::Received { .. }, .. }]));
+    }
 }
 
 /// Makes `io_uring_enter` fail with `EIO` in the calling thread.

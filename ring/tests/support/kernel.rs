@@ -14,7 +14,7 @@ use ringmesh_ring::{BusyPoll, Doorbell, OwnedSocket, Ring, socket};
 
 use super::{Peer, Reading, World};
 
-pub(crate) struct Kernel<R> {
+pub(crate) struct Kernel<R, const FORCE_PPOLL: bool = false> {
     ring: R,
     directory: tempfile::TempDir,
     /// A listener with a full backlog.
@@ -23,7 +23,7 @@ pub(crate) struct Kernel<R> {
 
 /// A kernel-backed ring.
 pub(crate) trait KernelRing: Ring {
-    fn open() -> Self;
+    fn open(options: UringOptions) -> Self;
 }
 
 fn threads() -> ThreadPool {
@@ -33,23 +33,27 @@ fn threads() -> ThreadPool {
 }
 
 impl KernelRing for Uring {
-    fn open() -> Self {
-        let mut ring =
-            Self::with_pool(UringOptions::default(), super::registered::POOL_BYTES).unwrap();
+    fn open(options: UringOptions) -> Self {
+        let mut ring = Self::with_pool(options, super::registered::POOL_BYTES).unwrap();
         ring.set_thread_pool(&threads());
         ring
     }
 }
 
 impl KernelRing for Epoll {
-    fn open() -> Self {
-        let mut ring = Self::new(BusyPoll::default()).unwrap();
+    fn open(options: UringOptions) -> Self {
+        let mut ring = Self::new(options.busy_poll).unwrap();
         ring.set_thread_pool(&threads());
         ring
     }
 }
 
-impl<R: KernelRing> World for Kernel<R> {
+impl<R, const FORCE_PPOLL: bool> Kernel<R, FORCE_PPOLL> {
+    const OPTIONS: UringOptions =
+        UringOptions { busy_poll: BusyPoll::Off, force_ppoll: FORCE_PPOLL };
+}
+
+impl<R: KernelRing, const FORCE_PPOLL: bool> World for Kernel<R, FORCE_PPOLL> {
     type Ring = R;
     type Peer = TcpPeer;
     type Disk = LocalDisk;
@@ -58,7 +62,7 @@ impl<R: KernelRing> World for Kernel<R> {
     const BUFFERS: usize = 256;
 
     fn new(_run: u64) -> Self {
-        Self { ring: R::open(), directory: tempfile::tempdir().unwrap(), full: None }
+        Self { ring: R::open(Self::OPTIONS), directory: tempfile::tempdir().unwrap(), full: None }
     }
 
     fn ring(&mut self) -> &mut R {
@@ -66,7 +70,7 @@ impl<R: KernelRing> World for Kernel<R> {
     }
 
     fn sibling(&mut self) -> R {
-        R::open()
+        R::open(Self::OPTIONS)
     }
 
     fn listen(&mut self) -> (OwnedSocket, SocketAddr) {

@@ -323,7 +323,10 @@ fn open_ring(
         let memory = start.options.memory_share(shards.into());
         let affordable = memory.scale_len(RegisteredPool::size_for(None, 1));
         let pool_bytes = pool_bytes.min(affordable.max(RegisteredPool::BYTES_MIN));
-        match Uring::with_pool(UringOptions { busy_poll: start.busy_poll }, pool_bytes) {
+        match Uring::with_pool(
+            UringOptions { busy_poll: start.busy_poll, force_ppoll: false },
+            pool_bytes,
+        ) {
             Ok(mut ring) => {
                 ring.set_thread_pool(&start.disk_threads);
                 if let Err(error) = ring.move_workers_to_shared_cpus() {
