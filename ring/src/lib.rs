@@ -397,7 +397,9 @@ pub enum SendMode {
 pub enum ZeroCopy {
     /// The send had another mode, or wrote nothing.
     Unused,
-    /// The backend is epoll, or the send would exceed the limit of locked memory.
+    /// The backend is epoll, which has made an ordinary send.
+    Unsupported,
+    /// The send would exceed the limit of locked memory.
     Unavailable,
     /// The kernel refers to the bytes that were written. [`Outcome::Released`] follows.
     Pending,

@@ -742,7 +742,7 @@ fn zero_copy_send_reports_fallback<W: World>(mut harness: Harness<W>) {
             })
         });
         assert!(bytes > 0 && batch == sent[at..], "the batch comes back as it was");
-        let copied = zero_copy == ZeroCopy::Unavailable
+        let copied = matches!(zero_copy, ZeroCopy::Unsupported | ZeroCopy::Unavailable)
             || harness.until(|harness| {
                 peer.read(&mut output);
                 harness.take(send, |seen| match seen {

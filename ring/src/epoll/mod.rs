@@ -152,8 +152,7 @@ impl Epoll {
         let (bytes, error) = self.send(socket, &batch);
         let is_complete = bytes == batch.remaining();
         let wants_zero_copy = mode == SendMode::ZeroCopy;
-        self.counters.fallback_sends += u64::from(wants_zero_copy);
-        let zero_copy = if wants_zero_copy { ZeroCopy::Unavailable } else { ZeroCopy::Unused };
+        let zero_copy = if wants_zero_copy { ZeroCopy::Unsupported } else { ZeroCopy::Unused };
         if mode == SendMode::Try && is_complete && error.is_none() {
             let outcome = Outcome::Sent { batch, bytes, error, zero_copy, timely: true };
             // Bypass `finish`: a send that has succeeded is no reason to skip the next wait.

@@ -23,6 +23,8 @@ pub(crate) struct Kernel<R, const FORCE_PPOLL: bool = false> {
 
 /// A kernel-backed ring.
 pub(crate) trait KernelRing: Ring {
+    const HAS_ZERO_COPY: bool;
+
     fn open(options: UringOptions) -> Self;
 }
 
@@ -33,6 +35,8 @@ fn threads() -> ThreadPool {
 }
 
 impl KernelRing for Uring {
+    const HAS_ZERO_COPY: bool = true;
+
     fn open(options: UringOptions) -> Self {
         let mut ring = Self::with_pool(options, super::registered::POOL_BYTES).unwrap();
         ring.set_thread_pool(&threads());
@@ -41,6 +45,8 @@ impl KernelRing for Uring {
 }
 
 impl KernelRing for Epoll {
+    const HAS_ZERO_COPY: bool = false;
+
     fn open(options: UringOptions) -> Self {
         let mut ring = Self::new(options.busy_poll).unwrap();
         ring.set_thread_pool(&threads());
@@ -60,6 +66,7 @@ impl<R: KernelRing, const FORCE_PPOLL: bool> World for Kernel<R, FORCE_PPOLL> {
 
     const RUNS: u64 = 1;
     const BUFFERS: usize = 256;
+    const HAS_ZERO_COPY: bool = R::HAS_ZERO_COPY;
 
     fn new(_run: u64) -> Self {
         Self { ring: R::open(Self::OPTIONS), directory: tempfile::tempdir().unwrap(), full: None }

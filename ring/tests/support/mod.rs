@@ -24,6 +24,9 @@ pub(crate) trait World: Sized {
     /// How many receive buffers a ring gives out at most.
     const BUFFERS: usize;
 
+    /// Whether the ring makes zero-copy sends.
+    const HAS_ZERO_COPY: bool = true;
+
     /// A world for one test. Run zero is the most predictable.
     fn new(run: u64) -> Self;
 

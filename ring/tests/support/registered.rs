@@ -51,7 +51,7 @@ pub(crate) fn registered_blocks_arrive_between_their_control_lines<W: World>(
     assert!(output == expected, "the bytes differ");
     let counters = harness.world.ring().counters();
     assert_eq!(counters.fixed_sends > 0, harness.has_registered());
-    assert!(counters.fixed_sends + counters.fallback_sends > 0);
+    assert_eq!(counters.fixed_sends + counters.fallback_sends > 0, W::HAS_ZERO_COPY);
     harness.await_releases();
     assert_eq!(harness.pool().usage().used, 0);
 }

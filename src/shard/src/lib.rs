@@ -445,6 +445,7 @@ impl Engine {
         self.telemetry.counters.spins = ring.spins;
         self.telemetry.counters.sleeps = ring.sleeps;
         self.telemetry.counters.enters = ring.enters;
+        self.telemetry.counters.zero_copy_sends = ring.fixed_sends + ring.fallback_sends;
         self.telemetry.counters.fixed_buffer_sends = ring.fixed_sends;
         self.telemetry.counters.fallback_sends = ring.fallback_sends;
         self.telemetry.counters.fixed_buffer_writes = ring.fixed_writes;

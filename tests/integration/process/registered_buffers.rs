@@ -153,12 +153,27 @@ fn payloads_are_intact_with_too_little_locked_memory() {
             (0..5).for_each(|number| assert!(subscriber.message().payload == payload(number)));
         }
         let buffers = server.buffers();
-        assert!(buffers["fixed_buffer_sends"] == 0 && buffers["fallback_sends"] != 0, "{buffers}");
+        assert_eq!(buffers["fixed_buffer_sends"], 0);
         // The backend is epoll if other processes have left no memory for the ring.
         if buffers["state"] != "unsupported" {
+            assert_ne!(buffers["fallback_sends"], 0);
             let is_too_low = buffers["state"] == "memlock_too_low" && buffers["size"] == 0;
             assert!(if at_start == 1 << 20 { is_too_low } else { buffers["refusals"] != 0 });
         }
+    }
+}
+
+#[test]
+fn epoll_counts_no_zero_copy_sends() {
+    let Some(network) = Network::with_pool() else { return };
+    let server = network.start(0, "io: epoll");
+    let mut subscriber = subscriber(network.remote_client(&server));
+    let mut publisher = server.client();
+    publisher.publish("big", payload(0));
+    assert!(subscriber.message().payload == payload(0));
+    subscriber.flush();
+    for name in ["zero_copy_sends", "fallback_sends", "copied_sends"] {
+        assert_eq!(server.buffers()[name], 0, "{name}");
     }
 }
 

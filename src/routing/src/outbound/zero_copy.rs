@@ -75,7 +75,7 @@ impl ZeroCopySends {
             // Unreleased sends count against the limit of locked memory. This link's own sends may
             // have used that up, so send fewer at a time instead of giving up.
             ZeroCopy::Unavailable if self.unreleased_bytes > 0 => self.stop_overlapping(),
-            ZeroCopy::Unavailable => return self.disable(),
+            ZeroCopy::Unavailable | ZeroCopy::Unsupported => return self.disable(),
         }
         false
     }

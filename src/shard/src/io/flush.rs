@@ -213,7 +213,6 @@ impl Writer<'_> {
         if !is_writable {
             link.arrived_at = self.telemetry.latency.send();
         }
-        self.telemetry.counters.zero_copy_sends += u64::from(mode == SendMode::ZeroCopy);
         self.conns.sends.count += 1;
         self.conns.sends.bytes += batch.remaining();
         // Collect the completion promptly if the link has more to send or is closing. The same goes
@@ -268,7 +267,8 @@ impl Writer<'_> {
         link.send = SendState::Idle;
         // `gives_up`: the link stops using zero-copy sends, and copies from now on.
         let gives_up = link.record_zero_copy(pool, bytes, zero_copy);
-        self.telemetry.counters.zero_copy_copied += u64::from(gives_up);
+        self.telemetry.counters.zero_copy_copied +=
+            u64::from(gives_up && zero_copy != ZeroCopy::Unsupported);
         let whole = bytes == batch.remaining();
         if bytes > 0 && (link.refused || link.lag.is_behind()) {
             self.flow.backpressure.note_progress();
