@@ -12,6 +12,7 @@ use std::path::Path;
 
 use ringmesh_config::{Io, Options, usable_memory_bytes};
 use ringmesh_ring::epoll::Epoll;
+use ringmesh_ring::uring::{StartError, Uring, UringOptions};
 use ringmesh_ring::{BusyPoll, PoolState, RegisteredPool, uring};
 use ringmesh_shard::ZERO_COPY_BYTES_MIN;
 use rustix::process::{Resource, getrlimit};
@@ -19,6 +20,8 @@ use rustix::system::{sysinfo, uname};
 
 use self::store::Trial;
 use crate::dedicated::RAISE_MEMLOCK;
+use crate::io::uring_required;
+use crate::shards::shard_count;
 
 /// Runs all checks. Returns the report and whether a server with these options can run on this
 /// host.
@@ -56,7 +59,8 @@ struct Machine {
     failure: Option<String>,
     /// Bytes of memory that may be locked; `None` without a limit.
     locked_bytes_max: Option<u64>,
-    /// The result of registering the buffer pool of a server with one shard.
+    shards: u16,
+    /// The result of registering the buffer pool of one shard.
     pool: PoolState,
     /// The configuration has `io: epoll`.
     wants_epoll: bool,
@@ -84,19 +88,24 @@ struct Finding {
 
 impl Machine {
     fn probe(options: &Options, governor: Option<String>) -> Self {
-        let io_uring = uring::probe().map_err(|error| error.to_string());
         let epoll = || Epoll::new(BusyPoll::Off).err().map(|error| error.to_string());
         // The server raises its limit on open files, but not its limit on locked memory, so the
         // soft limit applies here.
         let locked_bytes_max = getrlimit(Resource::Memlock).current;
-        let pool = uring::probe_pool(RegisteredPool::size_for(locked_bytes_max, 1));
+        let shards = shard_count(options.shards);
+        let pool = try_rings(shards, locked_bytes_max).map_err(|error| error.to_string());
         let system = sysinfo();
         let memory_bytes = system.totalram.saturating_mul(system.mem_unit.into());
         Self {
             kernel: uname().release().to_string_lossy().into_owned(),
-            failure: if io_uring.is_ok() { None } else { epoll() },
-            io_uring,
+            failure: match &pool {
+                Ok(_) => None,
+                Err(error) if options.io == Io::Uring => Some(uring_required(error)),
+                Err(_) => epoll(),
+            },
+            io_uring: pool.clone().map(drop),
             locked_bytes_max,
+            shards,
             pool: pool.unwrap_or_default(),
             wants_epoll: options.io == Io::Epoll,
             memory_bytes,
@@ -144,8 +153,8 @@ impl Machine {
         match self.locked_bytes_max {
             Some(bytes) if bytes < LOCKED_BYTES_ENOUGH => warning(
                 format!(
-                    "{} KiB of memory may be locked: a server with several shards may have to use epoll for some, \
-                     and large messages are copied when they are sent.",
+                    "{} KiB of memory may be locked, by all processes of this user together. If \
+                     that runs out, large messages are copied, and a server may start on epoll.",
                     bytes >> 10
                 ),
                 RAISE_MEMLOCK,
@@ -164,9 +173,9 @@ impl Machine {
         };
         match self.pool {
             PoolState::Registered | PoolState::Idle => ok(format!(
-                "Registered buffers work: a server with one shard has a pool of {} KiB. \
+                "Registered buffers work: each shard has a pool of up to {} KiB. \
                  registered_buffers in /varz counts its zero-copy, copied and fallback sends.",
-                RegisteredPool::size_for(self.locked_bytes_max, 1) >> 10
+                RegisteredPool::size_for(self.locked_bytes_max, self.shards) >> 10
             )),
             PoolState::Unsupported => unused("they need Linux 6.15", "Upgrade the kernel."),
             PoolState::LimitTooLow => unused("the locked memory limit is too low", RAISE_MEMLOCK),
@@ -177,11 +186,11 @@ impl Machine {
     }
 
     /// Every kernel that passes the io_uring probe has zero-copy sends. But such a send locks its
-    /// memory, so it also needs a high enough limit on locked memory.
+    /// memory, which some kernels charge to the limit on locked memory.
     fn zero_copy(&self) -> Finding {
         if self.locked_bytes_max.is_some_and(|bytes| bytes <= ZERO_COPY_BYTES_MIN as u64) {
-            let text = "Zero-copy sends are not used: the locked memory limit is too low. The \
-                        kernel copies large messages, for a little more CPU time.";
+            let text = "Zero-copy sends may be refused: the locked memory limit is too low. The \
+                        kernel then copies large messages, for a little more CPU time.";
             warning(text.to_owned(), RAISE_MEMLOCK)
         } else {
             ok(format!(
@@ -257,6 +266,14 @@ impl Machine {
     }
 }
 
+/// Creates as many rings as a starting server does, and registers the pool of the last ring.
+fn try_rings(shards: u16, locked_bytes_max: Option<u64>) -> Result<PoolState, StartError> {
+    uring::probe()?;
+    let others = (1..shards).map(|_| Uring::new(UringOptions::default()));
+    let _others = others.collect::<Result<Vec<_>, _>>()?;
+    uring::probe_pool(RegisteredPool::size_for(locked_bytes_max, shards))
+}
+
 fn ok(text: String) -> Finding {
     Finding { text, remedy: String::new() }
 }
@@ -280,6 +297,7 @@ mod tests {
             io_uring: Ok(()),
             failure: None,
             locked_bytes_max: None,
+            shards: 1,
             pool: PoolState::Registered,
             wants_epoll: false,
             memory_bytes: 8 << 30,

@@ -152,7 +152,6 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
     announce(&loaded, &identity);
     dedicated::check_memory_limit(&loaded.options)?;
     identity.io = IoChoice::make(loaded.options.io)?;
-    tracing::info!("Using {} for sockets: {}", identity.io.name(), identity.io.reason);
     let (program, logging, signals, stop, ready) = match host {
         Host::Process { program, logging, .. } => {
             let _ = socket::raise_descriptor_limit();
@@ -202,12 +201,13 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
     };
     let shards = Shards::start(
         &loaded.options,
-        &identity,
+        &mut identity,
         &derived,
         (count, store_dir),
         listeners,
         &shard_events,
     )?;
+    tracing::info!("Using {} for sockets: {}", identity.io.name(), identity.io.reason);
     // The Unix sockets listen now, so the locks that kept other servers from their paths can go.
     socket_files.unlock();
     dedicated::lock_memory(&loaded.options, shards.count())?;

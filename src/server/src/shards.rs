@@ -4,6 +4,7 @@
 //!
 //! 1. Each thread creates its ring and opens its store, and then waits at a barrier
 //!    (`Start::gate`). If any shard has failed, all threads exit and the server does not start.
+//!    All shards use the same backend (`BackendVote`).
 //! 2. Each shard runs until it has loaded its streams. The first shard, which accepts connections
 //!    for all, also waits for the other shards, so that a client's first publish finds its stream.
 //!    This step ends after 30 s at the latest.
@@ -40,7 +41,7 @@ use super::derived::{self, DerivedOptions, Identity};
 use super::descriptors::Shares;
 use super::handshakers::{self, Handshakers};
 use super::hashing;
-use super::io::IoChoice;
+use super::io::BackendVote;
 use super::listener::Bound;
 use super::streams::StoreDir;
 
@@ -113,7 +114,7 @@ struct Start {
     busy_poll: BusyPoll,
     napi_busy_poll: Option<Duration>,
     shard_cpus: Vec<usize>,
-    io: IoChoice,
+    backend: BackendVote,
     store_dir: Option<StoreDir>,
     /// Shards that are still loading their streams.
     recovering: AtomicU16,
@@ -134,13 +135,13 @@ impl Start {
 }
 
 impl Shards {
-    /// Starts `count` shards; the first one accepts.
+    /// Starts `count` shards; the first one accepts. Sets `identity.io` to the backend in use.
     ///
     /// # Errors
     /// A thread, ring or listener cannot start, or JetStream recovery fails.
     pub(super) fn start(
         options: &Options,
-        identity: &Identity,
+        identity: &mut Identity,
         derived: &DerivedOptions,
         (count, store_dir): (u16, Option<StoreDir>),
         listeners: Listeners,
@@ -164,7 +165,7 @@ impl Shards {
             busy_poll: busy_poll(options.busy_poll),
             napi_busy_poll: options.napi_busy_poll,
             shard_cpus: options.shard_cpus.0.clone(),
-            io: identity.io.clone(),
+            backend: BackendVote::new(identity.io.clone(), count),
             bells: Mutex::default(),
             failure: Mutex::default(),
             gate: Barrier::new(usize::from(count) + 1),
@@ -198,6 +199,7 @@ impl Shards {
             join(threads);
             return Err(error);
         }
+        identity.io = start.backend.outcome();
         let mut bells = lock(&start.bells).clone();
         assert_eq!(bells.len(), usize::from(count), "every shard registers its doorbell");
         bells.sort_by_key(|(shard, _)| *shard);
@@ -313,39 +315,32 @@ fn open_ring(
     shard_events: UnboundedSender<ShardEvent>,
 ) {
     // Pinning comes first, so that the ring's memory is allocated near its CPU.
-    if let Err(error) = dedicated::pin_shard(&start.shard_cpus, mail.shard) {
-        return start.fail(error);
-    }
-    if !start.io.is_epoll {
+    let pinned = dedicated::pin_shard(&start.shard_cpus, mail.shard);
+    // A shard that could not be pinned votes too, because the other shards wait for its vote.
+    let uring = start.backend.open_uring(|| {
         let pool_bytes = RegisteredPool::size_for(getrlimit(Resource::Memlock).current, shards);
         // Buffers that are registered with io_uring are always resident, so a small memory budget
         // scales their pool down, as it does the caches.
         let memory = start.options.memory_share(shards.into());
         let affordable = memory.scale_len(RegisteredPool::size_for(None, 1));
         let pool_bytes = pool_bytes.min(affordable.max(RegisteredPool::BYTES_MIN));
-        match Uring::with_pool(
-            UringOptions { busy_poll: start.busy_poll, force_ppoll: false },
-            pool_bytes,
-        ) {
-            Ok(mut ring) => {
-                ring.set_thread_pool(&start.disk_threads);
-                if let Err(error) = ring.move_workers_to_shared_cpus() {
-                    return start
-                        .fail(format!("io_uring's workers cannot leave shard_cpus: {error}"));
-                }
-                let enable = |micros| ring.enable_napi(micros);
-                return match dedicated::enable_napi(start.napi_busy_poll, enable) {
-                    Ok(()) => run_shard(start, ring, mail, listeners, shards, shard_events),
-                    Err(error) => start.fail(error),
-                };
-            }
-            // A trial ring was created at startup, but the locked memory limit may not cover the
-            // rings of all shards.
-            Err(error) if start.io.may_fall_back => {
-                tracing::warn!("Using epoll for shard {}: {error}", mail.shard);
-            }
-            Err(error) => return start.fail(error.to_string()),
+        let options = UringOptions { busy_poll: start.busy_poll, force_ppoll: false };
+        Uring::with_pool(options, pool_bytes).map_err(|error| error.to_string())
+    });
+    let uring = match pinned.and(uring) {
+        Ok(uring) => uring,
+        Err(error) => return start.fail(error),
+    };
+    if let Some(mut ring) = uring {
+        ring.set_thread_pool(&start.disk_threads);
+        if let Err(error) = ring.move_workers_to_shared_cpus() {
+            return start.fail(format!("io_uring's workers cannot leave shard_cpus: {error}"));
         }
+        let enable = |micros| ring.enable_napi(micros);
+        return match dedicated::enable_napi(start.napi_busy_poll, enable) {
+            Ok(()) => run_shard(start, ring, mail, listeners, shards, shard_events),
+            Err(error) => start.fail(error),
+        };
     }
     match Epoll::new(start.busy_poll) {
         Ok(mut ring) => {

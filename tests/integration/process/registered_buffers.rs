@@ -5,6 +5,7 @@
 
 use std::net::TcpStream;
 use std::os::unix::process::CommandExt;
+use std::process::Command;
 use std::sync::Arc;
 
 use ringmesh_ring::PoolState;
@@ -144,7 +145,7 @@ fn payloads_are_intact_with_too_little_locked_memory() {
     let Some(network) = Network::with_pool() else { return };
     // Lowering the limit later has the same effect as another process that uses it up.
     for at_start in [1 << 20, 4 << 20] {
-        let server = network.start_with_locked_bytes_max(at_start);
+        let server = network.start_with_locked_bytes_max(RINGMESH, at_start);
         set_locked_bytes_max(server.broker.pid(), 512 << 10).unwrap();
         let mut subscribers = [(); 3].map(|()| subscriber(network.remote_client(&server)));
         let mut publisher = server.client();
@@ -160,6 +161,28 @@ fn payloads_are_intact_with_too_little_locked_memory() {
             let is_too_low = buffers["state"] == "memlock_too_low" && buffers["size"] == 0;
             assert!(if at_start == 1 << 20 { is_too_low } else { buffers["refusals"] != 0 });
         }
+    }
+}
+
+#[test]
+fn all_shards_use_the_backend_that_the_server_reports() {
+    let Some(network) = Network::with_pool() else { return };
+    let kind = Kind::Ringmesh { shards: 8 };
+    // Where the kernel charges rings to the limit, as 6.18 does, these cover none, some and all.
+    for bytes in [64 << 10, 512 << 10, 8 << 20] {
+        let Server { broker, space } = &network.start_with_locked_bytes_max(kind, bytes);
+        let files = std::fs::read_dir(format!("/proc/{}/fd", broker.pid())).unwrap().flatten();
+        let files = files.filter_map(|file| file.path().read_link().ok());
+        let rings = files.filter(|file| file.ends_with("anon_inode:[io_uring]")).count();
+        assert!(rings == 8 || (rings == 0 && bytes < 8 << 20), "{rings} rings in {bytes} bytes");
+        let io = if rings == 0 { "epoll" } else { "io_uring" };
+        assert_eq!(space.enter(|| broker.monitor("/varz"))["io"], io);
+        broker.await_log(&format!("Using {io} for sockets"));
+
+        let doctor = command_with_locked_bytes_max(kind, bytes).arg("--doctor").output().unwrap();
+        let report = String::from_utf8(doctor.stdout).unwrap();
+        assert_eq!(report.contains("so epoll serves"), io == "epoll", "{report}");
+        assert!(!report.contains("Upgrade the kernel"), "{report}");
     }
 }
 
@@ -251,20 +274,11 @@ impl Network {
         Server { broker, space }
     }
 
-    /// Starts a server that is subject to the limit even as root.
-    fn start_with_locked_bytes_max(&self, bytes: u64) -> Server {
-        const CAP_IPC_LOCK: libc::c_ulong = 14;
-        let mut command = RINGMESH.command();
+    fn start_with_locked_bytes_max(&self, kind: Kind, bytes: u64) -> Server {
+        let mut command = command_with_locked_bytes_max(kind, bytes);
         command.args(ARGS).args(["-p", "-1"]);
-        let restrict = move || {
-            // SAFETY: all arguments are integers. Without the privilege, there is nothing to drop.
-            unsafe { libc::prctl(libc::PR_CAPBSET_DROP, CAP_IPC_LOCK, 0, 0, 0) };
-            set_locked_bytes_max(0, bytes)
-        };
-        // SAFETY: the closure only makes system calls.
-        unsafe { command.pre_exec(restrict) };
         let space = Arc::clone(&self.spaces[0]);
-        let mut broker = space.enter(|| Broker::spawn(RINGMESH, &mut command));
+        let mut broker = space.enter(|| Broker::spawn(kind, &mut command));
         broker.await_ready().unwrap();
         Server { broker, space }
     }
@@ -323,6 +337,20 @@ fn was_registered(buffers: &Value) -> bool {
         skipped("registered buffers: the registration was refused");
     }
     !is_refused
+}
+
+/// A command for a server that is subject to the limit even as root.
+fn command_with_locked_bytes_max(kind: Kind, bytes: u64) -> Command {
+    const CAP_IPC_LOCK: libc::c_ulong = 14;
+    let mut command = kind.command();
+    let restrict = move || {
+        // SAFETY: all arguments are integers. Without the privilege, there is nothing to drop.
+        unsafe { libc::prctl(libc::PR_CAPBSET_DROP, CAP_IPC_LOCK, 0, 0, 0) };
+        set_locked_bytes_max(0, bytes)
+    };
+    // SAFETY: the closure only makes system calls.
+    unsafe { command.pre_exec(restrict) };
+    command
 }
 
 /// Sets `RLIMIT_MEMLOCK` of a process; 0 is the caller.

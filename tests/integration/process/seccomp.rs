@@ -41,6 +41,8 @@ fn a_broker_that_must_use_io_uring_does_not_start_without() {
     let log = String::from_utf8(ended.stderr).unwrap();
     assert_eq!(ended.status.code(), Some(1), "{log}");
     assert!(log.contains("io: uring does not work here: a seccomp profile forbids"), "{log}");
+    let doctor = RINGMESH.run(&["--doctor", "--io", "uring"], Path::new("."));
+    assert_eq!(doctor.status.code(), Some(1), "{doctor:?}");
 }
 
 #[test]
