@@ -69,6 +69,20 @@ tests:
         values: 3x30
       - series: ringmesh_jetstream_metrics_omitted{kind="stream"}
         values: 0x30
+      - series: ringmesh_shard_busy_seconds_total{instance="uneven",shard="0"}
+        values: 0+60x30
+      - series: ringmesh_shard_busy_seconds_total{instance="uneven",shard="1"}
+        values: 0+10x30
+      - series: gnatsd_varz_gomaxprocs{instance="uneven"}
+        values: 2x30
+      - series: gnatsd_varz_cores{instance="uneven"}
+        values: 4x30
+      - series: ringmesh_shard_busy_seconds_total{instance="small",shard="0"}
+        values: 0+60x30
+      - series: gnatsd_varz_gomaxprocs{instance="small"}
+        values: 1x30
+      - series: gnatsd_varz_cores{instance="small"}
+        values: 1x30
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
@@ -143,11 +157,20 @@ tests:
         values: 0+60x30
       - series: ringmesh_jetstream_metrics_omitted{kind="stream"}
         values: 1x30
+      - series: ringmesh_shard_busy_seconds_total{instance="busy",shard="0"}
+        values: 0+60x30
+      - series: ringmesh_shard_busy_seconds_total{instance="busy",shard="1"}
+        values: 0+55x30
+      - series: gnatsd_varz_gomaxprocs{instance="busy"}
+        values: 2x30
+      - series: gnatsd_varz_cores{instance="busy"}
+        values: 4x30
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples:
           - { labels: '{alertname="RingmeshDown"}', value: 1 }
+          - { labels: '{alertname="RingmeshShardsBusy"}', value: 1 }
           - { labels: '{alertname="RingmeshStoreUnwritable"}', value: 1 }
           - { labels: '{alertname="RingmeshDiskAlmostFull"}', value: 1 }
           - { labels: '{alertname="RingmeshDiskStalled"}', value: 1 }

@@ -12,6 +12,14 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Prometheus cannot scrape {{ $labels.instance }}, so its other alerts cannot fire.
+      - alert: RingmeshShardsBusy
+        expr: >-
+          min by (job, instance) (rate(ringmesh_shard_busy_seconds_total[5m])) > 0.8
+          and on (job, instance) gnatsd_varz_gomaxprocs < gnatsd_varz_cores
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: All shards of {{ $labels.instance }} are busy, and it has more CPUs. Raise `shards`.
       - alert: RingmeshStoreUnwritable
         expr: ringmesh_store_state{state=~"full|failed"} == 1
         for: 1m

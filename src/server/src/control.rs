@@ -293,6 +293,7 @@ impl Control {
         self.save_bindings();
         self.hubs.reconcile(self);
         self.dial_gateways();
+        tokio::task::spawn_local(crate::capacity::watch(Rc::clone(self)));
         let mut certificates = CertificateWatch::new();
         // When the wall clock was last read, so that `outdated` notices if it is set back.
         let mut checked = self.details.borrow().start;

@@ -14,6 +14,7 @@
 //!   `unix_socket` manages socket files, and `dedicated` pins threads and locks memory.
 //! - `control` has the control loop and its state, `Control`: signals, reloads and lame duck mode.
 //!   `cluster` and `system` connect it to the state machines of the mesh and the system account.
+//!   `capacity` warns when the server needs more shards.
 //! - `derived` turns the configuration into the options of shards and monitoring, with the help of
 //!   `authenticators`, `tls`, `websocket`, `mqtt` and `leafnodes`. `certificate_watch` notices
 //!   renewed certificates.
@@ -47,6 +48,7 @@ mod account_lookup;
 mod account_store;
 mod authenticators;
 mod callout;
+mod capacity;
 mod certificate_watch;
 mod cluster;
 mod control;
@@ -208,6 +210,7 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
         &shard_events,
     )?;
     tracing::info!("Using {} for sockets: {}", identity.io.name(), identity.io.reason);
+    capacity::announce(&loaded.options, count);
     // The Unix sockets listen now, so the locks that kept other servers from their paths can go.
     socket_files.unlock();
     dedicated::lock_memory(&loaded.options, shards.count())?;

@@ -178,6 +178,7 @@ fn all_shards_use_the_backend_that_the_server_reports() {
         let io = if rings == 0 { "epoll" } else { "io_uring" };
         assert_eq!(space.enter(|| broker.monitor("/varz"))["io"], io);
         broker.await_log(&format!("Using {io} for sockets"));
+        broker.await_log("Shards: 8, usable CPUs: ");
 
         let doctor = command_with_locked_bytes_max(kind, bytes).arg("--doctor").output().unwrap();
         let report = String::from_utf8(doctor.stdout).unwrap();

@@ -50,6 +50,7 @@ impl Engine {
                 self.reader().on_peer_checked(token, is_cleared);
             }
             ShardCommand::Report { request, respond } => respond(self.monitor().report(&request)),
+            ShardCommand::BusyTime(respond) => respond(self.telemetry.busy),
             ShardCommand::Options { options, recheck, announce } => {
                 self.reloader().set_options(options, recheck, announce);
             }

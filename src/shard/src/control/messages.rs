@@ -110,6 +110,8 @@ pub enum ShardCommand {
         /// Receives the report.
         respond: Box<dyn FnOnce(ShardReport) + Send>,
     },
+    /// Asks how long the shard has worked. Unlike a report, this visits no connection.
+    BusyTime(Box<dyn FnOnce(std::time::Duration) + Send>),
     /// Applies reloaded options.
     Options {
         /// The options.
