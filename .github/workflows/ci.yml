@@ -28,6 +28,16 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: .ci/lint --full
 
+  # The job `test` runs as an ordinary user, and so skips these tests.
+  privileged:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - uses: Swatinem/rust-cache@v2
+      - uses: ./.github/actions/tools
+      - run: .ci/privileged
+
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 30

@@ -19,7 +19,7 @@ jobs:
       matrix:
         step:
           [full, epoll, older, features, simulations, mutants, differential, fuzz, soak, package,
-           image, asan, loom, msrv, deny]
+           image, kernels, asan, loom, msrv, deny]
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:
@@ -34,6 +34,10 @@ jobs:
         uses: taiki-e/install-action@cargo-deny
       - if: matrix.step == 'package'
         run: sudo apt-get install -y debian-archive-keyring debootstrap systemd-container
+      - if: matrix.step == 'kernels'
+        run: >
+          sudo apt-get install -y --no-install-recommends
+          busybox-static debian-archive-keyring mmdebstrap qemu-system-x86
       - run: .ci/nightly ${{ matrix.step }}
         env:
           NIGHTLY_SEED: ${{ inputs.seed }}

@@ -93,8 +93,10 @@ pub fn now() -> Instant {
 
 /// Reports what this machine cannot test, for lack of privileges or of a kernel feature.
 ///
-/// A running test cannot mark itself as ignored, so this bypasses output capture to be seen.
+/// A running test cannot mark itself as ignored, so this bypasses output capture to be seen. With
+/// `RINGMESH_FORBID_SKIPS` set, the test fails instead.
 pub fn skipped(what: &str) {
+    assert!(std::env::var_os("RINGMESH_FORBID_SKIPS").is_none(), "skipped {what}");
     std::io::stderr().write_all(format!("\nSKIPPED {what}\n").as_bytes()).unwrap();
 }
 
