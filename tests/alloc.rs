@@ -405,8 +405,6 @@ fn accounts_that_lose_their_last_subscription_keep_no_buffers() {
         pause: usize::MAX,
         drop: usize::MAX,
         max: usize::MAX,
-        low_bandwidth_millis: u64::MAX,
-        low_bandwidth_min: usize::MAX,
     };
     let mut accounts = Accounts::default();
     let ids: Vec<_> = (0..ACCOUNTS).map(|at| accounts.add(&format!("T{at}"), false)).collect();

@@ -82,7 +82,7 @@ mod tests {
     fn a_window_counts_from_the_last_data_or_doorbell() {
         let mut policy = PollPolicy::new(BusyPoll::For(Duration::from_micros(50)));
         policy.end_turn(at(100), false, &received());
-        policy.end_turn(at(110), false, &completed(Outcome::Writable));
+        policy.end_turn(at(110), false, &completed(Outcome::AcceptEnded { error: None }));
         assert_eq!(policy.poll_until(at(120)), Some(at(150)));
         assert_eq!(policy.poll_until(at(150)), None);
         policy.end_turn(at(200), true, &[]);

@@ -39,7 +39,6 @@ pub mod pacing;
 mod quota;
 mod random;
 mod registered;
-mod send_buffer;
 #[cfg(feature = "sim")]
 pub mod sim;
 pub mod socket;
@@ -265,13 +264,6 @@ pub enum Op {
         /// Whether the send may wait.
         mode: SendMode,
     },
-    /// Waits until the socket is writable or has hung up, so that the caller can build its next
-    /// batch as late as possible. Counts as the socket's one send in flight. Completes with
-    /// [`Outcome::Writable`].
-    AwaitWritable {
-        /// A connected socket.
-        socket: Socket,
-    },
     /// Dials. Completes with [`Outcome::Connected`] or [`Outcome::ConnectFailed`].
     Connect {
         /// The address to dial.
@@ -281,22 +273,14 @@ pub enum Op {
     /// usually with [`Errno::CANCELLED`].
     CancelConnect,
     /// Shuts the socket down. With [`Direction::Both`], a pending receive ends with
-    /// [`EndReason::Eof`] or an error, a pending send fails, and a wait for writability ends. If a
-    /// zero-copy send still awaits its [`Outcome::Released`], the connection is reset, which frees
-    /// that memory. Has no completion.
+    /// [`EndReason::Eof`] or an error, and a pending send fails. If a zero-copy send still awaits
+    /// its [`Outcome::Released`], the connection is reset, which frees that memory. Has no
+    /// completion.
     Shutdown {
         /// A connected socket.
         socket: Socket,
         /// The direction to shut down: only the sending one, or both.
         how: Direction,
-    },
-    /// Sizes the send buffer to the measured bandwidth, which limits queuing delay in the kernel.
-    /// Push it periodically while a latency-sensitive connection has a backlog. Has no completion.
-    TuneSendBuffer {
-        /// A connected socket.
-        socket: Socket,
-        /// The bandwidth in bytes per second. `None` restores kernel autotuning.
-        rate: Option<u64>,
     },
     /// Removes a connection from this ring, so that another ring may use it. Nothing else may be in
     /// flight on it. Completes with [`Outcome::Detached`].
@@ -325,9 +309,7 @@ impl Op {
             | Self::Receive { socket }
             | Self::ReceiveOnce { socket, .. }
             | Self::Send { socket, .. }
-            | Self::AwaitWritable { socket }
-            | Self::Shutdown { socket, .. }
-            | Self::TuneSendBuffer { socket, .. } => !socket.is_open(),
+            | Self::Shutdown { socket, .. } => !socket.is_open(),
             // A cancellation finds its target by token. An `OwnedSocket` is always open, because
             // closing the socket consumes it.
             Self::CancelReceive { .. }
@@ -352,14 +334,12 @@ impl Op {
                 let zero_copy = ZeroCopy::Unused;
                 Some(Outcome::Sent { batch, bytes: 0, error, zero_copy, timely: true })
             }
-            Self::AwaitWritable { .. } => Some(Outcome::Writable),
             Self::Detach { socket } => Some(Outcome::Detached { socket }),
             Self::Connect { .. } => Some(Outcome::ConnectFailed { error }),
             Self::File(op) => Some(Outcome::File(op.refused(error))),
             Self::CancelReceive { .. }
             | Self::CancelConnect
             | Self::Shutdown { .. }
-            | Self::TuneSendBuffer { .. }
             | Self::Close { .. } => None,
         }
     }
@@ -465,8 +445,6 @@ pub enum Outcome {
         /// the packet of its predecessor.
         copied: bool,
     },
-    /// The socket is writable or has hung up. The next send reports any error.
-    Writable,
     /// The ring has forgotten the connection.
     Detached {
         /// The socket of the [`Op::Detach`], still open.

@@ -4,7 +4,6 @@ use std::io;
 use std::mem;
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener};
 use std::os::fd::{BorrowedFd, FromRawFd, OwnedFd};
-use std::time::Duration;
 
 use rustix::event::EventfdFlags;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -88,33 +87,6 @@ pub(crate) fn tcp_info(fd: i32) -> Option<(libc::tcp_info, usize)> {
     // SAFETY: `to` is valid for `len` bytes, and both outlive the call.
     let got = unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, to, &raw mut len) };
     check(got).ok().map(|_| (info, len as usize))
-}
-
-/// The minimum RTT that the kernel has measured.
-pub(crate) fn round_trip(fd: i32) -> Option<Duration> {
-    let (info, _) = tcp_info(fd)?;
-    // The kernel reports `u32::MAX` before the first sample.
-    (info.tcpi_min_rtt < u32::MAX).then(|| Duration::from_micros(u64::from(info.tcpi_min_rtt)))
-}
-
-/// Controls which socket buffers are excluded from autotuning. Missing from `libc`.
-const SO_BUF_LOCK: i32 = 72;
-/// The send buffer size from which autotuning restarts.
-const SEND_BUFFER_BYTES: u64 = 256 << 10;
-
-/// Sets the send buffer size. `None` restores autotuning.
-pub(crate) fn set_send_buffer(fd: i32, bytes: Option<u64>) -> io::Result<()> {
-    // The kernel doubles the value to allow for its bookkeeping.
-    let half = bytes.unwrap_or(SEND_BUFFER_BYTES) / 2;
-    let half = half.min(i32::MAX as u64);
-    SockRef::from(&borrow(fd)).set_send_buffer_size(usize::try_from(half).unwrap_or(usize::MAX))?;
-    if bytes.is_none() {
-        let unlocked = 0_i32;
-        let value = (&raw const unlocked).cast();
-        // SAFETY: reads the four bytes of `unlocked`, which outlives the call.
-        check(unsafe { libc::setsockopt(fd, libc::SOL_SOCKET, SO_BUF_LOCK, value, 4) })?;
-    }
-    Ok(())
 }
 
 /// Closes a socket that has no operations in flight. Does nothing for a simulated socket.

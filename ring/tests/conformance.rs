@@ -47,9 +47,6 @@ suite! {
     try_send_completes_in_the_next_turn
     try_send_is_short_when_the_peer_stalls
     waiting_send_resumes_when_the_peer_reads
-    socket_becomes_writable_when_the_peer_reads
-    shutdown_ends_a_writability_wait
-    peer_half_close_ends_a_writability_wait
     waiting_send_does_not_block_receives
     one_shot_receive_completes_once
     an_end_of_file_comes_after_all_bytes
@@ -284,67 +281,6 @@ fn waiting_send_resumes_when_the_peer_reads<W: World>(mut harness: Harness<W>) {
         (output.len() >= taken + bytes).then_some(())
     });
     assert!(output[taken..] == sent[..bytes], "the bytes differ");
-}
-
-fn socket_becomes_writable_when_the_peer_reads<W: World>(mut harness: Harness<W>) {
-    let (mut peer, socket) = harness.connection();
-    let at_once = harness.push(Op::AwaitWritable { socket });
-    harness.until(|harness| harness.take_writable(at_once));
-    read_nothing(&mut peer);
-    let taken = harness.fill(socket);
-    let writable = harness.push(Op::AwaitWritable { socket });
-    for _ in 0..5 {
-        harness.turn();
-    }
-    assert_eq!(harness.count(writable), 0, "it waits");
-    let mut output = Vec::new();
-    harness.until(|harness| {
-        peer.read(&mut output);
-        harness.take_writable(writable)
-    });
-    output.extend(harness.send_all(socket, own(b"later"), SendMode::Try, &mut peer));
-    assert_later_follows(&mut harness, &mut peer, output, taken);
-}
-
-/// Reads the `taken` bytes that filled the socket, and asserts that only "later" follows.
-#[track_caller]
-fn assert_later_follows<W: World>(
-    harness: &mut Harness<W>,
-    peer: &mut W::Peer,
-    mut output: Vec<u8>,
-    taken: usize,
-) {
-    harness.until(|_| {
-        peer.read(&mut output);
-        (output.len() >= taken + 5).then_some(())
-    });
-    assert!(output.ends_with(b"later") && output.len() == taken + 5);
-}
-
-fn shutdown_ends_a_writability_wait<W: World>(mut harness: Harness<W>) {
-    let (mut peer, socket) = harness.connection();
-    read_nothing(&mut peer);
-    harness.fill(socket);
-    let writable = harness.push(Op::AwaitWritable { socket });
-    harness.turn();
-    assert_eq!(harness.count(writable), 0);
-    harness.push(Op::Shutdown { socket, how: Direction::Both });
-    harness.until(|harness| harness.take_writable(writable));
-    let send = harness.push(Op::Send { socket, batch: own(b"never"), mode: SendMode::Try });
-    assert_eq!(harness.sent(send).2, Some(Errno::BROKEN_PIPE));
-    harness.push_close(socket);
-    harness.turn();
-}
-
-fn peer_half_close_ends_a_writability_wait<W: World>(mut harness: Harness<W>) {
-    let (mut peer, socket) = harness.connection();
-    read_nothing(&mut peer);
-    let taken = harness.fill(socket);
-    peer.finish();
-    let writable = harness.push(Op::AwaitWritable { socket });
-    harness.until(|harness| harness.take_writable(writable));
-    let output = harness.send_all(socket, own(b"later"), SendMode::Wait, &mut peer);
-    assert_later_follows(&mut harness, &mut peer, output, taken);
 }
 
 fn waiting_send_does_not_block_receives<W: World>(mut harness: Harness<W>) {

@@ -202,13 +202,6 @@ pub(super) fn connect(socket: Socket, address: SocketAddr) -> Result<bool, Errno
     }
 }
 
-/// Whether the socket is writable or has hung up. If not, epoll reports when it becomes writable.
-pub(super) fn is_writable(socket: Socket) -> bool {
-    let events = PollFlags::OUT | PollFlags::RDHUP;
-    let mut polled = [PollFd::from_borrowed_fd(borrow(socket.fd), events)];
-    poll(&mut polled, Some(&Timespec::default())) != Ok(0)
-}
-
 fn check_len(count: isize) -> Result<usize, Errno> {
     usize::try_from(count).map_err(|_| errno(&io::Error::last_os_error()))
 }

@@ -29,7 +29,6 @@ use crate::busy_poll::PollPolicy;
 use crate::busy_time::BusyTime;
 use crate::clock::{clock, clocks_at};
 use crate::file::{FileOp, FileOutcome, ThreadPool, Worker, read_cached};
-use crate::send_buffer::SendBuffers;
 use crate::socket::{self, close};
 use crate::{
     Batch, BusyPoll, Clocks, Completion, Counters, Doorbell, EndReason, Errno, Op, Outcome,
@@ -59,7 +58,6 @@ pub struct Epoll {
     files: Worker,
     policy: PollPolicy,
     busy: BusyTime,
-    send_buffers: SendBuffers,
     counters: Counters,
     doorbell: Doorbell,
     /// The eventfd to which the doorbell writes.
@@ -91,7 +89,6 @@ impl Epoll {
             files: Worker::new(doorbell.clone()),
             policy: PollPolicy::new(busy_poll),
             busy: BusyTime::default(),
-            send_buffers: SendBuffers::default(),
             counters: Counters::default(),
             doorbell,
             wake,
@@ -177,7 +174,6 @@ impl Epoll {
                         zero_copy,
                         timely: true,
                     },
-                    PendingWrite::Writable { .. } => Outcome::Writable,
                     PendingWrite::Connect { dialled, .. } => {
                         close(dialled);
                         Outcome::ConnectFailed { error }
@@ -273,7 +269,6 @@ impl Epoll {
     fn write(&mut self, socket: Socket, done: &mut Vec<Completion>) {
         let Some(writing) = self.sockets.at(socket).writing.take() else { return };
         let (token, outcome) = match writing {
-            PendingWrite::Writable { token } => (token, Outcome::Writable),
             PendingWrite::Connect { token, dialled } => (token, self.connected(dialled)),
             PendingWrite::Send { token, batch, zero_copy } => {
                 let (bytes, error) = self.send(socket, &batch);
@@ -463,27 +458,18 @@ impl Ring for Epoll {
             },
             Op::CancelReceive { socket } => self.cancel_reading(token, socket),
             Op::Send { socket, batch, mode } => self.push_send(token, socket, batch, mode),
-            Op::AwaitWritable { socket } if calls::is_writable(socket) => {
-                self.finish(token, Outcome::Writable);
-            }
-            Op::AwaitWritable { socket } => {
-                self.push_writing(token, socket, PendingWrite::Writable { token });
-            }
             Op::Connect { address } => self.push_connect(token, address),
             Op::CancelConnect => self.cancel_connect(token),
             Op::Shutdown { socket, how } => socket::shutdown(socket, how),
-            Op::TuneSendBuffer { socket, rate } => self.send_buffers.tune(socket.fd, rate),
             Op::Detach { socket } => {
                 let id = socket.id();
                 if self.sockets.at(id).is_watched {
                     self.poller.remove(id.fd);
                 }
-                self.send_buffers.remove(id.fd);
                 self.sockets.remove(id);
                 self.finish(token, Outcome::Detached { socket });
             }
             Op::Close { socket } => {
-                self.send_buffers.remove(socket.id().fd);
                 self.sockets.remove(socket.id());
                 close(socket);
             }

@@ -46,7 +46,6 @@ pub(super) enum ReadKind {
 /// An operation that waits for writability.
 pub(super) enum PendingWrite {
     Send { token: Token, batch: Batch, zero_copy: ZeroCopy },
-    Writable { token: Token },
     Connect { token: Token, dialled: OwnedSocket },
 }
 
@@ -108,7 +107,7 @@ impl Sockets {
     pub(super) fn drain_dialled(&mut self) -> impl Iterator<Item = OwnedSocket> {
         self.states.iter_mut().filter_map(|state| match state.writing.take() {
             Some(PendingWrite::Connect { dialled, .. }) => Some(dialled),
-            Some(PendingWrite::Send { .. } | PendingWrite::Writable { .. }) | None => None,
+            Some(PendingWrite::Send { .. }) | None => None,
         })
     }
 }

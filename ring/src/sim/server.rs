@@ -85,14 +85,8 @@ pub(super) struct Receive {
 pub(super) struct Sending {
     pub(super) ring: usize,
     pub(super) token: Token,
-    pub(super) op: SendOp,
-}
-
-/// The pending operation on a socket's write side.
-pub(super) enum SendOp {
-    Batch(Batch, SendMode),
-    /// A wait for writability.
-    AwaitWritable,
+    pub(super) batch: Batch,
+    pub(super) mode: SendMode,
 }
 
 /// The state that the world keeps about a ring.
@@ -267,13 +261,12 @@ impl Server {
                 assert!(!stream.receiving, "two receives in flight on {socket:?}");
                 stream.receiving = true;
             }
-            Op::Send { socket, .. } | Op::AwaitWritable { socket } => {
+            Op::Send { socket, .. } => {
                 let stream = self.open_stream(ring, *socket, "a send");
                 assert!(!stream.sending, "two sends in flight on {socket:?}");
                 stream.sending = true;
             }
             Op::CancelReceive { socket } => self.assert_open(ring, *socket),
-            Op::TuneSendBuffer { socket, .. } => self.assert_open(ring, *socket),
             Op::Shutdown { socket, .. } => {
                 self.open_stream(ring, *socket, "a shutdown");
             }

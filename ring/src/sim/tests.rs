@@ -79,8 +79,7 @@ impl Echo {
                 connection.pending = rest;
             }
             Outcome::Released { .. } => {}
-            Outcome::Writable
-            | Outcome::Detached { .. }
+            Outcome::Detached { .. }
             | Outcome::Connected { .. }
             | Outcome::ConnectFailed { .. }
             | Outcome::File(_) => {

@@ -40,7 +40,6 @@ impl Trace {
                 self.fold(*bytes as u64);
             }
             Outcome::Released { batch: _, bytes: _, copied } => self.tagged(6, i32::from(*copied)),
-            Outcome::Writable => self.tagged(9, 0),
             Outcome::Detached { socket } => self.tagged(16, socket.id().fd),
             Outcome::File(outcome) => self.tagged(15, number(outcome.error())),
             Outcome::Connected { socket } => self.tagged(7, socket.id().fd),

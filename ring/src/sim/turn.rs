@@ -17,7 +17,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::network::{EndId, Packet};
-use super::server::{Accept, BufferCount, Receive, SendOp, Sending, Stream, number};
+use super::server::{Accept, BufferCount, Receive, Sending, Stream, number};
 use super::world::{Dialer, World};
 use crate::{
     Batch, Completion, Direction, EndReason, Errno, Op, Outcome, OwnedSocket, RECEIVE_BYTES_MAX,
@@ -219,7 +219,6 @@ impl World {
             | Outcome::AcceptEnded { .. }
             | Outcome::ReceiveEnded { .. }
             | Outcome::Released { .. }
-            | Outcome::Writable
             | Outcome::Detached { .. }
             | Outcome::Connected { .. }
             | Outcome::ConnectFailed { .. }
@@ -278,11 +277,7 @@ impl World {
         let receives = |receive: Receive| {
             receive.fresh || receive.cancelled || self.end_ref(end).is_readable()
         };
-        let sends = |sending: &Sending| match &sending.op {
-            SendOp::Batch(batch, _) if batch.remaining() == 0 => true,
-            SendOp::Batch(..) => self.is_writable(end),
-            SendOp::AwaitWritable => self.polls_writable(end),
-        };
+        let sends = |sending: &Sending| sending.batch.remaining() == 0 || self.is_writable(end);
         receive.is_some_and(receives) || send.is_some_and(sends)
     }
 
@@ -290,11 +285,6 @@ impl World {
     /// down.
     fn is_writable(&self, end: EndId) -> bool {
         self.end_ref(end).send_shut || self.free_window(end) > 0
-    }
-
-    /// Like the kernel, also reports readiness after the peer has hung up.
-    fn polls_writable(&self, end: EndId) -> bool {
-        self.is_writable(end) || self.end_ref(end).is_at_end()
     }
 }
 
@@ -317,15 +307,14 @@ impl World {
             }
             Op::CancelReceive { socket } => self.cancel(server, number(socket), token),
             Op::Send { socket, batch, mode } => {
-                self.start_sending(ring, token, number(socket), SendOp::Batch(batch, mode));
+                self.stream(server, number(socket)).send =
+                    Some(Sending { ring, token, batch, mode });
+                self.touch_socket(server, number(socket));
                 // A non-blocking send always completes in this turn, even if `sockets_per_turn_max`
                 // keeps `poll_sockets` from reaching its socket.
                 if mode == SendMode::Try {
                     self.progress_send(ring, number(socket), completions);
                 }
-            }
-            Op::AwaitWritable { socket } => {
-                self.start_sending(ring, token, number(socket), SendOp::AwaitWritable);
             }
             Op::Connect { address } => {
                 let from = self.fresh_address(self.servers[server].ip);
@@ -339,8 +328,6 @@ impl World {
                 self.start_file_op(ring, token, op);
                 self.run_due_events();
             }
-            // Send buffer sizing is not modelled.
-            Op::TuneSendBuffer { .. } => {}
             Op::Detach { socket } => completions.unordered(token, Outcome::Detached { socket }),
             Op::Close { socket } => self.close(server, number(socket.id())),
         }
@@ -350,13 +337,6 @@ impl World {
         let server = self.rings[ring].server;
         let receive = Receive { ring, token, cancelled: false, once, fresh: true };
         self.stream(server, number).receive = Some(receive);
-        self.touch_socket(server, number);
-    }
-
-    fn start_sending(&mut self, ring: usize, token: Token, number: usize, op: SendOp) {
-        let server = self.rings[ring].server;
-        let send = Sending { ring, token, op };
-        self.stream(server, number).send = Some(send);
         self.touch_socket(server, number);
     }
 
@@ -584,36 +564,34 @@ impl World {
         let stream = self.stream(server, number);
         let end = stream.end;
         let Some(send) = stream.send.take_if(|send| send.ring == ring) else { return };
-        let Some((bytes, error)) = self.send_some(end, &send.op) else {
+        let Some((bytes, error)) = self.send_some(end, &send.batch, send.mode) else {
             self.stream(server, number).send = Some(send);
             return;
         };
         self.stream(server, number).sending = false;
-        let outcome = match send.op {
-            SendOp::Batch(batch, mode) => {
-                let mut zero_copy = ZeroCopy::Unused;
-                if mode == SendMode::ZeroCopy && bytes > 0 {
-                    self.await_notification((ring, send.token), end, &batch, bytes);
-                    zero_copy = ZeroCopy::Pending;
-                }
-                Outcome::Sent { batch, bytes, error, zero_copy, timely: true }
-            }
-            SendOp::AwaitWritable => Outcome::Writable,
-        };
-        completions.of_socket(number, send.token, outcome);
+        let Sending { token, batch, mode, .. } = send;
+        let mut zero_copy = ZeroCopy::Unused;
+        if mode == SendMode::ZeroCopy && bytes > 0 {
+            self.await_notification((ring, token), end, &batch, bytes);
+            zero_copy = ZeroCopy::Pending;
+        }
+        let outcome = Outcome::Sent { batch, bytes, error, zero_copy, timely: true };
+        completions.of_socket(number, token, outcome);
     }
 
     /// The result of a send, or `None` if it is still pending.
-    fn send_some(&mut self, end: EndId, op: &SendOp) -> Option<(usize, Option<Errno>)> {
-        let SendOp::Batch(batch, mode) = op else {
-            return self.polls_writable(end).then_some((0, None));
-        };
+    fn send_some(
+        &mut self,
+        end: EndId,
+        batch: &Batch,
+        mode: SendMode,
+    ) -> Option<(usize, Option<Errno>)> {
         if self.end_ref(end).send_shut {
             let error = self.end(end).error.take().unwrap_or(Errno::BROKEN_PIPE);
             return Some((0, Some(error)));
         }
         let taken = self.take_bytes(end, batch);
-        let waits = *mode != SendMode::Try && taken == 0 && batch.remaining() > 0;
+        let waits = mode != SendMode::Try && taken == 0 && batch.remaining() > 0;
         (!waits).then_some((taken, None))
     }
 
@@ -652,7 +630,7 @@ const fn is_try(op: &Op) -> bool {
 
 /// Whether the io_uring backend executes `op` directly in `push`.
 const fn is_direct(op: &Op) -> bool {
-    matches!(op, Op::Shutdown { .. } | Op::TuneSendBuffer { .. })
+    matches!(op, Op::Shutdown { .. })
 }
 
 /// Whether a completion follows.
@@ -662,15 +640,12 @@ const fn has_completion(op: &Op) -> bool {
         | Op::Receive { .. }
         | Op::ReceiveOnce { .. }
         | Op::Send { .. }
-        | Op::AwaitWritable { .. }
         | Op::Detach { .. }
         | Op::Connect { .. }
         | Op::File(_) => true,
-        Op::CancelReceive { .. }
-        | Op::CancelConnect
-        | Op::Shutdown { .. }
-        | Op::TuneSendBuffer { .. }
-        | Op::Close { .. } => false,
+        Op::CancelReceive { .. } | Op::CancelConnect | Op::Shutdown { .. } | Op::Close { .. } => {
+            false
+        }
     }
 }
 

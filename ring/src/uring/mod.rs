@@ -34,7 +34,6 @@ use crate::clock::{clock, clocks_at};
 use crate::file::ThreadPool;
 use crate::generation::Generation;
 use crate::registered::registration::Registration;
-use crate::send_buffer::SendBuffers;
 use crate::socket::{self, close};
 use crate::{
     Batch, BusyPoll, Clocks, Completion, Counters, Direction, Doorbell, EndReason, Errno, FileOp,
@@ -82,7 +81,6 @@ pub struct Uring {
     failure: Option<Errno>,
     policy: PollPolicy,
     busy: BusyTime,
-    send_buffers: SendBuffers,
     counters: Counters,
     doorbell: Doorbell,
     wake: File,
@@ -112,9 +110,8 @@ enum Kind {
     Send = 3,
     Connect = 4,
     Wake = 5,
-    Writable = 6,
-    File = 7,
-    ReceiveOnce = 8,
+    File = 6,
+    ReceiveOnce = 7,
 }
 
 impl Uring {
@@ -143,7 +140,6 @@ impl Uring {
             failure: None,
             policy: PollPolicy::new(options.busy_poll),
             busy: BusyTime::default(),
-            send_buffers: SendBuffers::default(),
             counters: Counters::default(),
             doorbell,
             wake,
@@ -342,7 +338,6 @@ impl Uring {
                 }
             }
             Some(Kind::Connect) => self.take_connected(index, result, done),
-            Some(Kind::Writable) => done.push(Completion { token, outcome: Outcome::Writable }),
             Some(Kind::File) => self.files.complete(index, generation, result, done),
             Some(Kind::Wake) => self.wake_armed = false,
             Some(Kind::Ignored) | None => {}
@@ -512,14 +507,6 @@ impl Ring for Uring {
                 };
             }
             Op::Send { socket, batch, mode } => self.push_send(token, socket, batch, mode),
-            Op::AwaitWritable { socket } => {
-                let events = libc::POLLOUT.cast_unsigned().into();
-                let entry = opcode::PollAdd::new(types::Fd(socket.fd), events).build();
-                // SAFETY: a poll references no memory.
-                unsafe {
-                    self.push_entry(&entry.user_data(user_data(Kind::Writable, index, generation)))
-                };
-            }
             Op::Accept { listener } => {
                 if let Err(error) = self.listeners.start(token, listener) {
                     let outcome = Outcome::AcceptEnded { error: Some(error) };
@@ -539,9 +526,7 @@ impl Ring for Uring {
             Op::Connect { address } => self.push_connect(token, address),
             Op::CancelConnect => self.cancel_connect(token),
             Op::Shutdown { socket, how } => self.shut_down(socket, how),
-            Op::TuneSendBuffer { socket, rate } => self.send_buffers.tune(socket.fd, rate),
             Op::Detach { socket } => {
-                self.send_buffers.remove(socket.id().fd);
                 self.early.push(Completion { token, outcome: Outcome::Detached { socket } });
             }
             Op::Close { socket } => {
@@ -550,7 +535,6 @@ impl Ring for Uring {
                 // Invalidate all `Socket` handles of this descriptor before the kernel can reuse
                 // its number.
                 Generation::retire(fd);
-                self.send_buffers.remove(fd);
                 // SAFETY: a close references no memory.
                 unsafe { self.push_silent(opcode::Close::new(types::Fd(fd)).build()) };
             }
@@ -676,7 +660,7 @@ fn take_received(
 
 /// Packs the user data of an entry: kind (8 bits), generation (24 bits) and index (32 bits).
 ///
-/// For a receive or a poll of a socket, the last two are the caller's `Token`. For a send, a
+/// For a receive, the last two are the caller's `Token`. For a send, a
 /// connect or a file operation, `index` is the slot in which the ring keeps the operation. A file
 /// operation has its stage in `generation`, which tells a write from its linked fsync.
 const fn user_data(kind: Kind, index: u32, generation: u32) -> u64 {
@@ -692,9 +676,8 @@ const fn split_user_data(data: u64) -> (Option<Kind>, u32, u32) {
         3 => Some(Kind::Send),
         4 => Some(Kind::Connect),
         5 => Some(Kind::Wake),
-        6 => Some(Kind::Writable),
-        7 => Some(Kind::File),
-        8 => Some(Kind::ReceiveOnce),
+        6 => Some(Kind::File),
+        7 => Some(Kind::ReceiveOnce),
         _ => None,
     };
     (kind, data as u32, (data >> 32) as u32 & 0x00ff_ffff)

@@ -74,13 +74,12 @@ fn overfill(ring: &mut Uring, mode: SendMode) -> io::Result<()> {
         // Unlike TCP, a Unix socket stays full until its peer reads.
         let (ours, mut theirs) = UnixStream::pair()?;
         theirs.set_nonblocking(true)?;
-        let ours = OwnedSocket::from(OwnedFd::from(ours));
         // The kernel rounds this up to its minimum, which is well below the filler's size.
-        let shrunk = socket::set_send_buffer(ours.id().fd, Some(0));
+        socket2::SockRef::from(&ours).set_send_buffer_size(0)?;
+        let ours = OwnedSocket::from(OwnedFd::from(ours));
         let short = send_filler(ring, ours.id(), slices, mode);
         let full = send_filler(ring, ours.id(), slices, mode);
         socket::close(ours);
-        shrunk?;
         let mut received = Vec::new();
         // The read ends in `WouldBlock` if a pending send keeps the socket open.
         let _ = theirs.read_to_end(&mut received);
@@ -146,7 +145,6 @@ fn trial(ring: &mut Uring) -> io::Result<()> {
                 | Outcome::AcceptEnded { .. }
                 | Outcome::Sent { .. }
                 | Outcome::Released { .. }
-                | Outcome::Writable
                 | Outcome::Detached { .. }
                 | Outcome::File(_) => {}
             }

@@ -41,49 +41,6 @@ fn more_sends_than_the_queue_holds_reach_the_right_sockets() {
     }
 }
 
-/// Sends to a stalled peer until the socket blocks, and returns the bytes in the send buffer.
-/// If `polls`, waits for writability before each send.
-fn buffered(polls: bool) -> u64 {
-    use std::net::{TcpListener, TcpStream};
-
-    const CHUNK: usize = 4 << 10;
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a listener");
-    let near = TcpStream::connect(listener.local_addr().expect("an address")).expect("a dial");
-    let _far = listener.accept().expect("a connection");
-    let mut ring = Uring::new(UringOptions::default()).expect("a ring");
-    let token = Token::new(1, 1);
-    let socket = Socket::current(near.as_raw_fd());
-    let mut done = Vec::new();
-    let mut ends = |op| {
-        done.clear();
-        ring.push(token, op);
-        ring.turn(Duration::from_millis(20), &mut done).expect("a turn");
-        !done.is_empty()
-    };
-    // The first send provides an RTT sample.
-    for number in 0.. {
-        if polls && !ends(Op::AwaitWritable { socket }) {
-            break;
-        }
-        let batch = Batch::new(vec![Segment::Own(vec![1; CHUNK])]);
-        if !ends(Op::Send { socket, batch, mode: SendMode::Wait }) {
-            assert!(number > 4, "the peer's window takes more than {number} chunks");
-            break;
-        }
-        if number == 0 {
-            ends(Op::TuneSendBuffer { socket, rate: Some(80_000_000) });
-        }
-    }
-    socket::queued_bytes(socket.fd)
-}
-
-#[test]
-fn polling_for_writability_buffers_less_than_waiting_sends() {
-    let polling = buffered(true);
-    let waiting = buffered(false);
-    assert!(polling <= 16 << 10 && waiting > 32 << 10, "{polling} bytes, {waiting} bytes");
-}
-
 #[test]
 fn wakeup_costs_one_system_call() {
     use std::io::{Read, Write};
@@ -239,7 +196,7 @@ fn break_enter() {
 #[test]
 fn a_broken_ring_reports_its_error_instead_of_spinning() {
     let ops: [fn(i32) -> Op; 3] = [
-        |fd| Op::AwaitWritable { socket: Socket::current(fd) },
+        |fd| Op::Receive { socket: Socket::current(fd) },
         |fd| Op::Send {
             socket: Socket::current(fd),
             batch: Batch::new(vec![Segment::Static(b"!")]),

@@ -19,7 +19,6 @@ pub(crate) enum Seen {
     Ended(EndReason),
     Sent { batch: Batch, bytes: usize, error: Option<Errno>, zero_copy: ZeroCopy },
     Released { copied: bool },
-    Writable,
     Detached(Socket),
     Connected(Socket),
     ConnectFailed(Errno),
@@ -109,7 +108,6 @@ impl<W: World> Harness<W> {
                 self.unreleased_bytes = left.expect("a release follows its send");
                 Seen::Released { copied }
             }
-            Outcome::Writable => Seen::Writable,
             Outcome::Detached { socket } => Seen::Detached(self.own(socket)),
             Outcome::Connected { socket } => Seen::Connected(self.own(socket)),
             Outcome::ConnectFailed { error } => Seen::ConnectFailed(error),
@@ -227,11 +225,6 @@ impl<W: World> Harness<W> {
     #[track_caller]
     pub(crate) fn await_releases(&mut self) {
         self.until(|harness| (harness.unreleased_bytes == 0).then_some(()));
-    }
-
-    /// Takes a writability completion from the log.
-    pub(crate) fn take_writable(&mut self, token: Token) -> Option<()> {
-        self.take(token, |seen| matches!(seen, Seen::Writable).then_some(()))
     }
 
     /// Sends all of a batch, in the given mode at first and then waiting, while the peer reads.

@@ -26,10 +26,6 @@ use crate::EngineOptions;
 /// The cap on the high-water mark. Larger queues fall out of the CPU cache. Measured with routed 4
 /// KiB messages: 4 and 8 MiB cost 10-15 % more CPU, 512 KiB and 1 MiB 5-10 %.
 const HIGH_WATER_MAX: usize = 2 << 20;
-/// On a low-bandwidth route the mark is this many milliseconds of traffic, to limit queueing delay.
-const LOW_BANDWIDTH_MILLIS: u64 = 20;
-/// The minimum high-water mark of a low-bandwidth route.
-const LOW_BANDWIDTH_MIN: usize = 256 << 10;
 /// The cap on the hard high-water mark. It is more than one iteration of the event loop can queue,
 /// so a burst alone does not make a recipient slow.
 const HARD_HIGH_WATER_MAX: usize = 24 << 20;
@@ -55,8 +51,6 @@ pub fn marks(limits: &OutboundLimits) -> PendingWatermarks {
         // As with nats-server.
         drop: max / 4 * 3,
         max,
-        low_bandwidth_millis: LOW_BANDWIDTH_MILLIS,
-        low_bandwidth_min: LOW_BANDWIDTH_MIN,
     }
 }
 
@@ -91,7 +85,7 @@ impl EngineOptions {
     pub fn is_behind(&self, link: &Link) -> bool {
         (link.refused || link.is_sending())
             && link.closing == Closing::No
-            && link.pending_bytes() > self.marks_of(link).high_water_of(link)
+            && link.pending_bytes() > self.marks_of(link).high_water
     }
 
     /// Whether a link has queued more than it may. For a client that is `max_pending`, including

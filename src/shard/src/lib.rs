@@ -230,10 +230,8 @@ impl Engine {
     /// Handles a completion from the ring.
     pub fn complete(&mut self, completion: Completion) {
         let Completion { token, outcome } = completion;
-        if let Outcome::Received { .. }
-        | Outcome::ReceiveEnded { .. }
-        | Outcome::Sent { .. }
-        | Outcome::Writable = outcome
+        if let Outcome::Received { .. } | Outcome::ReceiveEnded { .. } | Outcome::Sent { .. } =
+            outcome
         {
             debug_assert!(self.conns.links.is_live(token), "an operation has outlived its link");
         }
@@ -260,7 +258,6 @@ impl Engine {
             Outcome::Released { batch, bytes, copied } => {
                 self.writer().released(token, batch, bytes, copied);
             }
-            Outcome::Writable => self.writer().on_writable(token),
             Outcome::Detached { socket } => self.resumer().on_detached(socket),
             Outcome::Connected { socket } => self.handshaker().connected(token, Ok(socket)),
             Outcome::ConnectFailed { error } => self.handshaker().connected(token, Err(error)),

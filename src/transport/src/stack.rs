@@ -38,9 +38,6 @@ pub struct Scratch {
 /// seals.
 const STAGING_CAPACITY_MAX: usize = 512 << 10;
 
-/// Upper bound on the estimated compression ratio.
-const RATIO_MAX: usize = 16;
-
 /// The transport layers of one connection.
 #[derive(Default)]
 pub struct Transport {
@@ -184,13 +181,6 @@ impl Transport {
             tls.take_output(wire);
             self.counts.wire_out += (wire.len() - before) as u64;
         }
-    }
-
-    /// The outbound compression ratio so far, clamped to `1..=16`.
-    #[must_use]
-    pub fn compression_ratio(&self) -> usize {
-        let ratio = self.counts.protocol_out.checked_div(self.counts.wire_out).unwrap_or(1);
-        usize::try_from(ratio).unwrap_or(1).clamp(1, RATIO_MAX)
     }
 
     /// The byte counts so far.

@@ -38,7 +38,6 @@ use ringmesh_ring::{
 use ringmesh_transport::Transport;
 
 use super::account_queues::AccountQueues;
-use super::bandwidth::{BandwidthEstimator, LowBandwidth};
 use super::kind::LinkKind;
 use super::lag::Lag;
 use super::pool::Pool;
@@ -51,19 +50,16 @@ use crate::resume::{Connection, Resumable};
 use crate::router::Adapter;
 use crate::router::fence::Unconfirmed;
 
-/// The batch size of a route whose socket is full. Kept small, so that control traffic and other
-/// accounts can get ahead of the backlog.
-const ROUTE_BATCH_BYTES: usize = 256 << 10;
 /// Client output is sealed in batches of this size, in chunks that fit a pool block together with
 /// the transport's overhead.
 const SEALED_BATCH_BYTES: usize = 256 << 10;
 const SEALED_CHUNK_BYTES: usize = 48 << 10;
 const SEALED_EXTRA_BYTES: usize = 1 << 10;
-/// The batch size of a route whose socket keeps up.
+/// The batch size of a route. Control traffic and other accounts cannot overtake a batch.
 ///
 /// It is at least what the shard receives in one turn. If a turn sent less than it received, the
 /// queue would outgrow the CPU cache although the route has bandwidth to spare.
-const ROUTE_BATCH_BYTES_UNBLOCKED: usize = 1 << 20;
+const ROUTE_BATCH_BYTES: usize = 1 << 20;
 /// The time without progress after which a peer has stopped reading. It covers a garbage
 /// collection, and the large steps in which a socket's send buffer becomes free.
 const STOPPED_AFTER: Duration = Duration::from_millis(500);
@@ -93,30 +89,6 @@ pub struct PendingWatermarks {
     pub drop: usize,
     /// Above this, a client is disconnected, and the publishers of a link to a server wait.
     pub max: usize,
-    /// On a low-bandwidth route, the high-water mark is this many milliseconds of traffic.
-    pub low_bandwidth_millis: u64,
-    /// The minimum high-water mark on a low-bandwidth route.
-    pub low_bandwidth_min: usize,
-}
-
-impl PendingWatermarks {
-    /// The high-water mark of a recipient.
-    #[must_use]
-    pub fn high_water_of(&self, link: &Link) -> usize {
-        let bandwidth =
-            link.low_bandwidth().map(|bandwidth| self.low_bandwidth_high_water(bandwidth));
-        bandwidth.map_or(self.high_water, |bandwidth| bandwidth.min(self.high_water))
-    }
-
-    fn hard_high_water_of(&self, link: &Link) -> usize {
-        let bandwidth =
-            link.low_bandwidth().map(|bandwidth| self.low_bandwidth_high_water(bandwidth) * 3);
-        bandwidth.map_or(self.hard_high_water, |bandwidth| bandwidth.min(self.hard_high_water))
-    }
-
-    fn low_bandwidth_high_water(&self, bandwidth: LowBandwidth) -> usize {
-        bandwidth.bytes_in(self.low_bandwidth_millis).max(self.low_bandwidth_min)
-    }
 }
 
 /// The shutdown state of a connection.
@@ -158,10 +130,8 @@ pub enum SendState {
     /// No operation is in flight.
     #[default]
     Idle,
-    /// A send or a poll for writability is in flight.
+    /// A send is in flight.
     InFlight,
-    /// Nothing is in flight, and the socket was reported writable.
-    Writable,
 }
 
 /// How protocol bytes are encoded on the socket.
@@ -210,9 +180,6 @@ pub enum ReceiveMode {
     Light,
     /// One-shot receives of at most this many bytes, sized to the connection's per-turn budget.
     Bulk(u32),
-    /// Small one-shot receives, for a publisher throttled by a low-bandwidth route. Large reads
-    /// would delay other publishers.
-    LowBandwidth,
 }
 
 impl ReceiveMode {
@@ -225,9 +192,7 @@ impl ReceiveMode {
         match self {
             Self::Light if len >= RECEIVE_BYTES_MAX => Self::Bulk(BULK_INITIAL_BYTES),
             Self::Bulk(_) if len < BULK_EXIT_BYTES => Self::Light,
-            // A short read means that the socket is drained.
-            Self::LowBandwidth if len < RECEIVE_BYTES_MAX => Self::Light,
-            Self::Light | Self::Bulk(_) | Self::LowBandwidth => self,
+            Self::Light | Self::Bulk(_) => self,
         }
     }
 
@@ -253,14 +218,13 @@ impl ReceiveMode {
         match self {
             Self::Light => Op::Receive { socket },
             Self::Bulk(max) => Op::ReceiveOnce { socket, max },
-            Self::LowBandwidth => Op::ReceiveOnce { socket, max: BULK_INITIAL_BYTES },
         }
     }
 }
 
 /// The receive size during a handshake; enough for most clients in one read.
 const HANDSHAKE_RECEIVE_BYTES: u32 = 16 << 10;
-/// The initial bulk receive size, also used for throttled publishers.
+/// The initial bulk receive size.
 const BULK_INITIAL_BYTES: u32 = 64 << 10;
 /// A receive smaller than this ends bulk mode.
 const BULK_EXIT_BYTES: usize = 8 << 10;
@@ -279,8 +243,6 @@ pub struct Link {
     pub queue: Queue,
     /// A route's pending output, by account.
     pub account_queues: Option<Box<AccountQueues>>,
-    /// The bandwidth estimator of a route over a real network.
-    pub estimator: Option<Box<BandwidthEstimator>>,
     /// Whether the peer keeps up.
     pub lag: Lag,
     /// The state for dropping messages on a link to a server; `None` until the link first has to
@@ -338,8 +300,7 @@ pub struct Link {
     pub receive_mode: ReceiveMode,
     /// The state of the send operation.
     pub send: SendState,
-    /// Whether the socket is the bottleneck: it did not accept all of the last send, or this is a
-    /// low-bandwidth route that still has a backlog.
+    /// Whether the socket is the bottleneck: it did not accept all of the last send.
     pub refused: bool,
     /// Whether the link is on the flush list.
     pub dirty: bool,
@@ -366,7 +327,6 @@ impl Link {
             owned: Some(socket),
             queue: Queue::default(),
             account_queues: None,
-            estimator: None,
             lag: Lag::default(),
             shedding: None,
             wire: Wire::Plaintext,
@@ -404,7 +364,7 @@ impl Link {
         self.receive != ReceiveState::Idle
     }
 
-    /// Whether a send or a poll for writability is in flight.
+    /// Whether a send is in flight.
     #[must_use]
     pub fn is_sending(&self) -> bool {
         self.send == SendState::InFlight
@@ -490,11 +450,10 @@ impl Link {
 
     /// The queue for an account's messages.
     pub fn queue_of(&mut self, account: AccountId) -> &mut Queue {
-        let is_low_bandwidth = self.low_bandwidth().is_some();
-        let Some(account_queues) = &mut self.account_queues else { return &mut self.queue };
-        let queue = account_queues.queue(account);
-        queue.is_low_bandwidth = is_low_bandwidth;
-        queue
+        match &mut self.account_queues {
+            Some(account_queues) => account_queues.queue(account),
+            None => &mut self.queue,
+        }
     }
 
     /// The queue for control traffic.
@@ -532,8 +491,7 @@ impl Link {
     #[must_use]
     pub fn is_slow(&self, account: AccountId, marks: &PendingWatermarks) -> bool {
         let pending = self.pending_of(account);
-        pending > marks.high_water_of(self)
-            && (self.refused || pending > marks.hard_high_water_of(self))
+        pending > marks.high_water && (self.refused || pending > marks.hard_high_water)
     }
 
     /// Pending bytes of one account.
@@ -543,12 +501,6 @@ impl Link {
             Some(account_queues) => account_queues.pending_of(account),
             None => self.queue.pending_bytes(),
         }
-    }
-
-    /// The route's bandwidth, if it is low.
-    #[must_use]
-    pub fn low_bandwidth(&self) -> Option<LowBandwidth> {
-        self.estimator.as_ref().and_then(|estimator| estimator.low_bandwidth())
     }
 
     /// Whether this is a route or an outbound gateway, which accounts share.
@@ -564,16 +516,6 @@ impl Link {
         self.is_multiplexed() || self.kind.leaf().is_some()
     }
 
-    /// Whether to wait until the socket is writable before building the next batch. Nothing can
-    /// overtake a batch once it is built. On a low-bandwidth route, building it at the last moment
-    /// lets newer messages of other accounts get ahead of the backlog.
-    #[must_use]
-    pub fn awaits_writable(&self) -> bool {
-        let may_wait =
-            self.refused && self.send != SendState::Writable && self.low_bandwidth().is_some();
-        may_wait && !self.queue.has_partial_batch() && self.has_work()
-    }
-
     /// Whether there is output to send.
     #[must_use]
     pub fn has_work(&self) -> bool {
@@ -582,20 +524,9 @@ impl Link {
             || self.resumable.as_deref().is_some_and(Resumable::has_work)
     }
 
-    /// Records a send of `bytes`; `complete` is false for a short write. Returns whether the
-    /// socket's send buffer limit is due for tuning.
-    pub fn record_send(&mut self, now: Time, bytes: usize, complete: bool) -> bool {
-        let Some(mut estimator) = self.estimator.take() else { return false };
-        estimator.record(now, bytes, complete, self.has_work());
-        let is_due = self.refused && estimator.is_tuning_due(now);
-        self.estimator = Some(estimator);
-        is_due
-    }
-
     /// Prepares the next batch. For a route, moves a bounded amount from the account queues once
     /// `queue` is empty, so that control traffic keeps its priority. `clock` times the sealing.
     pub fn refill(&mut self, pool: &mut Pool, clock: &dyn Fn() -> Time) {
-        let bandwidth = self.low_bandwidth();
         if self.account_queues.is_none() {
             return self.seal_and_measure(pool, clock);
         }
@@ -603,11 +534,7 @@ impl Link {
             return;
         }
         let mut segments = pool.list();
-        let usual = if self.refused { ROUTE_BATCH_BYTES } else { ROUTE_BATCH_BYTES_UNBLOCKED };
-        // The estimated bandwidth is in wire bytes, but the account queues hold plaintext.
-        let ratio = self.wire.transport().map_or(1, |transport| transport.compression_ratio());
-        let max = bandwidth.map_or(usual, |bandwidth| usual.min(bandwidth.batch_bytes() * ratio));
-        self.dequeue(pool, max, &mut segments);
+        self.dequeue(pool, ROUTE_BATCH_BYTES, &mut segments);
         if self.wire.transport().is_none_or(|transport| transport.is_passthrough()) {
             return self.append_sealed(pool, segments);
         }

@@ -8,7 +8,6 @@
 
 mod account_queues;
 mod backlog;
-mod bandwidth;
 mod denied_imports;
 mod kind;
 mod lag;
@@ -22,7 +21,6 @@ mod zero_copy;
 
 pub use account_queues::AccountQueues;
 pub use backlog::{Destination, Frame, heaviest_subjects};
-pub use bandwidth::{BandwidthEstimator, LowBandwidth};
 pub use denied_imports::DeniedImports;
 pub use kind::{HubPing, LeafLink, LinkKind, RouteLink};
 pub use lag::Lag;
@@ -30,6 +28,7 @@ pub use link::{
     Closing, Link, LinkTable, OutboundLimits, PendingWatermarks, ReceiveMode, ReceiveState,
     SendState, Wire,
 };
+pub(crate) use pool::LARGE_BYTES;
 pub use pool::Pool;
 pub(crate) use queue::BATCH_SEGMENTS_MAX;
 pub use queue::{Queue, SHARE_BYTES_MIN};

@@ -22,10 +22,10 @@ use super::registered::RegisteredBlocks;
 
 /// Capacity of a block for a few small messages.
 pub(super) const SMALL_BYTES: usize = 2 << 10;
-/// Capacity of a block for bulk data on a low-bandwidth route.
-pub(super) const MEDIUM_BYTES: usize = 8 << 10;
-/// Capacity of a block for bulk data on any other connection.
-pub(super) const LARGE_BYTES: usize = 64 << 10;
+/// Capacity of a block for a message of a few kilobytes.
+const MEDIUM_BYTES: usize = 8 << 10;
+/// Capacity of a block for bulk data.
+pub(crate) const LARGE_BYTES: usize = 64 << 10;
 /// Shared blocks larger than this are not kept.
 const KEPT_BYTES_MAX: usize = 2 << 20;
 

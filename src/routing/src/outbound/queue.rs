@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use ringmesh_ring::{Batch, Block, Segment};
 
-use super::pool::{LARGE_BYTES, MEDIUM_BYTES, Pool, SMALL_BYTES};
+use super::pool::{LARGE_BYTES, Pool, SMALL_BYTES};
 use super::registered::Eviction;
 
 /// Maximum batch size, excluding the last segment. It must cover what one iteration of the event
@@ -42,9 +42,6 @@ pub struct Queue {
     appended: u32,
     /// Whether the last append was a shared segment.
     ends_with_shared: bool,
-    /// Makes the queue use smaller blocks. A block is dequeued whole, and on a low-bandwidth route
-    /// a large block would delay the other accounts for too long.
-    pub is_low_bandwidth: bool,
 }
 
 impl Queue {
@@ -75,12 +72,6 @@ impl Queue {
         segments.chain([(&self.tail[..], false)])
     }
 
-    /// The block size for bulk data.
-    #[must_use]
-    pub(crate) const fn block_bytes(&self) -> usize {
-        if self.is_low_bandwidth { MEDIUM_BYTES } else { LARGE_BYTES }
-    }
-
     /// Whether there is data to send.
     #[must_use]
     pub fn has_work(&self) -> bool {
@@ -100,7 +91,7 @@ impl Queue {
             // Use large blocks once there is a backlog, to keep the segment count low. After a
             // shared payload, however, usually only the next control line follows.
             let bulk = self.pending_bytes >= SMALL_BYTES / 2 && !self.ends_with_shared;
-            let min = if bulk { self.block_bytes() } else { 0 };
+            let min = if bulk { LARGE_BYTES } else { 0 };
             self.tail = pool.block(reserve.max(min));
         }
         let before = self.tail.len();

@@ -26,7 +26,7 @@ use ringmesh_ring::Block;
 use super::cached_publish::{CachedPublish, Recipient, RecipientGroup};
 use super::{Origin, Router, crosses_gateway, fence};
 use crate::balance::Outcome;
-use crate::outbound::{Cargo, Closing, LinkTable, SHARE_BYTES_MIN, Traffic};
+use crate::outbound::{Cargo, Closing, LARGE_BYTES, LinkTable, SHARE_BYTES_MIN, Traffic};
 use crate::sublist::Owner;
 
 /// The maximum number of distinct heads. Beyond it the fast path is disabled.
@@ -317,7 +317,7 @@ impl Router {
         while left > 0 {
             // Write as many messages at a time as fit in one block.
             let queue = link.queue_of(last.account);
-            let some = left.min((queue.block_bytes() / each).max(1));
+            let some = left.min((LARGE_BYTES / each).max(1));
             queue.write(pool, some * each, |out| {
                 for body in bodies.by_ref().take(some) {
                     out.extend_from_slice(head);

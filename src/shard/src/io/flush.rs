@@ -9,7 +9,7 @@
 //! The flush is also where a link's backlog is examined: whether the recipient has fallen behind or
 //! overflowed, and how much it adds to the server's total of pending bytes.
 //!
-//! A link is `refused` while its socket is the bottleneck, usually because the socket did not take
+//! A link is `refused` while its socket is the bottleneck, because the socket did not take
 //! all of the last send. The kernel reads the memory of a zero-copy send after that send has
 //! completed, so the memory stays in use until a second completion *releases* it.
 
@@ -179,10 +179,6 @@ impl Writer<'_> {
         if link.is_down() {
             return;
         }
-        if link.awaits_writable() {
-            return self.await_writable(token);
-        }
-        let is_writable = std::mem::take(&mut link.send) == SendState::Writable;
         // Whether the next send is the rest of a batch that the socket took only in part.
         let is_rest = link.queue.has_partial_batch();
         link.refill(pool, clock);
@@ -199,7 +195,7 @@ impl Writer<'_> {
             link.queue.freeze(pool, &mut batch);
             self.conns.sends.count_pending(link);
             SendMode::ZeroCopy
-        } else if link.refused && !is_writable {
+        } else if link.refused {
             // The socket is probably still full, so let the kernel wait for room.
             SendMode::Wait
         } else {
@@ -209,16 +205,11 @@ impl Writer<'_> {
             link.progress_at = self.cx.now;
         }
         link.send = SendState::InFlight;
-        // If the send has waited for writability, `await_writable` has already taken this time.
-        if !is_writable {
-            link.arrived_at = self.telemetry.latency.send();
-        }
+        link.arrived_at = self.telemetry.latency.send();
         self.conns.sends.count += 1;
         self.conns.sends.bytes += batch.remaining();
-        // Collect the completion promptly if the link has more to send or is closing. The same goes
-        // for a send that waited for writability, because the bandwidth estimate needs its time.
-        self.conns.sends.has_follow_up |=
-            link.has_work() || link.closing != Closing::No || is_writable;
+        // Collect the completion promptly if the link has more to send or is closing.
+        self.conns.sends.has_follow_up |= link.has_work() || link.closing != Closing::No;
         self.conns.ops.push((token, Op::Send { socket: link.socket, batch, mode }));
         if mode != SendMode::Try {
             self.conns.timers.watch_progress(token, link, &self.cx.options, self.cx.now);
@@ -227,34 +218,6 @@ impl Writer<'_> {
             // From now on, the peer owes an acknowledgement of these bytes.
             self.conns.set_session_timer(slot, self.cx.now);
         }
-    }
-
-    /// Defers the choice of the next batch until the socket is writable.
-    ///
-    /// This is for a low-bandwidth route. Nothing can overtake a batch once it is built, so
-    /// building it late lets newer messages of other accounts get ahead of one account's backlog.
-    fn await_writable(&mut self, token: Token) {
-        let Some(link) = self.conns.links.known_mut(ConnSlot::of(token)) else { return };
-        link.send = SendState::InFlight;
-        link.batch_at = self.cx.now;
-        link.arrived_at = self.telemetry.latency.send();
-        if let Some(estimator) = &mut link.estimator {
-            estimator.record_poll(self.telemetry.counters.turns);
-        }
-        self.conns.ops.push((token, Op::AwaitWritable { socket: link.socket }));
-        self.conns.timers.watch_progress(token, link, &self.cx.options, self.cx.now);
-    }
-
-    /// Handles a socket that has become writable.
-    pub(crate) fn on_writable(&mut self, token: Token) {
-        let slot = ConnSlot::of(token);
-        let Some(link) = self.conns.links.known_mut(slot) else { return };
-        debug_assert!(link.is_sending(), "completion without a pending operation");
-        link.send = SendState::Writable;
-        if let Some(estimator) = &mut link.estimator {
-            estimator.record_writable(self.telemetry.counters.turns);
-        }
-        self.conns.links.touch(slot);
     }
 
     /// Handles a send completion.
@@ -280,13 +243,7 @@ impl Writer<'_> {
         if link.lag.is_behind() {
             update_lag(link, &self.cx.options, now);
         }
-        // On a low-bandwidth route with a backlog, the socket is the bottleneck even if it took the
-        // whole batch.
-        link.refused = !whole || (link.low_bandwidth().is_some() && link.has_work());
-        if link.record_send(now, bytes, whole) {
-            let rate = link.low_bandwidth().map(|low_bandwidth| low_bandwidth.rate);
-            self.conns.ops.push((token, Op::TuneSendBuffer { socket: link.socket, rate }));
-        }
+        link.refused = !whole;
         self.conns.sends.count_pending(link);
         if timely {
             self.telemetry.latency.sent(now, link.arrived_at);
@@ -357,8 +314,6 @@ impl Writer<'_> {
 
 /// Records whether a link is behind.
 fn update_lag(link: &mut Link, options: &EngineOptions, now: Time) {
-    // Use the ordinary high-water mark even on a low-bandwidth route. That route's own mark is so
-    // low that a single large message exceeds it.
     let is_behind = link.pending_bytes() > options.marks_of(link).high_water;
     link.lag.update(now, is_behind);
 }

@@ -162,7 +162,7 @@ impl<'a> Queues<'a> {
         // recipients of our messages. `Full` asks us to pause the publishers of those messages.
         match link.lag.reported {
             Recipients::Full => Pressure::AtLimit,
-            _ if own <= marks.high_water_of(link) => Pressure::Low,
+            _ if own <= marks.high_water => Pressure::Low,
             _ if !is_full => Pressure::Draining,
             // The peer's recipients keep up, so only the connection to the peer is slow.
             Recipients::KeepUp if link.leads_to_server() => Pressure::Full,

@@ -24,8 +24,6 @@ pub(super) const UNLIMITED: PendingWatermarks = PendingWatermarks {
     pause: usize::MAX,
     drop: usize::MAX,
     max: usize::MAX,
-    low_bandwidth_millis: u64::MAX,
-    low_bandwidth_min: usize::MAX,
 };
 
 /// The slot of no client.

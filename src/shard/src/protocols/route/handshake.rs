@@ -60,8 +60,6 @@ impl RouteDriver<'_> {
         };
         let mut link = Link::new(socket, self.cx.now, !peer.ip().is_loopback());
         link.account_queues = Some(Box::new(AccountQueues::default()));
-        // Over loopback there is no network whose bandwidth we could estimate.
-        link.estimator = (!peer.ip().is_loopback()).then(Box::default);
         link.kind = LinkKind::Route(RouteLink::default());
         if let Some(tls) = tls {
             link.wire = Wire::Sealed(Box::new(Transport::tls(tls)));

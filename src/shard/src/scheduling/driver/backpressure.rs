@@ -26,7 +26,6 @@ use ringmesh_conn::{Disconnect, PauseReason};
 use ringmesh_proto::route::{Backlog, Recipients, encode_backlog};
 use ringmesh_ring::Token;
 use ringmesh_routing::mailbox::{HoldCause, MessageSource, ShardMessage};
-use ringmesh_routing::outbound::ReceiveMode;
 
 use crate::drivers::{Closer, FlowControl, Reader};
 use crate::pipeline::NO_PUBLISHER;
@@ -88,19 +87,12 @@ impl FlowControl<'_> {
         let (load, backpressure) = (&mut self.routing.router.load, &mut self.flow.backpressure);
         let queues = Queues::new(self.cx, self.conns);
         backpressure.record((publisher, source), load, backpressure.reached_shards(), &queues);
-        let mut links = load.to_servers.iter().filter_map(|added| queues.links.at(added.slot));
-        let has_low_bandwidth = links.any(|link| link.low_bandwidth().is_some());
         load.clear_recipients();
         self.send_holds();
         let queues = Queues::new(self.cx, self.conns);
         if self.flow.backpressure.must_wait(publisher.token, &queues)
             && !self.conns.sessions.is_paused(slot)
         {
-            // The publisher sends over a slow route, so read its input in small pieces. Large reads
-            // would delay other publishers.
-            if has_low_bandwidth && let Some(link) = self.conns.links.at_mut(slot) {
-                link.receive_mode = ReceiveMode::LowBandwidth;
-            }
             self.pause(slot, PauseReason::Held);
         }
         if source == Source::Server {
