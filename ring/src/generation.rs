@@ -115,6 +115,7 @@ mod tests {
             ring.push(Token::new(0, 0), Op::Close { socket: closed });
             ring.turn(Duration::ZERO, &mut Vec::new()).unwrap();
             let reused = OwnedSocket::from(duplicate(&ours, 4000));
+            assert_eq!(stale.as_fd().err(), Some(Errno::BAD_FILE));
             let send = |socket, text| Op::Send {
                 socket,
                 batch: Batch::new(vec![Segment::Static(text)]),

@@ -50,7 +50,7 @@ pub mod uring;
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{IntoRawFd, OwnedFd};
+use std::os::fd::{BorrowedFd, IntoRawFd, OwnedFd};
 use std::time::Duration;
 
 use generation::Generation;
@@ -195,6 +195,17 @@ impl Socket {
     /// Whether the handle refers to a kernel socket that has not been closed.
     fn is_open(self) -> bool {
         self.generation.is_current(self.fd)
+    }
+
+    /// Borrows the descriptor for a system call. Fails with [`Errno::BAD_FILE`] if the socket is
+    /// closed or simulated.
+    fn as_fd(&self) -> Result<BorrowedFd<'_>, Errno> {
+        if !self.is_open() {
+            return Err(Errno::BAD_FILE);
+        }
+        // SAFETY: every close retires the generation first, so the descriptor is open. A socket
+        // must not be closed while it is in use.
+        Ok(unsafe { BorrowedFd::borrow_raw(self.fd) })
     }
 }
 

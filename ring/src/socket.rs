@@ -3,7 +3,7 @@
 use std::io;
 use std::mem;
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener};
-use std::os::fd::{BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 use rustix::event::EventfdFlags;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -52,10 +52,8 @@ pub fn bind(address: SocketAddr) -> io::Result<(OwnedSocket, SocketAddr)> {
 /// # Errors
 /// The OS error. Another process may have started listening on the address since the bind.
 pub fn start_listening(socket: Socket) -> io::Result<()> {
-    if !socket.is_open() {
-        return Err(io::Error::from_raw_os_error(libc::EBADF));
-    }
-    SockRef::from(&borrow(socket.fd)).listen(BACKLOG)
+    let fd = socket.as_fd().map_err(|error| io::Error::from_raw_os_error(error.0))?;
+    SockRef::from(&fd).listen(BACKLOG)
 }
 
 /// `TCP_NOTSENT_LOWAT` for server connections: enough to saturate a fast network, and small enough
@@ -64,26 +62,26 @@ const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
 /// Sets `TCP_NOTSENT_LOWAT`, best effort. Accepted connections inherit it.
 pub fn set_notsent_lowat(listener: Socket) {
-    if listener.is_open() {
-        let _ = SockRef::from(&borrow(listener.fd)).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+    if let Ok(fd) = listener.as_fd() {
+        let _ = SockRef::from(&fd).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
     }
 }
 
 /// The unsent and unacknowledged bytes in the send buffer.
-pub(crate) fn queued_bytes(fd: i32) -> u64 {
+pub(crate) fn queued_bytes(fd: BorrowedFd<'_>) -> u64 {
     let mut bytes: i32 = 0;
     // SAFETY: the call writes one int to `bytes`, which is an int and outlives the call.
-    let got = unsafe { libc::ioctl(fd, libc::TIOCOUTQ, &raw mut bytes) };
+    let got = unsafe { libc::ioctl(fd.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
     check(got).ok().and_then(|_| u64::try_from(bytes).ok()).unwrap_or(0)
 }
 
 /// `TCP_INFO`, and how many bytes of it this kernel has filled.
-pub(crate) fn tcp_info(fd: i32) -> Option<(libc::tcp_info, usize)> {
+pub(crate) fn tcp_info(fd: BorrowedFd<'_>) -> Option<(libc::tcp_info, usize)> {
     // SAFETY: all zeros is a valid value of this C structure.
     let mut info: libc::tcp_info = unsafe { mem::zeroed() };
     #[expect(clippy::cast_possible_truncation, reason = "some two hundred")]
     let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
-    let to = (&raw mut info).cast();
+    let (fd, to) = (fd.as_raw_fd(), (&raw mut info).cast());
     // SAFETY: `to` is valid for `len` bytes, and both outlive the call.
     let got = unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, to, &raw mut len) };
     check(got).ok().map(|_| (info, len as usize))
@@ -106,18 +104,22 @@ pub(crate) fn shutdown(socket: Socket, how: Direction) {
         Direction::Write => Shutdown::Write,
         Direction::Both => Shutdown::Both,
     };
-    // Fails only if the connection is already closed.
-    let _ = SockRef::from(&borrow(socket.fd)).shutdown(how);
+    if let Ok(fd) = socket.as_fd() {
+        // Fails only if the connection is already closed.
+        let _ = SockRef::from(&fd).shutdown(how);
+    }
 }
 
 /// Resets the connection and purges its queues, but keeps the descriptor open.
 pub(crate) fn reset(socket: Socket) {
-    let _ = rustix::net::connect_unspec(borrow(socket.fd));
+    if let Ok(fd) = socket.as_fd() {
+        let _ = rustix::net::connect_unspec(fd);
+    }
 }
 
 /// Takes `SO_ERROR`, the result of a non-blocking connect.
 pub(crate) fn take_error(socket: Socket) -> Result<(), Errno> {
-    match SockRef::from(&borrow(socket.fd)).take_error() {
+    match SockRef::from(&socket.as_fd()?).take_error() {
         Ok(None) => Ok(()),
         Ok(Some(error)) | Err(error) => Err(errno(&error)),
     }
@@ -127,12 +129,10 @@ pub(crate) fn take_error(socket: Socket) -> Result<(), Errno> {
 ///
 /// `peer` must come from `accept`, and is `None` for a Unix socket. `getpeername` would fail if the
 /// peer has already reset the connection, although its input can still be read.
-pub(crate) fn setup_accepted(socket: Socket, peer: Option<SocketAddr>) -> SocketAddr {
-    let fd = borrow(socket.fd);
-    let socket = SockRef::from(&fd);
+pub(crate) fn setup_accepted(socket: &socket2::Socket, peer: Option<SocketAddr>) -> SocketAddr {
     let Some(peer) = peer else { return UNIX_PEER };
     let peer = canonical(peer);
-    disable_loopback_pacing(&socket, peer);
+    disable_loopback_pacing(socket, peer);
     peer
 }
 
@@ -159,12 +159,6 @@ pub(crate) fn new_outbound(address: SocketAddr) -> Result<OwnedSocket, Errno> {
     let _ = socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
     disable_loopback_pacing(&socket, address);
     Ok(OwnedFd::from(socket).into())
-}
-
-/// Borrows a descriptor for one call. The caller must not close it while the result is in use.
-pub(crate) fn borrow<'a>(fd: i32) -> BorrowedFd<'a> {
-    // SAFETY: the descriptor is open, as its holder promises, and is not closed here.
-    unsafe { BorrowedFd::borrow_raw(fd) }
 }
 
 pub(crate) fn errno(error: &io::Error) -> Errno {
@@ -200,7 +194,9 @@ mod tests {
     use super::*;
 
     fn congestion_control(socket: &OwnedSocket) -> String {
-        let name = SockRef::from(&borrow(socket.id().fd)).tcp_congestion().expect("a response");
+        let socket = socket.id();
+        let fd = socket.as_fd().expect("an open socket");
+        let name = SockRef::from(&fd).tcp_congestion().expect("a response");
         name.iter().take_while(|byte| **byte != 0).map(|byte| char::from(*byte)).collect()
     }
 
@@ -222,8 +218,8 @@ mod tests {
         let address = listener.local_addr().expect("an address");
         let _peer = TcpStream::connect(address).expect("a connection");
         let (accepted, peer) = listener.accept().expect("a connection");
+        assert_eq!(setup_accepted(&SockRef::from(&accepted), Some(peer)), peer);
         let accepted = OwnedSocket::from(OwnedFd::from(accepted));
-        assert_eq!(setup_accepted(accepted.id(), Some(peer)), peer);
         assert_eq!(congestion_control(&accepted), "reno");
         let near = new_outbound(address).expect("a socket");
         assert_eq!(congestion_control(&near), "reno");

@@ -43,7 +43,7 @@ pub enum Bottleneck {
 impl TcpStats {
     /// Samples a kernel socket. `None` if it has been closed.
     pub(crate) fn of(socket: Socket) -> Option<Self> {
-        let fd = socket.is_open().then_some(socket.fd)?;
+        let fd = socket.as_fd().ok()?;
         let (info, len) = socket::tcp_info(fd)?;
         let queued = u32::try_from(socket::queued_bytes(fd)).unwrap_or(u32::MAX);
         let has_window = len > std::mem::offset_of!(libc::tcp_info, tcpi_snd_wnd);

@@ -3,7 +3,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 use rustix::buffer::spare_capacity;
@@ -11,7 +11,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 use socket2::SockRef;
 
 use crate::buffer_pool::BufferPool;
-use crate::socket::{borrow, errno};
+use crate::socket::errno;
 use crate::{Completion, Errno, Outcome, OwnedSocket, Socket, Token, socket};
 
 /// Maximum events per `epoll_wait`.
@@ -47,17 +47,16 @@ impl Poller {
     }
 
     /// Registers `fd` for edge-triggered events until it is closed.
-    pub(crate) fn add(&self, fd: i32) -> Result<(), Errno> {
+    pub(crate) fn add(&self, fd: BorrowedFd<'_>) -> Result<(), Errno> {
         let events =
             epoll::EventFlags::from_bits_retain(READABLE | WRITABLE | ENDED | URGENT | EDGES);
-        let data = epoll::EventData::new_u64(fd.cast_unsigned().into());
-        epoll::add(&self.epoll, borrow(fd), data, events)
-            .map_err(|error| Errno(error.raw_os_error()))
+        let data = epoll::EventData::new_u64(fd.as_raw_fd().cast_unsigned().into());
+        epoll::add(&self.epoll, fd, data, events).map_err(|error| Errno(error.raw_os_error()))
     }
 
     /// Stops the events of a registered descriptor that stays open.
-    pub(super) fn remove(&self, fd: i32) {
-        let removed = epoll::delete(&self.epoll, borrow(fd));
+    pub(super) fn remove(&self, fd: BorrowedFd<'_>) {
+        let removed = epoll::delete(&self.epoll, fd);
         debug_assert_eq!(removed, Ok(()), "the descriptor is registered");
     }
 
@@ -165,7 +164,6 @@ pub(crate) fn accept_batch(
     for _ in 0..ACCEPTS_MAX {
         match accept(listener) {
             Ok((socket, peer)) => {
-                let peer = socket::setup_accepted(socket.id(), peer);
                 done.push(Completion { token, outcome: Outcome::Accepted { socket, peer } });
             }
             Err(Errno(libc::ECONNABORTED | libc::EINTR)) => {}
@@ -181,21 +179,22 @@ pub(crate) fn accept_batch(
 }
 
 /// Accepts a connection, if one is there.
-fn accept(listener: Socket) -> Result<(OwnedSocket, Option<SocketAddr>), Errno> {
+fn accept(listener: Socket) -> Result<(OwnedSocket, SocketAddr), Errno> {
     let (socket, peer) =
-        SockRef::from(&borrow(listener.fd)).accept().map_err(|error| errno(&error))?;
-    Ok((OwnedFd::from(socket).into(), peer.as_socket()))
+        SockRef::from(&listener.as_fd()?).accept().map_err(|error| errno(&error))?;
+    let peer = socket::setup_accepted(&socket, peer.as_socket());
+    Ok((OwnedFd::from(socket).into(), peer))
 }
 
 /// Sets `O_NONBLOCK`, for accept and connect. Sends and receives use `MSG_DONTWAIT` instead.
 pub(crate) fn set_nonblocking(socket: Socket) -> Result<(), Errno> {
-    SockRef::from(&borrow(socket.fd)).set_nonblocking(true).map_err(|error| errno(&error))
+    SockRef::from(&socket.as_fd()?).set_nonblocking(true).map_err(|error| errno(&error))
 }
 
 /// Starts a non-blocking connect. Returns whether it completed immediately.
 pub(super) fn connect(socket: Socket, address: SocketAddr) -> Result<bool, Errno> {
     set_nonblocking(socket)?;
-    match SockRef::from(&borrow(socket.fd)).connect(&address.into()) {
+    match SockRef::from(&socket.as_fd()?).connect(&address.into()) {
         Ok(()) => Ok(true),
         Err(error) if error.raw_os_error() == Some(libc::EINPROGRESS) => Ok(false),
         Err(error) => Err(errno(&error)),

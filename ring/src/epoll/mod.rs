@@ -19,7 +19,7 @@ mod sockets;
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -77,7 +77,7 @@ impl Epoll {
         let wake = File::from(socket::eventfd()?);
         let doorbell = Doorbell::new(Some(wake.try_clone()?));
         // Every eventfd write is a new edge, so the counter never needs to be read.
-        poller.add(wake.as_raw_fd()).map_err(|error| io::Error::from_raw_os_error(error.0))?;
+        poller.add(wake.as_fd()).map_err(|error| io::Error::from_raw_os_error(error.0))?;
         Ok(Self {
             poller,
             sockets: Sockets::default(),
@@ -120,7 +120,7 @@ impl Epoll {
     fn watch(&mut self, socket: Socket) -> Result<(), Errno> {
         let state = self.sockets.at(socket);
         if !state.is_watched {
-            self.poller.add(socket.fd)?;
+            self.poller.add(socket.as_fd()?)?;
             state.is_watched = true;
         }
         Ok(())
@@ -464,7 +464,7 @@ impl Ring for Epoll {
             Op::Detach { socket } => {
                 let id = socket.id();
                 if self.sockets.at(id).is_watched {
-                    self.poller.remove(id.fd);
+                    self.poller.remove(id.as_fd().expect("an owned socket is open"));
                 }
                 self.sockets.remove(id);
                 self.finish(token, Outcome::Detached { socket });

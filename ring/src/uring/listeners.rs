@@ -37,7 +37,7 @@ impl Listeners {
 
     pub(super) fn start(&mut self, token: Token, listener: Socket) -> Result<(), Errno> {
         calls::set_nonblocking(listener)?;
-        match self.poller.add(listener.fd) {
+        match self.poller.add(listener.as_fd()?) {
             // Cancelling an accept does not remove its listener from epoll, so a listener that
             // starts accepting again is registered already.
             Ok(()) | Err(Errno(libc::EEXIST)) => {}
