@@ -80,6 +80,7 @@ pub struct Server {
     pub shards: u16,
     /// Even well-behaved clients may be disconnected.
     pub may_close: bool,
+    write_deadline: Duration,
     process: Process,
 }
 
@@ -92,7 +93,14 @@ impl Server {
         let adjust = |options: &mut _, _: &mut _| config.adjust(options);
         let process = Process::start_with(&mut sim, ip, &text, stores, &mut rng, adjust);
         let address = SocketAddr::new(ip, CLIENT_PORT);
-        Self { sim, address, shards: config.shards, may_close: false, process }
+        Self {
+            sim,
+            address,
+            shards: config.shards,
+            may_close: false,
+            write_deadline: config.write_deadline,
+            process,
+        }
     }
 
     /// A shard, for a test that turns it by hand.
@@ -169,10 +177,10 @@ impl Server {
         let began = self.sim.world().now();
         let ended_at = process::end_all(&mut self.sim, &[&self.process], STEPS_MAX);
         self.reports().iter().for_each(check_accounts);
-        // Half of this is for clients that do not read their final output, the rest for late
-        // completions.
+        // A client that does not read gets one write deadline. The rest is for late completions.
+        let limit = self.write_deadline + Duration::from_secs(1);
         let spent = ended_at - began;
-        assert!(spent < Duration::from_secs(2), "the server took {spent:?} to end");
+        assert!(spent < limit, "the server took {spent:?} to end");
     }
 
     /// The memory for output that counts towards `max_pending_total`.

@@ -606,11 +606,17 @@ impl Drop for Uring {
         // Kernels without synchronous cancellation cancel when the ring is closed.
         let _ = self.queues.submitter.register_sync_cancel(None, everything);
         let mut done = Vec::new();
-        for _ in 0..100 {
-            if self.sends.in_flight() + self.files.in_flight() == 0
-                && self.dials.iter().all(Option::is_none)
-            {
+        for round in 0..100 {
+            let in_flight = self.sends.in_flight()
+                + self.files.in_flight()
+                + self.dials.iter().flatten().count();
+            if in_flight == 0 {
                 return;
+            }
+            // The notification of a zero-copy send cannot be cancelled. It comes when the peer
+            // reads, which may be never.
+            if round > 0 && in_flight == self.sends.unacknowledged() {
+                break;
             }
             let _ = self.queues.wait(Duration::from_millis(10));
             self.reap(&mut done);

@@ -96,6 +96,11 @@ impl Sends {
         self.slots.len() - self.free.len()
     }
 
+    /// How many of the sends in flight only await their notification.
+    pub(super) fn unacknowledged(&self) -> usize {
+        self.unacknowledged.values().sum()
+    }
+
     /// Whether the socket's send queue refers to the memory of a zero-copy send.
     pub(super) fn is_unacknowledged(&self, socket: Socket) -> bool {
         self.unacknowledged.contains_key(&socket)

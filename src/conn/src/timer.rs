@@ -13,7 +13,7 @@ pub enum Timer {
     FirstPing,
     /// Write deadline.
     Write,
-    /// A closing connection stops waiting for the peer's EOF.
+    /// A closing connection checks whether to go on waiting for its peer.
     Linger,
     /// End of the pause after a message that was expensive to match.
     Cooldown,

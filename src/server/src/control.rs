@@ -53,7 +53,7 @@ use super::gateways::Gateways;
 use super::leaf_remotes::LeafRemotes;
 use super::monitoring::HttpHasher;
 use super::revocation::Revocations;
-use super::shards::Shards;
+use super::shards::{ShardThreads, Shards};
 use super::streams::StoreDir;
 use super::system::{self, QueryMessage, SystemEvents};
 use super::tls::Certificates;
@@ -277,12 +277,14 @@ impl Control {
 
     /// Runs until shutdown. Calls `on_ready` once, when the server accepts clients and serves
     /// system requests. An embedded server has no `logging` of its own.
+    ///
+    /// Returns the threads of the shards, which are still closing their stores and connections.
     pub(super) async fn run(
         self: &Rc<Self>,
         mut channels: Channels,
         logging: Option<&Logging>,
         on_ready: impl FnOnce(),
-    ) {
+    ) -> ShardThreads {
         let (done, mut lame_duck_done) = mpsc::unbounded_channel();
         self.revocations.configure(&self.options());
         self.step_mesh(None);
@@ -329,9 +331,10 @@ impl Control {
         }
         tracing::info!("Initiating Shutdown...");
         self.publish_shutdown().await;
-        self.shards.borrow_mut().end();
+        let threads = self.shards.borrow_mut().end();
         self.revocations.cache.stop();
         *self.files.ports_file.borrow_mut() = None;
+        threads
     }
 
     /// Whether the server is still learning the subscriptions of the other servers. It greets no

@@ -27,8 +27,6 @@ use super::http::{self, Stream};
 
 /// The buffer of a relay, in each direction.
 const RELAY_BUFFER_BYTES: usize = 64 << 10;
-/// How long a relay keeps one direction open after the other has ended.
-const RELAY_LINGER: Duration = Duration::from_secs(2);
 
 /// The settings for one tunnel through a proxy to a hub.
 pub(super) struct Tunnel {
@@ -41,6 +39,8 @@ pub(super) struct Tunnel {
     /// For an `https` proxy; `None` trusts the system's CAs.
     pub(super) tls: Option<TlsConnector>,
     pub(super) tls_timeout: Duration,
+    /// How long a relay goes on delivering after one side has closed.
+    pub(super) write_deadline: Duration,
 }
 
 /// The socket for the shard, and the address of the proxy.
@@ -109,7 +109,7 @@ impl Tunnel {
             Ok((near, far, for_shard)) => {
                 // If nobody waits any more, this closes the shard's end, and the relay ends.
                 drop(opened.send(Ok(for_shard)));
-                relay(near, far).await;
+                relay(near, far, self.write_deadline).await;
             }
             Err(error) => drop(opened.send(Err(error))),
         }
@@ -135,8 +135,8 @@ async fn loopback_pair(first: &[u8]) -> io::Result<(TcpStream, std::net::TcpStre
 }
 
 /// Copies in both directions until both have ended or either fails. Once one direction has ended,
-/// the other gets `RELAY_LINGER` to finish.
-async fn relay(mut near: TcpStream, far: impl Stream) {
+/// the other gets `linger` to finish.
+async fn relay(mut near: TcpStream, far: impl Stream, linger: Duration) {
     let (from_near, mut to_near) = near.split();
     let (from_far, mut to_far) = tokio::io::split(far);
     let (has_ended, ended) = tokio::sync::watch::channel(false);
@@ -154,7 +154,7 @@ async fn relay(mut near: TcpStream, far: impl Stream) {
     };
     let lingered = async {
         let _ = ended.clone().changed().await;
-        sleep(RELAY_LINGER).await;
+        sleep(linger).await;
     };
     tokio::select! {
         _ = async { tokio::try_join!(outbound, inbound) } => {}

@@ -284,8 +284,8 @@ impl Dialler {
 
     /// The settings for a tunnel through the proxy, with the certificates that are loaded now.
     fn tunnel(&self, proxy: &LeafProxy, url: &RouteUrl) -> Result<Tunnel, String> {
-        let remotes = &self.control.options().leaf_remotes;
-        let position = remotes.iter().position(|remote| *remote == self.remote);
+        let options = self.control.options();
+        let position = options.leaf_remotes.iter().position(|remote| *remote == self.remote);
         let tls = position.and_then(|at| self.control.derived().tls.hub_proxies.get(at).cloned());
         let tls_timeout = ringmesh_config::TLS_TIMEOUT_DEFAULT;
         Ok(Tunnel {
@@ -294,6 +294,7 @@ impl Dialler {
             timeout: proxy.timeout.unwrap_or(self.remote.dial_timeout),
             tls: tls.ok_or("the remote is gone")?,
             tls_timeout: proxy.tls.as_ref().map_or(tls_timeout, |tls| tls.timeout),
+            write_deadline: options.leaf_write_limit.deadline.unwrap_or(options.write_deadline),
         })
     }
 

@@ -220,7 +220,8 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
     callout::warn(&loaded.options);
     files.write_ports(&loaded.options);
     let url = embedded::client_url(&loaded.options, bound);
-    LocalSet::new().block_on(&runtime, async {
+    let tasks = LocalSet::new();
+    let shard_threads = tasks.block_on(&runtime, async {
         let (control, queries) =
             Control::new(loaded, identity, derived, mesh, accounts, shards, files, secrets);
         let channels = Channels {
@@ -248,8 +249,13 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
                 let _ = ready.send(url);
             }
         };
-        control.run(channels, logging, on_ready).await;
+        control.run(channels, logging, on_ready).await
     });
+    // A slow peer can keep the shards for a write deadline. The next server must be able to start
+    // meanwhile, so first give up the monitoring port, which a task owns, and the socket files.
+    drop(tasks);
+    drop(socket_files);
+    shard_threads.join();
     drop(signals.listener);
     tracing::info!("Server Exiting..");
     Ok(())

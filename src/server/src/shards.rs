@@ -53,10 +53,33 @@ pub(super) struct Shards {
     handles: ShardHandles,
     shared: Arc<Shared>,
     holds_clients: Arc<AtomicBool>,
-    threads: Vec<JoinHandle<()>>,
     disk_threads: ThreadPool,
-    /// Holds the lock of a store that a reload has opened.
+    /// `None` once [`end`](Self::end) has taken the threads.
+    threads: Option<ShardThreads>,
+}
+
+/// The threads of the shards, and the store directory that they use.
+#[must_use = "the shards may still be writing"]
+pub(super) struct ShardThreads {
+    handles: Vec<JoinHandle<()>>,
+    /// Gets one message from each shard that has closed its listeners and its store.
+    released: mpsc::Receiver<()>,
     store_dir: Option<Arc<StoreDir>>,
+}
+
+impl ShardThreads {
+    /// Waits until the shards have ended. The store is unlocked as soon as all shards have closed
+    /// it, so that the next server can start while a slow peer still reads its output.
+    pub(super) fn join(self) {
+        for _ in &self.handles {
+            self.released.recv().expect("a shard that fails aborts the process");
+        }
+        if let Some(store_dir) = &self.store_dir {
+            store_dir.unlock();
+            tracing::info!("JetStream Shutdown");
+        }
+        join(self.handles);
+    }
 }
 
 /// The bound listener sockets.
@@ -115,7 +138,9 @@ struct Start {
     napi_busy_poll: Option<Duration>,
     shard_cpus: Vec<usize>,
     backend: BackendVote,
-    store_dir: Option<StoreDir>,
+    store_dir: Option<Arc<StoreDir>>,
+    /// The sender of [`ShardThreads::released`].
+    on_released: mpsc::Sender<()>,
     /// Shards that are still loading their streams.
     recovering: AtomicU16,
     /// Whether the first shard still waits for `Shards::admit_clients` before it accepts clients.
@@ -152,8 +177,11 @@ impl Shards {
         let (hash_requests, hash_receiver) = mpsc::channel();
         let (handshakes, steps) = Handshakers::new();
         let has_seeds = options.cluster.as_ref().is_some_and(|cluster| !cluster.routes.is_empty());
+        let store_dir = store_dir.map(Arc::new);
+        let (on_released, released) = mpsc::channel();
         let start = Arc::new(Start {
-            store_dir,
+            store_dir: store_dir.clone(),
+            on_released,
             recovering: AtomicU16::new(count),
             holds_clients: Arc::new(AtomicBool::new(has_seeds)),
             options: engine_options,
@@ -223,8 +251,7 @@ impl Shards {
             disk_threads: start.disk_threads.clone(),
             shared: Arc::clone(&start.shared),
             holds_clients: Arc::clone(&start.holds_clients),
-            threads,
-            store_dir: None,
+            threads: Some(ShardThreads { handles: threads, released, store_dir }),
         };
         // Start the disk threads last. If the system limits the number of threads, their pool can
         // work with fewer than it asks for.
@@ -263,7 +290,7 @@ impl Shards {
             };
             self.send_to(shard, ShardCommand::StartJetStream(Box::new(open)));
         }
-        self.store_dir = Some(store_dir);
+        self.threads.as_mut().expect("no reload follows the shutdown").store_dir = Some(store_dir);
     }
 
     /// The number of shards.
@@ -293,10 +320,10 @@ impl Shards {
         }
     }
 
-    /// Stops all shards and joins their threads.
-    pub(super) fn end(&mut self) {
+    /// Tells all shards to shut down, and returns their threads.
+    pub(super) fn end(&mut self) -> ShardThreads {
         self.broadcast(|| ShardCommand::End);
-        join(std::mem::take(&mut self.threads));
+        self.threads.take().expect("a server shuts down once")
     }
 }
 
@@ -366,7 +393,7 @@ fn run_shard<R: Ring>(
     let open = |store_dir: &StoreDir| {
         store_dir.open_shard(mail.shard, &start.options.cluster_name, ring.clocks())
     };
-    let jetstream = start.store_dir.as_ref().map(open).transpose().unwrap_or_else(|error| {
+    let jetstream = start.store_dir.as_deref().map(open).transpose().unwrap_or_else(|error| {
         *lock(&start.failure) = Some(error);
         None
     });
@@ -427,7 +454,9 @@ fn run_shard<R: Ring>(
             loop_.listen(socket.into_socket(), kind, shards);
         }
     }
-    if let Err(error) = started.and_then(|()| loop_.run()) {
+    // The receiver is gone if the control thread has failed.
+    let on_released = || start.on_released.send(()).unwrap_or_default();
+    if let Err(error) = started.and_then(|()| loop_.run(on_released)) {
         // Abort so that all clients fail over, rather than leave this shard's clients hanging.
         tracing::error!(target: crate::logging::FATAL, "The ring of shard {shard} is broken: {error}");
         std::process::abort();
@@ -445,8 +474,9 @@ fn await_recovery<R: Ring>(
         return Ok(());
     }
     let deadline = shard.ring_mut().now() + RECOVERY_TIMEOUT;
-    let may_wait =
-        |shard: &mut Shard<R>| shard.ring_mut().now() < deadline && !shard.engine_mut().has_ended();
+    let may_wait = |shard: &mut Shard<R>| {
+        shard.ring_mut().now() < deadline && !shard.engine_mut().is_shutting_down()
+    };
     while !shard.engine_mut().has_started_jetstream() && may_wait(shard) {
         shard.turn(POLL_INTERVAL)?;
     }
@@ -460,7 +490,7 @@ fn await_recovery<R: Ring>(
 /// Runs the first shard until [`Shards::admit_clients`]. Clients that connect meanwhile wait in the
 /// backlog of their listener, and so get their greeting late instead of being refused.
 fn await_admission<R: Ring>(start: &Start, shard: &mut Shard<R>) -> std::io::Result<()> {
-    while start.holds_clients.load(Ordering::Relaxed) && !shard.engine_mut().has_ended() {
+    while start.holds_clients.load(Ordering::Relaxed) && !shard.engine_mut().is_shutting_down() {
         shard.turn(POLL_INTERVAL)?;
     }
     Ok(())

@@ -277,4 +277,7 @@ impl Engine {
 impl crate::testing::Rig {
     client!();
     route!();
+    closer!();
+    writer!();
+    watchdog!();
 }

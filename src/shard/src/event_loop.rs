@@ -97,24 +97,33 @@ impl<R: Ring> Shard<R> {
         &mut self.engine
     }
 
-    /// Runs until shutdown.
+    /// Runs until the shutdown is complete. Calls `on_released` as soon as the shard has closed its
+    /// listeners and its store, which can be a write deadline before its last connection ends.
     ///
     /// # Errors
     /// Only when the ring is broken.
-    pub fn run(&mut self) -> io::Result<()> {
+    pub fn run(&mut self, on_released: impl FnOnce()) -> io::Result<()> {
         // Only this thread can return its heap's free pages to the kernel, so it wakes up for that
         // even when it is idle. Otherwise a shard would keep the memory of its last burst.
         let mut trim_at = Time::ZERO;
-        while !self.engine.has_ended() || !self.acceptors.is_empty() {
+        while !self.engine.is_shutting_down()
+            || !self.engine.services.jetstream_host.has_ended()
+            || !self.acceptors.is_empty()
+        {
             self.turn(TRIM_INTERVAL)?;
             if self.ring.now() >= trim_at {
                 trim_at = self.ring.now() + TRIM_INTERVAL;
                 trim_heap(FreePages::Unused);
             }
         }
+        // The operations that close the listeners are queued, and this turn submits them.
+        self.turn(Duration::ZERO)?;
+        on_released();
+        while !self.engine.has_ended() {
+            self.turn(TRIM_INTERVAL)?;
+        }
         // The last turn has queued operations that close sockets, but has not submitted them.
-        // Without this, a program that embeds the server would keep those sockets, and the port,
-        // open.
+        // Without this, a program that embeds the server would keep those sockets open.
         self.ring.turn(Duration::ZERO, &mut self.done)
     }
 
@@ -164,6 +173,7 @@ impl<R: Ring> Shard<R> {
         self.done = done;
         let ring = &self.ring;
         self.engine.writer().sample_round_trips(|socket| ring.tcp_stats(socket));
+        self.engine.closer().check_drains(|socket| ring.tcp_stats(socket));
         self.engine.end_turn(&|| ring.clock());
         self.engine.telemetry.incidents.sample_sockets(|socket| self.ring.tcp_stats(socket));
         let ops = self.engine.take_ops();

@@ -374,6 +374,8 @@ impl Engine {
             && self.peers.routes.is_idle()
             && self.conns.woken.is_empty()
             && self.routing.incoming.is_idle()
+            // `check_drains`
+&& self.conns.drains.is_idle()
             // `continue_input`
             && self.flow.churn.is_empty()
             && self.flow.budget.is_empty()
@@ -418,6 +420,12 @@ impl Engine {
             || self.conns.holds_much_memory(&self.cx)
             || self.conns.resumptions.has_handovers();
         if is_polling { timer.min(scheduling::TICK) } else { timer }
+    }
+
+    /// Whether the shard has been told to shut down.
+    #[must_use]
+    pub const fn is_shutting_down(&self) -> bool {
+        self.conns.accepting.is_shutting_down()
     }
 
     /// Whether shutdown is complete.

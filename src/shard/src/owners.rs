@@ -31,6 +31,7 @@ use crate::handshake::proxy_protocol::Proxied;
 use crate::handshake::tls::Handshakes;
 use crate::handshake::websocket::Upgrades;
 use crate::imports::Imports;
+use crate::io::drain::Drains;
 use crate::io::flush::Sends;
 use crate::io::read::ReadMemory;
 use crate::io::receive::Starved;
@@ -112,6 +113,7 @@ pub(crate) struct Connections {
     /// Spare input buffers.
     pub(crate) memory: ReadMemory,
     pub(crate) sends: Sends,
+    pub(crate) drains: Drains,
     pub(crate) accepting: Accepting,
     /// Keeps clients from using up the file descriptors.
     pub(crate) descriptors: DescriptorGuard,
@@ -133,6 +135,7 @@ impl Connections {
             starved: Starved::default(),
             memory: ReadMemory::default(),
             sends: Sends::default(),
+            drains: Drains::default(),
             accepting: Accepting::default(),
             descriptors: DescriptorGuard::default(),
             dials: Dials::default(),

@@ -4,6 +4,7 @@
 //! name `nats-server`, which selects its compatible output.
 
 mod addresses;
+mod closing;
 mod dashboard;
 mod dedicated;
 mod descriptors;

@@ -102,7 +102,7 @@ fn a_peer_that_never_reads_holds_its_buffer_only_until_it_is_closed() {
 #[test]
 fn a_slow_reader_gets_its_unreleased_output_after_a_shutdown() {
     let Some(network) = Network::with_pool().filter(Network::narrow_the_window) else { return };
-    let mut server = network.start(0, "");
+    let mut server = network.start(0, "write_deadline: 500ms");
     let mut stalled = subscriber(network.remote_client(&server));
     let mut publisher = server.client();
     (0..2).for_each(|number| publisher.publish("big", payload(number)));

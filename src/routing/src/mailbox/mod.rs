@@ -733,6 +733,11 @@ impl Outgoing {
         while let Some(message) = self.waiting.pop_front() {
             if let Err(PushError::Full(message)) = self.queue.push(message) {
                 self.waiting.push_front(message);
+                // In a shutdown, the receiver may have ended while this shard still drains a
+                // connection. Waiting for room would keep this shard spinning.
+                if self.queue.is_abandoned() {
+                    self.waiting.clear();
+                }
                 break;
             }
         }

@@ -249,7 +249,10 @@ impl Resumable {
                 Some(Piece::Header(header)) => self.on_header(pool, header)?,
                 Some(Piece::Data(data)) => {
                     self.received += data.len() as u64;
-                    self.is_header_due |= self.received - self.reported >= ACKNOWLEDGE_BYTES as u64;
+                    // A peer that is closing ignores acknowledgements. A proxy that has already
+                    // closed would respond with a reset, and drop the rest of the peer's output.
+                    self.is_header_due |= !self.is_ending
+                        && self.received - self.reported >= ACKNOWLEDGE_BYTES as u64;
                     return Ok(Some(data));
                 }
             }

@@ -25,6 +25,10 @@ impl StoreDir {
         options.map_or(Ok(None), |_| Err(Feature::JetStream.missing("JetStream")))
     }
 
+    pub(super) fn unlock(&self) {
+        match *self {}
+    }
+
     pub(super) fn shards(&self) -> u16 {
         match *self {}
     }

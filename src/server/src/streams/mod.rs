@@ -51,6 +51,12 @@ struct StoreLock(File);
 
 impl Drop for StoreLock {
     fn drop(&mut self) {
+        self.release();
+    }
+}
+
+impl StoreLock {
+    fn release(&self) {
         // Closing the file is not enough. If a program that embeds the server starts a process, the
         // child shares the lock until its `exec`.
         let _ = flock(&self.0, FlockOperation::Unlock);
@@ -118,7 +124,9 @@ fn acquire(store_dir: &Path, domain: &str) -> Result<(PathBuf, StoreLock), Strin
     {
         return Ok((subdir, held));
     }
-    Err(startup_error(store_dir, &"another server stores there: give each its own store_dir"))
+    let text =
+        "another server stores there: wait until it has stopped, or give each its own store_dir";
+    Err(startup_error(store_dir, &text))
 }
 
 /// Keeps servers out of `directory` while the result lives. Fails if a server is running there.
@@ -177,7 +185,7 @@ pub(super) struct StoreDir {
     directory: Directory,
     shards: u16,
     shared: Arc<SharedState>,
-    _lock: StoreLock,
+    lock: StoreLock,
 }
 
 impl StoreDir {
@@ -239,7 +247,12 @@ impl StoreDir {
         if has_quarantined_store(&path) {
             shared.inhibit_founding();
         }
-        Ok(Some(Self { options, directory, shards, shared, _lock: lock }))
+        Ok(Some(Self { options, directory, shards, shared, lock }))
+    }
+
+    /// Lets another server have the directory. Every shard must have closed its store.
+    pub(super) fn unlock(&self) {
+        self.lock.release();
     }
 
     /// The number of shards that the store is laid out for.

@@ -86,6 +86,7 @@ impl Engine {
             ShardCommand::CloseSome { left, reason } => self.closer().close_some(&left, reason),
             ShardCommand::End => {
                 self.conns.accepting.end();
+                self.conns.drains.request_all_checks();
                 self.jetstream().close_jetstream();
                 self.closer()
                     .close_some(&AtomicUsize::new(usize::MAX), CloseReason::ServerShutdown);

@@ -9,7 +9,8 @@
 //! `close` removes the session at once, and the diagram shows the link's `Closing` state from then
 //! on. Closing a socket with unread input makes the kernel send a reset, and the peer may then
 //! never see our final `-ERR`. So we first flush the output (`Draining`). Then we shut down only
-//! the write side, and discard input until EOF or the linger timeout (`Lingering`).
+//! the write side, and discard input until EOF or a timeout (`Lingering`). The module `drain`
+//! decides how long both states may last.
 //!
 //! `Ending` waits for the sends and receives that are still in flight on the socket. After that the
 //! socket is closed (`Gone`). The connection's *slot*, its index in the shard's tables, is freed
@@ -21,13 +22,14 @@ use std::time::Duration;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::report::{ConnectionReport, End as ReportedEnd};
-use ringmesh_conn::{Disconnect, Input, Phase, Timer};
-use ringmesh_ring::{Direction, Op};
+use ringmesh_conn::{Disconnect, Input, Phase, Session, Timer};
+use ringmesh_ring::{Direction, Op, Socket, TcpStats};
 use ringmesh_routing::outbound::{Closing, Link};
 
 use crate::ShardEvent;
 use crate::drivers::Closer;
 use crate::handshake::websocket;
+use crate::io::drain::Drain;
 use crate::owners::Connections;
 use crate::scheduling::churn::Step;
 use crate::scheduling::timers::LINGER;
@@ -76,6 +78,7 @@ impl Closer<'_> {
             self.conns.send_error(slot, error);
         }
         let leaving = self.conns.leaving(slot, end.reason);
+        let drain = self.plan_drain(slot, end.reason);
         self.on_closing(slot, end);
         self.remove_session(slot);
         // This connection was made to resume an interrupted link to another server. Its socket
@@ -96,14 +99,59 @@ impl Closer<'_> {
             }
             self.abort(slot);
         } else {
-            let is_stale = end.reason == CloseReason::StaleConnection;
-            let linger = if is_stale { STALE_LINGER } else { LINGER };
-            self.conns.timers.schedule(self.cx.now + linger, token, Timer::Linger);
+            match drain {
+                Some(drain) => self.conns.drains.insert(drain),
+                None => {
+                    self.conns.timers.schedule(self.cx.now + STALE_LINGER, token, Timer::Linger)
+                }
+            }
             // Have the remaining output flushed.
             self.conns.links.touch(slot);
             if end.reason != CloseReason::ClientClosed {
                 // Keep reading, because unread input would reset the connection.
                 self.conns.arm(slot);
+            }
+        }
+    }
+
+    /// Prepares the delivery of a connection's last output, while the connection still has its
+    /// session. `None` for a peer that has missed its PINGs.
+    fn plan_drain(&self, slot: ConnSlot, reason: CloseReason) -> Option<Drain> {
+        if reason == CloseReason::StaleConnection {
+            return None;
+        }
+        let (link, token) = (self.conns.links.known(slot)?, self.conns.links.token(slot));
+        let session = self.conns.sessions.get(slot);
+        // A peer that has not logged in is owed only an `-ERR`, and must not hold a descriptor for
+        // a whole write deadline.
+        if link.out_msgs == 0 && !session.is_some_and(Session::is_open) {
+            return Some(Drain::new(token, None, self.cx.now, LINGER));
+        }
+        let label = match session {
+            // Clients often leave with messages on their way, and do not miss them.
+            _ if reason == CloseReason::ClientClosed && !link.leads_to_server() => None,
+            Some(session) => Some(self.conns.log(self.cx).label(session).to_string()),
+            None => self
+                .conns
+                .sessions
+                .route(slot)
+                .map(|route| format!("{} - rid:{}", route.peer, route.rid)),
+        };
+        Some(Drain::new(token, label, self.cx.now, self.cx.options.write_deadline_of(link)))
+    }
+
+    /// Checks the closing connections that are due, and ends those whose wait is over.
+    pub(crate) fn check_drains(&mut self, sample: impl Fn(Socket) -> Option<TcpStats>) {
+        let (now, is_shutdown) = (self.cx.now, self.conns.accepting.is_shutting_down());
+        while let Some(drain) = self.conns.drains.next_due() {
+            let slot = ConnSlot::of(drain.token);
+            let Some(link) = self.conns.links.known(slot) else { continue };
+            drain.observe(link, || sample(link.socket), now);
+            if let Some(at) = drain.next_check(link, is_shutdown, now) {
+                self.conns.timers.schedule(at, drain.token, Timer::Linger);
+            } else {
+                self.conns.end_drain(slot, "write_deadline exceeded");
+                self.stop_lingering(slot);
             }
         }
     }
@@ -165,7 +213,9 @@ impl Closer<'_> {
         if is_peer_closed && link.closing == Closing::Lingering {
             link.closing = Closing::Ending;
         }
-        let drained = !link.is_sending() && !link.has_work();
+        // The flush of a dirty link may still add the transport's goodbye. After our shutdown that
+        // send would fail, and abort the connection.
+        let drained = !link.is_sending() && !link.has_work() && !link.dirty;
         if link.closing == Closing::Draining && drained {
             if link.is_receiving() {
                 link.closing = Closing::Lingering;
@@ -177,6 +227,7 @@ impl Closer<'_> {
         }
         if link.closing == Closing::Ending && !link.is_sending() && !link.is_receiving() {
             link.closing = Closing::Gone;
+            self.conns.drains.remove(slot);
             link.discard(pool);
             self.conns.sends.count_pending(link);
             if let Some(socket) = link.take_socket() {
@@ -269,6 +320,16 @@ impl Closer<'_> {
 }
 
 impl Connections {
+    /// Stops waiting for the peer of a closing connection, and logs the output that the peer lacks.
+    /// Does nothing for an open connection.
+    pub(crate) fn end_drain(&mut self, slot: ConnSlot, why: &str) {
+        if let Some(drain) = self.drains.remove(slot)
+            && let Some(link) = self.links.known(slot)
+        {
+            drain.log_loss(link, why);
+        }
+    }
+
     /// Discards buffered input, and recycles the buffer of a payload that has only partly arrived.
     pub(crate) fn drop_input(&mut self, input: &mut Input) {
         let body = std::mem::take(input).partial.and_then(|mut partial| partial.body.take());

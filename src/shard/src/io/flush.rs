@@ -293,6 +293,7 @@ impl Writer<'_> {
         if self.keeper().on_connection_lost(slot, CloseReason::WriteError) {
             return;
         }
+        self.conns.end_drain(slot, "the connection has failed");
         if let Some((link, pool)) = self.conns.links.known_with_pool(slot) {
             link.discard(pool);
             self.conns.sends.count_pending(link);

@@ -2,6 +2,7 @@
 
 pub(super) mod close;
 mod decode;
+pub(super) mod drain;
 mod evict;
 pub(super) mod flush;
 pub(super) mod read;

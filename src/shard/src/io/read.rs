@@ -84,7 +84,7 @@ impl Reader<'_> {
         // then.
         let Some(link) = self.conns.links.get_mut(token) else { return };
         if link.closing != Closing::No {
-            return;
+            return self.conns.drains.on_input(slot, self.cx.now);
         }
         link.receive_mode = link.receive_mode.after(bytes.len());
         let is_wrapped = !matches!(link.wire, Wire::Plaintext);

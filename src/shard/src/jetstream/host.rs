@@ -48,7 +48,7 @@ use crate::{JetStreamOpener, ShardEvent};
 /// JetStream and its input queues.
 #[derive(Default)]
 pub(crate) struct JetStreamHost {
-    /// `None` if JetStream is disabled, and while `with_jetstream` has moved it out for a call.
+    /// `None` if JetStream is disabled or closed, and while `with_jetstream` has moved it out.
     jetstream: Option<Box<JetStream>>,
     shared: Option<Arc<SharedState>>,
     inbox: Inbox,
@@ -94,7 +94,7 @@ enum Phase {
     Resigning(Time, Box<dyn FnOnce(()) + Send>),
     /// JetStream takes its final checkpoint.
     Closing,
-    /// JetStream has nothing to write, or is disabled.
+    /// JetStream has closed its store, or is disabled.
     #[default]
     Closed,
 }
@@ -210,10 +210,11 @@ impl JetStreamHost {
 
     /// Whether nothing is left for another turn.
     pub(crate) fn is_idle(&self, holds: &Holds) -> bool {
-        !self.has_messages(holds)
-            && self.packets.is_empty()
-            && !self.barriers.values().any(|left| *left == 0)
-            && (self.jetstream.is_none() || !matches!(self.schedule, Schedule::Busy))
+        self.jetstream.is_none()
+            || (!self.has_messages(holds)
+                && self.packets.is_empty()
+                && !self.barriers.values().any(|left| *left == 0)
+                && !matches!(self.schedule, Schedule::Busy))
     }
 }
 
@@ -385,6 +386,13 @@ impl JetStreamDriver<'_> {
             jetstream.extension_status()
         });
         self.routing.router.work = unpaid_work;
+        let host = &mut self.services.jetstream_host;
+        if host.has_ended() {
+            // The next server may open the store while this shard still drains its connections, so
+            // no timer may write to the store any more.
+            host.jetstream = None;
+            host.schedule = Schedule::Idle(None);
+        }
         status
     }
 

@@ -147,7 +147,9 @@ fn backlogs(links: &LinkTable, may_shed: bool) -> Vec<Backlog> {
             Closing::No if link.needs_backlog() => Some(Payment::Close),
             Closing::No if link.retained_bytes() > link.pending_bytes() => Some(Payment::Trim),
             Closing::No if is_blocked && may_shed && link.leads_to_server() => Some(Payment::Shed),
-            Closing::No | Closing::Draining if is_blocked => Some(Payment::Close),
+            Closing::No | Closing::Draining | Closing::Lingering if is_blocked => {
+                Some(Payment::Close)
+            }
             Closing::No
             | Closing::Draining
             | Closing::Leaving

@@ -13,7 +13,7 @@ use ringmesh_conn::{EngineOptions, Timer};
 use ringmesh_ring::{Clocks, Time, Token, WallTime};
 use ringmesh_routing::outbound::{Closing, Link};
 
-/// How long a connection that is being closed may still be read from.
+/// How long a closing connection waits for the EOF of a peer that has all of its output.
 pub(crate) const LINGER: Duration = Duration::from_secs(1);
 
 /// Scheduled timers.

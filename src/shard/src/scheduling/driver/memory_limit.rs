@@ -53,7 +53,10 @@ impl Watchdog<'_> {
             }
             // The connection is already closing, but still flushing its output. Discard that
             // output.
-            Payment::Close => self.closer().abort(slot),
+            Payment::Close => {
+                self.conns.end_drain(slot, "max_pending_total exceeded");
+                self.closer().abort(slot);
+            }
         }
     }
 }

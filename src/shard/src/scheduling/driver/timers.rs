@@ -13,7 +13,6 @@ use ringmesh_base::report::LinkHealth;
 use ringmesh_conn::{PauseReason, Timer};
 use ringmesh_proto::encode;
 use ringmesh_ring::Token;
-use ringmesh_routing::outbound::Closing;
 
 use crate::drivers::Watchdog;
 use crate::owners::{Connections, Context};
@@ -125,8 +124,9 @@ impl Watchdog<'_> {
     }
 
     pub(crate) fn on_linger_timeout(&mut self, token: Token) {
-        if self.conns.links.get_mut(token).is_some_and(|link| link.closing != Closing::No) {
-            self.closer().stop_lingering(ConnSlot::of(token));
+        let slot = ConnSlot::of(token);
+        if !self.conns.drains.request_check(slot) {
+            self.closer().stop_lingering(slot);
         }
     }
 }
