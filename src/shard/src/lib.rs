@@ -433,6 +433,7 @@ impl Engine {
     pub fn has_ended(&self) -> bool {
         self.conns.accepting.is_shutting_down()
             && self.conns.links.is_empty()
+            && self.conns.dials.is_empty()
             && !self.conns.resumptions.has_handovers()
             && self.flow.churn.is_empty()
             && self.services.jetstream_host.has_ended()

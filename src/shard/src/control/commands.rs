@@ -87,6 +87,7 @@ impl Engine {
             ShardCommand::End => {
                 self.conns.accepting.end();
                 self.conns.drains.request_all_checks();
+                self.dialer().cancel_all();
                 self.jetstream().close_jetstream();
                 self.closer()
                     .close_some(&AtomicUsize::new(usize::MAX), CloseReason::ServerShutdown);

@@ -43,6 +43,12 @@ pub struct HubConnection {
 #[derive(Default)]
 pub(crate) struct Dials(slab::Slab<Dial>);
 
+impl Dials {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
 /// One connection attempt.
 struct Dial {
     /// The id that the control plane has assigned, or a random id if a session dials by itself.
@@ -122,6 +128,14 @@ impl Dialer<'_> {
         let token = dial_token(index, id);
         self.conns.ops.push((token, Op::Connect { address }));
         self.conns.timers.schedule(self.cx.now + timeout, token, Timer::Dial);
+    }
+
+    /// Cancels all dials, as if they had timed out.
+    pub(crate) fn cancel_all(&mut self) {
+        let dials = self.conns.dials.0.iter().map(|(at, dial)| dial_token(at, dial.id));
+        for token in dials.collect::<Vec<_>>() {
+            self.on_dial_timeout(token);
+        }
     }
 
     /// Cancels a dial that has timed out.
