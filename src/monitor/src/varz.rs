@@ -319,7 +319,7 @@ impl<'a> Leaf<'a> {
         Self {
             host: &listener.host,
             port: listener.port.into(),
-            auth_timeout: seconds(listener.effective_auth_timeout(options)),
+            auth_timeout: seconds(listener.effective_auth_timeout()),
             tls_timeout: seconds(tls_timeout(tls)),
             tls_required: tls.is_some(),
             tls_verify: tls.is_some_and(|tls| tls.verify),

@@ -64,7 +64,7 @@ fn for_leafnodes(
     leafnodes: &LeafnodeOptions,
     tunnel: Option<&ListenerAuth>,
 ) -> Authenticator {
-    let timeout = leafnodes.effective_auth_timeout(options);
+    let timeout = leafnodes.effective_auth_timeout();
     if leafnodes.users.is_empty() {
         let no_auth_user = tunnel.and_then(|tunnel| tunnel.no_auth_user.clone());
         return for_clients(

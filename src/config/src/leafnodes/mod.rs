@@ -63,19 +63,9 @@ pub struct LeafnodeOptions {
 
 impl LeafnodeOptions {
     /// How long a leaf node has to log in: by default 2 s, or 1 s more than its TLS handshake.
-    ///
-    /// That time includes any wait for an auth callout, whose service may take as long as a client
-    /// has to log in. So if `server` can have a callout, the default is at least a client's time.
     #[must_use]
-    pub fn effective_auth_timeout(&self, server: &Options) -> Duration {
-        // In operator mode, any account's JWT can name a callout.
-        let has_callout = server.authorization.callout.is_some() || server.operator.is_some();
-        let default = default_auth_timeout(self.tls.as_ref());
-        match self.auth_timeout {
-            Some(timeout) => timeout,
-            None if has_callout => default.max(server.authorization.timeout),
-            None => default,
-        }
+    pub fn effective_auth_timeout(&self) -> Duration {
+        self.auth_timeout.unwrap_or_else(|| default_auth_timeout(self.tls.as_ref()))
     }
 }
 

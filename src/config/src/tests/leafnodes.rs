@@ -37,20 +37,9 @@ fn the_time_to_log_in_follows_the_tls_timeout_of_the_listener() {
     }
 }
 
-#[test]
-fn the_time_of_a_client_to_log_in_applies_only_with_a_callout() {
-    let issuer = nkeys::KeyPair::new_account().public_key();
-    let callout = format!("auth_callout {{ issuer: {issuer}, auth_users: [auth] }}");
-    for (inside, seconds) in [("", 2), (&callout, 10)] {
-        let login = format!("timeout: 10, users: [{{ user: auth, password: p }}]\n{inside}");
-        let text = format!("leafnodes {{ port: 1 }}\nauthorization {{ {login} }}");
-        assert_eq!(seconds_to_log_in(&text), seconds, "{inside}");
-    }
-}
-
 fn seconds_to_log_in(text: &str) -> u64 {
     let options = options(text).unwrap();
-    options.leafnodes.as_ref().unwrap().effective_auth_timeout(&options).as_secs()
+    options.leafnodes.as_ref().unwrap().effective_auth_timeout().as_secs()
 }
 
 #[test]
