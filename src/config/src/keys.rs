@@ -234,7 +234,13 @@ impl ConfigReader {
             if name == AckFormat::FLAG {
                 self.settings.ack_format = if is_on { AckFormat::V2 } else { AckFormat::V1 };
             } else if is_on {
-                let text = format!("feature flag {} is ignored: remove it", quote(name));
+                let remedy = if name == "js_api_reply_v2" {
+                    "mirrors and sources get their replies on \"$JSC.R.*\", so allow that subject \
+                     wherever permissions name longer subjects below \"$JSC.R\""
+                } else {
+                    "remove it"
+                };
+                let text = format!("feature flag {} is ignored: {remedy}", quote(name));
                 self.ignored.push(flag.warning(&text));
             }
         }

@@ -440,17 +440,24 @@ impl File {
     }
 
     /// The warning about a route listener that is more open than the client listener, or that stays
-    /// closed for that reason. For example, clients need credentials and routes do not.
+    /// closed for that reason. For example, clients need credentials and routes do not. Also the
+    /// warning about a route listener on the default port, which nats-server would not open.
     ///
     /// This depends on the flags and on other blocks, so there is no warning if the options do not
     /// load.
     fn exposure(&self, flags: &Flags) -> Option<String> {
         let loaded = finish(self.reader.settings.clone(), flags, Environment::default()).ok()?;
-        let text = loaded.standalone_warning().or_else(|| exposure::warning(&loaded.options))?;
-        Some(match &self.reader.cluster_position {
+        let exposed = loaded.standalone_warning().or_else(|| exposure::warning(&loaded.options));
+        let default_port = (loaded.default_port == Some(DefaultPort::Open)).then_some(
+            "the cluster block has no port, so nats-server would run standalone, but Ringmesh \
+             listens for routes on port 6222, and JetStream then waits for a cluster: set the port, \
+             or remove the block",
+        );
+        let line = |text| match &self.reader.cluster_position {
             Some(position) => format!("{position}: warning: {text}\n"),
             None => format!("warning: {text}\n"),
-        })
+        };
+        Some(exposed.into_iter().chain(default_port).map(line).collect())
     }
 
     /// All warnings, then all errors, each on a line with its newline.

@@ -58,6 +58,17 @@ fn the_check_names_each_setting_that_differs() {
 }
 
 #[test]
+fn the_check_names_the_remedy_for_a_default_cluster_port_and_for_narrow_reply_permissions() {
+    for (text, remedy) in [
+        ("cluster { host: h }", "set the port"),
+        ("cluster { routes: [\"nats://h:1\"] }", "set the port"),
+        ("feature_flags { js_api_reply_v2: true }", "$JSC.R.*"),
+    ] {
+        assert!(matches!(&check(text)[..], [warning] if warning.contains(remedy)), "{text}");
+    }
+}
+
+#[test]
 fn the_check_warns_of_a_route_listener_that_is_more_open_than_that_of_clients() {
     let login = "authorization { user: u, password: p }";
     for (text, expected) in [
