@@ -338,13 +338,19 @@ impl Config {
 #[derive(Debug, Serialize)]
 struct Limits {
     #[serde(skip_serializing_if = "is_zero")]
+    max_request_batch: u64,
+    #[serde(skip_serializing_if = "is_zero")]
+    max_ack_pending: u64,
+    #[serde(skip_serializing_if = "is_zero")]
     max_ha_assets: u64,
     default_max_consumers: u64,
 }
 
 impl Limits {
-    const fn new(report: &JetStreamReport) -> Self {
+    fn new(report: &JetStreamReport) -> Self {
         Self {
+            max_request_batch: report.consumer_limits.max_request_batch.try_into().unwrap_or(0),
+            max_ack_pending: report.consumer_limits.max_ack_pending.try_into().unwrap_or(0),
             max_ha_assets: report.max_ha_assets,
             default_max_consumers: report.default_max_consumers,
         }

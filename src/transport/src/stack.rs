@@ -175,12 +175,12 @@ impl Transport {
     /// Appends the layers' own output: handshake data, control frames and, after an error, the TLS
     /// alert.
     pub fn take_output(&mut self, wire: &mut Vec<u8>) {
+        let before = wire.len();
         self.write_frames(wire, WebSocket::take_output);
         if let Some(tls) = &mut self.tls {
-            let before = wire.len();
             tls.take_output(wire);
-            self.counts.wire_out += (wire.len() - before) as u64;
         }
+        self.counts.wire_out += (wire.len() - before) as u64;
     }
 
     /// The byte counts so far.
@@ -278,20 +278,17 @@ impl Transport {
         let before = wire.len();
         let mut protocol_out = 0;
         let unsealed = unsealed.into_iter().inspect(|slice| protocol_out += slice.len() as u64);
-        if let Some(websocket) = &mut self.websocket {
-            if let Some(tls) = &mut self.tls {
+        match (&mut self.websocket, &mut self.tls, &self.s2) {
+            (Some(websocket), None, _) => websocket.seal(&mut scratch.deflate, unsealed, wire),
+            (Some(websocket), Some(tls), _) => {
                 scratch.staging.clear();
                 websocket.seal(&mut scratch.deflate, unsealed, &mut scratch.staging);
-                return Ok(tls.seal(&scratch.staging, wire)?);
+                tls.seal(&scratch.staging, wire)?;
             }
-            websocket.seal(&mut scratch.deflate, unsealed, wire);
-            return Ok(());
-        }
-        match (&mut self.tls, &self.s2) {
-            (None, None) => unsealed.for_each(|slice| wire.extend_from_slice(slice)),
-            (None, Some(s2)) => scratch.encoder.seal(s2.level(), unsealed, wire),
-            (Some(tls), None) => seal_slices(tls, &mut scratch.staging, unsealed, wire)?,
-            (Some(tls), Some(s2)) => {
+            (None, None, None) => unsealed.for_each(|slice| wire.extend_from_slice(slice)),
+            (None, None, Some(s2)) => scratch.encoder.seal(s2.level(), unsealed, wire),
+            (None, Some(tls), None) => seal_slices(tls, &mut scratch.staging, unsealed, wire)?,
+            (None, Some(tls), Some(s2)) => {
                 scratch.staging.clear();
                 scratch.encoder.seal(s2.level(), unsealed, &mut scratch.staging);
                 tls.seal(&scratch.staging, wire)?;
@@ -525,6 +522,20 @@ mod tests {
                 progress = self.far.open(&mut self.scratch, &[], &mut decoded)?;
             }
             Ok(decoded)
+        }
+    }
+
+    #[test]
+    fn websocket_output_is_counted() {
+        for mut route in [Route::plaintext(), Route::tls()] {
+            let before = route.near.counts().wire_out;
+            let agreed = crate::websocket::upgrade::Negotiated::default();
+            route.near.frame(WebSocket::new(agreed, b"HTTP".to_vec(), Limits { message_max: 0 }));
+            let mut wire = Vec::new();
+            route.near.take_output(&mut wire);
+            wire.extend(route.seal(b"PING\r\n"));
+            let counts = route.near.counts();
+            assert_eq!((counts.protocol_out, counts.wire_out - before), (6, wire.len() as u64));
         }
     }
 

@@ -125,6 +125,8 @@ pub struct JetStreamReport {
     pub max_ha_assets: u64,
     /// The limit on a stream's consumers, if neither the stream nor its account sets a limit.
     pub default_max_consumers: u64,
+    /// The limits on the configurations of consumers.
+    pub consumer_limits: crate::jetstream::ConsumerLimits,
     /// `unique_tag`; empty for none.
     pub unique_tag: String,
     /// The storage directory.

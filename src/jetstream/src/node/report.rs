@@ -120,6 +120,7 @@ pub(super) fn settings(ctx: &Context) -> JetStreamReport {
         // Clients decode this limit as a signed integer.
         max_storage: options.max_storage.min(i64::MAX.unsigned_abs()),
         max_ha_assets: options.max_ha_assets as u64,
+        consumer_limits: options.consumer_limits,
         default_max_consumers: options.stream_limits.default_max_consumers as u64,
         unique_tag: options.unique_tag.clone(),
         store_dir: options.store_dir.display().to_string(),
