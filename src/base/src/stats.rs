@@ -91,6 +91,8 @@ counters! {
     unrouted_msgs,
     /// Times internal messages or client events were dropped because their queue was full.
     unheard,
+    /// WebSocket upgrade requests refused for their size.
+    oversized_upgrades,
     /// Logins that `resolver_pinned_accounts` has rejected.
     pinned_account_fails,
     /// Messages sent to other shards.

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::format::{duration, is_zero, time, uptime};
 use super::query::{Query, Subs};
 use super::subsz::SubscriptionDetail;
-use super::{GLOBAL_ACCOUNT, LIST_MAX, Source, gather};
+use super::{GLOBAL_ACCOUNT, LIST_DEFAULT, Source, gather};
 
 /// Builds the response.
 pub(super) async fn connz(source: &dyn Source, mut params: Params) -> Connz {
@@ -326,7 +326,7 @@ impl Page {
         if self.params.matches_filters(&connection) {
             self.found.push(connection);
         }
-        if self.found.len() > self.params.page_end().saturating_mul(2).max(LIST_MAX) {
+        if self.found.len() > self.params.page_end().saturating_mul(2).max(LIST_DEFAULT) {
             self.sort_and_truncate();
         }
     }

@@ -11,7 +11,7 @@ use ringmesh_base::report::{
     ConnectionReport, ReportRequest, ShardReport, Slots, SubscriptionReport,
 };
 
-use super::{LIST_MAX, Source};
+use super::Source;
 
 /// Calls `visit` for every open connection.
 pub(super) async fn connections(source: &dyn Source, mut visit: impl FnMut(ConnectionReport)) {
@@ -57,19 +57,16 @@ pub(super) async fn subscriptions_and_shadows(
     .await;
 }
 
-/// The wanted subscriptions of routes and gateways, by connection id; at most [`LIST_MAX`] in
-/// total.
+/// The wanted subscriptions of routes and gateways, by connection id.
 pub(super) async fn remote_subscriptions(
     source: &dyn Source,
     is_wanted: impl Fn(&SubscriptionReport) -> bool,
 ) -> BTreeMap<u64, Vec<SubscriptionReport>> {
     let mut found = BTreeMap::<u64, Vec<_>>::new();
-    let mut count = 0;
     let request = |slots| ReportRequest { route_subscriptions: Some(slots), ..Default::default() };
     scan(source, request, |report| {
         let wanted = report.route_subscriptions.into_iter().filter(&is_wanted);
-        for subscription in wanted.take(LIST_MAX - count) {
-            count += 1;
+        for subscription in wanted {
             found.entry(subscription.cid).or_default().push(subscription);
         }
         report.subscription_slots

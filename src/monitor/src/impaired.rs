@@ -15,7 +15,6 @@ use ringmesh_base::report::{ImpairedLink, LinkHealth, LinkProtocol, ShardReport}
 use ringmesh_ring::Clocks;
 use serde::Serialize;
 
-use super::LIST_MAX;
 use super::format::time;
 
 /// The impaired links of one protocol.
@@ -59,7 +58,7 @@ impl Impaired {
         };
         Self {
             suspected: with(LinkHealth::Suspected).map(|link| link.id).collect(),
-            away: with(LinkHealth::Away).take(LIST_MAX).map(describe).collect(),
+            away: with(LinkHealth::Away).map(describe).collect(),
         }
     }
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::format::{duration, is_false, time};
 use super::impaired::{AwayLink, Impaired};
 use super::query::Query;
-use super::{LIST_MAX, Source, gather};
+use super::{Source, gather};
 
 /// The `/leafz` options.
 #[derive(Debug, Default, Deserialize)]
@@ -47,7 +47,7 @@ pub(super) async fn leafz(source: &dyn Source, params: &LeafParams) -> Leafz {
             && (params.account.is_empty() || params.account == report.account)
     };
     gather::connections(source, |report| {
-        if is_selected(&report) && leafs.len() < LIST_MAX {
+        if is_selected(&report) {
             leafs.push(Leaf::new(report, &impaired));
         }
     })
@@ -57,10 +57,7 @@ pub(super) async fn leafz(source: &dyn Source, params: &LeafParams) -> Leafz {
         let indexes: BTreeMap<u64, usize> = indexes.collect();
         gather::subscriptions(source, |report| {
             if let Some(index) = indexes.get(&report.cid) {
-                let list = leafs[*index].subscriptions_list.get_or_insert_default();
-                if list.len() < LIST_MAX {
-                    list.push(report.subject);
-                }
+                leafs[*index].subscriptions_list.get_or_insert_default().push(report.subject);
             }
         })
         .await;

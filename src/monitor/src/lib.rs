@@ -174,15 +174,12 @@ impl HttpReply {
 fn list_limit(limit: i64) -> usize {
     match usize::try_from(limit) {
         Err(_) | Ok(0) => LIST_DEFAULT,
-        Ok(limit) => limit.min(LIST_MAX),
+        Ok(limit) => limit,
     }
 }
 
 /// The default page size, as in nats-server.
 const LIST_DEFAULT: usize = 1024;
-
-/// The maximum page size: about 10 MB of JSON. Clients page with `offset`.
-const LIST_MAX: usize = 16_384;
 
 /// The default account.
 const GLOBAL_ACCOUNT: &str = "$G";

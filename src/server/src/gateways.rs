@@ -50,8 +50,9 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(30);
 /// Maximum jitter, which prevents synchronized reconnects.
 const JITTER: Duration = Duration::from_millis(100);
-/// Maximum implicit gateways.
-const IMPLICIT_MAX: usize = 64;
+/// Maximum implicit gateways. Every server connects to every cluster, so superclusters stay far
+/// smaller.
+const IMPLICIT_MAX: usize = 1024;
 /// Maximum discovered URLs per cluster.
 const URLS_MAX: usize = 128;
 
@@ -299,6 +300,10 @@ impl Control {
         // gossip had nothing new, and then there is nothing to pass on.
         if changed.is_none() && self.gateways.has_capacity() {
             self.add_gateway(name.to_owned(), Vec::new(), discovered);
+        } else if changed.is_none() {
+            tracing::error!(
+                "Ignoring gateway {name:?}: the limit is {IMPLICIT_MAX} implicit gateways"
+            );
         }
         if changed != Some(false) {
             self.refresh_gateway_urls();

@@ -16,10 +16,6 @@ use super::{
     SigningKey, is_public_key,
 };
 
-/// An account may have this many imports, and as many exports. Matching imports with exports takes
-/// quadratic time.
-const SHARES_MAX: usize = 4096;
-
 /// Why a correctly signed token is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invalid {
@@ -227,10 +223,6 @@ pub(super) fn account(token: &Jwt<Account>) -> Result<(), Invalid> {
     require(
         allows(limits.exports, exports.len()),
         "the account contains more exports than allowed by the operator",
-    )?;
-    require(
-        imports.len().max(exports.len()) <= SHARES_MAX,
-        "the account contains more than 4096 imports or exports",
     )?;
     require(
         limits.tiered_limits.is_empty() || limits.jetstream == JetStreamLimits::default(),

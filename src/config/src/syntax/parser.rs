@@ -2,9 +2,10 @@
 //!
 //! Files and the environment are read through [`Inputs`], which tests substitute.
 //!
-//! Invariant: the tree has at most [`DEPTH_MAX`] levels and [`NODES_MAX`] nodes. Exponential
-//! variable expansion and recursive includes fail with an error.
+//! Invariant: the tree has at most [`DEPTH_MAX`] levels, and a size in proportion to its files.
+//! Exponential variable expansion and recursive includes fail with an error.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io::Read as _;
 use std::sync::Arc;
@@ -18,8 +19,13 @@ use super::tree::{Map, Node, Position, Value};
 /// Maximum nesting depth. Real configurations stay below ten.
 pub(crate) const DEPTH_MAX: usize = 100;
 
-/// Maximum node count, which bounds variable expansion.
-const NODES_MAX: usize = 1_000_000;
+/// The nodes that any configuration may expand to. Thirty variables that each use the previous
+/// variable twice would otherwise give a billion.
+const NODES_BASE: usize = 1_000_000;
+
+/// The further nodes for each byte of the files. A user whose line has 60 bytes can refer to
+/// permissions with 240 subjects, however many users there are.
+const NODES_PER_BYTE: usize = 4;
 
 /// Maximum nesting of includes and environment variables.
 const SOURCES_MAX: usize = 32;
@@ -54,18 +60,31 @@ pub(crate) fn read_file(path: &str) -> Result<Vec<u8>, String> {
 
 /// Parses the file `path` and all it includes.
 pub(crate) fn parse_file(path: &str, inputs: &Inputs<'_>) -> Result<Map, String> {
-    let mut budget = Budget { nodes: 0, sources: 0, variables: Vec::new(), inputs };
+    let mut budget = Budget {
+        nodes: 0,
+        files: BTreeSet::new(),
+        nodes_max: NODES_BASE,
+        sources: 0,
+        variables: Vec::new(),
+        inputs,
+    };
     parse_included(path, &mut budget, 0)
 }
 
 fn parse_included(path: &str, budget: &mut Budget<'_>, depth: usize) -> Result<Map, String> {
     let text = (budget.inputs.read_file)(path)?;
+    if budget.files.insert(path.to_owned()) {
+        budget.nodes_max += text.len() * NODES_PER_BYTE;
+    }
     budget.enter_source(|budget| Parser::new(&text, path, depth, budget).run())
 }
 
 /// The limits and the state that all files of one configuration share.
 struct Budget<'a> {
     nodes: usize,
+    nodes_max: usize,
+    /// The files that have raised `nodes_max`. A file that is included again does not.
+    files: BTreeSet<String>,
     /// How many files and environment variables are being parsed, one inside another.
     sources: usize,
     /// Environment variables that are being resolved, to find cycles.
@@ -90,13 +109,13 @@ impl Budget<'_> {
         result
     }
 
-    /// Counts new nodes against `NODES_MAX`. Returns the count before them, which serves as the new
+    /// Counts new nodes against `nodes_max`. Returns the count before them, which serves as the new
     /// value's `order`: its rank among all values, in the order of their definition.
     fn add_nodes(&mut self, nodes: usize) -> Result<usize, String> {
         let order = self.nodes;
         self.nodes = self.nodes.saturating_add(nodes);
-        if self.nodes > NODES_MAX {
-            return Err(format!("the configuration has more than {NODES_MAX} values"));
+        if self.nodes > self.nodes_max {
+            return Err(format!("the configuration has more than {} values", self.nodes_max));
         }
         Ok(order)
     }

@@ -19,8 +19,6 @@ use ringmesh_routing::router::{AsKey, InterestKey, LocalInterest, Part, Sum, sta
 
 use crate::peer::{LOOP_PREFIX, SYNC_BATCH_SIZE, SyncCursor};
 
-/// The maximum number of subscriptions of one gateway. Each costs a few hundred bytes.
-const INTEREST_MAX: u32 = 1 << 22;
 /// The maximum number of PONGs deferred during an interest sync.
 const PONGS_MAX: u32 = 64;
 /// The prefix of gateway replies, which are routed without advertised interest.
@@ -86,8 +84,6 @@ pub enum Received<'a> {
     Ignored,
     /// Send `-ERR`, because the subject is malformed.
     Invalid,
-    /// Drop the update, and log that the gateway has too many subscriptions.
-    OverLimit,
     /// Set the interest in the router, and [count](GatewayInterest::count) the difference.
     Set {
         /// The account, subject and queue group.
@@ -122,8 +118,6 @@ pub enum SyncProgress {
 #[derive(Debug, Default)]
 pub struct GatewayInterest {
     shares_jetstream: bool,
-    /// The number of subscriptions that were sent or received, in all accounts.
-    subscriptions: u32,
     accounts: BTreeMap<AccountId, Counts>,
     sync: Option<InitialSync>,
 }
@@ -168,7 +162,6 @@ impl GatewayInterest {
         let Some(account) = account else { return Received::Ignored };
         match InterestKey::new(account, interest.subject, interest.queue) {
             Ok(key) if !is_advertised(&key) || !self.crosses(&key) => Received::Ignored,
-            Ok(_) if interest.add && self.subscriptions >= INTEREST_MAX => Received::OverLimit,
             Ok(key) => Received::Set { key, is_subscribed: interest.add },
             Err(SubjectError::Token) => Received::Invalid,
             // The peer may have laxer limits, and an error would make it close the gateway.
@@ -178,7 +171,6 @@ impl GatewayInterest {
 
     /// Counts an added (1) or removed (-1) subscription.
     pub fn count(&mut self, key: &InterestKey<'_>, change: i32) {
-        self.subscriptions = self.subscriptions.saturating_add_signed(change);
         let counts = self.accounts.entry(key.account).or_default();
         let count = if key.queue.is_some() { &mut counts.queues } else { &mut counts.plain };
         *count = count.saturating_add_signed(change);
@@ -315,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn remote_interest_is_filtered_and_bounded() {
+    fn remote_interest_is_filtered_however_much_there_is() {
         let set = |is_subscribed| Received::Set { key: key("a"), is_subscribed };
         for (subscriptions, account, line, expected) in [
             (0, Some(ACCOUNT), "RS+ A a", set(true)),
@@ -323,8 +315,8 @@ mod tests {
             (0, Some(ACCOUNT), "RS+ A a..b", Received::Invalid),
             (0, Some(ACCOUNT), "RS+ A _GR_.a", Received::Ignored),
             (0, Some(ACCOUNT), "RS+ A $JS.API.INFO", Received::Ignored),
-            (INTEREST_MAX, Some(ACCOUNT), "RS+ A a", Received::OverLimit),
-            (INTEREST_MAX, Some(ACCOUNT), "RS- A a", set(false)),
+            (5_000_000, Some(ACCOUNT), "RS+ A a", set(true)),
+            (1, Some(ACCOUNT), "RS- A a", set(false)),
         ] {
             let line = format!("{line}\r\n");
             let Step::Op { op: RouteOp::Interest(interest), .. } =
@@ -332,7 +324,8 @@ mod tests {
             else {
                 panic!("{line}");
             };
-            let machine = GatewayInterest { subscriptions, ..GatewayInterest::default() };
+            let mut machine = GatewayInterest::default();
+            machine.count(&key("b"), subscriptions);
             assert_eq!(machine.on_remote(&interest, account), expected, "{line}");
         }
     }

@@ -726,7 +726,10 @@ fn shards_are_scanned_in_small_slices() {
     let running = Running::start(server);
     let connz = running.json("/connz?limit=1000000&offset=1000");
     assert_eq!((&connz["num_connections"], &connz["total"]), (&3.into(), &1003.into()));
-    assert_eq!((&connz["connections"][0]["cid"], &connz["limit"]), (&1001.into(), &16_384.into()));
+    assert_eq!(
+        (&connz["connections"][0]["cid"], &connz["limit"]),
+        (&1001.into(), &1_000_000.into())
+    );
     let slices = requests.lock().unwrap();
     assert_eq!(slices.len(), 8);
     assert!(slices.iter().all(|requests| {

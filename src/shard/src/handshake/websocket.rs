@@ -5,7 +5,7 @@
 //! that arrives this way is called *tunnelled*. Outbound, a leaf node sends the request to its hub
 //! and checks the response.
 //!
-//! Invariant: a connection buffers at most 16 KiB plus the bytes of one socket read, and only until
+//! Invariant: a connection buffers at most 64 KiB plus the bytes of one socket read, and only until
 //! the handshake timeout.
 
 use std::sync::atomic::Ordering;
@@ -82,6 +82,12 @@ impl Handshaker<'_> {
                 request.clear();
                 self.conns.send(slot, |out| out.extend_from_slice(&response));
                 self.log_upgrade_error(slot, why);
+            }
+            Outcome::TooLarge(response, why) => {
+                self.conns.send(slot, |out| out.extend_from_slice(&response));
+                self.telemetry.counters.oversized_upgrades += 1;
+                self.log_upgrade_error(slot, why);
+                self.closer().close(slot, CloseReason::ProtocolViolation.into());
             }
             Outcome::Broken(why) => {
                 self.log_upgrade_error(slot, why);

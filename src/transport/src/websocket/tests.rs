@@ -192,6 +192,24 @@ fn upgrade_response_has_the_accept_key() {
 }
 
 #[test]
+fn large_upgrade_requests_pass_and_endless_ones_get_status_431() {
+    let with = |headers: String| REQUEST.replacen("\r\n", &format!("\r\n{headers}"), 1);
+    let cookie = |len| with(format!("Cookie: a={}\r\n", "x".repeat(len)));
+    let headers = |count| with("X: y\r\n".repeat(count));
+    let outcome = |request: &str| respond(request.as_bytes(), &Rules::default());
+    for request in [cookie(60_000), headers(500)] {
+        assert_eq!(outcome(request.trim_end()), Outcome::Incomplete);
+        assert!(matches!(outcome(&request), Outcome::Upgraded(..)));
+    }
+    for request in [cookie(70_000), headers(2000)] {
+        let Outcome::TooLarge(response, _) = outcome(request.trim_end()) else {
+            panic!("admitted")
+        };
+        assert!(response.starts_with(b"HTTP/1.1 431 "));
+    }
+}
+
+#[test]
 fn invalid_upgrade_requests_are_rejected_with_a_reason() {
     let origins = Rules { same_origin: true, ..Rules::default() };
     let listed = Rules {

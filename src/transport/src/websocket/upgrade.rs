@@ -102,14 +102,17 @@ pub enum Outcome {
     Upgraded(Box<Negotiated>, Vec<u8>),
     /// Rejected, with the response to send and the reason to log. The client may retry.
     Refused(Vec<u8>, &'static str),
+    /// The request is too large. Send this response, log this reason, and close the connection.
+    TooLarge(Vec<u8>, &'static str),
     /// Close the connection without a response, for this reason.
     Broken(&'static str),
 }
 
-/// Maximum size of the request line and headers.
-pub(crate) const REQUEST_MAX: usize = 16 << 10;
-/// Maximum number of headers.
-const HEADERS_MAX: usize = 64;
+/// Maximum size of the request line and headers. A peer without credentials can make the server
+/// hold this much, and common proxies and load balancers pass on no more.
+pub(crate) const REQUEST_MAX: usize = 64 << 10;
+/// Maximum number of headers. A browser behind several proxies sends some dozens.
+const HEADERS_MAX: usize = 1024;
 const KEY_LEN: usize = 16;
 /// The constant that RFC 6455 appends to the client's key to compute `Sec-WebSocket-Accept`.
 const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -117,11 +120,14 @@ const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// Parses and validates a possibly incomplete upgrade request.
 #[must_use]
 pub fn respond(bytes: &[u8], rules: &Rules) -> Outcome {
-    let mut headers = [EMPTY_HEADER; HEADERS_MAX];
+    let mut headers = vec![EMPTY_HEADER; HEADERS_MAX];
     let mut request = Request::new(&mut headers);
     match request.parse(bytes) {
-        Ok(Status::Partial) if bytes.len() > REQUEST_MAX => Outcome::Broken("request too long"),
-        Ok(Status::Partial) => Outcome::Incomplete,
+        Ok(Status::Partial) if bytes.len() <= REQUEST_MAX => Outcome::Incomplete,
+        Ok(Status::Partial) | Err(httparse::Error::TooManyHeaders) => Outcome::TooLarge(
+            refused("431 Request Header Fields Too Large"),
+            "the upgrade request exceeds 64 KiB or 1024 headers",
+        ),
         Err(_) => Outcome::Broken("malformed HTTP request"),
         Ok(Status::Complete(len)) => match check(&request, rules) {
             Ok(_) if len < bytes.len() => {
@@ -382,7 +388,7 @@ impl ClientHandshake {
         bytes: &[u8],
     ) -> Result<Option<(usize, Negotiated)>, &'static str> {
         const INVALID: &str = "invalid websocket connection";
-        let mut headers = [EMPTY_HEADER; HEADERS_MAX];
+        let mut headers = vec![EMPTY_HEADER; HEADERS_MAX];
         let mut response = Response::new(&mut headers);
         let len = match response.parse(bytes) {
             Ok(Status::Partial) if bytes.len() <= REQUEST_MAX => return Ok(None),

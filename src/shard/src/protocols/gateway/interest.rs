@@ -41,7 +41,6 @@ impl GatewayDriver<'_> {
         match gateway.interest.on_remote(interest, account) {
             Received::Ignored => {}
             Received::Invalid => self.responder().refuse(slot, ErrorText::InvalidSubscription),
-            Received::OverLimit => self.recorder().log_subscription_limit(slot),
             Received::Set { key, is_subscribed } => {
                 let before = self.routing.router.set_interest(
                     Owner::Gateway(slot),
