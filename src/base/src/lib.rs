@@ -12,7 +12,7 @@
 //! | [`ids`] | typed ids of shards, connections, accounts and table slots |
 //! | [`api`] | the table of JetStream and system request subjects |
 //! | [`limits`], [`close`] | protocol size limits; close reasons and `-ERR` texts |
-//! | [`memory`] | each shard's part of the memory budget |
+//! | [`memory`] | the limits and cache sizes that follow the process's memory |
 //! | [`work`] | the cost model that divides a turn of the event loop among connections |
 //! | [`timer`], [`calendar`] | timers for intervals, and for dates |
 //! | [`slot_index`] | a hash index that never rehashes much at once |

@@ -1,4 +1,5 @@
-//! The division of the process's memory budget among the caches and buffers of its shards.
+//! The sizes that follow the process's memory: the limits on what peers can make the server hold,
+//! and the division of a budget among the caches and buffers of the shards.
 //!
 //! Each cache and buffer has a *full size*, beyond which more memory would gain nothing. The full
 //! sizes of one shard add up to 405 MiB. If a shard's part of the budget is less, all its caches
@@ -12,6 +13,58 @@
 const SHARD_BYTES_FULL: u64 = 405 << 20;
 /// A shard gets at least this much, or its caches could not hold even a few batches of messages.
 const SHARD_BYTES_MIN: u64 = SHARD_BYTES_FULL / 256;
+
+/// The memory that the process may use: the machine's memory, or the limit of its cgroup. The
+/// default is 1 GiB.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProcessMemory(pub u64);
+
+impl ProcessMemory {
+    /// The bytes that a bound allows.
+    #[must_use]
+    pub fn limit(self, bound: Bound) -> usize {
+        let divisor = match bound {
+            Bound::ControlBacklog | Bound::ClientEvents | Bound::ServiceRequests => 16,
+            Bound::Queries | Bound::Relays => 32,
+        };
+        usize::try_from(self.0 / divisor).unwrap_or(usize::MAX)
+    }
+}
+
+impl Default for ProcessMemory {
+    fn default() -> Self {
+        Self(1 << 30)
+    }
+}
+
+/// A queue or table outside JetStream whose limit is a fraction of the [`ProcessMemory`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Bound {
+    /// One account's messages and traces that wait for the control plane.
+    ControlBacklog,
+    /// The connect and disconnect events that wait for the control plane.
+    ClientEvents,
+    /// One account's requests to imported services that await a response.
+    ServiceRequests,
+    /// The system requests that wait for this server to collect their data.
+    Queries,
+    /// The system requests that this server passes on to all servers.
+    Relays,
+}
+
+impl Bound {
+    /// The name in errors, in the log and in docs/deployment.md.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::ControlBacklog => "control backlog",
+            Self::ClientEvents => "client events",
+            Self::ServiceRequests => "pending service requests",
+            Self::Queries => "waiting system requests",
+            Self::Relays => "relayed system requests",
+        }
+    }
+}
 
 /// One shard's part of the memory budget. The default allows the full sizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

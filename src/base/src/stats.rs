@@ -89,7 +89,9 @@ counters! {
     routed_msgs,
     /// Messages that reached no subscription.
     unrouted_msgs,
-    /// Times internal messages or client events were dropped because their queue was full.
+    /// Requests to imported services that were given up at the limit of pending requests.
+    evicted_requests,
+    /// System requests, traces and client events dropped or refused because their queue was full.
     unheard,
     /// WebSocket upgrade requests refused for their size.
     oversized_upgrades,

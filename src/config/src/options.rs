@@ -13,6 +13,7 @@ use ringmesh_auth::permissions::{Enforcement, Permissions};
 use ringmesh_auth::{ConnectionTypes, is_bcrypt};
 use ringmesh_base::duration;
 use ringmesh_base::jetstream::AckFormat;
+use ringmesh_base::memory::ProcessMemory;
 
 use super::accounts::{AccountOptions, GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT};
 use super::authorization::callout::CalloutOptions;
@@ -185,6 +186,8 @@ pub struct Options {
     pub io: Io,
     /// `max_pending_total` (Ringmesh only): maximum pending bytes over all connections.
     pub max_pending_total: u64,
+    /// The memory that was detected at startup. No key sets it.
+    pub memory: ProcessMemory,
     /// `resume_window` (Ringmesh only): how long a route, gateway or leaf node connection to
     /// another Ringmesh server may take to resume after a network fault. Zero disables resumption.
     pub resume_window: Duration,
@@ -392,6 +395,7 @@ impl Default for Options {
             napi_busy_poll: None,
             unix_socket: None,
             io: Io::Auto,
+            memory: ProcessMemory(MEMORY_BYTES_ASSUMED),
             max_pending_total: MEMORY_BYTES_ASSUMED / PENDING_SHARE,
             resume_window: Duration::from_secs(30),
             queue_balance: QueueBalance::SkipStuck,

@@ -14,6 +14,7 @@ use ringmesh_auth::account::mapping::Mapping;
 use ringmesh_auth::permissions::{Enforcement, Permissions};
 use ringmesh_base::duration;
 use ringmesh_base::jetstream::AckFormat;
+use ringmesh_base::memory::ProcessMemory;
 
 use super::accounts::AccountOptions;
 use super::authorization::callout::{self, CalloutOptions};
@@ -142,6 +143,7 @@ impl Settings {
     /// Validates and applies defaults. The error is a single line.
     pub(super) fn into_options(mut self, environment: Environment) -> Result<Options, String> {
         let options = Options {
+            memory: ProcessMemory(environment.memory_bytes),
             max_pending_total: environment.memory_bytes / PENDING_SHARE,
             ..Options::default()
         };

@@ -10,7 +10,7 @@ use ringmesh_auth::permissions::namespace::split_domain;
 use ringmesh_auth::{AuthConfig, AuthMethod, Authenticator};
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::jetstream::JetStreamOptions;
-use ringmesh_base::memory::MemoryShare;
+use ringmesh_base::memory::{MemoryShare, ProcessMemory};
 use ringmesh_proto::info::{InfoTemplate, ServerInfo};
 use ringmesh_routing::outbound::OutboundLimits;
 use ringmesh_transport::tls::{HandshakeFirst, TlsAcceptor};
@@ -55,6 +55,8 @@ pub struct EngineOptions {
     pub outbound: OutboundLimits,
     /// Maximum pending bytes across all clients.
     pub max_pending_total: usize,
+    /// The memory from which the limits of queues and tables follow.
+    pub memory: ProcessMemory,
     /// The PING interval.
     pub ping_interval: Duration,
     /// Outstanding PINGs after which a connection is stale.
@@ -145,6 +147,7 @@ impl Default for EngineOptions {
                 write_deadline: Duration::from_secs(10),
             },
             max_pending_total: 1 << 30,
+            memory: ProcessMemory::default(),
             ping_interval: Duration::from_secs(120),
             ping_max: 2,
             auth: Arc::new(Authenticator::new(auth)),

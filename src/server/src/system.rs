@@ -73,6 +73,7 @@ impl SystemEvents {
             events: RefCell::new(Events::new(
                 metadata_of(details, options),
                 Arc::clone(accounts),
+                options.memory,
                 clocks.wall.unix_nanos(),
                 clocks,
             )),
@@ -163,6 +164,11 @@ impl Control {
                         body,
                     };
                     self.send_to_first(ShardCommand::Internal(command));
+                }
+                Action::Overflow(bound, account) => {
+                    self.send_to_first(ShardCommand::Internal(InternalCommand::Overflow(
+                        bound, account,
+                    )));
                 }
                 Action::CloseExcess(account) => {
                     self.send_to_each(|| ShardCommand::CloseExcess(account));

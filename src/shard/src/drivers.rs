@@ -209,7 +209,7 @@ driver! {
 driver! {
     /// Serves gateways (`protocols::gateway`).
     gateway: GatewayDriver borrows [cx, conns, logins, routing, peers, flow, telemetry, services]
-    calls [responder, recorder, notifier, subscriptions, barriers, flow_control, keeper, pipeline,
+    calls [responder, notifier, subscriptions, barriers, flow_control, keeper, pipeline,
            login, closer]
 }
 

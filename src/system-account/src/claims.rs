@@ -64,7 +64,7 @@ impl Events {
             }
         };
         let purpose = Purpose::Claims(message.reply.clone());
-        self.queries.submit(Query::Claims(request), purpose, out);
+        self.submit(None, Query::Claims(request), purpose, out);
     }
 
     /// Publishes the response to a resolver request.

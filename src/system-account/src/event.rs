@@ -10,6 +10,7 @@ use std::sync::Arc;
 use ringmesh_auth::account::Accounts;
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::memory::Bound;
 use ringmesh_base::report::{AccountReport, MessageTrace};
 use ringmesh_base::stats::Counters;
 use ringmesh_base::system::{ClientCommand, ClientEvent, OcspEvent, Scope};
@@ -118,6 +119,8 @@ pub enum Action {
     /// Close as many of this server's clients as the account has above its connection limit.
     /// Another server has reported connections that put the account over that limit.
     CloseExcess(AccountId),
+    /// Count and log that a request about this account was refused.
+    Overflow(Bound, AccountId),
     /// Another server announced shutdown or lame duck mode.
     PeerShutdown {
         /// The other server's id.

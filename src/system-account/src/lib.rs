@@ -20,6 +20,7 @@
 //! - `topic` maps subscriptions to handlers. `requests` has the handlers, `request` their options
 //!   and envelopes, and `encoding` the compression of responses.
 //! - `queries` schedules queries, and `pending` tracks the requests that other servers answer.
+//!   `shares` divides the memory of both among accounts.
 //! - `peers` and `remote_counts` track the other servers and their connection counts.
 //! - `claims` serves the account resolver's requests, and `resolver_sync` synchronizes full
 //!   resolvers.
@@ -45,6 +46,7 @@ mod request;
 mod requests;
 mod resolver_sync;
 mod server_info;
+mod shares;
 mod state;
 mod statsz;
 mod topic;

@@ -1,9 +1,9 @@
 //! Limits how many queries run for system requests at a time.
 //!
 //! A *query* asks the rest of the server for data, such as the `/connz` report, and can be
-//! expensive. At most 8 run at once, 256 more wait, and further requests are dropped. A flood of
-//! requests therefore cannot take unbounded CPU time or memory. The server's own queries, such as
-//! for its heartbeat, bypass the limit.
+//! expensive. At most 8 run at once. The others wait, in one queue for each account that they are
+//! about, and the queues take turns. A tenant with 10,000 requests therefore delays another
+//! account's request by one query. The server's own queries, such as for its heartbeat, never wait.
 //!
 //! Each query is stored with its `Purpose`, which says what to do when the result arrives.
 
@@ -11,16 +11,20 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use ringmesh_base::ids::AccountId;
 use ringmesh_routing::router::Delivered;
+use serde_json::Value;
 
 use super::encoding::Encoding;
-use super::event::{Action, Query};
+use super::event::{Action, ClaimsRequest, Query};
+use super::shares::Shares;
 
 /// Maximum concurrent queries for requests.
 const RUNNING_MAX: usize = 8;
-/// Maximum queued queries; enough for several tools that request everything at once.
-const WAITING_MAX: usize = 256;
-/// Maximum requests coalesced into one query.
-const SHARED_MAX: usize = 256;
+/// The estimated size of a waiting query, excluding its options and strings.
+const WAITING_BYTES: usize = 512;
+/// The estimated size of a JSON value, excluding its contents.
+const VALUE_BYTES: usize = 64;
+/// What a JSON object allocates for its first entry.
+const OBJECT_BYTES: usize = 640;
 
 /// A reply subject in the system account.
 pub(super) type ReplyTo = Box<[u8]>;
@@ -45,8 +49,8 @@ impl EncodedReply {
 pub(super) enum Purpose {
     /// Publish a STATSZ heartbeat.
     Heartbeat,
-    /// Respond to STATSZ requests.
-    Statistics(Vec<ReplyTo>),
+    /// Respond to a STATSZ request.
+    Statistics(ReplyTo),
     /// Respond with the result as `data`.
     Data(EncodedReply),
     /// Respond to HEALTHZ, with `code` if unhealthy.
@@ -73,21 +77,82 @@ pub(super) enum Purpose {
     Subscribers(ReplyTo),
 }
 
-#[derive(Debug, Default)]
+impl Purpose {
+    /// The reply subject of the request, if there is one.
+    pub(super) fn reply(&self) -> Option<&[u8]> {
+        match self {
+            Self::Heartbeat
+            | Self::Counts { .. }
+            | Self::ResolverSync
+            | Self::Done(None)
+            | Self::Claims(None) => None,
+            Self::Statistics(reply)
+            | Self::Count { reply, .. }
+            | Self::Claims(Some(reply))
+            | Self::Subscribers(reply) => Some(reply),
+            Self::Data(reply)
+            | Self::Health { reply, .. }
+            | Self::Done(Some(reply))
+            | Self::AccountStats(reply)
+            | Self::AccountDetail(reply)
+            | Self::AccountJetStream { reply, .. } => Some(&reply.subject),
+        }
+    }
+}
+
+#[derive(Debug)]
 pub(super) struct Queries {
     running: BTreeMap<u64, Purpose>,
-    waiting: VecDeque<(Query, Purpose)>,
+    /// The queues by account name. A tenant of another server may have no account id here.
+    waiting: BTreeMap<String, VecDeque<Waiting>>,
+    /// The keys of `waiting`, in the order in which they are served.
+    order: VecDeque<String>,
+    shares: Shares<String>,
     last: u64,
 }
 
+#[derive(Debug)]
+struct Waiting {
+    query: Query,
+    purpose: Purpose,
+    bytes: usize,
+}
+
 impl Queries {
-    /// Starts or queues a query for a request. Drops it if the queue is full.
-    pub(super) fn submit(&mut self, query: Query, purpose: Purpose, out: &mut Vec<Action>) {
+    /// Queries of which `bytes_max` may wait.
+    pub(super) const fn new(bytes_max: usize) -> Self {
+        Self {
+            running: BTreeMap::new(),
+            waiting: BTreeMap::new(),
+            order: VecDeque::new(),
+            shares: Shares::new(bytes_max),
+            last: 0,
+        }
+    }
+
+    /// Starts or queues a query for a request about `account`, which is empty for a request about
+    /// the server. Hands the purpose back if the account's queue is full.
+    pub(super) fn submit(
+        &mut self,
+        account: &str,
+        query: Query,
+        purpose: Purpose,
+        out: &mut Vec<Action>,
+    ) -> Result<(), Purpose> {
         if self.running.len() < RUNNING_MAX {
             self.start(query, purpose, out);
-        } else if self.waiting.len() < WAITING_MAX {
-            self.waiting.push_back((query, purpose));
+            return Ok(());
         }
+        let account = account.to_owned();
+        let bytes = WAITING_BYTES + query_bytes(&query) + purpose.reply().map_or(0, <[u8]>::len);
+        if !self.shares.charge(&account, bytes) {
+            return Err(purpose);
+        }
+        if !self.waiting.contains_key(&account) {
+            self.order.push_back(account.clone());
+        }
+        self.waiting.entry(account).or_default().push_back(Waiting { query, purpose, bytes });
+        Ok(())
     }
 
     /// Starts a query, bypassing the concurrency limit.
@@ -101,26 +166,19 @@ impl Queries {
     pub(super) fn complete(&mut self, query_id: u64, out: &mut Vec<Action>) -> Option<Purpose> {
         let purpose = self.running.remove(&query_id)?;
         while self.running.len() < RUNNING_MAX
-            && let Some((query, purpose)) = self.waiting.pop_front()
+            && let Some(account) = self.order.pop_front()
         {
+            let queue = self.waiting.get_mut(&account).expect("`order` lists the queues");
+            let Waiting { query, purpose, bytes } = queue.pop_front().expect("no queue is empty");
+            self.shares.release(&account, bytes);
+            if queue.is_empty() {
+                self.waiting.remove(&account);
+            } else {
+                self.order.push_back(account);
+            }
             self.start(query, purpose, out);
         }
         Some(purpose)
-    }
-
-    /// Adds a STATSZ request to a query that is already running or waiting, so that both share its
-    /// result. Returns whether there was such a query. Beyond `SHARED_MAX`, the request is dropped.
-    pub(super) fn share_statistics(&mut self, reply: &[u8]) -> bool {
-        let waiting = self.waiting.iter_mut().map(|(_, purpose)| purpose);
-        for purpose in self.running.values_mut().chain(waiting) {
-            if let Purpose::Statistics(replies) = purpose {
-                if replies.len() < SHARED_MAX {
-                    replies.push(reply.into());
-                }
-                return true;
-            }
-        }
-        false
     }
 
     /// Whether a heartbeat query is running.
@@ -134,39 +192,53 @@ impl Queries {
     }
 }
 
+/// The estimated size of what a query has taken from its request.
+fn query_bytes(query: &Query) -> usize {
+    match query {
+        Query::Statistics | Query::Accounts | Query::Reload | Query::Client { .. } => 0,
+        Query::Body { options, .. } => value_bytes(options),
+        Query::Claims(request) => match request {
+            ClaimsRequest::List | ClaimsRequest::Digest => 0,
+            ClaimsRequest::Lookup { account } => account.len(),
+            ClaimsRequest::Update { jwt, .. } | ClaimsRequest::Delete { jwt } => jwt.len(),
+            ClaimsRequest::Pack { digest } => digest.len(),
+            ClaimsRequest::Merge { accounts } => accounts.iter().map(String::len).sum(),
+        },
+    }
+}
+
+/// The estimated size of parsed JSON, which for `[{"":0},{"":0},…]` is a hundred times the size of
+/// the text. The parser has limited the depth.
+fn value_bytes(value: &Value) -> usize {
+    let contents = match value {
+        Value::Null | Value::Bool(_) | Value::Number(_) => 0,
+        Value::String(text) => text.len(),
+        Value::Array(items) => items.iter().map(value_bytes).sum(),
+        Value::Object(entries) => {
+            let entries = entries.iter().map(|(key, value)| key.len() + value_bytes(value));
+            OBJECT_BYTES + entries.sum::<usize>()
+        }
+    };
+    VALUE_BYTES + contents
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn running_and_queued_queries_are_bounded() {
-        let mut queries = Queries::default();
+    fn a_flood_neither_displaces_nor_delays_the_query_of_another_account() {
+        let mut queries = Queries::new(2000 * (WAITING_BYTES + 1));
         let mut out = Vec::new();
-        for _ in 0..2 * WAITING_MAX {
-            let purpose = Purpose::Subscribers(b"R".as_slice().into());
-            queries.submit(Query::Accounts, purpose, &mut out);
-        }
-        assert_eq!(out.len(), RUNNING_MAX);
-        for query_id in 1..=RUNNING_MAX + WAITING_MAX {
-            assert!(queries.complete(query_id as u64, &mut out).is_some());
-        }
-        assert_eq!(out.len(), RUNNING_MAX + WAITING_MAX);
-        assert!(queries.complete(1, &mut out).is_none());
-    }
-
-    #[test]
-    fn statsz_requests_are_coalesced() {
-        let mut queries = Queries::default();
-        let mut out = Vec::new();
-        assert!(!queries.share_statistics(b"A"));
-        let purpose = Purpose::Statistics(vec![b"A".as_slice().into()]);
-        queries.submit(Query::Statistics, purpose, &mut out);
-        for _ in 0..2 * SHARED_MAX {
-            assert!(queries.share_statistics(b"B"));
-        }
-        let Some(Purpose::Statistics(replies)) = queries.complete(1, &mut out) else {
-            panic!("a purpose")
+        let mut submit = |account: &str| {
+            let purpose = Purpose::Subscribers(account.as_bytes().into());
+            queries.submit(account, Query::Accounts, purpose, &mut out).is_ok()
         };
-        assert_eq!((replies.len(), out.len()), (SHARED_MAX, 1));
+        assert_eq!((0..5000).filter(|_| submit("A")).count(), RUNNING_MAX + 1000);
+        assert!(submit("B"));
+        assert_eq!(out.len(), RUNNING_MAX);
+        let served: Vec<_> = (1..5000).map_while(|id| queries.complete(id, &mut out)).collect();
+        assert_eq!(served.len(), RUNNING_MAX + 1001);
+        assert_eq!(served[RUNNING_MAX + 1].reply(), Some(&b"B"[..]));
     }
 }

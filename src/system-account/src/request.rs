@@ -14,7 +14,9 @@ use super::event::ServerMetadata;
 use super::server_info::ServerInfo;
 
 /// Maximum size of request options; far more than any tool sends.
-const OPTIONS_BYTES_MAX: usize = 64 << 10;
+pub(super) const OPTIONS_BYTES_MAX: usize = 64 << 10;
+/// The error for options beyond that size.
+pub(super) const OPTIONS_TOO_LONG: &str = "the options are too long: the limit is 64 KiB";
 
 /// Selects the servers that respond.
 #[derive(Debug, Default, Deserialize)]
@@ -57,7 +59,7 @@ pub(super) fn options(request: &Delivered) -> Result<Value, String> {
         return Ok(Value::Null);
     }
     if body.len() > OPTIONS_BYTES_MAX {
-        return Err("the options are too long".into());
+        return Err(OPTIONS_TOO_LONG.into());
     }
     let mut options: Value = serde_json::from_slice(body).map_err(|error| error.to_string())?;
     match &mut options {

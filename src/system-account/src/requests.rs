@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::memory::Bound;
 use ringmesh_base::report::AccountReport;
 use ringmesh_base::system::ClientCommand;
 use ringmesh_monitor::{Body, Refused};
@@ -24,8 +25,8 @@ use ringmesh_routing::router::{Delivered, InternalId};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::event::{Action, Query, QueryResult};
-use super::pending::Arrival;
+use super::event::{Action, ClaimsRequest, Query, QueryResult};
+use super::pending::{Arrival, RelayRequest};
 use super::queries::{EncodedReply, Purpose};
 use super::remote_counts::Advisory;
 use super::request::{
@@ -36,13 +37,12 @@ use super::resolver_sync;
 use super::state::{Events, is_token, publish};
 use super::topic::{self, ACCOUNT_TOKEN, AccountTopic, INBOX_TOKEN, SERVER_TOKEN, Topic};
 
-/// The largest tenant request that is relayed into the system account. All tenants share that
-/// account's backlog, so none may fill it with large requests.
-const RELAYED_BYTES_MAX: usize = 4096;
 /// The status of a malformed request.
 const BAD_REQUEST: u16 = 400;
 /// The status of a health check of something that does not exist.
 const NOT_FOUND: u16 = 404;
+/// The status of a request for which a queue has no room.
+const TOO_MANY_REQUESTS: u16 = 429;
 /// The status of a request that cannot be served.
 pub(super) const INTERNAL_ERROR: u16 = 500;
 
@@ -61,7 +61,7 @@ impl Events {
             Topic::Claims(topic) => self.on_claims_request(now, topic, message, out),
             Topic::Client(command) => self.on_client_request(command, message, out),
             Topic::Reload => {
-                self.queries.submit(Query::Reload, Purpose::Done(EncodedReply::of(message)), out);
+                self.submit(None, Query::Reload, Purpose::Done(EncodedReply::of(message)), out);
             }
             Topic::Identity
             | Topic::Statistics
@@ -111,7 +111,7 @@ impl Events {
         {
             return resolver_sync.on_response(now, payload);
         }
-        match self.pending.on_response(name, payload) {
+        match self.pending.on_response(name, payload, now, out) {
             Arrival::Relay(account, subject) => out.push(Action::Publish {
                 principal: Principal::Response,
                 account,
@@ -157,21 +157,68 @@ impl Events {
         // server.
         let (Some(_), Some(reply)) = (&message.requester, &message.reply) else { return };
         let account = self.accounts.name(message.account);
-        if !is_token(account) || message.body.len() > RELAYED_BYTES_MAX {
+        if !is_token(account) {
             return;
+        }
+        let body_len = message.body.len();
+        if body_len > request::OPTIONS_BYTES_MAX {
+            let error =
+                ApiError { code: BAD_REQUEST, description: request::OPTIONS_TOO_LONG.into() };
+            return self.refuse(message.account, reply, error, out);
         }
         let subject = format!("$SYS.REQ.ACCOUNT.{account}.{what}");
         let name = self.event_id();
-        if self.pending.relay(&name, message.account, reply, now) {
-            out.push(Action::Publish {
-                principal: Principal::Server,
-                account: AccountId::SYSTEM,
-                subject: subject.into_bytes(),
-                reply: Some(self.inbox(&name)),
-                header_len: message.header_len,
-                body: message.body.to_vec(),
-            });
+        let publish = Action::Publish {
+            principal: Principal::Server,
+            account: AccountId::SYSTEM,
+            subject: subject.into_bytes(),
+            reply: Some(self.inbox(&name)),
+            header_len: message.header_len,
+            body: message.body.to_vec(),
+        };
+        let request =
+            RelayRequest { name, reply: reply.clone(), publish, body_len, arrived_at: now };
+        if !self.pending.relay(message.account, request, out) {
+            out.push(Action::Overflow(Bound::Relays, message.account));
+            self.refuse(message.account, reply, overflow_error(Bound::Relays), out);
         }
+    }
+
+    /// Starts or queues the query for a request about `account`, or about the server for `None`.
+    /// Refuses the request if there is no room.
+    pub(super) fn submit(
+        &mut self,
+        account: Option<&str>,
+        query: Query,
+        purpose: Purpose,
+        out: &mut Vec<Action>,
+    ) {
+        // A server that looks up or synchronizes JWTs would take an error for a JWT.
+        let expects_jwt = matches!(
+            query,
+            Query::Claims(ClaimsRequest::Lookup { .. } | ClaimsRequest::Pack { .. })
+        );
+        if let Err(purpose) = self.queries.submit(account.unwrap_or_default(), query, purpose, out)
+        {
+            let account = account.and_then(|name| self.accounts.find_present(name));
+            out.push(Action::Overflow(Bound::Queries, account.unwrap_or(AccountId::SYSTEM)));
+            if let Some(reply) = purpose.reply().filter(|_| !expects_jwt) {
+                self.refuse(AccountId::SYSTEM, reply, overflow_error(Bound::Queries), out);
+            }
+        }
+    }
+
+    /// Responds in `account` to a request that is not served.
+    fn refuse(&mut self, account: AccountId, reply: &[u8], error: ApiError, out: &mut Vec<Action>) {
+        let server = self.stamper.stamp(self.stamper.clocks.now);
+        out.push(Action::Publish {
+            principal: Principal::Response,
+            account,
+            subject: reply.to_vec(),
+            reply: None,
+            header_len: 0,
+            body: json(&Envelope { server, content: Content::<()>::Error { error } }),
+        });
     }
 
     pub(super) fn inbox(&self, name: &str) -> Vec<u8> {
@@ -191,7 +238,7 @@ impl Events {
         if let Some(ClientRequest { cid }) = parsed.and_then(|options| request::read(&options).ok())
         {
             let query = Query::Client { cid, command };
-            self.queries.submit(query, Purpose::Done(EncodedReply::of(message)), out);
+            self.submit(None, query, Purpose::Done(EncodedReply::of(message)), out);
         }
     }
 
@@ -232,17 +279,14 @@ impl Events {
         let Some(reply) = EncodedReply::of(message) else { return Ok(()) };
         match topic {
             Topic::Statistics => {
-                if !self.queries.share_statistics(&reply.subject) {
-                    let purpose = Purpose::Statistics(vec![reply.subject]);
-                    self.queries.submit(Query::Statistics, purpose, out);
-                }
+                self.submit(None, Query::Statistics, Purpose::Statistics(reply.subject), out);
             }
-            Topic::Body(body) => self.query_monitor(body, options, reply, out),
+            Topic::Body(body) => self.query_monitor(None, body, options, reply, out),
             Topic::Nothing => {
                 self.respond_encoded(now, &reply, &BTreeMap::<&str, &str>::new(), out)
             }
             Topic::Unsupported(what) => return Err(format!("{what} is not supported")),
-            Topic::AccountStats => self.query_stats(options, reply, out),
+            Topic::AccountStats => self.query_stats(None, options, reply, out),
             Topic::Subscribers => self.count_here(&request::read(&options)?, &reply.subject, out),
             Topic::Account(topic) => {
                 let name = topic::token(&message.subject, ACCOUNT_TOKEN).unwrap_or_default();
@@ -266,6 +310,7 @@ impl Events {
 
     fn query_monitor(
         &mut self,
+        account: Option<&str>,
         body: Body,
         options: Value,
         reply: EncodedReply,
@@ -279,12 +324,18 @@ impl Events {
         } else {
             Purpose::Data(reply)
         };
-        self.queries.submit(Query::Body { body, options }, purpose, out);
+        self.submit(account, Query::Body { body, options }, purpose, out);
     }
 
-    fn query_stats(&mut self, options: Value, reply: EncodedReply, out: &mut Vec<Action>) {
+    fn query_stats(
+        &mut self,
+        account: Option<&str>,
+        options: Value,
+        reply: EncodedReply,
+        out: &mut Vec<Action>,
+    ) {
         let query = Query::Body { body: Body::Accstatz, options };
-        self.queries.submit(query, Purpose::AccountStats(reply), out);
+        self.submit(account, query, Purpose::AccountStats(reply), out);
     }
 
     /// Starts a query about one account, which may not exist.
@@ -300,34 +351,34 @@ impl Events {
         match (topic, found) {
             (AccountTopic::Connections, _) => {
                 request::set(&mut options, "acc", name);
-                self.query_monitor(Body::Connz, options, reply, out);
+                self.query_monitor(Some(name), Body::Connz, options, reply, out);
             }
             (AccountTopic::Subscriptions, _) => {
                 request::set(&mut options, "account", name);
                 request::set(&mut options, "subscriptions", true);
-                self.query_monitor(Body::Subsz, options, reply, out);
+                self.query_monitor(Some(name), Body::Subsz, options, reply, out);
             }
             (AccountTopic::Leafs, _) => {
                 request::set(&mut options, "account", name);
-                self.query_monitor(Body::Leafz, options, reply, out);
+                self.query_monitor(Some(name), Body::Leafz, options, reply, out);
             }
             (AccountTopic::JetStream, _) => {
                 request::set(&mut options, "account", name);
                 let purpose = Purpose::AccountJetStream { reply, name: name.into() };
-                self.queries.submit(Query::Body { body: Body::Jsz, options }, purpose, out);
+                self.submit(Some(name), Query::Body { body: Body::Jsz, options }, purpose, out);
             }
             (AccountTopic::Info, _) => {
                 request::set(&mut options, "account", name);
                 let query = Query::Body { body: Body::Accountz, options };
-                self.queries.submit(query, Purpose::AccountDetail(reply), out);
+                self.submit(Some(name), query, Purpose::AccountDetail(reply), out);
             }
             (AccountTopic::Stats, _) => {
                 request::set(&mut options, "accounts", vec![name]);
-                self.query_stats(options, reply, out);
+                self.query_stats(Some(name), options, reply, out);
             }
             (AccountTopic::Count, Some(account)) => {
                 let purpose = Purpose::Count { reply: reply.subject, account };
-                self.queries.submit(Query::Accounts, purpose, out);
+                self.submit(Some(name), Query::Accounts, purpose, out);
             }
             (AccountTopic::Count, None) => {}
         }
@@ -345,7 +396,7 @@ impl Events {
         // Only `total` is needed, and a limit of 0 would select the default page size.
         request::set(&mut options, "limit", 1);
         let query = Query::Body { body: Body::Subsz, options };
-        self.queries.submit(query, Purpose::Subscribers(reply.into()), out);
+        self.submit(None, query, Purpose::Subscribers(reply.into()), out);
     }
 
     /// Counts matching system account subscriptions across the cluster. The payload is a subject
@@ -376,6 +427,9 @@ impl Events {
                 header_len: 0,
                 body: json(&counted),
             });
+        } else {
+            out.push(Action::Overflow(Bound::Relays, AccountId::SYSTEM));
+            self.refuse(AccountId::SYSTEM, reply, overflow_error(Bound::Relays), out);
         }
     }
 
@@ -391,8 +445,8 @@ impl Events {
             (Purpose::Heartbeat, QueryResult::Statistics(statistics)) => {
                 self.publish_statsz(now, *statistics, None, out);
             }
-            (Purpose::Statistics(replies), QueryResult::Statistics(statistics)) => {
-                self.publish_statsz(now, *statistics, Some(replies), out);
+            (Purpose::Statistics(reply), QueryResult::Statistics(statistics)) => {
+                self.publish_statsz(now, *statistics, Some(reply), out);
             }
             (purpose, QueryResult::Accounts(reports)) => {
                 self.on_accounts(now, purpose, &reports, out)
@@ -567,6 +621,11 @@ impl Events {
         };
         publish(reply, json(&Envelope { server: self.stamper.stamp(now), content }), out);
     }
+}
+
+fn overflow_error(bound: Bound) -> ApiError {
+    let description = format!("the limit on {} is reached", bound.name());
+    ApiError { code: TOO_MANY_REQUESTS, description }
 }
 
 /// Sets the status code of a health report. A failure gets `code`, unless it is the 404 for

@@ -19,6 +19,7 @@ use fastrand::Rng;
 use ringmesh_auth::account::Accounts;
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::memory::{Bound, ProcessMemory};
 use ringmesh_base::report::{AccountReport, ConnectionKind};
 use ringmesh_base::system::{
     ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent, OcspEvent, OcspFinding, Scope,
@@ -97,7 +98,13 @@ struct Counts {
 impl Events {
     /// The events of a server that starts now.
     #[must_use]
-    pub fn new(server: ServerMetadata, accounts: Arc<Accounts>, seed: u64, clocks: Clocks) -> Self {
+    pub fn new(
+        server: ServerMetadata,
+        accounts: Arc<Accounts>,
+        memory: ProcessMemory,
+        seed: u64,
+        clocks: Clocks,
+    ) -> Self {
         let now = clocks.now;
         Self {
             stamper: Stamper::new(server, clocks),
@@ -107,8 +114,8 @@ impl Events {
             random: Rng::with_seed(seed),
             peers: Peers::default(),
             remote_counts: RemoteCounts::default(),
-            queries: Queries::default(),
-            pending: PendingRequests::default(),
+            queries: Queries::new(memory.limit(Bound::Queries)),
+            pending: PendingRequests::new(memory.limit(Bound::Relays)),
             resolver_sync: None,
             heartbeat: Heartbeat {
                 due: now + HEARTBEAT_FIRST,
@@ -231,6 +238,7 @@ impl Events {
         for (reply, sum) in self.pending.take_due(now) {
             publish(&reply, sum.to_string().into_bytes(), out);
         }
+        self.pending.expire_relays(now, out);
         if self.heartbeat.due <= now {
             self.beat(now, out);
         }
@@ -247,7 +255,6 @@ impl Events {
         heartbeat.last = now;
         self.peers.expire(now);
         self.remote_counts.expire(&self.accounts, now);
-        self.pending.expire_relays(now);
         // If the shards have not yet answered the previous heartbeat's query, skip this heartbeat.
         if !self.queries.is_measuring() {
             self.queries.start(Query::Statistics, Purpose::Heartbeat, out);
@@ -271,22 +278,20 @@ impl Events {
         self.heartbeat.due = self.heartbeat.due.min(soonest);
     }
 
-    /// Publishes STATSZ to `replies`, or as a heartbeat for `None`.
+    /// Publishes STATSZ to `reply`, or as a heartbeat for `None`.
     pub(super) fn publish_statsz(
         &mut self,
         now: Time,
         statistics: Statistics,
-        replies: Option<Vec<ReplyTo>>,
+        reply: Option<ReplyTo>,
         out: &mut Vec<Action>,
     ) {
         let statsz = Statsz::new(statistics, self.stamper.server.start, self.peers.len() + 1);
-        let to_all = || vec![self.subject_of("STATSZ").into_bytes().into()];
-        let principal = if replies.is_some() { Principal::Response } else { Principal::Server };
-        for reply in replies.unwrap_or_else(to_all) {
-            let content = Content::Statistics { statsz: &statsz };
-            let envelope = Envelope { server: self.stamper.stamp(now), content };
-            publish_as(principal, &reply, json(&envelope), out);
-        }
+        let principal = if reply.is_some() { Principal::Response } else { Principal::Server };
+        let subject = reply.unwrap_or_else(|| self.subject_of("STATSZ").into_bytes().into());
+        let content = Content::Statistics { statsz: &statsz };
+        let envelope = Envelope { server: self.stamper.stamp(now), content };
+        publish_as(principal, &subject, json(&envelope), out);
     }
 
     /// The subject of a server event.

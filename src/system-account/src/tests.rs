@@ -6,6 +6,7 @@ use std::time::Duration;
 use ringmesh_auth::account::Accounts;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::memory::{Bound, ProcessMemory};
 use ringmesh_base::report::{AccountReport, ConnectionKind, ConnectionReport, End};
 use ringmesh_base::system::{ClientChange, ClientCommand, ClientEvent, Scope};
 use ringmesh_monitor::{Body, Refused};
@@ -45,7 +46,8 @@ impl World {
             ..ServerMetadata::default()
         };
         let now = Time::ZERO + Duration::from_secs(1000);
-        let events = Events::new(server, Arc::new(accounts), 7, clocks_at(now));
+        let events =
+            Events::new(server, Arc::new(accounts), ProcessMemory(256 << 20), 7, clocks_at(now));
         let mut world = Self { events, subscribed: Vec::new(), now };
         let mut out = Vec::new();
         world.events.begin(None, &mut out);
@@ -150,6 +152,7 @@ fn published(actions: &[Action]) -> Vec<(String, Value)> {
             | Action::Query { .. }
             | Action::PeerShutdown { .. }
             | Action::Unsubscribe(_)
+            | Action::Overflow(..)
             | Action::CloseExcess(_) => None,
         })
         .collect()
@@ -164,6 +167,7 @@ fn queries(actions: &[Action]) -> Vec<(u64, Query)> {
             | Action::Publish { .. }
             | Action::PeerShutdown { .. }
             | Action::Unsubscribe(_)
+            | Action::Overflow(..)
             | Action::CloseExcess(_) => None,
         })
         .collect()
@@ -639,6 +643,23 @@ fn publishes_shutdown_events() {
         let messages = published(&world.handle(event));
         assert_eq!(messages[0].0, format!("$SYS.SERVER.NX.{subject}"));
         assert_eq!(messages[0].1["name"], "X");
+    }
+}
+
+#[test]
+fn a_refusal_names_its_bound() {
+    let body = json!({"user": "x".repeat(50_000)}).to_string();
+    for (account, subject, bound) in [
+        (A, "$SYS.REQ.ACCOUNT.PING.CONNZ", Bound::Relays),
+        (AccountId::SYSTEM, "$SYS.REQ.ACCOUNT.A.CONNZ", Bound::Queries),
+    ] {
+        let mut world = World::new();
+        let mut outputs = (0..200).map(|_| world.publish(account, subject, "R", &body));
+        let out = outputs.find(|out| matches!(out[..], [Action::Overflow(_, A), _])).unwrap();
+        assert!(matches!(out[1], Action::Publish { account: to, .. } if to == account));
+        let error = &published(&out)[0].1["error"];
+        assert_eq!(error["code"], 429);
+        assert!(error["description"].as_str().unwrap().contains(bound.name()));
     }
 }
 

@@ -1,5 +1,6 @@
 //! Redelivery on disconnect, publish rate limits, and the examples of their page in `docs/`.
 
+mod bursts;
 mod disconnect;
 mod rate;
 mod rust_examples;

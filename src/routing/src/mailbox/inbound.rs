@@ -1,16 +1,11 @@
 //! Bounds what the shards can queue for the control thread.
 //!
 //! The channel to the control thread is unbounded, and clients could send it requests faster than
-//! it handles them. So each batch is wrapped in an `Inbound`, which adds the batch's size to a
-//! shared counter, the *backlog*, and subtracts the size when the batch is taken or dropped. While
-//! the backlog is at 8 MiB or more, new batches are refused.
+//! it handles them. So each batch is an `Inbound`, which adds the sizes of its items to a shared
+//! counter, the *backlog*, and subtracts them when the batch is taken or dropped.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-
-/// The size limit of a backlog, beyond which batches are dropped: a few hundred large requests or
-/// ten thousand small ones.
-const INBOUND_BYTES_MAX: usize = 8 << 20;
 
 /// A batch for the control plane, which counts towards its backlog until dropped.
 #[derive(Debug)]
@@ -22,15 +17,30 @@ pub struct Inbound<T> {
 }
 
 impl<T> Inbound<T> {
-    /// Charges a batch of `bytes` to a backlog; `None` if the backlog is full.
-    pub fn new(list: Vec<T>, bytes: usize, waiting: &Arc<AtomicUsize>) -> Option<Self> {
+    /// An empty batch that charges the backlog `waiting`.
+    pub fn new(waiting: &Arc<AtomicUsize>) -> Self {
+        Self { list: Vec::new(), bytes: 0, waiting: Arc::clone(waiting) }
+    }
+
+    /// Adds an item of `bytes`, unless the backlog has reached `bytes_max`. Returns whether it did.
+    /// An empty backlog accepts an item of any size.
+    #[must_use]
+    pub fn push(&mut self, item: T, bytes: usize, bytes_max: usize) -> bool {
         // Relaxed ordering suffices, because the channel that carries the batch synchronizes the
         // data.
-        let before = waiting.fetch_add(bytes, Ordering::Relaxed);
-        let inbound = Self { list, bytes, waiting: Arc::clone(waiting) };
-        // A rejected batch is dropped here, which takes its charge back. The test uses the size
-        // before the charge, so an empty backlog accepts a batch of any size.
-        (before < INBOUND_BYTES_MAX).then_some(inbound)
+        if self.waiting.load(Ordering::Relaxed) >= bytes_max {
+            return false;
+        }
+        self.waiting.fetch_add(bytes, Ordering::Relaxed);
+        self.bytes += bytes;
+        self.list.push(item);
+        true
+    }
+
+    /// Whether the batch has no items.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.list.is_empty()
     }
 
     /// Takes the items and releases their charge.
@@ -51,12 +61,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_beyond_the_limit_are_dropped() {
+    fn items_beyond_the_limit_are_dropped() {
         let waiting = Arc::default();
-        let first = Inbound::new(vec![1], INBOUND_BYTES_MAX, &waiting).expect("nothing waits yet");
-        assert!(Inbound::new(vec![2], 1, &waiting).is_none());
+        let mut first = Inbound::new(&waiting);
+        let mut second = Inbound::new(&waiting);
+        assert!(first.push(1, 200, 100));
+        assert!(!second.push(2, 1, 100));
         assert_eq!(first.take(), [1]);
-        assert!(Inbound::new(vec![3], 1, &waiting).is_some());
+        assert!(second.push(3, 1, 100));
+        drop(second);
         assert_eq!(waiting.load(Ordering::Relaxed), 0);
     }
 }

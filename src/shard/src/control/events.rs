@@ -15,6 +15,7 @@ use std::sync::atomic::AtomicUsize;
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
+use ringmesh_base::memory::Bound;
 use ringmesh_base::report::{ConnectionReport, End};
 use ringmesh_base::system::CalloutRefusal;
 use ringmesh_base::system::{ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent};
@@ -29,20 +30,21 @@ use ringmesh_conn::Disconnect;
 
 /// The estimated size of a client event, excluding its strings.
 const CLIENT_EVENT_BYTES: usize = 512;
-/// The estimated size of a message, excluding subject and body.
-const DELIVERED_BYTES: usize = 192;
-/// One turn reports at most this many messages per account, and this many client events. The rest
-/// are dropped.
-const EVENTS_PER_TURN: usize = 1024;
+/// The estimated size of a message, excluding its strings.
+const DELIVERED_BYTES: usize = 256;
+/// The most bytes that a tenant may have waiting for the control plane on each shard, however much
+/// memory there is: 25,000 requests, or a fraction of a second's work. The control plane works in
+/// order, so a longer backlog would delay the logins and requests of other accounts.
+const TENANT_BACKLOG_BYTES_MAX: usize = 8 << 20;
 
 /// The events of the current turn.
 #[derive(Default)]
 pub(crate) struct PendingEvents {
-    deliveries: BTreeMap<AccountId, Vec<Delivered>>,
+    deliveries: BTreeMap<AccountId, Inbound<Delivered>>,
     /// Bytes of each tenant's requests and traces that wait for the control plane.
     backlogs: BTreeMap<AccountId, Arc<AtomicUsize>>,
     accounts: BTreeSet<AccountId>,
-    clients: Vec<ClientEvent>,
+    clients: Option<Inbound<ClientEvent>>,
     /// Cached interest in client events, by account.
     event_interest: Vec<EventInterest>,
     /// Cached interest in authentication errors. It reuses `EventInterest`: `disconnects` holds the
@@ -55,7 +57,7 @@ pub(crate) struct PendingEvents {
 impl PendingEvents {
     /// Whether no event is pending.
     pub(crate) fn is_empty(&self) -> bool {
-        self.deliveries.is_empty() && self.accounts.is_empty() && self.clients.is_empty()
+        self.deliveries.is_empty() && self.accounts.is_empty() && self.clients.is_none()
     }
 }
 
@@ -75,11 +77,15 @@ impl Notifier<'_> {
             return;
         }
         for delivered in deliveries {
-            let list = self.cx.events.deliveries.entry(delivered.account).or_default();
-            if list.len() < EVENTS_PER_TURN {
-                list.push(delivered);
-            } else {
-                self.telemetry.counters.unheard += 1;
+            let account = delivered.account;
+            let bytes = delivered_bytes(&delivered);
+            let batch = self.cx.events.deliveries.remove(&account);
+            let mut batch = batch.unwrap_or_else(|| self.cx.new_batch(account));
+            if !batch.push(delivered, bytes, self.cx.backlog_bytes_max(account)) {
+                self.telemetry.note_overflow(self.cx, Bound::ControlBacklog, account);
+            }
+            if !batch.is_empty() {
+                self.cx.events.deliveries.insert(account, batch);
             }
         }
     }
@@ -177,15 +183,19 @@ impl Notifier<'_> {
         else {
             return;
         };
-        if self.cx.events.clients.len() == EVENTS_PER_TURN {
-            return;
-        }
+        let account = client.account;
         let end = reason.map(|reason| End { at: self.cx.now, reason: reason.as_str() });
         let client = ConnectionReport {
             end,
             ..Reporter::new(self.cx, self.conns, self.routing).connection(client, link)
         };
-        self.cx.events.clients.push(ClientEvent { change, client });
+        let bytes = event_bytes(&client);
+        let bytes_max = self.cx.options.memory.limit(Bound::ClientEvents);
+        let backlog = &self.cx.shared.client_event_bytes;
+        let batch = self.cx.events.clients.get_or_insert_with(|| Inbound::new(backlog));
+        if !batch.push(ClientEvent { change, client }, bytes, bytes_max) {
+            self.telemetry.note_overflow(self.cx, Bound::ClientEvents, account);
+        }
     }
 
     fn event_interest(&mut self, account: AccountId) -> EventInterest {
@@ -231,49 +241,72 @@ impl Notifier<'_> {
             let accounts = std::mem::take(&mut self.cx.events.accounts);
             self.cx.emit(ShardEvent::Accounts(accounts));
         }
-        let size = |one: &Delivered| DELIVERED_BYTES + one.subject.len() + one.body.len();
-        while let Some((account, deliveries)) = self.cx.events.deliveries.pop_first() {
-            self.emit_inbound(account, deliveries, size, Context::pass_to_server);
+        while let Some((_, deliveries)) = self.cx.events.deliveries.pop_first() {
+            self.cx.pass_to_server(deliveries);
         }
-        let size = |event: &ClientEvent| {
-            let client = &event.client;
-            let texts = [&client.name, &client.lang, &client.version, &client.authorized_user];
-            CLIENT_EVENT_BYTES
-                + texts.iter().map(|text| text.len()).sum::<usize>()
-                + client.tags.iter().map(|tag| tag.len()).sum::<usize>()
-        };
-        let clients = std::mem::take(&mut self.cx.events.clients);
-        self.emit_inbound(AccountId::SYSTEM, clients, size, |cx, list| {
-            cx.emit(ShardEvent::Clients(list))
-        });
+        if let Some(clients) = self.cx.events.clients.take().filter(|batch| !batch.is_empty()) {
+            self.cx.emit(ShardEvent::Clients(clients));
+        }
     }
 
-    /// Sends a list to the control plane by calling `notify`. If too many bytes of this account
-    /// already wait for the control plane, the list is dropped and counted as `unheard`.
-    pub(crate) fn emit_inbound<T>(
+    /// A batch of one item of `bytes` for the control plane; `None` if the account's backlog is
+    /// full.
+    pub(crate) fn batch_of<T>(
         &mut self,
         account: AccountId,
-        list: Vec<T>,
-        size: impl Fn(&T) -> usize,
-        notify: impl FnOnce(&mut Context, Inbound<T>),
-    ) {
-        if list.is_empty() {
-            return;
+        item: T,
+        bytes: usize,
+    ) -> Option<Inbound<T>> {
+        let mut batch = self.cx.new_batch(account);
+        if !batch.push(item, bytes, self.cx.backlog_bytes_max(account)) {
+            self.telemetry.note_overflow(self.cx, Bound::ControlBacklog, account);
+            return None;
         }
-        let bytes = list.iter().map(size).sum();
-        let backlog = if account == AccountId::SYSTEM {
-            &self.cx.shared.inbound_bytes
-        } else {
-            &*self.cx.events.backlogs.entry(account).or_default()
-        };
-        match Inbound::new(list, bytes, backlog) {
-            Some(list) => notify(self.cx, list),
-            None => self.telemetry.counters.unheard += 1,
-        }
+        Some(batch)
     }
 }
 
+fn delivered_bytes(message: &Delivered) -> usize {
+    let requester = message.requester.as_ref().map_or(0, |requester| {
+        let details = &requester.details;
+        requester.user.len()
+            + requester.display_name.len()
+            + details.name.len()
+            + details.lang.len()
+            + details.ver.len()
+    });
+    let reply = message.reply.as_ref().map_or(0, |reply| reply.len());
+    DELIVERED_BYTES + message.subject.len() + reply + message.body.len() + requester
+}
+
+fn event_bytes(client: &ConnectionReport) -> usize {
+    let texts =
+        [&client.name, &client.lang, &client.version, &client.authorized_user, &client.mqtt_client];
+    CLIENT_EVENT_BYTES
+        + texts.iter().map(|text| text.len()).sum::<usize>()
+        + client.tags.iter().map(|tag| tag.len()).sum::<usize>()
+}
+
 impl Context {
+    /// An empty batch for the control plane, which charges the account's backlog.
+    fn new_batch<T>(&mut self, account: AccountId) -> Inbound<T> {
+        if account == AccountId::SYSTEM {
+            Inbound::new(&self.shared.inbound_bytes)
+        } else {
+            Inbound::new(self.events.backlogs.entry(account).or_default())
+        }
+    }
+
+    /// The limit of the backlog that `new_batch` charges. A tenant has a backlog on each shard.
+    fn backlog_bytes_max(&self, account: AccountId) -> usize {
+        let limit = self.options.memory.limit(Bound::ControlBacklog);
+        if account == AccountId::SYSTEM {
+            limit
+        } else {
+            (limit / self.mail.shards()).min(TENANT_BACKLOG_BYTES_MAX)
+        }
+    }
+
     /// Sends an event to the control plane.
     pub(crate) fn emit(&self, event: ShardEvent) {
         if let Some(sink) = &self.events.sink {

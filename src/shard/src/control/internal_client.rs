@@ -8,6 +8,7 @@
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::memory::Bound;
 use ringmesh_base::subject::Subject;
 use ringmesh_base::system::Scope;
 use ringmesh_routing::router::{
@@ -35,6 +36,8 @@ pub enum InternalCommand {
     },
     /// Removes the subscriptions of an account that have the scope [`Scope::Shard`].
     Unsubscribe(AccountId),
+    /// Counts and logs that the control plane has refused a request about an account.
+    Overflow(Bound, AccountId),
     /// Publishes a message.
     Publish {
         /// The authority with which the message is published.
@@ -79,6 +82,9 @@ impl Pipeline<'_> {
                 for id in self.routing.shard_scoped.remove(&account).unwrap_or_default() {
                     self.subscriptions().remove_internal(id);
                 }
+            }
+            InternalCommand::Overflow(bound, account) => {
+                self.telemetry.note_overflow(self.cx, bound, account)
             }
             InternalCommand::Publish { principal, account, subject, reply, header_len, body } => {
                 let (subject, reply) = match Subject::with_reply(&subject, reply.as_deref()) {

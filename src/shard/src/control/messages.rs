@@ -47,6 +47,8 @@ pub struct Shared {
     pub handshakes: HandshakeRate,
     /// The size in bytes of the system account's messages that are queued for the control plane.
     pub inbound_bytes: Arc<AtomicUsize>,
+    /// Likewise for client events. With one backlog, a mass disconnect would displace requests.
+    pub(crate) client_event_bytes: Arc<AtomicUsize>,
     /// The file descriptors that inbound routes and gateways have borrowed from the reserve which
     /// the server keeps for its own use.
     pub(crate) lent_descriptors: LentDescriptors,

@@ -11,14 +11,12 @@
 //! stream of responses. Such a stream ends with an empty message, or when the export's response
 //! threshold passes without a response.
 //!
-//! Bounds: each pair of importer and exporter may have 16,384 pending requests per shard. At that
-//! limit, the pair's oldest request is *evicted*, and its client gets status 503. Other accounts
-//! are not affected.
+//! Bounds: an importer's pending requests have a limit in bytes. At that limit, the oldest request
+//! to the exporter that holds the most is *evicted*, and its client gets status 503. A service that
+//! never responds therefore affects neither other importers nor requests to other exporters.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
-use foldhash::quality::FixedState;
-use hashbrown::HashMap;
 use ringmesh_auth::account::imports::ResponsePolicy;
 use ringmesh_auth::permissions::Principal;
 use ringmesh_auth::permissions::namespace::Namespace;
@@ -30,10 +28,11 @@ use ringmesh_routing::router::{Delivered, Message};
 
 use super::pulls::ImportedPulls;
 
-/// Pending requests from one account to another, per shard.
-const PENDING_MAX: usize = 16_384;
-/// Bytes of the subjects and reply subjects of those requests.
-const PENDING_BYTES_MAX: usize = 8 << 20;
+/// The estimated size of a pending request, excluding its subject and reply subject.
+const PENDING_BYTES: usize = 256;
+/// How many requests that have timed out a new request removes. Removing a million at once would
+/// stall the shard.
+const EXPIRY_STEP: usize = 64;
 /// How deeply the forwarding of a response may nest. A request can use the generated reply subject
 /// of another pending request as its own reply subject. Forwarding the response then triggers
 /// another forwarding, and a long chain would overflow the stack.
@@ -52,26 +51,37 @@ pub(super) struct PendingResponses {
     shard: Option<Name>,
     /// This shard's wildcard subscription in each responding account.
     pub(super) subscriptions: BTreeMap<AccountId, SubscriptionId>,
-    waiting: HashMap<Name, Pending, FixedState>,
-    /// Usage by requesting and responding account.
-    quotas: BTreeMap<(AccountId, AccountId), Quota>,
+    /// A tree, because a hash table with millions of entries would stall the shard when it grows.
+    waiting: BTreeMap<Name, Pending>,
+    /// Usage by requesting account.
+    importers: BTreeMap<AccountId, Usage>,
+    /// The number of the latest request.
+    last: u64,
     /// How many calls that forward a response are currently nested.
     depth: u8,
     /// The pending requests that are pulls.
     pub(super) pulls: ImportedPulls,
 }
 
+/// The pending requests of one importer.
+#[derive(Default)]
+struct Usage {
+    bytes: usize,
+    exporters: BTreeMap<AccountId, Backlog>,
+}
+
 /// The pending requests from one account to another.
 #[derive(Default)]
-struct Quota {
-    /// The requests, oldest first. It may still list requests that have ended, which `count` and
-    /// `bytes` do not include.
-    order: VecDeque<Name>,
-    count: usize,
+struct Backlog {
+    /// The requests by number, so the oldest is first.
+    order: BTreeMap<u64, Name>,
     bytes: usize,
+    /// When all of the requests will have timed out.
+    due: Time,
 }
 
 struct Pending {
+    number: u64,
     /// The responding account.
     from: AccountId,
     request: ImportedRequest,
@@ -82,12 +92,8 @@ struct Pending {
 }
 
 impl Pending {
-    const fn accounts(&self) -> (AccountId, AccountId) {
-        (self.request.account, self.from)
-    }
-
     fn bytes(&self) -> usize {
-        self.request.subject.len() + self.request.reply.len()
+        PENDING_BYTES + self.request.subject.len() + self.request.reply.len()
     }
 }
 
@@ -139,21 +145,55 @@ impl PendingResponses {
         &mut self,
         has_left: impl Fn(AccountId) -> bool,
     ) -> Vec<SubscriptionId> {
-        let is_kept = |(requester, responder)| !has_left(requester) && !has_left(responder);
-        let pairs = self.quotas.len();
-        self.quotas.retain(|accounts, _| is_kept(*accounts));
-        if self.quotas.len() < pairs {
-            for (name, ended) in self.waiting.extract_if(|_, waiting| !is_kept(waiting.accounts()))
-            {
-                self.pulls.remove(&ended.request, name);
+        let mut ended = Vec::new();
+        for (importer, usage) in &self.importers {
+            for (exporter, backlog) in &usage.exporters {
+                if has_left(*importer) || has_left(*exporter) {
+                    ended.extend(backlog.order.values().copied());
+                }
             }
         }
+        for name in ended {
+            self.remove(name);
+        }
+        self.importers.retain(|_, usage| {
+            usage.exporters.retain(|_, backlog| !backlog.order.is_empty());
+            !usage.exporters.is_empty()
+        });
         let left: Vec<_> = self.subscriptions.keys().copied().filter(|id| has_left(*id)).collect();
         left.iter().filter_map(|account| self.subscriptions.remove(account)).collect()
     }
 
-    /// Adds a request that expects responses from an account. Returns its name, and the evicted
-    /// requests whose `requester` must get status 503.
+    /// Removes requests until an importer has less than `bytes_max`. Returns the requests that had
+    /// not timed out, each with the client that must get status 503, if any.
+    pub(super) fn make_room(
+        &mut self,
+        importer: AccountId,
+        bytes_max: usize,
+        now: Time,
+    ) -> Vec<(Option<Token>, ImportedRequest)> {
+        let mut evicted = Vec::new();
+        while let Some(usage) =
+            self.importers.get(&importer).filter(|usage| usage.bytes >= bytes_max)
+        {
+            // A backlog that has timed out goes first, because nothing else removes it while its
+            // exporter gets no new request.
+            let backlogs = usage.exporters.values().filter(|backlog| backlog.bytes > 0);
+            let chosen = backlogs.max_by_key(|backlog| (backlog.due <= now, backlog.bytes));
+            // Only with a limit of 0 is there no request.
+            let Some(&name) = chosen.and_then(|backlog| backlog.order.values().next()) else {
+                break;
+            };
+            let oldest = self.remove(name).expect("a backlog lists pending requests");
+            if oldest.due > now {
+                evicted.push((oldest.requester, oldest.request));
+            }
+        }
+        evicted
+    }
+
+    /// Adds a request that expects responses from an account, and returns its name. Call
+    /// [`make_room`](Self::make_room) first.
     pub(super) fn register(
         &mut self,
         (from, responses): (AccountId, ResponsePolicy),
@@ -161,12 +201,24 @@ impl PendingResponses {
         requester: Option<Token>,
         now: Time,
         secrets: &mut Secrets,
-    ) -> (Name, Vec<(Token, ImportedRequest)>) {
-        let name = random_name(secrets);
-        let pending =
-            Pending { from, request, responses, due: now + responses.threshold, requester };
-        let evicted = self.insert(name, pending, now).into_iter();
-        (name, evicted.filter_map(|old| Some((old.requester?, old.request))).collect())
+    ) -> Name {
+        self.expire(request.account, from, now);
+        // Among a million pending requests, one name in 57,000 is taken.
+        let mut name = random_name(secrets);
+        while self.waiting.contains_key(&name) {
+            name = random_name(secrets);
+        }
+        self.last += 1;
+        let due = now + responses.threshold;
+        let pending = Pending { number: self.last, from, request, responses, due, requester };
+        let usage = self.importers.entry(pending.request.account).or_default();
+        let backlog = usage.exporters.entry(from).or_default();
+        backlog.order.insert(pending.number, name);
+        backlog.due = backlog.due.max(due);
+        backlog.bytes += pending.bytes();
+        usage.bytes += pending.bytes();
+        self.waiting.insert(name, pending);
+        name
     }
 
     /// The reply subject of a registered request, in the responding account.
@@ -207,11 +259,12 @@ impl PendingResponses {
         let is_late = (waiting.due <= now && !is_pull) || is_revoked;
         // The client has had a response, so a later eviction must not send it status 503.
         waiting.requester = None;
-        waiting.due = now + waiting.responses.threshold;
         let ImportedRequest { account, ref reply, .. } = waiting.request;
         let destination = (!is_late).then(|| Destination { name, account, reply: reply.clone() });
         if is_late || (is_empty && !is_pull) || !waiting.responses.is_streamed {
             self.remove(name);
+        } else {
+            self.extend_timeout(name, now);
         }
         destination
     }
@@ -238,45 +291,39 @@ impl PendingResponses {
         self.remove(name).map(|waiting| waiting.request)
     }
 
-    /// Adds a request. Returns the unexpired requests of the same accounts that it evicts.
-    fn insert(&mut self, name: Name, request: Pending, now: Time) -> Vec<Pending> {
-        self.remove(name);
-        let quota = self.quotas.entry(request.accounts()).or_default();
-        let is_ours = |other: &&Pending| other.accounts() == request.accounts();
-        let mut evicted = Vec::new();
-        // From the oldest request on, drop the requests that have ended or timed out. Drop live
-        // requests too while the pair is at its limit.
-        while let Some(oldest) = quota.order.front() {
-            if let Some(waiting) = self.waiting.get(oldest).filter(is_ours) {
-                let is_full = quota.count >= PENDING_MAX || quota.bytes >= PENDING_BYTES_MAX;
-                if waiting.due > now && !is_full {
-                    break;
-                }
-                quota.count -= 1;
-                quota.bytes -= waiting.bytes();
-                self.pulls.remove(&waiting.request, *oldest);
-                evicted.extend(self.waiting.remove(oldest).filter(|oldest| oldest.due > now));
-            }
-            quota.order.pop_front();
+    /// Removes the oldest requests between two accounts, if they have timed out.
+    fn expire(&mut self, importer: AccountId, exporter: AccountId, now: Time) {
+        for _ in 0..EXPIRY_STEP {
+            let backlog =
+                self.importers.get(&importer).and_then(|usage| usage.exporters.get(&exporter));
+            let oldest = backlog.and_then(|backlog| backlog.order.values().next().copied());
+            let Some(name) = oldest.filter(|name| !self.is_pending(*name, now)) else { break };
+            self.remove(name);
         }
-        // The loop stops at the first live request, so the names of ended requests can pile up
-        // behind that request.
-        if quota.order.len() >= 2 * PENDING_MAX {
-            quota.order.retain(|name| self.waiting.contains_key(name));
-        }
-        quota.order.push_back(name);
-        quota.count += 1;
-        quota.bytes += request.bytes();
-        self.waiting.insert(name, request);
-        evicted
+    }
+
+    /// Restarts a request's timeout, and makes the request the newest of its backlog. A pull that
+    /// is renewed for days would otherwise keep `expire` from reaching the requests behind it.
+    fn extend_timeout(&mut self, name: Name, now: Time) {
+        let waiting = self.waiting.get_mut(&name).expect("the request is pending");
+        let usage = self.importers.get_mut(&waiting.request.account).expect("it was charged");
+        let backlog = usage.exporters.get_mut(&waiting.from).expect("it was charged");
+        backlog.order.remove(&waiting.number);
+        self.last += 1;
+        waiting.number = self.last;
+        waiting.due = now + waiting.responses.threshold;
+        backlog.order.insert(waiting.number, name);
+        backlog.due = backlog.due.max(waiting.due);
     }
 
     fn remove(&mut self, name: Name) -> Option<Pending> {
         let waiting = self.waiting.remove(&name)?;
         self.pulls.remove(&waiting.request, name);
-        let quota = self.quotas.get_mut(&waiting.accounts())?;
-        quota.count -= 1;
-        quota.bytes -= waiting.bytes();
+        let usage = self.importers.get_mut(&waiting.request.account).expect("it was charged");
+        let backlog = usage.exporters.get_mut(&waiting.from).expect("it was charged");
+        backlog.order.remove(&waiting.number);
+        backlog.bytes -= waiting.bytes();
+        usage.bytes -= waiting.bytes();
         Some(waiting)
     }
 
@@ -297,9 +344,11 @@ impl PendingResponses {
                 && other.responses == responses
                 && other.request.subject == request.subject
         };
-        let mut names = self.pulls.with_reply_of(request);
-        let name = names.find(|name| self.waiting.get(name).is_some_and(is_same))?;
-        self.waiting.get_mut(&name)?.due = now + responses.threshold;
+        let name = self
+            .pulls
+            .with_reply_of(request)
+            .find(|name| self.waiting.get(name).is_some_and(is_same))?;
+        self.extend_timeout(name, now);
         Some(name)
     }
 
@@ -343,58 +392,56 @@ fn random_name(secrets: &mut Secrets) -> Name {
 mod tests {
     use super::*;
 
-    fn name(number: usize) -> Name {
-        let digits = format!("{number:06}");
-        *digits.as_bytes().first_chunk().unwrap()
-    }
-
-    fn insert_request(responses: &mut PendingResponses, number: usize, now: Time) {
+    /// Registers requests to an exporter, with room for 100. Returns their names, and how many
+    /// requests they have evicted.
+    fn send(
+        responses: &mut PendingResponses,
+        exporter: u16,
+        count: usize,
+        now: Time,
+    ) -> (Vec<Name>, usize) {
+        let secrets = &mut Secrets::simulated(responses.last);
+        let subject = || Subject::from_static("a").into();
         let account = AccountId::GLOBAL;
-        let reply = Subject::from_static("a").into();
-        let request = ImportedRequest {
-            account,
-            subject: Subject::from_static("a").into(),
-            reply,
-            client: None,
-        };
-        let due = now + ResponsePolicy::default().threshold;
-        let waiting = Pending {
-            from: account,
-            request,
-            responses: ResponsePolicy::default(),
-            due,
-            requester: None,
-        };
-        responses.insert(name(number), waiting, now);
-    }
-
-    fn queued(responses: &PendingResponses) -> usize {
-        responses.quotas.values().map(|quota| quota.order.len()).sum()
-    }
-
-    #[test]
-    fn oldest_requests_are_evicted_at_the_limit() {
-        let mut responses = PendingResponses::default();
-        (0..PENDING_MAX + 10).for_each(|number| insert_request(&mut responses, number, Time::ZERO));
-        assert_eq!(responses.waiting.len(), PENDING_MAX);
-        assert!(
-            !responses.waiting.contains_key(&name(9)) && responses.waiting.contains_key(&name(10))
-        );
-        insert_request(&mut responses, 0, Time::ZERO + ResponsePolicy::default().threshold);
-        assert_eq!((responses.waiting.len(), queued(&responses)), (1, 1), "all others are late");
-    }
-
-    #[test]
-    fn completed_requests_do_not_accumulate_behind_a_pending_one() {
-        let mut responses = PendingResponses::default();
-        insert_request(&mut responses, 0, Time::ZERO);
-        for number in 1..5 * PENDING_MAX {
-            insert_request(&mut responses, number, Time::ZERO);
-            let reply = [PREFIX, b"shard0.", &name(number)].concat();
-            assert!(responses.remove(name_of(&reply).unwrap()).is_some());
-            assert!(queued(&responses) <= 2 * PENDING_MAX);
+        let mut names = Vec::new();
+        let mut evicted = 0;
+        for _ in 0..count {
+            let request =
+                ImportedRequest { account, subject: subject(), reply: subject(), client: None };
+            evicted += responses.make_room(account, 100 * (PENDING_BYTES + 2), now).len();
+            let from = (AccountId(exporter), ResponsePolicy::default());
+            names.push(responses.register(from, request, None, now, secrets));
         }
-        assert!(responses.waiting.contains_key(&name(0)));
+        (names, evicted)
+    }
+
+    #[test]
+    fn the_oldest_requests_of_the_largest_backlog_are_evicted() {
+        let mut responses = PendingResponses::default();
+        let (few, _) = send(&mut responses, 5, 10, Time::ZERO);
+        let (many, evicted) = send(&mut responses, 6, 100, Time::ZERO);
+        assert_eq!((evicted, responses.waiting.len()), (10, 100));
+        assert!(few.iter().chain(&many[10..]).all(|name| responses.is_pending(*name, Time::ZERO)));
+    }
+
+    #[test]
+    fn requests_that_have_timed_out_make_room_first() {
+        let mut responses = PendingResponses::default();
+        let threshold = ResponsePolicy::default().threshold;
+        send(&mut responses, 5, 10, Time::ZERO);
+        assert_eq!(send(&mut responses, 6, 100, Time::ZERO + threshold).1, 0);
+        send(&mut responses, 6, 2, Time::ZERO + 2 * threshold);
+        assert_eq!(responses.waiting.len(), 2);
+    }
+
+    #[test]
+    fn requests_time_out_behind_a_request_that_is_renewed() {
+        let mut responses = PendingResponses::default();
+        let later = Time::ZERO + ResponsePolicy::default().threshold;
+        let (names, _) = send(&mut responses, 5, 10, Time::ZERO);
+        responses.extend_timeout(names[0], later);
+        send(&mut responses, 5, 1, later);
+        assert!(responses.waiting.len() == 2 && responses.is_pending(names[0], later));
     }
 
     #[test]
@@ -402,11 +449,11 @@ mod tests {
         let mut responses = PendingResponses::default();
         let subscription = SubscriptionId::at(7);
         responses.subscriptions.insert(AccountId::GLOBAL, subscription);
-        (0..10).for_each(|number| insert_request(&mut responses, number, Time::ZERO));
+        send(&mut responses, AccountId::GLOBAL.0, 10, Time::ZERO);
         assert!(responses.remove_accounts(|account| account != AccountId::GLOBAL).is_empty());
-        assert_eq!((responses.waiting.len(), queued(&responses)), (10, 10));
+        assert_eq!(responses.waiting.len(), 10);
         assert_eq!(responses.remove_accounts(|_| true), [subscription]);
-        assert_eq!((responses.waiting.len(), responses.quotas.len()), (0, 0));
+        assert_eq!((responses.waiting.len(), responses.importers.len()), (0, 0));
     }
 
     #[test]
@@ -433,7 +480,7 @@ mod tests {
             assert!(responses.first_subscription(EXPORTER, secrets).is_none());
             let message = crate::imports::test_request("a");
             let request = ImportedRequest::of(&message, message.reply.unwrap());
-            let (name, _) = responses.register((EXPORTER, policy), request, None, early, secrets);
+            let name = responses.register((EXPORTER, policy), request, None, early, secrets);
             let subject = responses.reply_subject(name);
             let sent = responses.on_response((from, &subject), is_empty, at, |_| is_imported);
             assert_eq!(

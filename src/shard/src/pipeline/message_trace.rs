@@ -308,7 +308,9 @@ impl TraceRecorder<'_> {
                 let events: usize = steps.iter().map(|step| STEP_BYTES + step.text_len()).sum();
                 let bytes = TRACE_BYTES + headers.len() + events;
                 let trace = MessageTrace { account, dest, headers, size, steps };
-                self.notifier().emit_inbound(account, vec![trace], |_| bytes, Context::pass_traces);
+                if let Some(batch) = self.notifier().batch_of(account, trace, bytes) {
+                    self.cx.pass_traces(batch);
+                }
             }
         }
     }

@@ -5,11 +5,13 @@
 //! A `Rule` is a reason for which Ringmesh refuses a subject although the configured permissions
 //! seem to allow it. The client gets an ordinary permissions violation, and the log has the remedy.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use ringmesh_base::close::CloseReason;
-use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::memory::Bound;
 use ringmesh_conn::{
     Claim, ClientMetadata, EngineOptions, Label, Session, SessionTable, identity_label,
 };
@@ -18,6 +20,7 @@ use ringmesh_proto::quote::{Quoted, Unquoted};
 use ringmesh_proto::redact;
 use ringmesh_ring::Time;
 
+use super::Telemetry;
 use crate::auth::rule::Rule;
 use crate::owners::{Connections, Context};
 
@@ -28,6 +31,7 @@ pub(super) struct LogThrottle {
     max_subscriptions: Option<Time>,
     /// The rules that have been explained recently.
     rules: Vec<(Rule, Time)>,
+    overflows: BTreeMap<Bound, Option<Time>>,
 }
 
 /// The minimum interval between `max_connections` errors.
@@ -36,6 +40,8 @@ const MAX_CONNECTIONS_EVERY: Duration = Duration::from_secs(1);
 const MAX_SUBSCRIPTIONS_EVERY: Duration = Duration::from_secs(2);
 /// The minimum interval between explanations of one rule.
 const RULE_EVERY: Duration = Duration::from_secs(10);
+/// The minimum interval between warnings about one bound.
+const OVERFLOW_EVERY: Duration = Duration::from_secs(10);
 
 /// Whether a message may be logged again. If so, restarts its interval.
 fn is_due(last: &mut Option<Time>, now: Time, every: Duration) -> bool {
@@ -66,6 +72,25 @@ impl LogThrottle {
     /// Whether to log now that a client has reached its subscription limit.
     pub(super) fn admits_subscription_limit(&mut self, now: Time) -> bool {
         is_due(&mut self.max_subscriptions, now, MAX_SUBSCRIPTIONS_EVERY)
+    }
+}
+
+impl Telemetry {
+    /// Counts a request or event of an account for which a bound had no room, and logs the bound.
+    #[cold]
+    pub(crate) fn note_overflow(&mut self, cx: &Context, bound: Bound, account: AccountId) {
+        let Self { counters, log_throttle, .. } = self;
+        let (counter, effect) = match bound {
+            Bound::ServiceRequests => (&mut counters.evicted_requests, "the oldest fail"),
+            Bound::ControlBacklog => (&mut counters.unheard, "requests and traces are dropped"),
+            Bound::ClientEvents => (&mut counters.unheard, "events are dropped"),
+            Bound::Queries | Bound::Relays => (&mut counters.unheard, "requests are refused"),
+        };
+        *counter += 1;
+        if is_due(log_throttle.overflows.entry(bound).or_default(), cx.now, OVERFLOW_EVERY) {
+            let account = cx.options.accounts.label(account);
+            tracing::warn!("Account {account} has reached the limit on {}: {effect}", bound.name());
+        }
     }
 }
 

@@ -12,6 +12,7 @@
 use ringmesh_auth::account::Accounts;
 use ringmesh_auth::account::imports::ResponsePolicy;
 use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::memory::Bound;
 use ringmesh_base::subject::{Subject, SubjectBuf};
 use ringmesh_base::work;
 use ringmesh_conn::Timer;
@@ -132,10 +133,14 @@ impl Pipeline<'_> {
         let requester = request.client.filter(|slot| self.conns.wants_no_responders(*slot));
         let requester = requester.map(|slot| self.conns.links.token(slot));
         let pending = &mut self.routing.imports.responses;
-        let (name, evicted) =
+        let bytes_max =
+            self.cx.options.memory.limit(Bound::ServiceRequests) / self.cx.mail.shards();
+        let evicted = pending.make_room(request.account, bytes_max, self.cx.now);
+        let name =
             pending.register((from, policy), request, requester, self.cx.now, &mut self.cx.secrets);
         for (client, ImportedRequest { account, subject, reply, .. }) in evicted {
-            if self.conns.links.is_live(client) {
+            self.telemetry.note_overflow(self.cx, Bound::ServiceRequests, account);
+            if let Some(client) = client.filter(|client| self.conns.links.is_live(*client)) {
                 self.responder().send_no_responders(
                     ConnSlot::of(client),
                     account,

@@ -195,14 +195,10 @@ impl GatewayDriver<'_> {
             // The peer decides how often it announces URLs, so they go through the bounded queue to
             // the control plane.
             Action::Discover(urls) => {
-                self.notifier().emit_inbound(
-                    AccountId::SYSTEM,
-                    vec![urls],
-                    GatewayUrls::size,
-                    |cx, list| {
-                        cx.emit(ShardEvent::Gateway(GatewayEvent::Discovered(list)));
-                    },
-                );
+                let bytes = GatewayUrls::size(&urls);
+                if let Some(batch) = self.notifier().batch_of(AccountId::SYSTEM, urls, bytes) {
+                    self.cx.emit(ShardEvent::Gateway(GatewayEvent::Discovered(batch)));
+                }
             }
         }
     }
