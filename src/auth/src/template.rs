@@ -12,7 +12,8 @@ use ringmesh_base::subject::has_wildcard;
 use super::operator::is_subscription;
 use crate::jwt::{Account, Jwt, Lists, User};
 
-/// Maximum subjects per expanded list. Repeated tags expand to a Cartesian product.
+/// Maximum subjects per expanded list. Repeated tags expand to a Cartesian product. Real templates
+/// give some dozens.
 const SUBJECTS_MAX: usize = 4096;
 /// The most bytes that expanding one allow list and its deny list may scan or copy. The expansion
 /// runs on a shard at every login, so it must be short.

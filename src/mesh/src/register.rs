@@ -403,5 +403,6 @@ impl Remote {
 /// Two dials for the same slot within this window count as simultaneous.
 const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(2);
 
-/// Upper bound on the pool size that a peer can request.
+/// Upper bound on the pool size that a peer can request. The default is 3, and more connections
+/// than cores gain nothing.
 const POOL_SIZE_MAX: i64 = 256;

@@ -130,7 +130,7 @@ pub(super) fn sanitize_urls(urls: &[String]) -> Vec<String> {
     urls.iter().filter(is_usable).take(URLS_MAX).cloned().collect()
 }
 
-/// Maximum URLs per peer and listener type.
+/// Maximum URLs per peer and listener type. A server has one for each network interface.
 const URLS_MAX: usize = 64;
 
 /// Enough for a hostname and a port.

@@ -462,7 +462,7 @@ fn response(reply: HttpReply) -> Response<Full<Bytes>> {
 const HTML: &str = "text/html; charset=utf-8";
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// Maximum size of the request line and headers.
+/// Maximum size of the request line and headers. Common proxies pass on no more.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 /// The backoff after a failed accept.

@@ -53,7 +53,7 @@ const JITTER: Duration = Duration::from_millis(100);
 /// Maximum implicit gateways. Every server connects to every cluster, so superclusters stay far
 /// smaller.
 const IMPLICIT_MAX: usize = 1024;
-/// Maximum discovered URLs per cluster.
+/// Maximum discovered URLs per cluster. Any one of them suffices to reach the cluster.
 const URLS_MAX: usize = 128;
 
 /// Remote clusters by name.

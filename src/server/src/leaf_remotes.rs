@@ -45,7 +45,7 @@ use super::tls_names::TlsNames;
 
 /// Maximum jitter, which prevents synchronized reconnects.
 const JITTER_MAX: Duration = Duration::from_secs(1);
-/// Maximum URLs per remote, including discovered ones.
+/// Maximum URLs per remote, including discovered ones. Any one of them suffices to reach the hub.
 const URLS_MAX: usize = 128;
 
 /// The connection tasks of the configured remotes.

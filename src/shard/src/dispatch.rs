@@ -45,7 +45,8 @@ use crate::drivers::{Closer, Handshaker, Reader, Reloader, Watchdog};
 use crate::owners::{Connections, Context};
 use crate::protocols::{self, peer};
 
-/// The limit on a shard's gateway connections, which do not count towards `max_connections`.
+/// The limit on a shard's gateway connections, which do not count towards `max_connections`. A
+/// server has about two for each other cluster.
 const GATEWAYS_MAX: usize = 1024;
 /// The limit on a server's leaf node connections, unless `max_connections` is higher. As in
 /// nats-server, they are not counted with the clients.

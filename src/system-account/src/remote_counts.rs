@@ -15,7 +15,8 @@ use serde::Deserialize;
 
 /// A count expires after several missed refreshes.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(100);
-/// Servers whose counts are kept for one account.
+/// Servers whose counts are kept for one account. That is several times the size of any practical
+/// full mesh.
 const SERVERS_MAX: usize = 1024;
 
 /// The fields of an account connections advisory that limits need.

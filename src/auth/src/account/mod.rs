@@ -34,7 +34,8 @@ pub const GLOBAL: &str = "$G";
 /// The name of the system account, unless the configuration names another.
 pub const SYSTEM: &str = "$SYS";
 
-/// Maximum account ids allocated over the life of the process; slightly below `u16::MAX`.
+/// Maximum account ids allocated over the life of the process; slightly below `u16::MAX`. Ids have
+/// 16 bits in every subscription and mailbox entry. A restart frees the ids of removed accounts.
 pub const IDS_MAX: usize = 65_000;
 /// Once the table has this many accounts, no more ids are [reserved](Accounts::reserve). Otherwise
 /// other servers could use up the ids that this server needs for its own accounts.

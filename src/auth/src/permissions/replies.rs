@@ -15,7 +15,8 @@ use ringmesh_ring::Time;
 
 use super::Responses;
 
-/// Maximum pending requests. The oldest is evicted first.
+/// Maximum pending requests. The oldest is evicted first. The number does not grow with the memory,
+/// because it applies to each connection, and a subscriber that never responds fills it.
 const PENDING_MAX: usize = 1 << 16;
 /// The queue is compacted when its stale entries outnumber its live entries by this much.
 const STALE_MAX: usize = 1024;

@@ -15,10 +15,11 @@ use ringmesh_proto::gateway_handshake::GOSSIP;
 use ringmesh_proto::route_info::RouteInfo;
 use ringmesh_routing::mailbox::Inbound;
 
-/// The maximum number of URLs accepted from one INFO.
+/// The maximum number of URLs accepted from one INFO. Any one of them suffices to reach the
+/// cluster.
 const URLS_MAX: usize = 64;
 
-/// The maximum length of a cluster name or URL, in bytes.
+/// The maximum length of a cluster name or URL, in bytes. DNS allows a host name 255.
 const TEXT_MAX: usize = 300;
 
 /// A gateway event for the control plane.

@@ -19,7 +19,8 @@ use ringmesh_routing::router::{AsKey, InterestKey, LocalInterest, Part, Sum, sta
 
 use crate::peer::{LOOP_PREFIX, SYNC_BATCH_SIZE, SyncCursor};
 
-/// The maximum number of PONGs deferred during an interest sync.
+/// The maximum number of PONGs deferred during an interest sync. A peer gives up after a few
+/// unanswered PINGs, long before that.
 const PONGS_MAX: u32 = 64;
 /// The prefix of gateway replies, which are routed without advertised interest.
 const REPLY_PREFIX: &[u8] = b"_GR_.";

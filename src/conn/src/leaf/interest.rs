@@ -28,7 +28,8 @@ use super::session::Leaf;
 use crate::peer::{InterestTables, LOOP_PREFIX, SYNC_BATCH_SIZE, SyncCursor, weight_of};
 use crate::{ConnectionKind, EngineOptions, Session, note_interest};
 
-/// Caps the queue weight from a leaf node, so that sums cannot overflow.
+/// Caps the queue weight from a leaf node, so that sums cannot overflow. A larger group gets a
+/// smaller share, but no message is lost.
 const WEIGHT_MAX: u32 = 1 << 12;
 
 /// Decides which interest the leaf node connections of a shard are sent.

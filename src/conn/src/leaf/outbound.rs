@@ -116,7 +116,7 @@ pub enum HubEvent {
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The reconnect delay after a hub has rejected this server's version.
 const VERSION_RECONNECT_DELAY: Duration = Duration::from_secs(5);
-/// The maximum number of URLs accepted from a hub.
+/// The maximum number of URLs accepted from a hub. Any one of them suffices to reach the hub.
 const URLS_MAX: usize = 64;
 
 const PROTOCOL_VIOLATION: Disconnect = close_silently(CloseReason::ProtocolViolation);

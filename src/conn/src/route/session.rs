@@ -28,7 +28,8 @@ use super::options::RouteOptions;
 use crate::Publisher;
 use crate::peer::Dialect;
 
-/// The maximum number of outstanding PINGs of a route, in each direction.
+/// The maximum number of outstanding PINGs of a route, in each direction. Further PINGs are merged
+/// or skipped, and the route stays open.
 pub const PINGS_MAX: usize = 1024;
 
 /// The accounts that a route carries.

@@ -38,7 +38,8 @@ pub(super) struct Publication<'a> {
     is_checked: bool,
 }
 
-/// The most internal subscriptions that one message is delivered to.
+/// The most internal subscriptions that one message is delivered to. Each importing account has a
+/// count of its own, and the streams of one account cannot share a subject.
 const COPIES_MAX: usize = 1024;
 /// The most bytes that one message's copies may take, for the internal subscriptions of one
 /// account. Only stream sources that share a deliver subject need more than a few copies, and a

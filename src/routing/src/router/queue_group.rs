@@ -36,7 +36,8 @@ use crate::balance::{MemberKey, Request, Verdict};
 use crate::outbound::{Link, LinkTable};
 use crate::sublist::{Chosen, Eligible, Groups, Importer, Member, Owner, QueueMatch};
 
-/// How many slow or unauthorized members are tried before a message is dropped.
+/// How many slow or unauthorized members are tried before a message is dropped. The draws are
+/// random, so even if only one member in 50 can take it, one message in a billion is dropped.
 const REFUSALS_MAX: usize = 1024;
 /// How many shards pass a message on because all their members are behind impaired links.
 const DETOURS_MAX: u8 = 8;

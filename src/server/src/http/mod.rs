@@ -32,7 +32,7 @@ pub(super) use environment::Proxies;
 
 /// The requests that one `get` may make, as in Go.
 const REQUESTS_MAX: usize = 10;
-/// The size limit of a response's status line and headers.
+/// The size limit of a response's status line and headers. Real responses have about 1 KiB.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 const USER_AGENT: &str = concat!("ringmesh/", env!("CARGO_PKG_VERSION"));
 

@@ -268,7 +268,8 @@ impl LoginDriver<'_> {
         identity: &Identity,
     ) -> Result<(), Disconnect> {
         /// Removing more subscriptions at once would stall the shard. A client with more is closed
-        /// instead, which removes them over several iterations of the event loop.
+        /// instead, which removes them over several iterations of the event loop. Client libraries
+        /// send CONNECT once, before they subscribe.
         const SUBSCRIPTIONS_MAX: usize = 1024;
         let client =
             self.conns.sessions.known(slot).filter(|client| !client.has_rights_of(identity));

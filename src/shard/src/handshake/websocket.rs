@@ -24,9 +24,10 @@ use ringmesh_transport::websocket::{Limits, WebSocket};
 use crate::drivers::{Handshaker, LeafDriver};
 use crate::owners::{Connections, Context};
 
-/// The size limit of a compressed message before authentication.
+/// The size limit of a compressed message before authentication. It needs to hold only a CONNECT.
 const UNAUTHENTICATED_MESSAGE_MAX: usize = 64 << 10;
 /// The allowance above `max_payload` for control lines and small messages in the same frame.
+/// nats-server also closes a client whose message inflates far beyond `max_payload`.
 const LINES_MAX: usize = 64 << 10;
 
 /// Incomplete upgrade requests and responses.

@@ -20,7 +20,8 @@ use ringmesh_base::subject::SubjectBuf;
 use ringmesh_ring::{Time, Token};
 use ringmesh_routing::router::{Message, Origin};
 
-/// Requests of one account that may wait for a retry.
+/// Requests of one account that may wait for a retry. A further request is handled as if its
+/// retries had failed.
 const DEFERRED_MAX: usize = 1024;
 /// The wait before a deferred request is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);

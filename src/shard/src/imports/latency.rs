@@ -36,7 +36,8 @@ const REPORT_PREFIX: &str = "$SYS.LATENCY.M2.";
 /// The most requests that a shard measures at once. The same limit applies separately to the
 /// deliveries that it notes for other shards' measurements.
 const MEASUREMENTS_MAX: usize = 4096;
-/// Requests from one importer to one exporter that a shard measures at once.
+/// Requests from one importer to one exporter that a shard measures at once. Further requests are
+/// served, but not sampled. The sweep visits every measurement, so their number must stay small.
 const SHARE_MAX: usize = 512;
 /// How often a *sweep* looks for requests that have timed out, or whose requester has unsubscribed
 /// from its inbox.

@@ -32,7 +32,8 @@ use ringmesh_transport::Transport;
 use crate::drivers::Reader;
 use crate::owners::{Connections, Context};
 
-/// Buffered input above which an unauthenticated connection is closed.
+/// Buffered input above which an unauthenticated connection is closed. It is twice the size of the
+/// largest JWT.
 const UNVERIFIED_MAX: usize = 2 << 20;
 /// Buffered input above which an unauthenticated connection's receive is cancelled.
 const UNVERIFIED_BUFFERED_MAX: usize = 1 << 10;

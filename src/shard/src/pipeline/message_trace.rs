@@ -34,7 +34,7 @@ use crate::drivers::{Pipeline, TraceRecorder};
 use crate::owners::{Connections, Context};
 use crate::{ShardEvent, dispatch};
 
-/// Open traces per account.
+/// Open traces per account. Beyond that, the oldest is published with the events that it has.
 const OPEN_MAX: usize = 16_384;
 /// Client egress events per trace and shard. Each takes a few hundred bytes.
 const CLIENTS_MAX: usize = 4096;

@@ -39,7 +39,8 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Subscriptions retained in the report of a closed connection.
+/// Subscriptions retained in the report of a closed connection. The server keeps 10,000 such
+/// reports by default, and charges them to no account.
 const CLOSED_SUBSCRIPTIONS_MAX: usize = 32;
 
 /// Describes the connections and subscriptions of a shard.

@@ -446,7 +446,8 @@ impl WebSocket {
 
 /// Browsers get frames of at most this size.
 const BROWSER_FRAME_MAX: usize = 4096;
-/// Maximum bytes of pending Pong frames.
+/// Maximum bytes of pending Pong frames. Only a peer that sends 500 Pings without reading reaches
+/// it.
 const OUTGOING_MAX: usize = 64 << 10;
 
 /// Decoding pauses once the output exceeds the input by this many bytes.

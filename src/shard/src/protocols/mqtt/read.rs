@@ -20,7 +20,7 @@ use crate::auth::login::LoginProgress;
 use crate::drivers::MqttDriver;
 use crate::owners::{Connections, Context};
 
-/// Maximum packet length before authentication.
+/// Maximum packet length before authentication. A CONNECT with a JWT and a will has a few KiB.
 const UNAUTHENTICATED_PACKET_MAX: usize = 64 << 10;
 /// Allowance for the topic and packet id on top of the maximum payload.
 const TOPIC_MAX: usize = 65_544;

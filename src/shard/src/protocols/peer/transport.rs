@@ -21,7 +21,8 @@ use ringmesh_transport::{Compression, Progress, Transport};
 use super::next_connection_id;
 use crate::owners::{Connections, Context};
 
-/// How many bytes a peer's compressed input may expand to before the peer is authenticated.
+/// How many bytes a peer's compressed input may expand to before the peer is authenticated. A
+/// handshake takes a few KiB.
 const UNTRUSTED_BYTES_MAX: usize = 1 << 20;
 
 impl Connections {
