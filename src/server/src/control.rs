@@ -26,7 +26,7 @@ use ringmesh_auth::callout::ServerKeys;
 use ringmesh_auth::jwt::{self, Jwt};
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::files::{self, Ports, PortsFile};
-use ringmesh_base::ids::ShardId;
+use ringmesh_base::ids::{AccountId, ShardId};
 use ringmesh_base::report::{OcspCacheReport, ReportRequest, ServerDetails};
 use ringmesh_base::secrets::Secrets;
 use ringmesh_config::{
@@ -36,6 +36,7 @@ use ringmesh_mesh::Event;
 use ringmesh_monitor::{MeshView, Monitor, Reports, Source, Verification};
 use ringmesh_proto::info::ServerInfo;
 use ringmesh_ring::{Clocks, WallTime};
+use ringmesh_routing::router::Delivered;
 use ringmesh_shard::{AccountReservation, ShardCommand, ShardEvent};
 use ringmesh_system_account::{ClaimsRequest, QueryResult, ResolverApi};
 use ringmesh_transport::tls::TlsAcceptor;
@@ -45,6 +46,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::Shared;
 use super::account_lookup::Lookups;
 use super::account_store::{self, AccountStore};
+use super::backlogs::Backlogs;
 use super::callout::Callouts;
 use super::certificate_watch::CertificateWatch;
 use super::cluster::{self, ClusterInfo, Outcome};
@@ -297,6 +299,9 @@ impl Control {
         self.dial_gateways();
         tokio::task::spawn_local(crate::capacity::watch(Rc::clone(self)));
         let mut certificates = CertificateWatch::new();
+        let mut backlogs = Backlogs::new();
+        // The shard events that arrived during a step of `backlogs`, and precede its next step.
+        let mut events_ahead = 0_usize;
         // When the wall clock was last read, so that `outdated` notices if it is set back.
         let mut checked = self.details.borrow().start;
         loop {
@@ -311,7 +316,18 @@ impl Control {
                 self.options().operator.as_ref().and_then(|operator| operator.outdated_at);
             let next = tokio::select! {
                 Some(signal) = channels.signals.recv() => self.on_signal(signal, logging, &done),
-                Some(notice) = channels.shard_events.recv() => self.on_shard_event(notice),
+                Some(notice) = channels.shard_events.recv() => {
+                    events_ahead = events_ahead.saturating_sub(1);
+                    self.on_shard_event(notice, &mut backlogs)
+                }
+                Some(deliveries) = async { backlogs.take_next() }, if events_ahead == 0 => {
+                    let next = self.on_deliveries(deliveries);
+                    // During a flood this branch is always ready, and would starve the tasks that
+                    // run queries and serve HTTP.
+                    tokio::task::yield_now().await;
+                    events_ahead = channels.shard_events.len();
+                    next
+                }
                 Some(event) = channels.mesh_results.recv() => self.step_mesh(Some(event)),
                 Some(message) = channels.queries.recv() => self.on_query_message(message, logging),
                 () = cluster::due(self.cluster.as_ref()) => self.step_mesh(None),
@@ -344,7 +360,11 @@ impl Control {
     }
 
     /// Dispatches a shard event.
-    fn on_shard_event(self: &Rc<Self>, notice: ShardEvent) -> Next {
+    fn on_shard_event(
+        self: &Rc<Self>,
+        notice: ShardEvent,
+        backlogs: &mut Backlogs<Delivered>,
+    ) -> Next {
         let event = match notice {
             ShardEvent::Route(seen) => return self.step_mesh(Some(seen.into())),
             ShardEvent::Hub { index, event } => {
@@ -380,17 +400,27 @@ impl Control {
                 return Next::Wait;
             }
             ShardEvent::Deliveries(deliveries) => {
-                let mut deliveries = deliveries.take();
-                self.callouts.take_responses(&mut deliveries);
-                self.lookups.take_responses(&mut deliveries);
-                self.take_dashboard_messages(&mut deliveries);
-                ringmesh_system_account::Event::Deliveries(deliveries)
+                let account = deliveries.first().expect("shards send no empty batch").account;
+                // A server's heartbeat must not be handled after the close of its route.
+                if account == AccountId::SYSTEM {
+                    return self.on_deliveries(deliveries.take());
+                }
+                backlogs.push(account, deliveries);
+                return Next::Wait;
             }
             ShardEvent::Accounts(accounts) => ringmesh_system_account::Event::Changed(accounts),
             ShardEvent::Clients(batch) => ringmesh_system_account::Event::Clients(batch.take()),
             ShardEvent::Traces(traces) => ringmesh_system_account::Event::Traces(traces.take()),
         };
         self.step_events(Some(event))
+    }
+
+    /// Dispatches messages for the control plane's subscriptions.
+    fn on_deliveries(self: &Rc<Self>, mut deliveries: Vec<Delivered>) -> Next {
+        self.callouts.take_responses(&mut deliveries);
+        self.lookups.take_responses(&mut deliveries);
+        self.take_dashboard_messages(&mut deliveries);
+        self.step_events(Some(ringmesh_system_account::Event::Deliveries(deliveries)))
     }
 
     /// Completes a system query.

@@ -47,6 +47,7 @@
 mod account_lookup;
 mod account_store;
 mod authenticators;
+mod backlogs;
 mod callout;
 mod capacity;
 mod certificate_watch;

@@ -43,6 +43,17 @@ impl<T> Inbound<T> {
         self.list.is_empty()
     }
 
+    /// The oldest item.
+    #[must_use]
+    pub fn first(&self) -> Option<&T> {
+        self.list.first()
+    }
+
+    /// Takes up to `count` of the oldest items. They stay charged until the batch is dropped.
+    pub fn take_first(&mut self, count: usize) -> Vec<T> {
+        self.list.drain(..count.min(self.list.len())).collect()
+    }
+
     /// Takes the items and releases their charge.
     #[must_use]
     pub fn take(mut self) -> Vec<T> {
