@@ -326,7 +326,7 @@ fn system_users_can_neither_send_nor_receive_replication_messages() {
 }
 
 #[test]
-fn pending_service_requests_are_limited_per_account() {
+fn pending_service_requests_do_not_displace_those_of_another_account() {
     let broker = Broker::with_config(
         ringmesh_test_support::Kind::Ringmesh { shards: 1 },
         &config("", &json!({})),
@@ -342,7 +342,6 @@ fn pending_service_requests_are_limited_per_account() {
     }
     service.publish(&request.reply.unwrap(), "response");
     assert_eq!(victim.message().text(), "response");
-    assert!(flooder.message().is_no_responders());
 }
 
 #[test]

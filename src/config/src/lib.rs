@@ -450,8 +450,8 @@ impl File {
         let exposed = loaded.standalone_warning().or_else(|| exposure::warning(&loaded.options));
         let default_port = (loaded.default_port == Some(DefaultPort::Open)).then_some(
             "the cluster block has no port, so nats-server would run standalone, but Ringmesh \
-             listens for routes on port 6222, and JetStream then waits for a cluster: set the port, \
-             or remove the block",
+             listens for routes on port 6222, and JetStream then waits for a cluster: set the \
+             port, or remove the block",
         );
         let line = |text| match &self.reader.cluster_position {
             Some(position) => format!("{position}: warning: {text}\n"),

@@ -7,7 +7,8 @@ const CONFIG: &str = "
     system_account: S
     accounts {
         S { users: [{ user: s, password: p }] }
-        A { users: [{ user: a, password: p }], imports: [{ service: { account: B, subject: work } }] }
+        A { users: [{ user: a, password: p }]
+            imports: [{ service: { account: B, subject: work } }] }
         B { users: [{ user: b, password: p }], exports: [{ service: work }] }
     }
 ";

@@ -421,6 +421,7 @@ mod tests {
         let (few, _) = send(&mut responses, 5, 10, Time::ZERO);
         let (many, evicted) = send(&mut responses, 6, 100, Time::ZERO);
         assert_eq!((evicted, responses.waiting.len()), (10, 100));
+        assert!(responses.make_room(AccountId(9), 1, Time::ZERO).is_empty(), "another importer");
         assert!(few.iter().chain(&many[10..]).all(|name| responses.is_pending(*name, Time::ZERO)));
     }
 
