@@ -52,12 +52,11 @@ fn expiry(message: &Message, config: &Config) -> u64 {
         return 0;
     }
     let header = message.header("Nats-TTL");
-    let is_forever = header.is_some_and(|ttl| ttl.eq_ignore_ascii_case("never"));
-    // Such a message is exempt from `max_age` too, if the stream heeds the header.
-    if is_forever && config.has("allow_msg_ttl") {
+    // Such a message is exempt from `max_age` too, even in a stream without `allow_msg_ttl`.
+    if header.is_some_and(|ttl| ttl.eq_ignore_ascii_case("never")) {
         return u64::MAX;
     }
-    let ttl = if is_forever { None } else { header.map(ttl_nanos) };
+    let ttl = header.map(ttl_nanos);
     let max_age = Some(config.number("max_age")).filter(|age| *age > 0);
     let age = ttl.into_iter().chain(max_age).min();
     age.map_or(u64::MAX, |age| message.time.saturating_add(age).saturating_sub(SKEW))
@@ -484,7 +483,7 @@ mod tests {
             Message { seq: 1, time: 1, subject: "a".into(), headers, payload: Vec::new() };
         for allows_ttl in [true, false] {
             let config = json!({"max_age": 1, "allow_msg_ttl": allows_ttl});
-            assert_eq!(may_expire(&message, &serde_json::from_value(config).unwrap()), !allows_ttl);
+            assert!(!may_expire(&message, &serde_json::from_value(config).unwrap()));
         }
     }
 }

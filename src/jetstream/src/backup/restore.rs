@@ -452,13 +452,10 @@ fn stored_size(log: &MessageLog, message: &StoredMessage) -> u64 {
 
 /// When a message with these headers expires. An invalid TTL counts as none.
 fn restored_expiry(log: &MessageLog, headers: &PublishHeaders<'_>, time: WallTime) -> Expires {
-    if !log.config.allow_msg_ttl {
-        return Expires::ByAge;
-    }
     match headers.ttl.map(ttl) {
-        Some(Ok(Ttl::After(ttl))) => Expires::after(time, ttl),
+        Some(Ok(Ttl::After(ttl))) if log.config.allow_msg_ttl => Expires::after(time, ttl),
         Some(Ok(Ttl::Never)) => Expires::Never,
-        Some(Err(_)) | None => Expires::ByAge,
+        Some(Ok(Ttl::After(_)) | Err(_)) | None => Expires::ByAge,
     }
 }
 

@@ -283,12 +283,14 @@ impl StreamConfig {
         headers: &PublishHeaders<'_>,
         origin: Origin,
     ) -> Result<Expires, ApiError> {
+        let requested = headers.ttl.map(ttl);
         // A message that was copied from another stream may have a TTL header although this stream
-        // does not allow TTLs. Ignore the header then.
-        if origin != Origin::Publisher && !self.allow_msg_ttl {
+        // does not allow TTLs. As in nats-server, only `never` counts then.
+        let is_lasting = matches!(requested, Some(Ok(Ttl::Never)));
+        if origin != Origin::Publisher && !self.allow_msg_ttl && !is_lasting {
             return Ok(Expires::ByAge);
         }
-        Ok(match headers.ttl.map(ttl).transpose()? {
+        Ok(match requested.transpose()? {
             None => Expires::ByAge,
             Some(Ttl::Never) => Expires::Never,
             Some(Ttl::After(ttl)) => Expires::after(time, ttl.max(self.ttl_min())),
