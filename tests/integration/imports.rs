@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 on_each_kind! {
     a_stream_stores_what_its_account_imports
+    a_republished_message_passes_a_service_import
     a_pull_through_an_import_ends_with_its_subscription
     jetstream_features_pass_a_service_import
     an_import_on_the_hub_connects_two_accounts_of_one_leaf_node
@@ -95,6 +96,34 @@ fn a_stream_stores_what_its_account_imports(kind: Kind) {
     await_stored(&mut b, "IN", 9);
     let last = b.js_ok("STREAM.MSG.GET.IN", json!({"last_by_subj": "in.again.1"}));
     assert_eq!(last["message"]["data"], "eQ==");
+}
+
+fn a_republished_message_passes_a_service_import(kind: Kind) {
+    let broker = Broker::with_config(kind, &config(&json!([service_import("audit.>")])));
+    let [mut a, mut b] = ["a", "b"].map(|user| broker.login(user, "p"));
+    create_stream(&mut a, "AUDIT", "audit.>", &json!({}));
+    create_stream(&mut b, "S", "s.>", &json!({"republish": {"src": "s.>", "dest": "audit.>"}}));
+    (1..=3).for_each(|seq| b.store("s.order", seq, "x"));
+    await_stored(&mut a, "AUDIT", 3);
+}
+
+#[test]
+fn a_republished_message_reaches_no_more_than_the_imported_subjects() {
+    let mut purge = service_import("$JS.API.STREAM.PURGE.AUDIT");
+    purge["to"] = "$KV.audit.purge".into();
+    let broker = Broker::new(&config(&json!([purge, service_import("$KV.audit.b")])));
+    let [mut a, mut b] = ["a", "b"].map(|user| broker.login(user, "p"));
+    create_stream(&mut a, "AUDIT", "$KV.audit.>", &json!({"allow_rollup_hdrs": true}));
+    a.store("$KV.audit.a", 1, "kept");
+    let republish = json!({"src": "s.>", "dest": "$KV.audit.>"});
+    create_stream(&mut b, "S", "s.>", &json!({"republish": republish, "allow_rollup_hdrs": true}));
+    b.store("s.purge", 1, "");
+    broker.await_log("Refused \"$KV.audit.purge\" from a stream of \"B\"");
+    b.publish_with_headers("s.b", &["Nats-Rollup: all"], "");
+    b.store("s.b", 3, "");
+    broker.await_log("Refused \"$KV.audit.b\" from a stream of \"B\"");
+    await_stored(&mut a, "AUDIT", 2);
+    a.js_ok("STREAM.MSG.GET.AUDIT", json!({"seq": 1}));
 }
 
 #[test]

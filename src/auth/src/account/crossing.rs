@@ -6,9 +6,9 @@
 //! the whole bucket, including `$KV.cfg.us.>`.
 //!
 //! Every request that leaves an importer passes [`to_exporter`], whether a client, a mirror, a
-//! source or an advisory sends it. Every message of an exporter that an importer's stream stores
-//! passes [`to_importer`]. The rules are here and not with those callers, so that a new caller
-//! cannot forget a rule.
+//! source, an advisory or a stream's `republish` sends it. Every message of an exporter that an
+//! importer's stream stores passes [`to_importer`]. The rules are here and not with those callers,
+//! so that a new caller cannot forget a rule.
 
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::subject::{self, Subject, SubjectBuf};

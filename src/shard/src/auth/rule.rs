@@ -12,6 +12,8 @@ pub(crate) enum Rule {
     Alias,
     /// A reply subject leads to an API of the server.
     ApiReply,
+    /// A service import leads a republished message to an API of the server.
+    ApiRepublish,
     /// A client has addressed the state of MQTT sessions.
     MqttState,
     /// A request reaches subjects of the exporter that are not imported.
@@ -43,6 +45,10 @@ impl Rule {
             }
             Self::ApiReply => {
                 "a reply subject cannot lead to the JetStream, system or MQTT API: use an inbox"
+            }
+            Self::ApiRepublish => {
+                "an import cannot lead a stream's messages to the JetStream, system or MQTT API: \
+                 publish from a client"
             }
             Self::MqttState => {
                 "below $MQTT, clients may publish only to $MQTT.msgs and $MQTT.rmsgs: use the \

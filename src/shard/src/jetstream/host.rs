@@ -594,12 +594,7 @@ impl MessageBus for JetStreamDriver<'_> {
     fn publish(&mut self, message: &Message<'_>) -> PublishOutcome {
         self.routing.router.load.clear();
         let mut delivery = self.pipeline().publish_internal(message);
-        // An account can forward its advisories to another account, by importing a service on their
-        // subjects.
-        if ImportRules::of(&self.cx.options).is_imported_advisory(message.account, message.subject)
-        {
-            delivery.add(&self.pipeline().export_advisory(message));
-        }
+        delivery.add(&self.pipeline().export_from_jetstream(message));
         self.flow_control().charge_jetstream();
         let is_backlogged = self.is_backlogged(message.account);
         // JetStream can publish to itself, for example when a stream republishes into another

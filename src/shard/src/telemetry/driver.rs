@@ -9,7 +9,7 @@
 //! not count as open.
 
 use ringmesh_base::close::CloseReason;
-use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::report::{
     LinkHealth, LinkProtocol, ReportRequest, ShardReport, Slots, SublistStats, SubscriptionReport,
 };
@@ -39,6 +39,16 @@ impl Recorder<'_> {
     pub(crate) fn log_rule(&mut self, slot: ConnSlot, subject: &[u8], rule: Rule) {
         if self.telemetry.log_throttle.admits_rule(rule, self.cx.now) {
             self.conns.log(self.cx).rule(slot, subject, rule);
+        }
+    }
+
+    /// Like [`log_rule`](Self::log_rule), for a message that a stream of `account` has published.
+    #[cold]
+    pub(crate) fn log_stream_rule(&mut self, account: AccountId, subject: &[u8], rule: Rule) {
+        if self.telemetry.log_throttle.admits_rule(rule, self.cx.now) {
+            let account = self.cx.options.accounts.name(account);
+            let subject = String::from_utf8_lossy(subject);
+            tracing::error!("Refused {subject:?} from a stream of {account:?}: {}", rule.remedy());
         }
     }
 }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use ringmesh_auth::account::crossing::{Crossing, Disclosure, Refusal};
 use ringmesh_auth::account::imports::{ResponsePolicy, ServiceImport};
 use ringmesh_auth::permissions::Principal;
+use ringmesh_auth::permissions::namespace::Namespace;
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::subject::{self, Subject};
 use ringmesh_conn::Timer;
@@ -33,7 +34,7 @@ use crate::pipeline::NO_PUBLISHER;
 
 /// A request that is being forwarded to services.
 struct Request<'a> {
-    /// The requester; `None` for an advisory.
+    /// The requester; `None` for an advisory or a republished message.
     slot: Option<ConnSlot>,
     message: &'a Message<'a>,
     /// The client has enabled `no_responders`.
@@ -222,6 +223,12 @@ impl Pipeline<'_> {
                     Err(Refusal::ExceedsImports) => {
                         if let Some(slot) = slot {
                             self.recorder().log_rule(slot, message.subject, Rule::BeyondImport);
+                        } else {
+                            self.recorder().log_stream_rule(
+                                message.account,
+                                message.subject,
+                                Rule::BeyondImport,
+                            );
                         }
                         // Tell a client, but not a leaf node, which would disconnect on the error.
                         if let Some(slot) = slot
@@ -241,6 +248,15 @@ impl Pipeline<'_> {
                 let wanted = mapped.unwrap_or_else(|| crossing.subject().into());
                 if let Some(slot) = slot {
                     self.conns.note_pull(slot, &wanted, message);
+                } else if Namespace::of(exporter, &wanted) != Namespace::Application {
+                    // A tenant chooses where its stream republishes to, and no user's permissions
+                    // apply. The import must not turn that into a call of the exporter's APIs.
+                    self.recorder().log_stream_rule(
+                        message.account,
+                        message.subject,
+                        Rule::ApiRepublish,
+                    );
+                    continue;
                 }
                 all.add(&self.publish_request(&request, &hop, service, &crossing, &wanted));
                 let traced = if service.allow_trace { hop.traced } else { None };
@@ -259,17 +275,22 @@ impl Pipeline<'_> {
         all
     }
 
-    /// Forwards a JetStream advisory to the services that its account imports.
+    /// Forwards an advisory or a republished message to the services that its account imports.
     ///
-    /// An advisory has `Principal::Delivery`, but so do push deliveries and republished messages.
-    /// Those must not be forwarded, because tenants choose their subjects. They always have a reply
-    /// subject or headers, and an advisory has neither.
-    #[cold]
-    pub(crate) fn export_advisory(&mut self, message: &Message<'_>) -> Delivery {
-        let is_advisory = message.principal == Principal::Delivery
-            && message.header_len.is_none()
-            && message.reply.is_none();
-        if is_advisory { self.request_services(None, false, message) } else { Delivery::default() }
+    /// Push deliveries and dead letters have the same principal, but are not forwarded. They differ
+    /// by having a reply subject, through which the service's response would acknowledge them.
+    #[inline]
+    pub(crate) fn export_from_jetstream(&mut self, message: &Message<'_>) -> Delivery {
+        let Message { account, subject, principal, reply, .. } = *message;
+        if principal == Principal::Delivery
+            && reply.is_none()
+            && ImportRules::of(&self.cx.options).imports_service(account, subject)
+            && principal.may_address(account, subject)
+        {
+            self.request_services(None, false, message)
+        } else {
+            Delivery::default()
+        }
     }
 
     /// Publishes a request in the exporting account, whose mappings have chosen `subject`.
@@ -348,7 +369,10 @@ impl Pipeline<'_> {
             self.deliver(publisher, needs_responder, &forwarded)
         };
         // If this is an MQTT message with QoS 1 or 2, the exporter's MQTT stream needs it too.
-        crate::protocols::mqtt::store_imported(self, &forwarded);
+        // A republished message may only have inherited the header that states the QoS.
+        if slot.is_some() {
+            crate::protocols::mqtt::store_imported(self, &forwarded);
+        }
         if let Some(reply) = reply
             && delivery.has_no_recipient()
         {
