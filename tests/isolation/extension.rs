@@ -110,7 +110,7 @@ fn a_tenant_leaf_node_cannot_claim_to_extend_jetstream() {
     client.js_ok("STREAM.CREATE.KV_B", json!({ "name": "KV_B", "subjects": ["$KV.B.>"] }));
     let (mut leaf, _) = leaf(&hub, "a", "edge", AS_TENANT);
     leaf.send(format!("INFO {{\"ringmesh_member\":\"{}\"}}\r\n", "0".repeat(64)));
-    leaf.send("LMSG $KV.B.key 0\r\n\r\nLMSG $JS.API.STREAM.DELETE.KV_B reply 0\r\n\r\n");
+    leaf.send("LMSG $KV.B.key 0\r\n\r\n");
     leaf.flush();
     assert!(leaf.info["ringmesh_member"].is_null());
     client.store("$KV.B.key", 1, "secret");

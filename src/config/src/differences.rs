@@ -70,11 +70,6 @@ const DIFFERENCES: &[Difference] = &[
         text: "the limit applies per account and shard: values above 1000 have no effect",
     },
     Difference {
-        path: "default_js_domain.*",
-        applies: |_, node| text_of(node).is_empty(),
-        text: "an empty domain must be set on the hub and on the leaf node",
-    },
-    Difference {
         path: "mqtt.max_ack_pending|max_pending|max_inflight",
         applies: is_positive,
         text: "the limit applies per subscription, not per session",

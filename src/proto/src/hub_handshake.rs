@@ -72,6 +72,10 @@ pub struct HubConnect {
     /// group, from reaching its plain subscribers again.
     #[serde(skip_serializing_if = "is_default")]
     pub ringmesh_queues_only: bool,
+    /// This server sends its clients' `$JS.API` requests to the hub, because the account has an
+    /// empty `default_js_domain`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ringmesh_uses_api: bool,
     /// The [request](crate::resume::Request) for a resumable session, which survives the failure of
     /// its TCP connection; empty for none.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -103,6 +107,7 @@ impl Default for HubConnect {
             ringmesh_extension: None,
             ringmesh_fences: false,
             ringmesh_queues_only: true,
+            ringmesh_uses_api: false,
             ringmesh_session: String::new(),
         }
     }

@@ -90,6 +90,9 @@ pub struct LeafConnect {
     /// The server understands messages that are marked as being for queue groups only.
     #[serde(deserialize_with = "lenient")]
     pub ringmesh_queues_only: bool,
+    /// The server asks for the hub's interest in `$JS.API.>`.
+    #[serde(deserialize_with = "lenient")]
+    pub ringmesh_uses_api: bool,
 }
 
 /// A leaf node's request to extend the JetStream of its hub.

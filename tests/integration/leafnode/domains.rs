@@ -11,6 +11,7 @@ use ringmesh_test_support::{Broker, Kind, Listener, await_interest, eventually, 
 on_each_kind! {
     default_js_domain_leads_requests_to_the_hub
     an_empty_default_js_domain_shares_the_api
+    an_empty_default_js_domain_on_the_leaf_node_reaches_the_api
     an_account_without_jetstream_leaves_a_shared_api_to_the_leaf_node
     an_account_without_jetstream_leaves_its_default_domain_to_the_leaf_node
     mqtt_keeps_its_state_in_js_domain
@@ -57,6 +58,32 @@ fn an_empty_default_js_domain_shares_the_api(kind: Kind) {
         let hub = hub(of_hub, "", SHARED);
         store_a_key(&hub, &leaf(kind, &hub, SHARED, "$JS.API.INFO"));
     }
+}
+
+fn an_empty_default_js_domain_on_the_leaf_node_reaches_the_api(kind: Kind) {
+    for of_hub in HUBS {
+        let hub = hub(of_hub, "", "");
+        let leaf = leaf(kind, &hub, "default_js_domain { \"$G\": \"\" }", "$JS.API.INFO");
+        let mut client = leaf.client();
+        client.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
+        let consumer = json!({"stream_name": "S", "config": {"durable_name": "C"}});
+        client.js_ok("CONSUMER.CREATE.S.C", consumer);
+        hub.client().store("S", 1, "job");
+        assert_eq!(client.request("$JS.API.CONSUMER.MSG.NEXT.S.C", "").text(), "job");
+    }
+}
+
+#[test]
+fn permissions_keep_a_leaf_node_from_the_api() {
+    let user =
+        r#"{ user: a, password: p, permissions { publish { deny: "$JS.API.*.DELETE.*" } } }"#;
+    let hub = hub(Kind::DEFAULT, "", &format!("authorization {{ users: [{user}] }}"));
+    let mut client = hub.login("a", "p");
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
+    let mut leaf = hub.leaf(&ringmesh_test_support::credentials("a", "p"));
+    leaf.publish_with_reply("$JS.API.STREAM.DELETE.S", "reply", "");
+    hub.await_log("Publish Violation");
+    client.js_ok("STREAM.INFO.S", "");
 }
 
 fn an_account_without_jetstream_leaves_a_shared_api_to_the_leaf_node(kind: Kind) {

@@ -48,7 +48,7 @@ fn the_check_names_each_setting_that_differs() {
         (&format!("jetstream: on\n{remote}"), &["jetstream"]),
         (&format!("jetstream {{ extension_hint: no_extend }}\n{remote}"), &[]),
         ("accounts { A { jetstream { max_ack_pending: 5 } } }", &["max_ack_pending"]),
-        ("default_js_domain { A: \"\", B: hub }", &["A"]),
+        ("default_js_domain { A: \"\", B: hub }", &[]),
         ("authorization { users: [{user: a}], default_permissions { publish: a } }", &[]),
     ] {
         let warnings = check(text);

@@ -417,6 +417,7 @@ impl Outbound {
             // If the hub sees JetStream here, it keeps the subjects of MQTT sessions from crossing.
             // So claim JetStream only if this server stores the account's MQTT sessions itself.
             jetstream: view.account.has_local_mqtt_store,
+            ringmesh_uses_api: view.account.shares_jetstream_api,
             ringmesh_session: self.request.map(Request::encode).unwrap_or_default(),
             ..self.hub.connect.clone()
         };

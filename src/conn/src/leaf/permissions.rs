@@ -145,26 +145,40 @@ pub(super) fn denied_imports(info: &LeafInfo, hub: &Hub, leaf: &Leaf) -> Option<
     DeniedImports::new(entries, implicit.into_iter().flatten())
 }
 
-/// A subscription to send to a newly accepted leaf node, only to switch on its [`DeniedImports`]
-/// filter.
+/// The subscription `$JS.API.>`, if a newly accepted leaf node is to be sent it.
 ///
-/// A leaf node with a subscribe deny list also stops *sending* the denied subjects, but only after
-/// it has seen a wildcard subscription that overlaps the list. A nats-server hub with JetStream
-/// always sends such a subscription, `$JS.API.>`, in every account but the system account. If we
-/// did not, replacing that hub with Ringmesh would let those subjects cross. The subscription gets
-/// no messages, so a leaf node without a deny list is not sent it.
-pub fn deny_list_trigger(session: &Session, options: &EngineOptions) -> Option<&'static Filter> {
+/// A nats-server hub that leads to a JetStream sends it in every account but the system account.
+/// Deployments depend on both of its effects:
+///
+/// - A leaf node with an empty `default_js_domain` sends its API requests to the hub. Any other
+///   leaf node withholds them. Only a Ringmesh leaf node tells us which kind it is.
+/// - It switches on the leaf node's [`DeniedImports`] filter. A leaf node with a subscribe deny
+///   list also stops *sending* the denied subjects, but only after it has seen such a wildcard.
+pub fn api_offer(session: &Session, options: &EngineOptions) -> Option<&'static Filter> {
     let leaf = session.state.leaf()?;
     let granted = session.permissions.as_ref().map(|permissions| permissions.rules());
     let has_deny_list = !leaf.connect.deny_pub.is_empty()
         || granted.is_some_and(|rules| !rules.subscribe.deny.is_empty());
-    let is_needed = has_deny_list
-        && session.kind == ConnectionKind::InboundLeaf
-        && options.jetstream.is_some()
+    let is_nats_server = !leaf.connect.ringmesh_queues_only;
+    let has_effect = has_deny_list || is_nats_server || leaf.connect.ringmesh_uses_api;
+    let account = options.accounts.get(session.account);
+    let is_relayed = account.jetstream && (options.routes.enabled || options.has_gateways());
+    (has_effect && may_offer_api(session) && (options.jetstream.is_some() || is_relayed))
+        .then(|| Filter::parse(b"$JS.API.>").expect("the filter is valid"))
+}
+
+/// Whether a message from a leaf node is a request that follows the [`api_offer`]. The hub takes it
+/// although its subject [is local](is_local_only). The leaf node's permissions still apply.
+#[inline]
+pub fn is_offered_request(session: &Session, subject: &[u8]) -> bool {
+    subject.starts_with(b"$JS.API.") && may_offer_api(session)
+}
+
+fn may_offer_api(session: &Session) -> bool {
+    session.kind == ConnectionKind::InboundLeaf
         && session.account != AccountId::SYSTEM
-        // Otherwise the API crosses the connection, and its real interest is announced.
-        && !leaf.shares_jetstream_api;
-    is_needed.then(|| Filter::parse(b"$JS.API.>").expect("the filter is valid"))
+        // Otherwise the API crosses in both directions, and its real interest is announced.
+        && session.state.leaf().is_some_and(|leaf| !leaf.shares_jetstream_api)
 }
 
 /// The lists without their queue groups: the subjects that a subscription in at least one queue

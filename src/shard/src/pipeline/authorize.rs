@@ -276,14 +276,15 @@ impl Authorizer<'_> {
         // `is_closed_storage` means that the subject leads to MQTT's streams, and that this sender
         // must not use it. A leaf node may still store messages on MQTT topics there, but session
         // state needs `may_use_mqtt_internals`.
-        let (is_reserved, is_closed_storage) = if let Some(leaf) =
-            self.conns.sessions.get(slot).and_then(|session| session.state.leaf())
+        let (is_reserved, is_closed_storage) = if let Some(session) = self.conns.sessions.get(slot)
+            && let Some(leaf) = session.state.leaf()
         {
+            let is_offered = ringmesh_conn::leaf::is_offered_request(session, subject);
             let subject = namespace::strip_gateway_prefix(subject);
             let is_state = is_mqtt && namespace::mqtt_topic(subject).is_none();
             (
                 subject::is_reserved(subject)
-                    || ringmesh_conn::leaf::is_local_only(leaf, account, subject),
+                    || (ringmesh_conn::leaf::is_local_only(leaf, account, subject) && !is_offered),
                 is_state && !self.may_use_mqtt_internals(sender),
             )
         } else {

@@ -35,11 +35,10 @@ impl LeafDriver<'_> {
         let account = session.account;
         // Two special subscriptions go first. The loop subject is random and unique to this server
         // and account, so if a peer ever advertises it to us, the leaf node connections form a
-        // loop. The trigger is a wildcard that a nats-server hub would send. Until a nats-server
-        // leaf node has seen such a wildcard, it still sends the subjects on its deny list.
+        // loop.
         let subject = leaf::loop_subject(session, &self.cx.shared.leafs, &mut self.cx.secrets);
-        let trigger = leaf::deny_list_trigger(session, &self.cx.options);
-        for subject in trigger.into_iter().chain([&*subject]) {
+        let offer = leaf::api_offer(session, &self.cx.options);
+        for subject in offer.into_iter().chain([&*subject]) {
             let key = InterestKey { account, subject, queue: None };
             write_interest(&mut self.conns.links, slot, &tracer, key, 1);
         }

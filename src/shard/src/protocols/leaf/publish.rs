@@ -9,6 +9,7 @@
 
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::leaf::is_offered_request;
 use ringmesh_conn::{ConnectionKind, Disconnect, Ingested, Policy};
 use ringmesh_proto::route::Routed;
 use ringmesh_routing::router::Origin;
@@ -64,7 +65,10 @@ impl LeafDriver<'_> {
         // names fence groups in its messages. `cluster` is the name of a leaf node's cluster, and
         // is `None` exactly if the peer is a hub.
         let fencing = Fencing::of(slot, leaf.supports_fences && cluster.is_none());
-        let groups = Some(routed.queues.raw());
+        // Servers take API requests and direct gets in queue groups. A leaf node that was offered
+        // only `$JS.API.>` cannot name those groups, so its request is for all of them.
+        let is_for_all = is_offered_request(session, routed.subject) && !routed.queues_only;
+        let groups = (!is_for_all).then(|| routed.queues.raw());
         // Such a message is a second copy, meant only for queue groups. Plain subscribers must not
         // get it again.
         let is_redirected = routed.queues_only;
