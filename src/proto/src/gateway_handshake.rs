@@ -75,7 +75,7 @@ impl RouteInfo {
         parse_keys(json, |key| key.starts_with("gateway") || SHARED.split(' ').any(|k| k == key))
     }
 
-    /// Why JetStream's subjects do not cross a gateway between the two servers; `None` if they do.
+    /// Why the servers at the ends of a gateway do not form one JetStream; `None` if they do.
     /// Both ends reach the same result.
     #[must_use]
     pub fn jetstream_boundary(&self, other: &Self) -> Option<&'static str> {
@@ -90,6 +90,14 @@ impl RouteInfo {
             }
             (Some(Disabled | Member { .. }), Some(Disabled | Member { .. })) => None,
         }
+    }
+
+    /// Whether this INFO completes the switch of `account` to interest-only mode. A nats-server
+    /// sends it after all interest that the account has at that time.
+    #[must_use]
+    pub fn ends_interest_of(&self, account: &str) -> bool {
+        self.gateway_cmd == INTEREST_ENDS
+            && self.gateway_cmd_payload == BASE64.encode(account.as_bytes())
     }
 
     /// Whether this INFO is a switch to interest-only mode, which this server always uses anyway.

@@ -23,7 +23,9 @@ use ringmesh_auth::{AuthConfig, AuthMethod, Authenticator, User};
 use ringmesh_base::ids::ShardId;
 use ringmesh_base::jetstream::Peers;
 use ringmesh_config::{GatewayOptions, Options, RouteUrl, TlsOptions};
-use ringmesh_conn::gateway::{GatewayEvent, GatewayRules, GatewayUrls, RemoteCluster};
+use ringmesh_conn::gateway::{
+    GatewayEvent, GatewayRules, GatewayUrls, RemoteCluster, StreamHost, open_clusters,
+};
 use ringmesh_conn::peer::{FailoverEvent, OutboundTls};
 use ringmesh_conn::route::RouteCommand;
 use ringmesh_mesh::{Event, RemoteGateways};
@@ -76,6 +78,9 @@ struct Remote {
     discovered: Vec<RouteUrl>,
     reports: mpsc::UnboundedSender<GatewayEvent>,
     outbound: Outbound,
+    /// The last report. It outlasts the connection, or an outage of one JetStream would send its
+    /// requests to another.
+    stream_host: Option<StreamHost>,
 }
 
 /// The state of the outbound connection to a cluster.
@@ -175,8 +180,13 @@ impl Control {
     ) {
         let (reports, events) = mpsc::unbounded_channel();
         let is_configured = !configured.is_empty();
-        let mut known =
-            Remote { configured, discovered: Vec::new(), reports, outbound: Outbound::Closed };
+        let mut known = Remote {
+            configured,
+            discovered: Vec::new(),
+            reports,
+            outbound: Outbound::Closed,
+            stream_host: None,
+        };
         known.learn(discovered, true);
         self.gateways.known.borrow_mut().insert(name.clone(), known);
         let control = Rc::clone(self);
@@ -218,6 +228,30 @@ impl Control {
         self.send_to_each(|| ShardCommand::JetStreamPeers(peers.clone()));
     }
 
+    /// Records who runs JetStream in a remote cluster, and opens or closes gateways accordingly.
+    fn set_stream_host(&self, name: &str, host: StreamHost) {
+        let mut known = self.gateways.known.borrow_mut();
+        if let Some(remote) = known.get_mut(name) {
+            remote.stream_host = Some(host);
+        }
+        let hosts = known.iter().filter_map(|(name, remote)| Some((&**name, remote.stream_host?)));
+        let options = self.options();
+        let has_jetstream = options.jetstream.is_some();
+        let mut open = open_clusters(has_jetstream, &hosts.collect::<Vec<_>>());
+        let reason = if has_jetstream && !options.has_routes() {
+            open.clear();
+            "this server has JetStream and no cluster block"
+        } else {
+            "both Ringmesh and nats-server have JetStream"
+        };
+        if open.is_empty() {
+            tracing::warn!(
+                "JetStream is not shared with the nats-servers behind gateways: {reason}"
+            );
+        }
+        self.send_to_each(|| ShardCommand::OpenClusters(open.clone()));
+    }
+
     fn set_outbound(&self, name: &str, outbound: Outbound) {
         if let Some(remote) = self.gateways.known.borrow_mut().get_mut(name) {
             remote.outbound = outbound;
@@ -232,6 +266,7 @@ impl Control {
             GatewayEvent::OutboundRegistered { name, is_member } => {
                 self.set_outbound(&name, Outbound::Registered { is_member, is_away: false });
             }
+            GatewayEvent::StreamHost { name, host } => self.set_stream_host(&name, host),
             GatewayEvent::Failover { ref name, event: ref step } => {
                 let outbound = self.gateways.known.borrow().get(name).map(|known| known.outbound);
                 if let Some(Outbound::Registered { is_member, .. }) = outbound {

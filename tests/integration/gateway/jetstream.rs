@@ -127,13 +127,64 @@ fn another_domain_keeps_its_own_buckets() {
     assert_eq!((&info["cluster"]["name"], &info["state"]["messages"]), (&json!("west"), &json!(0)));
 }
 
+/// A nats-server with JetStream starts only with a configured route, so both servers get one.
+fn nats_server_cluster(name: &str, others: &[&Site]) -> Cluster {
+    let remotes: Vec<_> = others.iter().map(|other| other.remote("")).collect();
+    let start = |number: usize, route: &str| {
+        let text = format!(
+            "server_name: {name}{number}\njetstream {{ store_dir: {{dir}} }}\n\
+             cluster {{ name: {name}, listen: \"127.0.0.1:-1\", routes: [\"nats://{route}\"] }}\n\
+             gateway {{ name: {name}, listen: \"127.0.0.1:-1\", gateways: [{}] }}",
+            remotes.join(", ")
+        );
+        Site::run(Kind::NatsServer, &text)
+    };
+    let first = start(0, "127.0.0.1:1");
+    let second = start(1, &first.logged("Listening for route connections on "));
+    Cluster(vec![first, second])
+}
+
+/// Uses a bucket of `east` from a new cluster without JetStream, which it returns.
+fn use_bucket_from(kind: Kind, east: &Cluster) -> Site {
+    await_members(&east.0[0], 2);
+    let north = Site::start(kind, "north", &[&east.0[0]], "");
+    east.0.iter().for_each(|site| await_gateways(site, &north));
+    let client = &mut north.client();
+    call(client, "STREAM.CREATE.KV_B", &bucket("east"));
+    create_consumer(client, "pull", None);
+    assert_eq!(request(client, "$KV.B.key", "value").json()["seq"], 1);
+    assert_eq!(request(client, "$JS.API.DIRECT.GET.KV_B.$KV.B.key", "").text(), "value");
+    let pulled = request(client, "$JS.API.CONSUMER.MSG.NEXT.KV_B.pull", "");
+    request(client, pulled.reply.as_deref().unwrap(), "+ACK");
+    north
+}
+
 #[test]
-fn a_nats_server_cluster_receives_no_jetstream_traffic() {
+#[ignore = "slow"]
+fn a_cluster_without_jetstream_uses_the_streams_of_nats_server() {
+    use_bucket_from(ringmesh(1), &nats_server_cluster("east", &[]));
+}
+
+#[test]
+#[ignore = "slow"]
+fn nats_servers_use_our_streams_until_they_have_jetstream_themselves() {
     let east = cluster("east", 2, &[], "");
-    let west = Site::start(Kind::NatsServer, "west", &[&east.0[0]], "");
+    let north = use_bucket_from(Kind::NatsServer, &east);
+    let _west = nats_server_cluster("west", &[&east.0[0]]);
+    let mut client = north.client();
+    eventually("the bucket is withdrawn", || client.has_no_responders("$KV.B.key"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_nats_server_cluster_with_jetstream_receives_no_jetstream_traffic() {
+    let east = cluster("east", 2, &[], "");
     let mut client = east.0[0].client();
     call(&mut client, "STREAM.CREATE.KV_B", &bucket("east"));
-    assert_stays_local(&mut client, &mut west.client());
+    let west = nats_server_cluster("west", &[&east.0[0]]);
+    east.0[0].broker.await_log("both Ringmesh and nats-server have JetStream");
+    assert_stays_local(&mut client, &mut west.0[0].client());
+    assert!(west.0[0].client().has_no_responders("$KV.B.key"));
 }
 
 /// Checks that a wildcard subscriber behind the gateway misses a write to the bucket.

@@ -39,6 +39,13 @@ pub enum GatewayEvent {
         /// The remote server has JetStream, and shares it with this server.
         is_member: bool,
     },
+    /// The interest of an outbound gateway has shown who runs JetStream in its cluster.
+    StreamHost {
+        /// The name of the remote cluster.
+        name: String,
+        /// The product that stores its streams.
+        host: super::StreamHost,
+    },
     /// An outbound gateway closed.
     OutboundClosed {
         /// The name of the remote cluster.

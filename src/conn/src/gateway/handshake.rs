@@ -24,10 +24,11 @@ use ringmesh_proto::encode;
 use ringmesh_proto::gateway_handshake::JetStreamRole;
 use ringmesh_proto::resume::Request;
 use ringmesh_proto::route_info::{MESSAGE_TRACES, RouteConnect, RouteInfo};
-use ringmesh_routing::router::Peer;
+use ringmesh_routing::router::{Peer, Sharing};
 
 use super::event::{GatewayEvent, GatewayUrls};
 use super::options::RemoteCluster;
+use super::stream_host::{METADATA_GROUP, StreamHost};
 use crate::Disconnect;
 use crate::peer::name_hash;
 
@@ -41,6 +42,10 @@ pub struct Handshake {
     /// The request for a resumable session, to be sent in the CONNECT of an outbound connection;
     /// `None` for an ordinary connection.
     request: Option<Request>,
+    /// The peer's part in JetStream; `None` for a nats-server, and until the gateway is registered.
+    role: Option<JetStreamRole>,
+    /// What an outbound gateway has last reported about its cluster.
+    stream_host: Option<StreamHost>,
 }
 
 #[derive(Debug, Default)]
@@ -66,6 +71,8 @@ pub struct LocalServer<'a> {
     pub info: &'a RouteInfo,
     /// Whether JetStream is enabled.
     pub has_jetstream: bool,
+    /// The name of the system account.
+    pub system_account: &'a str,
     /// Whether this server or another member of its cluster has the given name.
     pub is_member: &'a dyn Fn(&str) -> bool,
 }
@@ -79,15 +86,15 @@ pub enum Action {
     OpenInbound {
         /// The peer's name.
         server_name: String,
-        /// Whether JetStream's subjects cross the gateway.
-        shares_jetstream: bool,
+        /// Which of JetStream's subjects cross the gateway at first.
+        sharing: Sharing,
     },
     /// Start routing messages to the peer. One PING is outstanding.
     OpenOutbound {
         /// The peer's name.
         server_name: String,
-        /// Whether JetStream's subjects cross the gateway.
-        shares_jetstream: bool,
+        /// Which of JetStream's subjects cross the gateway at first.
+        sharing: Sharing,
         /// Whether the peer supports message headers.
         headers: bool,
         /// Whether the peer supports trace-only messages.
@@ -136,6 +143,8 @@ impl Handshake {
             server_id: String::new(),
             phase: Phase::Dialled(remote),
             request: None,
+            role: None,
+            stream_host: None,
         }
     }
 
@@ -250,6 +259,11 @@ impl Handshake {
             }
             Phase::AwaitingInfo => self.register_inbound(&info, local, conn)?,
             Phase::Dialled(remote) => self.register_outbound(&Arc::clone(remote), &info, local)?,
+            Phase::Outbound { .. }
+                if self.is_nats_server() && info.ends_interest_of(local.system_account) =>
+            {
+                return Ok(self.on_synced().map(Action::Report).into_iter().collect());
+            }
             // The peer announces a switch to interest-only mode, in which a gateway carries a
             // message only if the other side has announced interest in it. This server always uses
             // that mode, so nothing changes.
@@ -271,11 +285,12 @@ impl Handshake {
         check_name(info, local)?;
         self.phase = Phase::Inbound;
         self.server_id.clone_from(&info.server_id);
+        self.role.clone_from(&info.ringmesh_jetstream);
         let Self { cluster: name, server_id: id, .. } = self;
         Ok(vec![
             Action::OpenInbound {
                 server_name: info.server_name.clone(),
-                shares_jetstream: local.info.jetstream_boundary(info).is_none(),
+                sharing: initial_sharing(info, local),
             },
             Action::Log(format!("Inbound gateway connection from {name:?} ({id}) registered")),
             Action::Report(GatewayEvent::InboundRegistered { name: name.clone(), conn }),
@@ -293,19 +308,19 @@ impl Handshake {
         check_name(info, local)?;
         self.phase = Phase::Outbound { is_configured: remote.is_configured };
         self.server_id.clone_from(&info.server_id);
+        self.role.clone_from(&info.ringmesh_jetstream);
         let mut greeting = Vec::new();
         let ringmesh_session = self.request.map(Request::encode).unwrap_or_default();
         RouteConnect { ringmesh_session, ..remote.connect.clone() }.encode_line(&mut greeting);
         local.info.encode(&mut greeting);
         greeting.extend_from_slice(encode::PING);
-        // The reason why JetStream's subjects must not cross this gateway, or `None` if they may.
         let boundary = local.info.jetstream_boundary(info);
         let Self { cluster: name, server_id: id, .. } = self;
         let mut actions = vec![
             Action::Send(greeting),
             Action::OpenOutbound {
                 server_name: info.server_name.clone(),
-                shares_jetstream: boundary.is_none(),
+                sharing: initial_sharing(info, local),
                 headers: info.headers,
                 supports_trace_only: info.proto >= MESSAGE_TRACES,
                 // Every Ringmesh server states its JetStream role in its INFO, and no nats-server
@@ -314,7 +329,9 @@ impl Handshake {
             },
             Action::Log(format!("Outbound gateway connection to {name:?} ({id}) registered")),
         ];
+        // For a nats-server, the control plane decides later, and logs its reason.
         if local.has_jetstream
+            && info.ringmesh_jetstream.is_some()
             && let Some(reason) = boundary
         {
             actions.push(Action::Log(format!(
@@ -330,6 +347,32 @@ impl Handshake {
             is_member,
         }));
         Ok(actions)
+    }
+
+    /// Whether the gateway is registered, and its peer is a nats-server.
+    pub const fn is_nats_server(&self) -> bool {
+        self.is_registered() && self.role.is_none()
+    }
+
+    /// Notes a subject of the peer's interest. Returns a report if it reveals the [`StreamHost`].
+    pub fn on_interest(&mut self, subject: &[u8]) -> Option<GatewayEvent> {
+        (subject == METADATA_GROUP && self.stream_host != Some(StreamHost::NatsServer))
+            .then(|| self.report_host(StreamHost::NatsServer))
+    }
+
+    /// Notes that the peer has sent all interest of the system account. Returns a report, unless
+    /// the [`StreamHost`] is known already or the gateway is inbound.
+    pub fn on_synced(&mut self) -> Option<GatewayEvent> {
+        let host = match self.role {
+            None | Some(JetStreamRole::Disabled) => StreamHost::Nobody,
+            Some(JetStreamRole::Member { .. } | JetStreamRole::Standalone) => StreamHost::Ringmesh,
+        };
+        (self.accepts_interest() && self.stream_host.is_none()).then(|| self.report_host(host))
+    }
+
+    fn report_host(&mut self, host: StreamHost) -> GatewayEvent {
+        self.stream_host = Some(host);
+        GatewayEvent::StreamHost { name: self.cluster.clone(), host }
     }
 
     /// Why the connection closes when the handshake's time is up; `None` if it is registered.
@@ -401,6 +444,14 @@ fn check_cluster(
     Ok(())
 }
 
+fn initial_sharing(info: &RouteInfo, local: &LocalServer<'_>) -> Sharing {
+    if local.info.jetstream_boundary(info).is_none() {
+        Sharing::Everything
+    } else {
+        Sharing::Nothing
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use ringmesh_base::ids::ShardId;
@@ -431,8 +482,12 @@ mod tests {
             ringmesh_jetstream: Some(JetStreamRole::Member { domain: String::new() }),
             ..RouteInfo::of_gateway()
         };
-        let local =
-            LocalServer { info: &info, has_jetstream: true, is_member: &|name| name == "a" };
+        let local = LocalServer {
+            info: &info,
+            has_jetstream: true,
+            system_account: "$SYS",
+            is_member: &|name| name == "a",
+        };
         let conn = ConnId { shard: ShardId(0), token: Token::new(1, 1) };
         let mut actions = Vec::new();
         for input in inputs {
@@ -456,8 +511,8 @@ mod tests {
                 let lines = std::str::from_utf8(bytes).unwrap().lines();
                 lines.filter_map(|line| line.split(' ').next()).collect::<Vec<_>>().join(" ")
             }
-            Action::OpenInbound { shares_jetstream, .. } => format!("inbound {shares_jetstream}"),
-            Action::OpenOutbound { shares_jetstream, .. } => format!("outbound {shares_jetstream}"),
+            Action::OpenInbound { sharing, .. } => format!("inbound {sharing:?}"),
+            Action::OpenOutbound { sharing, .. } => format!("outbound {sharing:?}"),
             Action::Log(_) => "log".to_owned(),
             Action::Report(GatewayEvent::OutboundRegistered { is_member: true, .. }) => {
                 "member".to_owned()
@@ -479,7 +534,7 @@ mod tests {
             assert_eq!(handshake.on_timeout(), Some(CloseReason::AuthenticationTimeout));
             assert!(handshake.on_closing(CloseReason::ClientClosed).is_none());
         }
-        assert_eq!(run(&mut handshake, &[INFO]).unwrap(), "inbound false, log, report");
+        assert_eq!(run(&mut handshake, &[INFO]).unwrap(), "inbound Nothing, log, report");
         assert_eq!((handshake.cluster(), handshake.server_id()), ("B", "ID"));
         assert!(handshake.accepts_messages() && !handshake.accepts_interest());
         assert!(
@@ -493,8 +548,8 @@ mod tests {
     fn an_outbound_gateway_registers_on_the_first_info() {
         let member = INFO.replace('}', r#","ringmesh_jetstream":{"role":"member","domain":""}}"#);
         for (info, expected) in [
-            (INFO, "CONNECT INFO PING, outbound false, log, log, report"),
-            (&member, "CONNECT INFO PING, outbound true, log, member"),
+            (INFO, "CONNECT INFO PING, outbound Nothing, log, report"),
+            (&member, "CONNECT INFO PING, outbound Everything, log, member"),
         ] {
             let mut handshake = dialled();
             assert_eq!(handshake.on_timeout(), Some(CloseReason::StaleConnection));

@@ -8,14 +8,17 @@
 //! The interest of one remote cluster is never passed on to another. If B subscribes to `orders`, A
 //! does not tell C, because a message crosses at most one gateway and C sends to B directly.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::subject::SubjectError;
 use ringmesh_proto::route::Interest;
 use ringmesh_ring::Token;
-use ringmesh_routing::router::{AsKey, InterestKey, LocalInterest, Part, Sum, stays_in_domain};
+use ringmesh_routing::router::{
+    AsKey, InterestKey, LocalInterest, Part, Sharing, Sum, stays_in_domain,
+};
+use ringmesh_routing::sublist::SharedKey;
 
 use crate::peer::{LOOP_PREFIX, SYNC_BATCH_SIZE, SyncCursor};
 
@@ -34,6 +37,11 @@ fn is_advertised(key: &InterestKey<'_>) -> bool {
     !key.subject.starts_with(REPLY_PREFIX)
         && !key.subject.starts_with(LOOP_PREFIX)
         && !key.is_fence()
+}
+
+/// Whether interest crosses with [`Sharing::Access`], but not with [`Sharing::Nothing`].
+fn is_conditional(key: &InterestKey<'_>) -> bool {
+    stays_in_domain(key.account, key.subject) && Sharing::Access.admits(key.account, key.subject)
 }
 
 /// Selects the part of a shard's total interest that other clusters are told about.
@@ -118,7 +126,10 @@ pub enum SyncProgress {
 /// The interest exchange of one registered gateway.
 #[derive(Debug, Default)]
 pub struct GatewayInterest {
-    shares_jetstream: bool,
+    sharing: Sharing,
+    /// The peer's interest that counts only with [`Sharing::Access`]. A nats-server sends it once,
+    /// usually before we know whether to share.
+    conditional: BTreeSet<SharedKey>,
     accounts: BTreeMap<AccountId, Counts>,
     sync: Option<InitialSync>,
 }
@@ -138,8 +149,32 @@ struct InitialSync {
 
 impl GatewayInterest {
     /// The state after the handshake, which has decided whether JetStream's subjects cross.
-    pub fn new(shares_jetstream: bool) -> Self {
-        Self { shares_jetstream, ..Self::default() }
+    pub fn new(sharing: Sharing) -> Self {
+        Self { sharing, ..Self::default() }
+    }
+
+    /// Changes the sharing of an outbound gateway to a nats-server. Returns the peer's interest
+    /// that the caller must now add to the router, or remove from it.
+    pub fn reshare_outbound(&mut self, sharing: Sharing) -> Vec<SharedKey> {
+        self.sharing = sharing;
+        self.conditional.iter().cloned().collect()
+    }
+
+    /// Changes the sharing of an inbound gateway from a nats-server, and passes to `send` the part
+    /// of the shard's `total` interest that the change reveals or withdraws.
+    pub fn reshare_inbound(
+        &mut self,
+        sharing: Sharing,
+        total: &LocalInterest,
+        cluster: &ClusterInterest,
+        mut send: impl FnMut(Update<'_>),
+    ) {
+        self.sharing = sharing;
+        for (key, sum) in total.range(0..total.slots()) {
+            if is_conditional(&key) && cluster.is_subscribed(key, sum) {
+                send(self.update(key, sharing == Sharing::Access));
+            }
+        }
     }
 
     /// Each account that has had interest, with its numbers of plain and of queue subscriptions.
@@ -150,20 +185,33 @@ impl GatewayInterest {
     /// Whether this gateway carries the subject. The subjects of JetStream, object stores and MQTT
     /// sessions cross only if the two clusters share JetStream.
     fn crosses(&self, key: &InterestKey<'_>) -> bool {
-        self.shares_jetstream || !stays_in_domain(key.account, key.subject)
+        self.sharing.admits(key.account, key.subject)
     }
 
     /// Decides on `RS+` or `RS-`. `account` is `None` if this server does not know the account, and
     /// could not [reserve](ringmesh_auth::account::Accounts::reserve) an id for it.
     pub fn on_remote<'a>(
-        &self,
+        &mut self,
         interest: &Interest<'a>,
         account: Option<AccountId>,
     ) -> Received<'a> {
         let Some(account) = account else { return Received::Ignored };
         match InterestKey::new(account, interest.subject, interest.queue) {
-            Ok(key) if !is_advertised(&key) || !self.crosses(&key) => Received::Ignored,
-            Ok(key) => Received::Set { key, is_subscribed: interest.add },
+            Ok(key) if !is_advertised(&key) => Received::Ignored,
+            Ok(key) => {
+                if self.sharing != Sharing::Everything && is_conditional(&key) {
+                    if interest.add {
+                        self.conditional.insert(key.share());
+                    } else {
+                        self.conditional.remove(&key.share());
+                    }
+                }
+                if self.crosses(&key) {
+                    Received::Set { key, is_subscribed: interest.add }
+                } else {
+                    Received::Ignored
+                }
+            }
             Err(SubjectError::Token) => Received::Invalid,
             // The peer may have laxer limits, and an error would make it close the gateway.
             Err(_) => Received::Ignored,
@@ -183,12 +231,13 @@ impl GatewayInterest {
         key: InterestKey<'a>,
         is_subscribed: bool,
     ) -> Option<Update<'a>> {
-        if !self.crosses(&key) {
-            return None;
-        }
+        self.crosses(&key).then(|| self.update(key, is_subscribed))
+    }
+
+    fn update<'a>(&mut self, key: InterestKey<'a>, is_subscribed: bool) -> Update<'a> {
         let is_first_of_account = !self.accounts.contains_key(&key.account);
         self.count(&key, if is_subscribed { 1 } else { -1 });
-        Some(Update { key, is_subscribed, is_first_of_account })
+        Update { key, is_subscribed, is_first_of_account }
     }
 
     /// Schedules all existing interest to be sent.
@@ -271,7 +320,7 @@ mod tests {
 
     #[test]
     fn an_account_is_switched_once_and_jetstream_stays_in_its_domain() {
-        let mut interest = GatewayInterest::new(false);
+        let mut interest = GatewayInterest::new(Sharing::Nothing);
         for (text, is_subscribed, expected) in [
             ("$JS.API.INFO", true, None),
             ("a", true, Some(true)),
@@ -282,7 +331,25 @@ mod tests {
             assert_eq!(update.map(|update| update.is_first_of_account), expected, "{text}");
         }
         assert_eq!(interest.accounts().collect::<Vec<_>>(), [(ACCOUNT, 0, 1)]);
-        assert!(GatewayInterest::new(true).announce(key("$JS.API.INFO"), true).is_some());
+        assert!(
+            GatewayInterest::new(Sharing::Everything).announce(key("$JS.API.INFO"), true).is_some()
+        );
+    }
+
+    #[test]
+    fn access_reveals_and_withdraws_the_api_but_never_replication() {
+        let mut total = LocalInterest::new(7);
+        for text in ["a", "$JS.API.INFO", "$RM.x"] {
+            total.change(Part::Own, InterestKey { account: AccountId::SYSTEM, ..key(text) }, 1);
+        }
+        let mut interest = GatewayInterest::default();
+        for (sharing, is_subscribed) in [(Sharing::Access, true), (Sharing::Nothing, false)] {
+            let mut sent = Vec::new();
+            interest.reshare_inbound(sharing, &total, &ClusterInterest::new(7), |update| {
+                sent.push((update.key.subject.to_vec(), update.is_subscribed));
+            });
+            assert_eq!(sent, [(b"$JS.API.INFO".to_vec(), is_subscribed)]);
+        }
     }
 
     #[test]
@@ -293,7 +360,7 @@ mod tests {
         }
         let mut cluster = ClusterInterest::new(7);
         cluster.hide(key("s.0"), 1);
-        let mut interest = GatewayInterest::new(false);
+        let mut interest = GatewayInterest::new(Sharing::Nothing);
         interest.start_sync(GATEWAY);
         let mut sent = 0;
         assert_eq!(interest.continue_sync(&total, &cluster, |_| sent += 1), SyncProgress::Pending);

@@ -16,6 +16,7 @@ mod handshake;
 mod interest;
 mod options;
 mod session;
+mod stream_host;
 
 pub use event::{GatewayEvent, GatewayUrls};
 pub use handshake::{Action, Handshake, LocalServer, Rejection};
@@ -23,3 +24,4 @@ pub use interest::{ClusterInterest, GatewayInterest, Pong, Received, SyncProgres
 pub(crate) use options::ping_interval;
 pub use options::{GatewayRules, RemoteCluster};
 pub use session::Gateway;
+pub use stream_host::{StreamHost, open_clusters};

@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use ringmesh_base::subject::{Name, SharedName};
 use ringmesh_ring::Time;
 
-use crate::router::Adapter;
+use crate::router::{Adapter, Sharing};
 
 /// The kind of peer of a [`Link`](super::Link), with what its handshake has negotiated.
 #[derive(Default)]
@@ -32,8 +32,8 @@ pub enum LinkKind {
     Route(RouteLink),
     /// A connection to another cluster. It carries our messages and the peer's interest.
     OutboundGateway {
-        /// Whether JetStream's subjects cross this gateway.
-        shares_jetstream: bool,
+        /// Which of JetStream's subjects cross this gateway.
+        sharing: Sharing,
         /// Whether the peer understands trace-only messages, and so does not deliver them.
         supports_trace_only: bool,
         /// Whether the peer understands messages that are flagged for queue groups only.
@@ -41,8 +41,8 @@ pub enum LinkKind {
     },
     /// A connection from another cluster. It carries the peer's messages and our interest.
     InboundGateway {
-        /// Whether JetStream's subjects cross this gateway.
-        shares_jetstream: bool,
+        /// Which of JetStream's subjects cross this gateway.
+        sharing: Sharing,
     },
 }
 
@@ -81,14 +81,21 @@ impl LinkKind {
         matches!(self, Self::OutboundGateway { .. })
     }
 
-    /// Whether this is a gateway that JetStream's subjects cross.
+    /// Which of JetStream's subjects cross, if this is a gateway.
     #[must_use]
-    pub const fn shares_jetstream(&self) -> bool {
-        matches!(
-            self,
-            Self::OutboundGateway { shares_jetstream: true, .. }
-                | Self::InboundGateway { shares_jetstream: true }
-        )
+    pub const fn sharing(&self) -> Sharing {
+        if let Self::OutboundGateway { sharing, .. } | Self::InboundGateway { sharing } = self {
+            *sharing
+        } else {
+            Sharing::Nothing
+        }
+    }
+
+    /// Changes which of JetStream's subjects cross a gateway. Other kinds stay as they are.
+    pub const fn set_sharing(&mut self, new: Sharing) {
+        if let Self::OutboundGateway { sharing, .. } | Self::InboundGateway { sharing } = self {
+            *sharing = new;
+        }
     }
 
     /// Whether the control line of a message to the peer includes the account's name.

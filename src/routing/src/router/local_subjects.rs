@@ -24,8 +24,31 @@ pub const SESSIONS: [&str; 4] = ["$MQTT.sess.>", "$MQTT.qos2.>", "$MQTT.out.>", 
 /// The prefix of object store chunks, which is the same for all domains.
 pub(super) const OBJECTS: &[u8] = b"$O.";
 
-/// Whether a subject or filter may cross the gateway in `slot`. The subjects of a domain cross only
-/// a gateway whose two clusters share one JetStream.
+/// Which of the subjects that [stay in their domain](stays_in_domain) cross a gateway.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Sharing {
+    /// None, because each side may have a JetStream of its own.
+    #[default]
+    Nothing,
+    /// All but Ringmesh's replication: the peer is a nats-server, and there is only one JetStream.
+    Access,
+    /// All: both ends are Ringmesh servers of one JetStream.
+    Everything,
+}
+
+impl Sharing {
+    /// Whether a subject or filter crosses.
+    #[must_use]
+    pub fn admits(self, account: AccountId, subject: &[u8]) -> bool {
+        match self {
+            Self::Nothing => !stays_in_domain(account, subject),
+            Self::Access => account != AccountId::SYSTEM || !subject.starts_with(b"$RM."),
+            Self::Everything => true,
+        }
+    }
+}
+
+/// Whether a subject or filter may cross the gateway in `slot`.
 #[must_use]
 pub fn crosses_gateway(
     links: &LinkTable,
@@ -34,7 +57,7 @@ pub fn crosses_gateway(
     subject: &[u8],
 ) -> bool {
     !stays_in_domain(account, subject)
-        || links.at(slot).is_some_and(|link| link.kind.shares_jetstream())
+        || links.at(slot).is_some_and(|link| link.kind.sharing().admits(account, subject))
 }
 
 /// Whether a subject or filter crosses only the gateways that share JetStream.

@@ -72,8 +72,8 @@ pub use internal::{InternalId, JetStreamSubscription};
 pub use load::{Addition, RecipientLoad};
 pub use local::{LocalInterest, Part, Sum, must_announce};
 pub use local_subjects::{
-    SESSIONS, crosses_gateway, is_jetstream_subject, is_mqtt_session_subject, jetstream_subjects,
-    stays_in_domain,
+    SESSIONS, Sharing, crosses_gateway, is_jetstream_subject, is_mqtt_session_subject,
+    jetstream_subjects, stays_in_domain,
 };
 pub use origin::{Cluster, OriginClusters, Provenance, UNNAMED};
 pub use outcome::{Delivery, Outcome};

@@ -150,7 +150,7 @@ pub struct Subscription {
 }
 
 /// An account, a filter and an optional queue group.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OwnedKey {
     /// The account.
     pub account: AccountId,

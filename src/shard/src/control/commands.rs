@@ -59,6 +59,7 @@ impl Engine {
             ShardCommand::ResignJetStream => self.jetstream().resign_jetstream(),
             ShardCommand::StopJetStream(done) => self.jetstream().stop_jetstream(done),
             ShardCommand::JetStreamPeers(peers) => self.jetstream().set_jetstream_peers(peers),
+            ShardCommand::OpenClusters(names) => self.gateway().set_open_clusters(names),
             ShardCommand::DialHub { dial, address, hub, resumes } => {
                 let target = Target::Hub(hub);
                 self.dialer().dial(dial, Destination { address, tls_name: None, target }, resumes);

@@ -7,6 +7,7 @@
 //! the failure of its TCP connection. Such a link is *away* if the failure has lasted so long that
 //! the rest of the server treats the link as closed.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -177,6 +178,8 @@ pub enum ShardCommand {
     StopJetStream(Box<dyn FnOnce(()) + Send>),
     /// The JetStream servers of the cluster changed.
     JetStreamPeers(Peers),
+    /// The remote clusters with whose nats-servers JetStream's subjects are now exchanged.
+    OpenClusters(BTreeSet<String>),
     /// A command for one client.
     Client {
         /// The connection id.

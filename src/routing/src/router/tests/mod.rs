@@ -298,7 +298,7 @@ fn redirect_is_marked_queues_only_if_the_peer_supports_it() {
 fn redirect_prefers_servers_that_do_not_repeat_it_and_then_this_cluster() {
     let mut shard = Shard::new(7);
     let gateway = LinkKind::OutboundGateway {
-        shares_jetstream: false,
+        sharing: crate::router::Sharing::Nothing,
         supports_trace_only: true,
         supports_queues_only: true,
     };

@@ -64,6 +64,18 @@ impl Pipeline<'_> {
             message.subject,
             serves_api,
         ) {
+            // Ringmesh servers take the request in its own account. A copy in the system account
+            // would make the nats-servers behind a gateway execute it as well.
+            let Message { account, subject, .. } = *message;
+            if self.cx.options.has_gateways()
+                && self.routing.router.has_interest_in(
+                    account,
+                    subject,
+                    Some(subject::API_QUEUE.as_bytes()),
+                )
+            {
+                return Delivery::default();
+            }
             return self.forward_to_jetstream(slot, message);
         }
         let leaf = self.conns.sessions.get(slot).and_then(|session| session.state.leaf());

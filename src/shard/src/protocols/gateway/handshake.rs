@@ -132,6 +132,7 @@ impl GatewayDriver<'_> {
         let local = LocalServer {
             info: &rules.info,
             has_jetstream: self.cx.options.jetstream.is_some(),
+            system_account: self.cx.options.accounts.name(AccountId::SYSTEM),
             is_member: &|name| {
                 *self.cx.options.server_name == *name
                     || self.routing.router.directory.has_member(name)
@@ -169,21 +170,21 @@ impl GatewayDriver<'_> {
     fn apply(&mut self, slot: ConnSlot, action: Action) {
         match action {
             Action::Send(bytes) => self.conns.send(slot, |out| out.extend_from_slice(&bytes)),
-            Action::OpenInbound { server_name, shares_jetstream } => {
-                self.join(slot, server_name, LinkKind::InboundGateway { shares_jetstream });
+            Action::OpenInbound { server_name, sharing } => {
+                self.join(slot, server_name, LinkKind::InboundGateway { sharing });
                 self.keeper().start(slot, None);
                 // Begin to send our interest to the peer.
                 self.start_sync(slot);
             }
             Action::OpenOutbound {
                 server_name,
-                shares_jetstream,
+                sharing,
                 headers,
                 supports_trace_only,
                 supports_queues_only,
             } => {
                 let kind = LinkKind::OutboundGateway {
-                    shares_jetstream,
+                    sharing,
                     supports_trace_only,
                     supports_queues_only,
                 };
@@ -204,10 +205,14 @@ impl GatewayDriver<'_> {
     }
 
     /// Records what the handshake has negotiated in the session and the link.
-    fn join(&mut self, slot: ConnSlot, server_name: String, kind: LinkKind) {
+    fn join(&mut self, slot: ConnSlot, server_name: String, mut kind: LinkKind) {
         if let Some(session) = self.conns.sessions.known_mut(slot) {
+            let handshake = &session.state.init_gateway().handshake;
+            if let Some(sharing) = self.peers.gateways.sharing_with(handshake) {
+                kind.set_sharing(sharing);
+            }
             session.metadata.get_or_insert_default().name = server_name.into();
-            session.state.init_gateway().interest = GatewayInterest::new(kind.shares_jetstream());
+            session.state.init_gateway().interest = GatewayInterest::new(kind.sharing());
         }
         if let Some(link) = self.conns.links.known_mut(slot) {
             link.kind = kind;

@@ -5,6 +5,8 @@
 //! gets a *sync*: all existing interest, one batch per *turn* of the event loop, so that a million
 //! subjects do not stall the shard. After that it gets each change.
 
+use std::collections::BTreeSet;
+
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::gateway::{Pong, Received, SyncProgress, Update};
@@ -12,10 +14,11 @@ use ringmesh_conn::{Disconnect, EngineOptions};
 use ringmesh_proto::gateway_handshake::encode_account;
 use ringmesh_proto::route::{Interest, encode_interest, interest_len_max};
 use ringmesh_routing::outbound::LinkTable;
-use ringmesh_routing::router::{InterestKey, Sum};
+use ringmesh_routing::router::{InterestKey, Sharing, Sum};
 use ringmesh_routing::sublist::Owner;
 
 use super::{gateway_mut, known_gateway_mut};
+use crate::ShardEvent;
 use crate::drivers::{GatewayDriver, Subscriptions};
 use crate::telemetry::protocol_trace::LinkTracer;
 
@@ -37,28 +40,67 @@ impl GatewayDriver<'_> {
                 .error(slot, "Unexpected interest update on this gateway connection");
             return Err(CloseReason::ProtocolViolation.into());
         }
+        if let Some(event) = gateway.handshake.on_interest(interest.subject) {
+            self.cx.emit(ShardEvent::Gateway(event));
+        }
         let account = interest.account.and_then(|name| self.cx.options.accounts.find(name));
         match gateway.interest.on_remote(interest, account) {
             Received::Ignored => {}
             Received::Invalid => self.responder().refuse(slot, ErrorText::InvalidSubscription),
-            Received::Set { key, is_subscribed } => {
-                let before = self.routing.router.set_interest(
-                    Owner::Gateway(slot),
-                    key,
-                    is_subscribed.into(),
-                );
-                // 1 for a new subscription and -1 for a removed one. A repeated `RS+` or `RS-`
-                // gives 0.
-                let change = i32::from(is_subscribed) - before.cast_signed();
-                if change != 0 {
-                    gateway.interest.count(&key, change);
-                    self.subscriptions().propagate_gateway_interest(slot, key, change);
-                }
-                // The gateway's next PONG waits until the other shards have the change.
-                self.conns.touch_shards(slot, self.cx.mail.others());
-            }
+            Received::Set { key, is_subscribed } => self.set_interest(slot, key, is_subscribed),
         }
         Ok(())
+    }
+
+    /// Stores an outbound gateway's interest in the router, and tells the other shards.
+    fn set_interest(&mut self, slot: ConnSlot, key: InterestKey<'_>, is_subscribed: bool) {
+        let Some(gateway) = known_gateway_mut(&mut self.conns.sessions, slot) else { return };
+        let before =
+            self.routing.router.set_interest(Owner::Gateway(slot), key, is_subscribed.into());
+        // 1 for a new subscription and -1 for a removed one. A repeated `RS+` or `RS-` gives 0.
+        let change = i32::from(is_subscribed) - before.cast_signed();
+        if change != 0 {
+            gateway.interest.count(&key, change);
+            self.subscriptions().propagate_gateway_interest(slot, key, change);
+        }
+        // The gateway's next PONG waits until the other shards have the change.
+        self.conns.touch_shards(slot, self.cx.mail.others());
+    }
+
+    /// Lets JetStream's subjects cross to and from the nats-servers of exactly these clusters.
+    pub(crate) fn set_open_clusters(&mut self, clusters: BTreeSet<String>) {
+        self.peers.gateways.open_clusters = clusters;
+        for slot in super::slots(self.cx, self.conns) {
+            self.reshare(slot);
+        }
+    }
+
+    fn reshare(&mut self, slot: ConnSlot) {
+        let tracer = self.conns.tracer(self.cx).link(slot);
+        let Some(gateway) = known_gateway_mut(&mut self.conns.sessions, slot) else { return };
+        let Some(link) = self.conns.links.known_mut(slot) else { return };
+        let sharing = self.peers.gateways.sharing_with(&gateway.handshake);
+        let Some(sharing) = sharing.filter(|new| *new != link.kind.sharing()) else { return };
+        link.kind.set_sharing(sharing);
+        if link.kind.is_outbound_gateway() {
+            // A publisher may have cached whether the peer's subscription to `>` gets `$KV.b.key`.
+            for (account, ..) in gateway.interest.accounts() {
+                self.routing.router.invalidate(account);
+            }
+            for key in gateway.interest.reshare_outbound(sharing) {
+                self.set_interest(slot, key.key(), sharing == Sharing::Access);
+            }
+        } else {
+            let total = &self.routing.interest.total;
+            gateway.interest.reshare_inbound(
+                sharing,
+                total,
+                &self.peers.gateways.interest,
+                |update| {
+                    write_interest(&mut self.conns.links, &self.cx.options, slot, &tracer, update);
+                },
+            );
+        }
     }
 
     /// Starts sending this cluster's interest to an inbound gateway at the end of the turn.

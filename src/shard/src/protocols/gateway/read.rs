@@ -11,8 +11,10 @@ use ringmesh_base::work;
 use ringmesh_conn::Disconnect;
 use ringmesh_conn::peer::Dialect;
 use ringmesh_proto::route::{RouteOp, Step};
+use ringmesh_routing::router::Sharing;
 
 use super::known_gateway_mut;
+use crate::ShardEvent;
 use crate::drivers::GatewayDriver;
 
 impl GatewayDriver<'_> {
@@ -100,6 +102,14 @@ impl GatewayDriver<'_> {
         self.responder().on_pong(slot);
         if is_solicited && let Some(session) = self.conns.sessions.get(slot) {
             self.set_rtt(slot, session.pings.rtt);
+        }
+        // A Ringmesh server sends its first PONG after all its interest. That interest shows the
+        // nats-servers of its cluster only if JetStream's subjects cross.
+        if self.conns.links.at(slot).is_some_and(|link| link.kind.sharing() == Sharing::Everything)
+            && let Some(gateway) = super::gateway_mut(&mut self.conns.sessions, slot)
+            && let Some(event) = gateway.handshake.on_synced()
+        {
+            self.cx.emit(ShardEvent::Gateway(event));
         }
     }
 }

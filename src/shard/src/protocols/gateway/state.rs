@@ -3,12 +3,12 @@
 //! Each *shard*, an event loop thread, tells its own inbound gateways which subjects this cluster
 //! has subscribers for. A new gateway first gets a *sync*: all existing interest, in batches.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use ringmesh_base::ids::ConnSlot;
-use ringmesh_conn::gateway::ClusterInterest;
+use ringmesh_conn::gateway::{ClusterInterest, Handshake};
 use ringmesh_ring::Token;
-use ringmesh_routing::router::AsKey;
+use ringmesh_routing::router::{AsKey, Sharing};
 
 /// The gateway state of a shard.
 pub(crate) struct Gateways {
@@ -18,11 +18,24 @@ pub(crate) struct Gateways {
     pub(super) interest: ClusterInterest,
     /// Gateways with an interest sync in progress, in the order in which they are served.
     pub(super) syncing: VecDeque<Token>,
+    /// The clusters with whose nats-servers this server exchanges JetStream's subjects.
+    pub(super) open_clusters: BTreeSet<String>,
 }
 
 impl Gateways {
     pub(crate) fn new(seed: u64) -> Self {
-        Self { inbound: Vec::new(), interest: ClusterInterest::new(seed), syncing: VecDeque::new() }
+        Self {
+            inbound: Vec::new(),
+            interest: ClusterInterest::new(seed),
+            syncing: VecDeque::new(),
+            open_clusters: BTreeSet::new(),
+        }
+    }
+
+    /// What crosses a gateway with a nats-server; `None` for any other gateway.
+    pub(super) fn sharing_with(&self, peer: &Handshake) -> Option<Sharing> {
+        let is_open = self.open_clusters.contains(peer.cluster());
+        peer.is_nats_server().then_some(if is_open { Sharing::Access } else { Sharing::Nothing })
     }
 
     /// Whether no interest sync is in progress.
