@@ -69,6 +69,7 @@ class Generator:
             self.remove: 1.5,
             self.read: 1,
             self.create_copy: 1,
+            self.define_unusual: 1,
             self.create_consumer: 2,
             self.update_consumer: 1.5,
             self.consume: 7,
@@ -237,6 +238,43 @@ class Generator:
         )
         config = {"name": f"M{len(self.steps)}", **link, **self.storage()}
         self.emit("create_stream", [feature], client=client, config=config, domain=domain)
+
+    def define_unusual(self):
+        """A definition at the edge of what is valid. Both servers must judge and run it alike."""
+        origin, origin_config, client = self.pick_stream()
+        number = len(self.steps)
+        kind = self.pick("sources", "sources", "mirrors", "streams", "push")
+        if kind == "push":
+            config = {
+                "durable_name": f"C{number}",
+                "ack_policy": "explicit",
+                "deliver_subject": f"out.C{number}",
+                "deliver_group": self.pick("a b", " ", "a\tb", "*", "a..b"),
+                **self.some(0.3, deliver_policy=["undefined"]),
+            }
+            self.emit("create_consumer", [kind], client=client, stream=origin, config=config)
+        elif kind == "streams":
+            name = f"U{number}"
+            rules = [{"src": source, "dest": ""} for source in ("", f"{name}.>", "x.*", "x..y")]
+            rules.append({"src": f"{name}.>", "dest": "re.{{wildcard(0)}}.>"})
+            config = {"name": name, "subjects": [f"{name}.>"], **self.storage()}
+            config |= self.some(0.7, subject_transform=rules, republish=rules)
+            self.emit("create_stream", [kind], client=client, config=config)
+            message = {"subject": f"{name}.a", "payload": self.payload()}
+            self.emit("store", [kind], client=client, stream=name, **message)
+        elif "retention" not in origin_config:
+            # Some of these filters cross, and some cover others.
+            filters = (f"{origin}.*", "*.b", f"{origin}.b.*", f"{origin}.*.c", "*.b.c")
+            rules = [
+                {"src": source, "dest": self.pick("", f"to{index}.$1")}
+                for index, source in enumerate(self.rng.sample(filters, self.pick(2, 3)))
+            ]
+            if self.chance(0.2):
+                rules.append({"src": self.pick(f"{origin}.b", f"{origin}..b"), "dest": ""})
+            source = {"name": origin, "subject_transforms": rules}
+            link = {"mirror": source} if kind == "mirrors" else {"sources": [source]}
+            config = {"name": f"M{number}", **link, **self.storage()}
+            self.emit("create_stream", [kind], client=client, config=config)
 
     def store(self):
         stream, _, client = self.pick_stream()

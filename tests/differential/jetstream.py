@@ -332,8 +332,10 @@ class JetStream:
             # After a restart, the first request of nats-server can precede the origin's recovery.
             if "error" in (origin_of(stream.info) or {}):
                 return False
-            return self.last_payload(name, ">") >= self.last_payload(
-                origin["name"], origin.get("filter_subject", ">")
+            filters = [rule["src"] for rule in origin.get("subject_transforms", ())]
+            return self.last_payload(name, ">") >= max(
+                self.last_payload(origin["name"], subject)
+                for subject in filters or [origin.get("filter_subject", ">")]
             )
         return stream.info["state"]["last_seq"] >= stream.last_seq_expected
 

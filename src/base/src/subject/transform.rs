@@ -62,7 +62,7 @@ impl Transform {
         let indexes = src.split('.').enumerate();
         let stars: Vec<usize> =
             indexes.filter(|(_, token)| *token == "*").map(|(index, _)| index).collect();
-        let segments = dest.split('.').map(|token| Segment::parse(token, &stars));
+        let segments = dest.split('.').map(|token| Segment::parse(token, &stars, has_rest(src)));
         Ok(Self { src: src.into(), dest: segments.collect::<Result<_, _>>()? })
     }
 
@@ -194,8 +194,9 @@ impl Transform {
 }
 
 impl Segment {
-    /// Parses a destination token. `stars` holds the indices of `*` in the source.
-    fn parse(token: &str, stars: &[usize]) -> Result<Self, String> {
+    /// Parses a destination token. `stars` holds the indices of `*` in the source, and `has_rest`
+    /// says that the source ends with `>`.
+    fn parse(token: &str, stars: &[usize], has_rest: bool) -> Result<Self, String> {
         if token == ">" {
             return Ok(Self::Rest);
         }
@@ -220,7 +221,9 @@ impl Segment {
                 Ok(Self::Partition(buckets, named.collect::<Result<_, _>>()?))
             }
             Call::Random(below) => Ok(Self::Random(below)),
-            Call::Token(..) if stars.is_empty() => Err(wrong("wildcard index out of range", token)),
+            Call::Token(..) if stars.is_empty() && !has_rest => {
+                Err(wrong("wildcard index out of range", token))
+            }
             Call::Token(number, part) => Ok(Self::Token(index(number)?, part)),
         }
     }

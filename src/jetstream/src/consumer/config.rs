@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use ringmesh_base::duration::show_signed;
-use ringmesh_base::subject::{self, Name};
+use ringmesh_base::subject;
 use serde::{Deserialize, Serialize};
 
 use super::options::{CONFIRMATION, Options};
@@ -31,6 +31,7 @@ use crate::stream::filters::{OverlapIndex, check_scans};
 #[serde(rename_all = "snake_case")]
 pub(crate) enum DeliverPolicy {
     #[default]
+    #[serde(alias = "undefined")]
     All,
     Last,
     New,
@@ -350,10 +351,6 @@ impl ConsumerConfig {
             Err(DELIVER_WILDCARD)
         } else if !subject::is_valid_literal(deliver) {
             Err(DELIVER_INVALID)
-        } else if !self.deliver_group.is_empty()
-            && let Err(error) = Name::parse(self.deliver_group.as_bytes())
-        {
-            Err(ApiError::new(400, 10003, format!("consumer deliver group {error}")))
         } else if stream.subjects.iter().any(is_captured) {
             Err(DELIVER_CYCLE)
         } else if self.max_waiting != 0 {

@@ -12,6 +12,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use ringmesh_base::subject::Name;
 use ringmesh_routing::outbound::{HELD_BY_PULL, HELD_BY_PUSH, HOLDER_HEADER};
 use ringmesh_storage::Meta;
 
@@ -37,6 +38,8 @@ impl Consumer {
         let value: Cow<'_, str> = match &*self.config.deliver_group {
             _ if self.push.is_none() => HELD_BY_PULL.into(),
             "" => HELD_BY_PUSH.into(),
+            // Nobody can join such a group, and a line break in its name would forge headers.
+            group if Name::parse(group.as_bytes()).is_err() => return None,
             group => format!("{HELD_BY_PUSH} {group}").into(),
         };
         let line = HOLDER_HEADER.len() + ": \r\n".len() + value.len();

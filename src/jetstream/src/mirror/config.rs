@@ -154,7 +154,6 @@ impl Source {
         filter_code: u16,
         transform_code: u16,
         what: &str,
-        overlap: ApiError,
     ) -> Result<(), ApiError> {
         if !self.filter_subject.is_empty()
             && let Err(error) = Filter::parse(self.filter_subject.as_bytes())
@@ -179,15 +178,14 @@ impl Source {
         }
         // Reject wildcard filters that would scan the origin's subjects too many times.
         check_scans(&self.filters())?;
-        for (index, rule) in rules.iter().enumerate() {
-            let overlaps = |other: &SubjectTransform| {
-                subject::overlap(other.src.as_bytes(), rule.src.as_bytes())
-            };
-            if rules[index + 1..].iter().any(overlaps) {
-                return Err(overlap);
-            }
-        }
         Ok(())
+    }
+
+    /// Whether `conflicts` holds for the filters of two transforms, in either order.
+    fn has_conflict(&self, conflicts: impl Fn(&[u8], &[u8]) -> bool) -> bool {
+        let filters = || self.subject_transforms.iter().map(|rule| rule.src.as_bytes()).enumerate();
+        filters()
+            .any(|(at, one)| filters().any(|(index, other)| at != index && conflicts(one, other)))
     }
 }
 
@@ -253,7 +251,13 @@ impl StreamConfig {
         if self.subject_delete_marker_ttl > 0 {
             return Err(ApiError::config("subject delete markers forbidden on mirrors"));
         }
-        mirror.check_rules(10151, 10154, "mirror", MIRROR_FILTERS_OVERLAP)?;
+        mirror.check_rules(10151, 10154, "mirror")?;
+        // nats-server's comparisons match no wildcard with an empty filter.
+        if mirror.has_conflict(|one, other| {
+            one.is_empty() == other.is_empty() && subject::overlap(one, other)
+        }) {
+            return Err(MIRROR_FILTERS_OVERLAP);
+        }
         if !is_name(&mirror.name) {
             return Err(MIRROR_NAME);
         }
@@ -284,7 +288,12 @@ impl StreamConfig {
         if !source.filter_subject.is_empty() && !source.subject_transforms.is_empty() {
             return Err(SOURCE_FILTERS);
         }
-        source.check_rules(10145, 10146, "source", SOURCE_FILTERS_OVERLAP)?;
+        source.check_rules(10145, 10146, "source")?;
+        // Unlike a mirror's filters, a source's may cross, as `s.eu.*` and `s.*.failed` do. A
+        // message that matches both is copied once, by the first transform with a destination.
+        if source.has_conflict(|one, other| !other.is_empty() && subject::covers(one, other)) {
+            return Err(SOURCE_FILTERS_OVERLAP);
+        }
         if source.consumer.as_ref().is_some_and(|consumer| !consumer.is_valid(source)) {
             return Err(SOURCE_CONSUMER);
         }

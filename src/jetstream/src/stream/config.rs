@@ -366,8 +366,12 @@ impl StreamConfig {
                 let text = format!("stream transform source: invalid subject {src}");
                 return Err(ApiError::new(400, 10155, text));
             }
-            Transform::new(src, &transform.dest)
-                .map_err(|error| ApiError::new(400, 10156, format!("stream transform: {error}")))?;
+            // Without a destination, the transform has no effect.
+            if !transform.dest.is_empty() {
+                Transform::new(src, &transform.dest).map_err(|error| {
+                    ApiError::new(400, 10156, format!("stream transform: {error}"))
+                })?;
+            }
         }
         let Some(republish) = &mut self.republish else { return Ok(()) };
         if republish.src.is_empty() {
@@ -390,6 +394,10 @@ impl StreamConfig {
             republish.dest.clone_from(&transform.dest);
         }
         let (src, dest) = (&republish.src, &republish.dest);
+        // Without a destination, nothing is republished.
+        if dest.is_empty() {
+            return Ok(());
+        }
         // As in nats-server, a function counts as a literal token, so a stream on `orders.>` may
         // republish to `{{wildcard(1)}}.events`. If a message does come back, each round adds
         // headers to it, and the cycle ends when those exceed `STORED_HEADERS_MAX`.
@@ -429,6 +437,15 @@ impl StreamConfig {
         } else {
             // `first_seq` cannot change either, but a new value is ignored rather than rejected.
             self.first_seq = before.first_seq;
+            // In an update, nats-server reads an empty destination as `>`. We follow it unless the
+            // stream has subjects, and so would store each message again and again.
+            if let Some(republish) = &mut self.republish
+                && republish.dest.is_empty()
+                && self.subjects.is_empty()
+                && Transform::new(&republish.src, ">").is_ok()
+            {
+                republish.dest = ">".into();
+            }
             if self.sealed {
                 self.max_age = 0;
                 self.discard = Discard::New;
