@@ -141,7 +141,7 @@ class Workloads(Stores):
         self.assertNotIn(b"has changed", server.log)
         await self.stop(server)
         self.assertIn("is intact", await self.ringmesh("store", "verify", store))
-        self.assertEqual(digest(store / "jetstream"), originals)
+        self.assertEqual([file for file in digest(store) if "$G/ringmesh/" not in str(file[0])], originals)
 
         server = await self.start(PEER, store)
         await within(await_health(server))
@@ -289,7 +289,7 @@ class Procedures(Stores):
         await self.refused(self.home / "store", "--accept-loss")
         store = (self.home / "store").rename(self.home / "store\x1b")
         for flags in ["--dry-run"], [], ["--accept-loss"]:
-            self.assertEqual([path.name for path in store.iterdir()], ["jetstream"])
+            self.assertEqual(list(store.glob("jetstream/$G/*")), [])
             output = await self.ringmesh("store", "import", *flags, store, code=int(flags != ["--accept-loss"]))
             self.assertIn("invalid subjects and are not imported, among them [1, 3]", output)
             self.assertNotIn("\x1b", output)
@@ -417,9 +417,9 @@ class Procedures(Stores):
         self.assertEqual(await self.counts(copy), {"S": 3, "T": 3})
         for outdated in store, elsewhere:
             await self.refused(outdated, "has changed since the import")
-        (elsewhere / "jetstream-ringmesh/imported-from").unlink()
+        (elsewhere / "jetstream/$G/ringmesh/imported-from").unlink()
         self.assertEqual(await self.counts(elsewhere), {"S": 3, "T": 3})
-        shutil.rmtree(store / "jetstream-ringmesh")
+        shutil.rmtree(store / "jetstream/$G/ringmesh")
         self.assertEqual(await self.counts(store), {"S": 6, "T": 6})
 
     async def test_a_store_of_version_2_9_is_refused_until_a_later_one_has_run(self):
@@ -491,17 +491,18 @@ class Procedures(Stores):
         store = self.home / "store"
         store.mkdir()
         (store / "jetstream").symlink_to(Path(volume.name, "jetstream"))
-        await self.refused(store, "a volume of its own")
-        for command in ["store", "import"], ["store", "import", "--dry-run"]:
-            self.assertIn("a volume of its own", await self.ringmesh(*command, store, code=1))
+        self.assertEqual(await self.counts(store), {"S": 3, "T": 3})
         self.assertEqual(os.listdir(store), ["jetstream"])
-        await self.ringmesh("store", "import", "--into", self.home / "new", store)
-        self.assertEqual(await self.counts(self.home / "new"), {"S": 3, "T": 3})
+        server = await self.start(PEER, store)
+        await within(await_health(server))
+        await self.stop(server)
+        shutil.rmtree(store / "jetstream/A/streams")
+        self.assertEqual(await self.counts(store), {"S": 3, "T": 3})
 
     async def test_an_interrupted_import_resumes_unless_the_source_has_changed(self):
         store = self.home / "store"
         await self.write(store)
-        done, partial = store / "jetstream-ringmesh", store / "jetstream-ringmesh.partial"
+        done, partial = store / "jetstream/$G/ringmesh", store / "jetstream/$G/ringmesh.partial"
         process = await asyncio.create_subprocess_exec(
             COMMAND[0], "store", "import", store, stdout=asyncio.subprocess.PIPE
         )

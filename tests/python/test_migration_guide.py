@@ -106,7 +106,7 @@ class Guide(Stores):
         written = await self.write_single(data)
         self.configure(data)
         await self.shell(CHECK + IMPORT)
-        shutil.rmtree(data / "jetstream-ringmesh")
+        shutil.rmtree(data / "jetstream/$G/ringmesh")
         new = await self.serve(COMMAND, *START.replace("/data", str(data)).split()[1:])
         self.assertEqual(await self.messages(new), written)
         await publish(new.a, "ORDERS.new", b"second")

@@ -2,8 +2,8 @@
 //!
 //! Normally that is `<store_dir>/jetstream`, the directory that nats-server uses too. If
 //! nats-server has already left a store there, Ringmesh converts it into
-//! `<store_dir>/jetstream-ringmesh` and leaves the original unchanged, so that the operator can go
-//! back.
+//! `<store_dir>/jetstream/$G/ringmesh` and leaves the original unchanged, so that the operator can
+//! go back.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -13,14 +13,20 @@ use std::path::{Path, PathBuf};
 pub const JETSTREAM: &str = "jetstream";
 /// The directory of the storage engine, in a server's [`home`].
 pub const STORE: &str = "store";
-/// The [`home`] of a store that was converted from nats-server's, beside `<store_dir>/jetstream`.
-pub const CONVERTED: &str = "jetstream-ringmesh";
+/// The [`home`] of a store that was converted from nats-server's, below `<store_dir>/jetstream`.
+///
+/// It is inside that directory, because the volume may be mounted there. nats-server takes every
+/// entry of the directory for an account, and fails `/healthz` if there is no such account. The
+/// account `$G` always exists, and nats-server ignores unknown entries below an account.
+pub const CONVERTED: &str = "$G/ringmesh";
+/// Where earlier builds put a converted store, beside `<store_dir>/jetstream`.
+pub const CONVERTED_BESIDE: &str = "jetstream-ringmesh";
 /// A file in [`CONVERTED`] that lists the nats-server stores that were converted. Each line has a
-/// store's fingerprint, and also its path unless that store is beside the converted store.
+/// store's fingerprint, and also its path unless that store is in the same `store_dir`.
 pub const SOURCES: &str = "imported-from";
 
 /// The directory of JetStream for a configured `store_dir`. That is `<store_dir>/jetstream`, unless
-/// that has no files and `store_dir` itself holds a store.
+/// that has no files and `store_dir` itself holds a store of Ringmesh or nats-server.
 ///
 /// The exception is for this case. A server that runs with `-sd /data` logs `/data/jetstream` as
 /// its store directory, and an operator copies that path into `store_dir`. nats-server then still
@@ -28,7 +34,7 @@ pub const SOURCES: &str = "imported-from";
 #[must_use]
 pub fn locate(store_dir: &Path) -> PathBuf {
     let inner = store_dir.join(JETSTREAM);
-    if is_unused(&home(&inner)) && has_store(&home(store_dir)) {
+    if is_unused(&home(&inner)) && (has_store(&home(store_dir)) || has_accounts(store_dir)) {
         store_dir.components().collect()
     } else {
         inner
@@ -50,12 +56,24 @@ pub fn has_store(home: &Path) -> bool {
     home.join(STORE).join("shards").is_dir()
 }
 
+/// Whether the accounts of a nats-server are directly in a directory.
+#[must_use]
+pub fn has_accounts(directory: &Path) -> bool {
+    let entries = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
+    entries(directory).any(|account| {
+        let path = account.path();
+        path.join("_js_").is_dir()
+            || entries(&path.join("streams")).any(|stream| stream.path().join("meta.inf").exists())
+    })
+}
+
 /// The directory with Ringmesh's files. `directory` is `<store_dir>/jetstream`, and is also the
 /// result, unless a nats-server store was converted.
 #[must_use]
 pub fn home(directory: &Path) -> PathBuf {
-    let converted = directory.with_file_name(CONVERTED);
-    if directory.ends_with(JETSTREAM) && converted.exists() { converted } else { directory.into() }
+    let beside = directory.ends_with(JETSTREAM).then(|| directory.with_file_name(CONVERTED_BESIDE));
+    let mut converted = beside.into_iter().chain([directory.join(CONVERTED)]);
+    converted.find(|path| path.exists()).unwrap_or_else(|| directory.into())
 }
 
 /// The bytes of the files below a directory.

@@ -55,7 +55,7 @@ fn root_imports_a_store_for_the_owner_of_the_store_dir() {
     for (owned, store_dir, result) in [
         ("a", "a", "a"),
         ("b", "b/not/yet", "b"),
-        ("volume/jetstream", "volume", "volume/jetstream-ringmesh"),
+        ("volume/jetstream", "volume", "volume/jetstream/$G/ringmesh"),
     ] {
         std::fs::create_dir_all(dir.path().join(owned)).unwrap();
         if chown(dir.path().join(owned), Some(USER), Some(USER)).is_err() {

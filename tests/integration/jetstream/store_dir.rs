@@ -46,7 +46,21 @@ fn a_store_of_nats_server_is_found_before_and_after_its_import() {
         assert_eq!(append(Kind::NatsServer, dir.path()), 1);
         assert_eq!(append(Kind::DEFAULT, &dir.path().join(first)), 2);
         assert_eq!(append(Kind::DEFAULT, &dir.path().join("jetstream")), 3);
+        assert_eq!(append(Kind::DEFAULT, dir.path()), 4);
+        assert_eq!(append(Kind::NatsServer, &dir.path().join(first)), 2);
     }
+}
+
+#[cfg(feature = "migrate")]
+#[test]
+fn an_imported_store_beside_the_originals_stays_in_use() {
+    let dir = tempfile::tempdir().unwrap();
+    let inner = dir.path().join("jetstream");
+    assert_eq!(append(Kind::NatsServer, dir.path()), 1);
+    assert_eq!(append(Kind::DEFAULT, dir.path()), 2);
+    std::fs::rename(inner.join("$G/ringmesh"), dir.path().join("jetstream-ringmesh")).unwrap();
+    assert_eq!(append(Kind::DEFAULT, dir.path()), 3);
+    assert_eq!(append(Kind::DEFAULT, &inner), 4);
 }
 
 #[cfg(feature = "migrate")]
@@ -56,7 +70,8 @@ fn files_that_contain_their_imported_store_are_not_imported_again() {
     let inner = dir.path().join("jetstream");
     assert_eq!(append(Kind::NatsServer, dir.path()), 1);
     assert_eq!(append(Kind::DEFAULT, &inner), 2);
-    start(Kind::DEFAULT, &inner).await_log("its accounts, but not jetstream-ringmesh,");
+    std::fs::rename(inner.join("$G/ringmesh"), inner.join("jetstream-ringmesh")).unwrap();
+    start(Kind::DEFAULT, &inner).await_log("jetstream-ringmesh', which is Ringmesh's store");
     let args = ["-js", "-sd", dir.path().to_str().unwrap()];
     let log = Broker::try_with_args(Kind::DEFAULT, "", &args).err().unwrap();
     assert!(log.contains("have been imported before"), "{log}");

@@ -30,17 +30,6 @@ pub(super) struct Layout {
 /// The configuration of a stream or consumer.
 pub(super) const META: &str = "meta.inf";
 
-/// Whether the accounts of a nats-server are directly in a directory. Unlike [`Layout::read`], this
-/// does not search a tree that may have nothing to do with JetStream.
-pub(super) fn has_accounts(directory: &Path) -> bool {
-    let entries = |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten();
-    entries(directory).any(|account| {
-        let path = account.path();
-        path.join("_js_").is_dir()
-            || entries(&path.join("streams")).any(|stream| stream.path().join(META).exists())
-    })
-}
-
 impl Layout {
     /// Searches the whole tree, because each `/` in the name of an account adds a level.
     pub(super) fn read(directory: &Path) -> Result<Self> {

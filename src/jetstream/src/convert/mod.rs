@@ -13,7 +13,7 @@
 //!
 //! In the rest of this file, a *source* is a store of nats-server that is being converted. A
 //! server's *home* is the directory with Ringmesh's files: normally `<store_dir>/jetstream`, but
-//! `<store_dir>/jetstream-ringmesh` after a conversion.
+//! `<store_dir>/jetstream/$G/ringmesh` after a conversion.
 
 mod blocks;
 mod cipher;
@@ -30,7 +30,9 @@ use std::cell::Cell;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use ringmesh_base::store_dir::{CONVERTED, SOURCES, has_store, home, is_unused};
+use ringmesh_base::store_dir::{
+    CONVERTED_BESIDE, SOURCES, has_accounts, has_store, home, is_unused,
+};
 use ringmesh_storage::Encryption;
 
 use self::blocks::Event;
@@ -45,7 +47,7 @@ use self::writer::Writer;
 pub struct Conversion<'a> {
     /// The directory of a single server, or the directories of all servers of a cluster.
     pub sources: &'a [PathBuf],
-    /// The directory of the server that will serve the streams. The new store is written beside
+    /// The directory of the server that will serve the streams. The new store is written below
     /// that directory, and becomes its [`home`].
     pub target: &'a Path,
     /// The encryption of the new store. Its keys also open an encrypted source.
@@ -235,40 +237,13 @@ pub fn at_startup(
     encryption: Option<&Encryption>,
     find_server: FindServer,
 ) -> Result<()> {
-    // The account directories are normally in `directory`, which is `<store_dir>/jetstream`. But
-    // nats-server also accepts them directly in `store_dir`. That happens if a store written with
-    // `-sd /data` is later run with `-sd /data/jetstream`, or if the volume is mounted one level
-    // higher.
-    let store_dir = target::parent_of(directory);
-    let is_above = is_unused(directory) && layout::has_accounts(store_dir);
-    let source = if is_above { store_dir } else { directory };
-    // The home is another directory only if an earlier conversion has completed.
-    if home(directory) != directory {
-        match target::find_changed_source(directory) {
-            Ok(None) => {}
-            Ok(Some(source)) => return Err(Error::Stale { source, home: home(directory) }),
-            // The operator may have taken the originals away from this user on purpose.
-            Err(error) => tracing::warn!("Cannot check the imported files for changes: {error}"),
-        }
-        warn_of_originals(source, encryption);
+    if !is_due(directory, is_clustered)? {
+        warn_of_originals(directory, encryption);
         return Ok(());
     }
-    let layout = Layout::read(source)?;
-    if layout.is_empty() {
-        return Ok(());
-    }
-    // The converted store is inside the source, not beside it, so an earlier start has used the
-    // source as its `store_dir`. A second import would lack the messages stored since then.
-    if has_store(&source.join(CONVERTED)) {
-        return Err(Error::Refused(source.into(), IMPORTED_BEFORE));
-    }
-    // `groups` are nats-server's Raft groups, which only a member of a cluster has.
-    if is_clustered || !layout.groups.is_empty() {
-        return Err(Error::Refused(source.into(), CLUSTERED));
-    }
-    tracing::info!("  Importing the nats-server store in \"{}\"", source.display());
+    tracing::info!("  Importing the nats-server store in \"{}\"", directory.display());
     let conversion = Conversion {
-        sources: &[source.into()],
+        sources: &[directory.into()],
         target: directory,
         encryption,
         accepts_loss: false,
@@ -281,27 +256,60 @@ pub fn at_startup(
         Progress::Loss(text) => tracing::error!("  Not carried over: {text}"),
     })?;
     tracing::info!("  Imported {count} streams. The files of nats-server are no longer used");
-    warn_of_originals(source, encryption);
+    warn_of_originals(directory, encryption);
     Ok(())
+}
+
+/// Whether a server must convert `directory` before it starts. Fails if it must not start at all.
+fn is_due(directory: &Path, is_clustered: bool) -> Result<bool> {
+    // The home is another directory only if an earlier conversion has completed.
+    if home(directory) != directory {
+        match target::find_changed_source(directory) {
+            Ok(None) => {}
+            Ok(Some(source)) => return Err(Error::Stale { source, home: home(directory) }),
+            // The operator may have taken the originals away from this user on purpose.
+            Err(error) => tracing::warn!("Cannot check the imported files for changes: {error}"),
+        }
+        return Ok(false);
+    }
+    let layout = Layout::read(directory)?;
+    if layout.is_empty() {
+        return Ok(false);
+    }
+    // An earlier build has run with `directory` as its `store_dir`. A second import would lack the
+    // messages stored since then.
+    if has_store(&directory.join(CONVERTED_BESIDE)) {
+        return Err(Error::Refused(directory.into(), IMPORTED_BEFORE));
+    }
+    // `groups` are nats-server's Raft groups, which only a member of a cluster has.
+    if is_clustered || !layout.groups.is_empty() {
+        return Err(Error::Refused(directory.into(), CLUSTERED));
+    }
+    Ok(true)
 }
 
 /// Warns at every start while the files of nats-server remain. Ringmesh does not encrypt them, and
 /// deleting a message does not remove it from them.
 fn warn_of_originals(directory: &Path, encryption: Option<&Encryption>) {
+    let home = home(directory);
+    if home == directory {
+        return;
+    }
+    // An earlier build may have converted accounts that are directly in `store_dir`.
+    let store_dir = target::parent_of(directory);
+    let is_above = is_unused(directory) && has_accounts(store_dir);
+    let directory = if is_above { store_dir } else { directory };
     let Some(layout) = Layout::read(directory).ok().filter(|layout| !layout.is_empty()) else {
         return;
     };
     let has_plaintext = layout.streams.iter().any(|(_, _, path)| !path.join(META_KEY).exists());
     tracing::warn!(
         "The files of nats-server in \"{}\" still hold the imported messages{}, even those that are \
-         deleted later. Remove {} when you no longer need to roll back",
+         deleted later. When you no longer need to roll back, remove `streams` from the directory \
+         of each account. Keep '{}', which is Ringmesh's store",
         directory.display(),
         if encryption.is_some() && has_plaintext { " unencrypted, in plaintext" } else { "" },
-        if directory.join(CONVERTED).exists() {
-            "the directories of its accounts, but not jetstream-ringmesh,"
-        } else {
-            "that directory"
-        },
+        home.display(),
     );
 }
 
@@ -402,8 +410,8 @@ impl fmt::Display for Error {
             Self::Stale { source, home } => write!(
                 f,
                 "the nats-server store in {} has changed since the import. To import it again and \
-                 lose what Ringmesh has stored, remove {}. To keep Ringmesh's streams and ignore \
-                 those changes, remove {}",
+                 lose what Ringmesh has stored, remove '{}'. To keep Ringmesh's streams and \
+                 ignore those changes, remove '{}'",
                 source.display(),
                 home.display(),
                 home.join(SOURCES).display(),

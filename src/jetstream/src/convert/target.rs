@@ -1,9 +1,7 @@
 //! Where the Ringmesh store that is converted from a nats-server store is built and kept.
 //!
-//! nats-server takes every entry of `<store_dir>/jetstream` for an account, and reports itself
-//! unhealthy if it does not know such an account. A converted store is therefore a sibling of that
-//! directory. It is built under another name and then renamed, so its existence means that the
-//! conversion is done.
+//! The store is built under another name and then renamed to [`CONVERTED`], so its existence means
+//! that the conversion is done.
 //!
 //! `target` is always `<store_dir>/jetstream`, and `home(target)` is the converted store if there
 //! is one, and otherwise `target` itself. The marker file `SOURCES` in the converted store has a
@@ -12,7 +10,6 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use ringmesh_base::store_dir::{CONVERTED, SOURCES, STORE, disk_usage, home};
@@ -21,7 +18,6 @@ use rustix::fs::{FlockOperation, flock, statvfs};
 use super::layout::{Layout, is_absence};
 use super::{Error, Result};
 
-const PARTIAL: &str = "jetstream-ringmesh.partial";
 /// The space that an empty store needs for its WAL, its index and its reserve.
 const OVERHEAD_BYTES: u64 = 4 << 20;
 
@@ -29,33 +25,29 @@ const DONE: &str = "an import has been done here. To repeat it and lose the pres
     remove this directory";
 const IN_USE: &str = "Ringmesh already has a store here, which an import would hide. Move it out \
     of store_dir, or use another store_dir";
-const MOUNT_POINT: &str = "this directory is a volume of its own, and the imported store would be \
-    outside it. Mount the volume at store_dir, or run `ringmesh store import --into NEW_DIR` and \
-    use that as store_dir";
 const BUSY: &str = "another import is running here";
 
 /// The directory in which a conversion builds its store, and the lock that keeps a second
 /// conversion out of the same `store_dir`.
 pub(super) struct Staging {
     path: PathBuf,
-    /// The open `store_dir`, which holds the lock.
-    parent: File,
+    /// The open `target`, which holds the lock.
+    target: File,
 }
 
 impl Staging {
     pub(super) fn lock(target: &Path) -> Result<Self> {
-        let path = parent_of(target);
-        let parent = fs::create_dir_all(path).and_then(|()| File::open(path));
-        let parent = parent.map_err(Error::io(path))?;
+        let file = fs::create_dir_all(target).and_then(|()| File::open(target));
+        let file = file.map_err(Error::io(target))?;
         // Fail only if another process has the lock. Some network file systems cannot lock
         // directories at all.
-        if flock(&parent, FlockOperation::NonBlockingLockExclusive)
+        if flock(&file, FlockOperation::NonBlockingLockExclusive)
             == Err(rustix::io::Errno::WOULDBLOCK)
         {
-            return Err(Error::Refused(path.into(), BUSY));
+            return Err(Error::Refused(target.into(), BUSY));
         }
         check_usable(target)?;
-        Ok(Self { path: target.with_file_name(PARTIAL), parent })
+        Ok(Self { path: partial(target), target: file })
     }
 
     /// Creates the staging directory. If an interrupted conversion has left one, its work is kept
@@ -66,7 +58,7 @@ impl Staging {
             return Ok(());
         }
         self.discard();
-        fs::create_dir(&self.path).map_err(Error::io(&self.path))?;
+        fs::create_dir_all(&self.path).map_err(Error::io(&self.path))?;
         let written = File::create(&marker).and_then(|mut file| {
             file.write_all(fingerprint.as_bytes())?;
             file.sync_all()
@@ -82,8 +74,9 @@ impl Staging {
     pub(super) fn publish(&self) -> Result<()> {
         File::open(&self.path)
             .and_then(|directory| directory.sync_all())
-            .and_then(|()| fs::rename(&self.path, self.path.with_file_name(CONVERTED)))
-            .and_then(|()| self.parent.sync_all())
+            .and_then(|()| fs::rename(&self.path, self.path.with_extension("")))
+            .and_then(|()| File::open(parent_of(&self.path))?.sync_all())
+            .and_then(|()| self.target.sync_all())
             .map_err(Error::io(&self.path))
     }
 
@@ -94,8 +87,12 @@ impl Staging {
     }
 }
 
-/// Fails if the server already has a Ringmesh store, or if the new store would be outside the
-/// server's volume, where it could vanish with a container.
+/// The directory of an unfinished conversion.
+fn partial(target: &Path) -> PathBuf {
+    target.join(CONVERTED).with_extension("partial")
+}
+
+/// Fails if the server already has a Ringmesh store.
 pub(super) fn check_usable(target: &Path) -> Result<()> {
     let home = home(target);
     let store = target.join(STORE);
@@ -107,30 +104,20 @@ pub(super) fn check_usable(target: &Path) -> Result<()> {
     if store.exists() && !store.join("streams").exists() {
         return Err(Error::Refused(store, IN_USE));
     }
-    if target.exists() && is_mount_point(target) {
-        return Err(Error::Refused(target.into(), MOUNT_POINT));
-    }
     Ok(())
 }
 
 /// Fails unless a copy of this many bytes of message blocks is likely to fit.
 pub(super) fn check_space(target: &Path, bytes: u64) -> Result<()> {
-    let parent = parent_of(target);
-    let Some(disk) = parent.ancestors().find_map(|path| statvfs(path).ok()) else { return Ok(()) };
+    let partial = partial(target);
+    let Some(disk) = partial.ancestors().find_map(|path| statvfs(path).ok()) else { return Ok(()) };
     // The files of an interrupted conversion are reused or deleted, so their space is available.
-    let available =
-        disk.f_bavail.saturating_mul(disk.f_frsize) + disk_usage(&target.with_file_name(PARTIAL));
+    let available = disk.f_bavail.saturating_mul(disk.f_frsize) + disk_usage(&partial);
     let required = bytes + bytes / 10 + OVERHEAD_BYTES;
     if required > available {
-        return Err(Error::NoSpace(parent.into(), Some((required, available))));
+        return Err(Error::NoSpace(target.into(), Some((required, available))));
     }
     Ok(())
-}
-
-/// Whether the directory's siblings are on another file system, such as a container's own.
-fn is_mount_point(directory: &Path) -> bool {
-    let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
-    device(directory) != device(parent_of(directory))
 }
 
 /// What [`SOURCES`] records of these nats-server directories: for each, a line with its fingerprint

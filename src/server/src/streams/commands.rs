@@ -6,14 +6,14 @@
 //! the only copy of some messages.
 //!
 //! Ringmesh's files are in a directory called the *home*. That is `<store_dir>/jetstream`, or
-//! `<store_dir>/jetstream-ringmesh` if a nats-server store was converted.
+//! `<store_dir>/jetstream/$G/ringmesh` if a nats-server store was converted.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
-use ringmesh_base::store_dir::{STORE, home};
+use ringmesh_base::store_dir::{STORE, home, locate};
 use ringmesh_config::StoreCommand;
 use ringmesh_ring::file::LocalDisk;
 use ringmesh_storage::{Encryption, Verification};
@@ -105,7 +105,7 @@ pub(super) fn jetstream_directory(path: &Path) -> PathBuf {
     let inner = path.join(JETSTREAM);
     // A `store_dir` may itself be named `jetstream`. It then has a home inside it.
     let is_inner = path.ends_with(JETSTREAM) && path.is_dir() && !home(&inner).exists();
-    if is_inner { path.into() } else { inner }
+    if is_inner { path.into() } else { locate(path) }
 }
 
 pub(super) fn advance(bar: &ProgressBar, done: u64, total: u64) {

@@ -19,7 +19,7 @@ pub(super) fn at_startup(options: &JetStreamOptions, _: Option<&Encryption>) -> 
     let directory = &*options.store_dir;
     let home = home(directory);
     // `home` differs from `store_dir` if a store was imported: Ringmesh's files are then in a
-    // directory beside nats-server's, and its file `SOURCES` lists the original stores.
+    // directory of their own, and its file `SOURCES` lists the original stores.
     if home != directory {
         // An operator who has removed this file has decided to ignore the originals.
         let sources = home.join(SOURCES);

@@ -66,7 +66,7 @@ pub(super) fn run(
     let count = conversion.run(&mut report).map_err(failed)?;
     let home = home(target);
     let summary = format!("Imported {count} streams into {}", home.display());
-    match owner.give(&home) {
+    match owner.give_store(target) {
         Ok(()) => Ok(format!("{summary}, for user {user}")),
         Err(error) => Err(format!(
             "{summary}, but cannot give them to user {user}: {error}. Run `chown -R {user}` on \

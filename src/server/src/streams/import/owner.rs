@@ -9,7 +9,8 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
 
-use rustix::fs::{CWD, Dir, Mode, OFlags, openat};
+use ringmesh_base::store_dir::CONVERTED;
+use rustix::fs::{CWD, Dir, Mode, OFlags, fchmod, fstat, openat};
 
 /// The user and the group that own a `store_dir`.
 #[derive(Clone, Copy, Debug)]
@@ -36,23 +37,35 @@ impl Owner {
         Some(Self { user: metadata.uid(), group: metadata.gid() })
     }
 
-    /// Creates the missing directories above `target`, for this owner.
+    /// Creates the missing directories above the imported store of `target`, for this owner.
     pub(super) fn create_store_dir(self, target: &Path) -> io::Result<()> {
-        let target = std::path::absolute(target)?;
-        let missing: Vec<_> =
-            target.ancestors().skip(1).take_while(|path| !path.exists()).collect();
-        let (Some(store_dir), Some(outermost)) = (missing.first(), missing.last()) else {
+        let home = std::path::absolute(target)?.join(CONVERTED);
+        let missing: Vec<_> = home.ancestors().skip(1).take_while(|path| !path.exists()).collect();
+        let (Some(innermost), Some(outermost)) = (missing.first(), missing.last()) else {
             return Ok(());
         };
-        std::fs::create_dir_all(store_dir)?;
-        self.give(outermost)
+        std::fs::create_dir_all(innermost)?;
+        self.give_at(CWD, *outermost)
     }
 
-    /// Durably changes the owner of `path` and of everything below it.
-    pub(super) fn give(self, path: &Path) -> io::Result<()> {
-        self.give_at(CWD, path)
+    /// Durably gives the imported store of `target` to this owner.
+    pub(super) fn give_store(self, target: &Path) -> io::Result<()> {
+        let (account, name) = CONVERTED.split_once('/').expect("the store is below an account");
+        let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let account = openat(CWD, target.join(account), flags, Mode::empty())?;
+        // The two directories above the store may be private to nats-server's user. The new owner
+        // must pass through them, but need not list them. A link as `target` is left alone.
+        for parent in openat(CWD, target, flags, Mode::empty()).iter().chain([&account]) {
+            let status = fstat(parent)?;
+            if status.st_uid != self.user {
+                fchmod(parent, Mode::from_raw_mode(status.st_mode) | Mode::XGRP | Mode::XOTH)?;
+            }
+        }
+        self.give_at(&account, name)
     }
 
+    /// Durably changes the owner of `name` and of everything below it.
+    ///
     /// The new owner can already write to the `store_dir`, and could replace a directory by a link
     /// to `/etc` meanwhile. This walk therefore uses descriptors, and follows no link.
     fn give_at(self, parent: impl AsFd, name: impl rustix::path::Arg) -> io::Result<()> {
