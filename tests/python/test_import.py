@@ -242,24 +242,77 @@ class Procedures(Stores):
         self.assertIn(text, await self.ringmesh("-a", "127.0.0.1", "-p", -1, "-c", config, code=1))
         self.assertEqual(digest(store), originals)
 
-    async def test_a_torn_tail_is_dropped_but_corruption_is_refused(self):
-        store = self.home / "store"
-        block = await self.write(store, signal.SIGKILL)
-        block.with_name("index.db").unlink(missing_ok=True)
-        intact = block.read_bytes()
-        block.write_bytes(intact.replace(b"payload", b"PAYLOAD", 1))
-        await self.refused(store, "1.blk is corrupt")
-        block.write_bytes(intact[:-5])
-        self.assertEqual(await self.counts(store), {"S": 2, "T": 3})
+    async def doctor(self, store, code=0):
+        return await self.ringmesh("--doctor", "-c", self.configure(store), code=code)
 
-    async def test_a_clean_store_may_lack_nothing(self):
-        store = self.home / "store"
-        block = await self.write(store)
-        block.write_bytes(block.read_bytes()[:-5])
-        await self.refused(store, "messages 3 to 3 are missing")
+    async def test_damaged_messages_are_skipped_with_a_warning(self):
+        block = (await self.write(self.home / "intact")).relative_to(self.home / "intact")
+        intact = (self.home / "intact" / block).read_bytes()
+        second = len(intact) // 3
+        for name, damaged, text, count in [
+            ("payload", intact.replace(b"payload", b"PAYLOAD", 1), "1.blk is corrupt", 2),
+            ("length", intact[:second] + bytes(4) + intact[second + 4 :], "1.blk is corrupt", 1),
+            ("end", intact[:-5], "messages 3 to 3 are missing", 2),
+            ("torn", intact + intact[:20], "incomplete last record", 3),
+        ]:
+            store = shutil.copytree(self.home / "intact", self.home / name)
+            (store / block).write_bytes(damaged)
+            self.assertIn(text, await self.doctor(store))
+            self.assertEqual(await self.counts(store), {"S": count, "T": 3})
 
-    async def test_a_missing_block_is_refused_unless_it_had_one_message(self):
-        for size, is_refused in (10_000, True), (30_000, False):
+    async def test_what_nats_server_does_not_load_is_skipped(self):
+        store, server = self.home / "store", await self.start(PEER, self.home / "store")
+        await create(server.a, "S")
+        await create(server.a, "DAMAGED")
+        for name in "kept", "empty", "flipped", "state", "sum", "captured":
+            config = {"durable_name": name, "deliver_subject": name, "deliver_group": "a b"}
+            await call(server.a, f"CONSUMER.CREATE.S.{name}", {"stream_name": "S", "config": config})
+        await call(server.a, "STREAM.UPDATE.S", {"name": "S", "subjects": ["captured"]})
+        for name, change in [
+            ("SEALED", {"allow_msg_schedules": True, "sealed": True}),
+            ("CYCLE", {"republish": {"dest": ""}}),
+            ("FILTER", {"sources": [{"name": "S", "filter_subject": "a..b"}]}),
+        ]:
+            await create(server.a, name)
+            await call(server.a, f"STREAM.UPDATE.{name}", {"name": name, **change})
+        await self.stop(server)
+        consumers = store / "jetstream/A/streams/S/obs"
+        (store / "jetstream/A/streams/DAMAGED/meta.inf").write_bytes(b"")
+        (consumers / "empty/meta.inf").write_bytes(b"")
+        flipped = consumers / "flipped/meta.inf"
+        flipped.write_bytes(flipped.read_bytes().replace(b"instant", b"instanu"))
+        (consumers / "state/o.dat").write_bytes(bytes(9))
+        (consumers / "sum/meta.sum").unlink()
+        self.assertEqual((await self.doctor(store)).count("does not load either"), 9)
+        for command in PEER, COMMAND:
+            server = await self.start(command, store)
+            self.assertEqual((await call(server.a, "STREAM.NAMES"))["streams"], ["S"])
+            self.assertEqual((await call(server.a, "CONSUMER.NAMES.S"))["consumers"], ["kept"])
+            await self.stop(server)
+
+    async def test_copies_keep_a_lasting_message_without_allowing_ttls(self):
+        store, server = self.home / "store", await self.start(PEER, self.home / "store")
+        await create(server.a, "S", allow_msg_ttl=True)
+        await create(server.a, "MIRROR", subjects=[], mirror={"name": "S"}, max_age=10**8)
+        await create(server.a, "SOURCED", sources=[{"name": "S"}], max_age=10**8)
+
+        async def await_expiry(name, count):
+            while True:
+                state = (await call(server.a, f"STREAM.INFO.{name}"))["state"]
+                if state["last_seq"] == 2 * count and state["messages"] <= count:
+                    return state["messages"]
+                await asyncio.sleep(0.02)
+
+        for count in 1, 2:
+            await publish(server.a, "S.a", headers={"Nats-TTL": "never"})
+            await publish(server.a, "S.a")
+            for name in "MIRROR", "SOURCED":
+                self.assertEqual(await within(await_expiry(name, count)), count)
+            await self.stop(server)
+            server = await self.start(COMMAND, store)
+
+    async def test_a_missing_block_is_damage_unless_it_had_one_message(self):
+        for size, text, count in (10_000, "has lost them too", 5), (30_000, "may have been removed", 1):
             store = self.home / str(size)
             server = await self.start(PEER, store)
             await create(server.a, "S", max_bytes=120_000)
@@ -270,10 +323,8 @@ class Procedures(Stores):
             os.utime(store / "jetstream/A/streams/S/meta.inf", (1, 1))
             for block in "1.blk", "2.blk":
                 (store / "jetstream/A/streams/S/msgs" / block).unlink()
-            if is_refused:
-                await self.refused(store, "messages of its index are in no block")
-            else:
-                self.assertEqual(await self.counts(store), {"S": 1})
+            self.assertIn(text, await self.ringmesh("store", "import", store))
+            self.assertEqual(await self.counts(store), {"S": count})
 
     async def test_invalid_messages_are_named_and_skipped_only_with_consent(self):
         server = await self.start(PEER, self.home / "store")
@@ -312,10 +363,13 @@ class Procedures(Stores):
         server = await self.start(PEER, store)
         for name in "S", "T\x01", "U\x01":
             await create(server.a, name, subjects=[name[0]])
+        self.assertIn("--accept-loss", await self.doctor(store, code=1))
         await self.stop(server)
         output = await self.ringmesh("store", "import", store, code=1)
         self.assertEqual(output.count("cannot be imported"), 2, output)
         self.assertNotIn("messages, last sequence", output)
+        await self.ringmesh("store", "import", "--accept-loss", store)
+        self.assertEqual(await self.counts(store), {"S": 0})
 
     async def test_a_stale_server_of_a_cluster_brings_nothing_back(self):
         for archive in sorted(STORES.glob("*-*.tar.xz")):
@@ -344,6 +398,15 @@ class Procedures(Stores):
                 command = ["store", "import", "--into", home / str(given), *stores[:given]]
                 self.assertIn(text, await self.ringmesh(*command, code=1))
                 self.assertIn(text, await self.ringmesh(*command, "--dry-run", "--accept-loss"))
+
+        # Another replica stands in for a damaged definition, and may have a damaged message.
+        damaged = [shutil.copytree(store, self.home / "damaged" / store.name) for store in stores]
+        command = ["store", "import", "--dry-run", "--into", self.home / "new", *damaged]
+        (damaged[0] / "jetstream/$G/streams/KEPT/meta.inf").write_bytes(b"")
+        self.assertIn("'$G > KEPT': up to", await self.ringmesh(*command))
+        for block in self.home.glob("damaged/*/jetstream/$G/streams/KEPT/msgs/1.blk"):
+            block.write_bytes(block.read_bytes().replace(b"KEPT", b"LOST", 1))
+        self.assertIn("to use another replica", await self.ringmesh(*command, code=1))
 
         # As after a kill between a commit and the write of its message.
         for store in stores:

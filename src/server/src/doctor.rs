@@ -22,6 +22,7 @@ use self::store::Trial;
 use crate::dedicated::RAISE_MEMLOCK;
 use crate::io::uring_required;
 use crate::shards::shard_count;
+use crate::streams::rehearse_import;
 
 /// Runs all checks. Returns the report and whether a server with these options can run on this
 /// host.
@@ -36,6 +37,14 @@ pub fn examine(options: &Options) -> (String, bool) {
         None => findings.push(ok("JetStream is off, so no store was tried.".to_owned())),
         Some(Ok(trial)) => findings.extend(trial.findings()),
         Some(Err(error)) => machine.failure = machine.failure.or(Some(error)),
+    }
+    if let Some(config) = &options.jetstream {
+        let remedy = "If you need that data, repair it with nats-server before you switch.";
+        let mut warn = |text| findings.push(warning(text, remedy));
+        match rehearse_import(options, Path::new(&config.store_dir), &mut warn) {
+            Ok(summary) => findings.extend(summary.map(ok)),
+            Err(error) => machine.failure = machine.failure.or(Some(error)),
+        }
     }
     let mut text = String::new();
     for finding in findings {

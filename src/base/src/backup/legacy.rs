@@ -73,7 +73,8 @@ pub struct ConsumerFile {
 }
 
 impl ConsumerFile {
-    /// `None` if the file is cut short, or has another format.
+    /// `None` if the file has another format, or ends within its cursors or pending deliveries.
+    /// nats-server loads a file that is cut short anywhere else.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         // The magic byte and the format version. The rest of the file consists of varints.
@@ -81,7 +82,7 @@ impl ConsumerFile {
         let mut number = || varint::parse(&mut rest).ok();
         let (ack_floor, delivered) = ((number()?, number()?), (number()?, number()?));
         let mut file = Self { ack_floor, delivered, ..Self::default() };
-        let count = number()?;
+        let count = number().unwrap_or(0);
         if count > 0 {
             // Each timestamp is stored as the seconds by which it precedes `base`. A NAK delay can
             // put a timestamp after `base`, so these numbers are signed, in zigzag encoding.
@@ -98,8 +99,9 @@ impl ConsumerFile {
                 file.pending.push((stream_seq, consumer_seq, since));
             }
         }
-        for _ in 0..number()? {
-            file.redelivered.push((ack_floor.1.wrapping_add(number()?), number()?));
+        for _ in 0..number().unwrap_or(0) {
+            let Some((offset, count)) = number().zip(number()) else { break };
+            file.redelivered.push((ack_floor.1.wrapping_add(offset), count));
         }
         Some(file)
     }

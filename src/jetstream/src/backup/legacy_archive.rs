@@ -223,10 +223,15 @@ pub(crate) struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
+    /// The length that the record at the start of `bytes` claims to have.
+    pub(crate) fn stated_len(bytes: &[u8]) -> Option<usize> {
+        Some((u32::from_le_bytes(*bytes.first_chunk()?) & !HAS_HEADERS) as usize)
+    }
+
     /// The record at the start of `bytes`, unless it is incomplete or its lengths disagree.
     pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
         let first = u32::from_le_bytes(*bytes.first_chunk()?);
-        let len = (first & !HAS_HEADERS) as usize;
+        let len = Self::stated_len(bytes)?;
         let (word, rest) = bytes.get(4..len)?.split_first_chunk()?;
         let (time, rest) = rest.split_first_chunk()?;
         let (subject_len, rest) = rest.split_first_chunk()?;

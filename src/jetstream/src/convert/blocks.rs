@@ -46,6 +46,16 @@ pub(super) struct Blocks {
     keyring: Keyring,
     /// The key file of the index.
     meta_key: PathBuf,
+    /// Whether damage fails a read, instead of being skipped.
+    is_strict: bool,
+}
+
+/// What the reader has skipped in a block.
+enum Skipped {
+    /// The bytes of a record that nats-server was writing when it was killed; usually 0.
+    TornTail(usize),
+    /// Records that were once complete. The text says what is wrong.
+    Damage(String),
 }
 
 /// One step of a stream's history.
@@ -68,6 +78,8 @@ pub(super) struct Summary {
     pub(super) last_time: u64,
     /// The bytes of a record that nats-server was writing when it was killed.
     pub(super) torn_bytes: usize,
+    /// A description of each block with unreadable records, and of a lost end of the stream.
+    pub(super) damage: Vec<String>,
     /// Messages that are in no block, although the index has them and is otherwise current.
     pub(super) missing: u64,
     /// Whether several of the missing messages were in one block, which suggests that a file is
@@ -84,6 +96,8 @@ const S2_IDENTIFIER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
 /// The largest block to read. It is more than a full block plus a message of the largest
 /// `max_payload`.
 const BLOCK_BYTES_MAX: usize = 256 << 20;
+/// The length of a record with neither a subject nor a body.
+const RECORD_BYTES_MIN: usize = 30;
 /// Bounds the search for records in a damaged tail, which a payload can make quadratic.
 const SEARCH_BYTES_MAX: usize = 256 << 20;
 
@@ -121,7 +135,13 @@ impl Blocks {
             has_block_indexes,
             keyring: keyring.clone(),
             meta_key: stream.join(META_KEY),
+            is_strict: false,
         })
+    }
+
+    /// Makes damage fail every read. A Raft log with a gap would describe a state that never was.
+    pub(super) fn strict(self) -> Self {
+        Self { is_strict: true, ..self }
     }
 
     /// Whether the stream records removals in the format of nats-server before 2.10. Early versions
@@ -193,7 +213,7 @@ impl Blocks {
         let mut found = RoaringTreemap::new();
         let mut bytes = 0;
         for (number, len) in &self.files {
-            summary.torn_bytes = self.visit(*number, &mut |record| {
+            let skipped = self.visit(*number, &mut |record| {
                 let seq = record.seq();
                 summary.last_seq = summary.last_seq.max(seq);
                 summary.last_time = summary.last_time.max(record.time);
@@ -212,6 +232,12 @@ impl Blocks {
                 }
                 Ok(())
             })?;
+            match skipped {
+                Skipped::TornTail(len) => summary.torn_bytes = len,
+                Skipped::Damage(reason) => {
+                    summary.damage.push(format!("{number}.blk is corrupt: {reason}"))
+                }
+            }
             bytes += len;
             emit(Event::Read(bytes))?;
         }
@@ -219,7 +245,7 @@ impl Blocks {
         if summary.last_seq < index.last_seq && index.contains(index.last_seq) {
             let reason =
                 format!("messages {} to {} are missing", summary.last_seq + 1, index.last_seq);
-            return Err(Error::corrupt(&self.directory, reason));
+            summary.damage.push(reason);
         }
         if is_current {
             summary.indexed = Some(index.written);
@@ -247,8 +273,11 @@ impl Blocks {
         if let Some(offset) = len.checked_sub(8) {
             let read = File::open(&path).and_then(|file| file.read_exact_at(&mut checksum, offset));
             read.map_err(Error::io(&path))?;
-            if let Some(key) = self.key(number)? {
-                key.decrypt_block(offset, &mut checksum);
+            match self.key(number) {
+                Ok(Some(key)) => key.decrypt_block(offset, &mut checksum),
+                Ok(None) => {}
+                Err(Error::Corrupt(..)) => return Ok(false),
+                Err(error) => return Err(error),
             }
         }
         Ok(index.tail == (number, checksum))
@@ -278,8 +307,56 @@ impl Blocks {
         Ok(removed)
     }
 
-    /// Verifies and visits the records of a block. Returns the length of its torn tail.
-    fn visit(&self, number: u64, visit: &mut dyn FnMut(Record<'_>) -> Result<()>) -> Result<usize> {
+    /// Verifies and visits the records of a block.
+    ///
+    /// Like nats-server, it steps over a damaged record by that record's length, and gives up the
+    /// rest of the block if the length is impossible. Searching for the next valid record instead
+    /// could find a record that a publisher has forged inside a payload.
+    fn visit(
+        &self,
+        number: u64,
+        visit: &mut dyn FnMut(Record<'_>) -> Result<()>,
+    ) -> Result<Skipped> {
+        let block = match self.load(number) {
+            Err(Error::Corrupt(_, reason)) if !self.is_strict => {
+                return Ok(Skipped::Damage(reason));
+            }
+            other => other?,
+        };
+        let hasher = hasher(&format!("{}-{number}", self.name));
+        let is_last = self.files.last().is_some_and(|(last, _)| *last == number);
+        let mut rest = &block[..];
+        let mut damaged_bytes = 0;
+        while !rest.is_empty() {
+            if let Some(record) = verified(rest, &hasher) {
+                rest = &rest[record.len..];
+                visit(record)?;
+                continue;
+            }
+            // Invalid bytes are a torn write only at the end of the last block, with no valid
+            // record behind them. Anything else is corruption.
+            if is_last && damaged_bytes == 0 && !self.was_complete(rest, &hasher)? {
+                break;
+            }
+            if self.is_strict {
+                let offset = block.len() - rest.len();
+                let reason = format!("the record at offset {offset} fails its checksum");
+                return Err(Error::corrupt(&self.path(number), reason));
+            }
+            let len =
+                Record::stated_len(rest).filter(|len| (RECORD_BYTES_MIN..rest.len()).contains(len));
+            let len = len.unwrap_or(rest.len());
+            damaged_bytes += len;
+            rest = &rest[len..];
+        }
+        Ok(match damaged_bytes {
+            0 => Skipped::TornTail(rest.len()),
+            _ => Skipped::Damage(format!("{damaged_bytes} bytes of records are unreadable")),
+        })
+    }
+
+    /// Reads, decrypts and decompresses a block.
+    fn load(&self, number: u64) -> Result<Vec<u8>> {
         let path = self.path(number);
         let mut file = std::fs::read(&path).map_err(Error::io(&path))?;
         // Do not open the key of an empty block. A kill can leave a new block with an incomplete
@@ -289,21 +366,7 @@ impl Blocks {
         {
             key.decrypt_block(0, &mut file);
         }
-        let block = decompress(file).map_err(|reason| Error::corrupt(&path, reason))?;
-        let hasher = hasher(&format!("{}-{number}", self.name));
-        let mut rest = &block[..];
-        while let Some(record) = verified(rest, &hasher) {
-            rest = &rest[record.len..];
-            visit(record)?;
-        }
-        // Invalid bytes are a torn write only at the end of the last block, with no valid record
-        // behind them. Anything else is corruption.
-        let is_last = self.files.last().is_some_and(|(last, _)| *last == number);
-        if rest.is_empty() || (is_last && !self.was_complete(rest, &hasher)?) {
-            return Ok(rest.len());
-        }
-        let offset = block.len() - rest.len();
-        Err(Error::corrupt(&path, format!("the record at offset {offset} fails its checksum")))
+        decompress(file).map_err(|reason| Error::corrupt(&path, reason))
     }
 
     /// Whether the invalid end of the last block was once written completely, and so is corrupt

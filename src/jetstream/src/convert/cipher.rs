@@ -69,7 +69,9 @@ impl Keyring {
             Err(error) if is_absence(&error) => return Ok(None),
             other => other.map_err(Error::io(path))?,
         };
-        let parts = file.split_last_chunk::<{ KEY_LEN + TAG_LEN }>();
+        // A power cut can leave a file of zeros, which must not look like a wrong configured key.
+        let is_written = file.iter().any(|byte| *byte != 0);
+        let parts = file.split_last_chunk::<{ KEY_LEN + TAG_LEN }>().filter(|_| is_written);
         let parts = parts.and_then(|(nonce, sealed)| Some((Nonce::parse(nonce)?, sealed)));
         let (nonce, sealed) = parts.ok_or_else(|| Error::corrupt(path, "it is no key file"))?;
         let context = [self.owner.as_bytes(), name.as_bytes()].concat();

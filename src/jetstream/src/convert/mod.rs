@@ -9,7 +9,7 @@
 //!
 //! Whatever nats-server would still serve but the new store lacks is a [`Progress::Loss`], and
 //! needs the operator's consent. Data that a restart of nats-server would lose too causes only a
-//! warning.
+//! warning. `unusable` applies that rule to whole streams and consumers.
 //!
 //! In the rest of this file, a *source* is a store of nats-server that is being converted. A
 //! server's *home* is the directory with Ringmesh's files: normally `<store_dir>/jetstream`, but
@@ -24,6 +24,7 @@ mod positions;
 mod raft;
 mod source;
 mod target;
+mod unusable;
 mod writer;
 
 use std::cell::Cell;
@@ -80,7 +81,7 @@ pub enum Progress {
 pub enum Error {
     /// A file is inaccessible.
     Io(PathBuf, std::io::Error),
-    /// A file is damaged, for this reason.
+    /// A file is damaged, or invalid for nats-server too, for this reason.
     Corrupt(PathBuf, String),
     /// A server's metadata of its cluster is damaged, for this reason.
     Metadata(PathBuf, String),
@@ -260,6 +261,40 @@ pub fn at_startup(
     Ok(())
 }
 
+/// Finds out what [`at_startup`] would do, and writes nothing. Returns a summary, or `None` if there
+/// is nothing to convert.
+///
+/// # Errors
+/// As [`at_startup`], except that nats-server may still be running.
+pub fn rehearse(
+    directory: &Path,
+    is_clustered: bool,
+    encryption: Option<&Encryption>,
+    find_server: FindServer,
+    report: &mut dyn FnMut(Progress),
+) -> Result<Option<String>> {
+    if !is_due(directory, is_clustered)? {
+        return Ok(None);
+    }
+    let sources = &[directory.into()];
+    let conversion =
+        Conversion { sources, target: directory, encryption, accepts_loss: false, find_server };
+    let (count, caveat) = match conversion.dry_run(report) {
+        // The message blocks of a running server change while we read them, and would look damaged.
+        Err(Error::InUse(..)) => {
+            let losses = Cell::new(0);
+            let layouts = [Layout::read(directory)?];
+            let source =
+                Source::scan(&layouts, &Keyring::new(encryption), &mut counting(&losses, report))?;
+            target::check_space(directory, source.bytes())?;
+            conversion.check_consent(losses.get())?;
+            (source.streams.len(), " It is still running, so the messages were not checked.")
+        }
+        other => (other?, ""),
+    };
+    Ok(Some(format!("The first start will import {count} streams of nats-server.{caveat}")))
+}
+
 /// Whether a server must convert `directory` before it starts. Fails if it must not start at all.
 fn is_due(directory: &Path, is_clustered: bool) -> Result<bool> {
     // The home is another directory only if an earlier conversion has completed.
@@ -378,8 +413,7 @@ impl fmt::Display for Error {
             Self::Corrupt(path, reason) => write!(
                 f,
                 "{} is corrupt: {reason}. Restore it from a backup, or move its stream or consumer \
-                 out of store_dir. nats-server drops damaged messages if it starts without the \
-                 stream's msgs/index.db",
+                 out of store_dir",
                 path.display()
             ),
             Self::Metadata(path, reason) => write!(

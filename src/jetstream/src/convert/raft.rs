@@ -55,7 +55,7 @@ impl RaftGroup {
             Some(((term.parse().ok()?, index.parse().ok()?), path))
         };
         let snapshot = list(&directory.join("snapshots"))?.into_iter().filter_map(parse).max();
-        let log = Blocks::list(&directory, name, &keyring.of(name))?;
+        let log = Blocks::list(&directory, name, &keyring.of(name))?.strict();
         Ok(Self { log, directory, name: name.into(), snapshot })
     }
 

@@ -20,7 +20,7 @@ use highway::HighwayHash;
 use ringmesh_base::subject::Subject;
 use ringmesh_proto::mqtt;
 use roaring::RoaringTreemap;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::blocks::{Blocks, Event, Summary};
 use super::cipher::{DataKey, Keyring, META_KEY, plaintext};
@@ -28,6 +28,7 @@ use super::cluster::{Asset, Assignment, Cluster, Standing};
 use super::index::hasher;
 use super::layout::{Layout, META, is_absence, is_absent, list, modified};
 use super::positions::Positions;
+use super::unusable::{is_dead_consumer, is_dead_stream, skip};
 use super::{Error, Progress, Result};
 use crate::backup::archive::{ConsumerState, StoredMessage};
 use crate::backup::legacy_archive::read_progress;
@@ -116,8 +117,8 @@ const TOO_OLD: &str = "this stream was written by a nats-server older than 2.10,
     cannot be imported. Start nats-server 2.10 or later on the store once, and stop it cleanly";
 
 impl Source {
-    /// Finds the streams, and checks all configurations before any message is read. Of the rejected
-    /// configurations, the last becomes the error, and the others are reported as warnings.
+    /// Finds the streams, and checks all configurations before any message is read. Reports the
+    /// streams and consumers that cannot be imported, and leaves them out.
     pub(super) fn scan(
         layouts: &[Layout],
         keyring: &Keyring,
@@ -133,23 +134,26 @@ impl Source {
         for (server, layout) in layouts.iter().enumerate() {
             for (account, name, directory) in layout.streams.iter().cloned() {
                 let asset = Asset { account: &account, stream: &name, consumer: None };
-                if let Some(replica) = Replica::new(&cluster, server, asset, directory, report)? {
+                if let Some(replica) = Replica::new(&cluster, server, asset, directory, report)?
+                    && skip(
+                        read_stream_meta(&replica.directory, &name, &keyring.of(&account)),
+                        report,
+                    )?
+                    .is_some()
+                {
                     found.entry((account, name)).or_default().push(replica);
                 }
             }
         }
         let mut source = Self { streams: Vec::new(), memory_streams: Vec::new() };
-        let mut errors = Vec::new();
         for (key @ (account, name), assignment) in cluster.streams() {
             if assignment.is_in_memory() {
                 // A memory stream has no files, so any files under this name belong to an earlier
                 // stream.
                 found.remove(key);
                 let asset = Asset { account, stream: name, consumer: None };
-                match MemoryStream::open(asset, assignment, &cluster, report) {
-                    Ok(stream) => source.memory_streams.push(stream),
-                    Err(error) => errors.push(error),
-                }
+                let opened = MemoryStream::open(asset, assignment, &cluster, report);
+                source.memory_streams.extend(skip(opened, report)?);
             } else if !found.contains_key(key) {
                 report(Progress::Loss(format!(
                     "the cluster's stream '{account} > {name}' is in none of the directories. Is a \
@@ -159,20 +163,10 @@ impl Source {
         }
         for ((account, name), replicas) in found {
             let asset = Asset { account: &account, stream: &name, consumer: None };
-            match SourceStream::open(asset, &replicas, &cluster, keyring.of(&account), report) {
-                Ok(stream) => {
-                    errors.extend(stream.read_consumers().filter_map(Result::err));
-                    source.streams.push(stream);
-                }
-                Err(error @ Error::Unsupported(..)) => errors.push(error),
-                Err(error) => return Err(error),
-            }
+            let keyring = keyring.of(&account);
+            source.streams.extend(SourceStream::open(asset, &replicas, &cluster, keyring, report)?);
         }
-        let last = errors.pop();
-        for error in errors {
-            report(Progress::Warning(error.to_string()));
-        }
-        last.map_or(Ok(source), Err)
+        Ok(source)
     }
 
     /// The size of the message blocks to read.
@@ -194,8 +188,8 @@ impl MemoryStream {
         let mut consumers = String::new();
         for (name, assignment) in cluster.consumers(asset) {
             let asset = Asset { consumer: Some(name), ..asset };
-            let Some(consumer) = SourceConsumer::define(asset, assignment, &config, cluster)?
-            else {
+            let defined = SourceConsumer::define(asset, assignment, &config, cluster);
+            let Some(consumer) = skip(defined, report)?.flatten() else {
                 continue;
             };
             let line = serde_json::to_string(&(consumer.created, &consumer.config));
@@ -257,13 +251,14 @@ impl Replica {
 }
 
 impl SourceStream {
+    /// `None` if the stream's definition is rejected, which is reported.
     fn open(
         asset: Asset<'_>,
         replicas: &[Replica],
         cluster: &Cluster,
         keyring: Keyring,
         report: &mut dyn FnMut(Progress),
-    ) -> Result<Self> {
+    ) -> Result<Option<Self>> {
         let name = asset.stream;
         // Rank the replicas by last sequence. That can tie although one replica is behind, because
         // deletions and purges add no sequence, so the end of the Raft log is compared next.
@@ -285,13 +280,16 @@ impl SourceStream {
                 replicas.len()
             )));
         }
-        let (config, created) = read_stream_config(&directory, name, &keyring)?;
+        let (config, created) = read_stream_meta(&directory, name, &keyring)?;
+        let Some(config) = skip(convert_stream_config(config, &directory), report)? else {
+            return Ok(None);
+        };
         // Without cluster metadata, the directories are from standalone servers. Two streams of the
         // same name are then copies of one stream only if they were created at the same time.
         for other in
             replicas.iter().filter(|other| cluster.is_absent() && other.server != best.server)
         {
-            let (_, other_created, ..) = read_stream_config(&other.directory, name, &keyring)?;
+            let (_, other_created) = read_stream_meta(&other.directory, name, &keyring)?;
             if other_created != created {
                 return Err(Error::Refused(other.directory.clone(), UNRELATED));
             }
@@ -302,7 +300,7 @@ impl SourceStream {
             let origin = cluster.find(Asset { stream: &source.name, ..asset });
             source.external.is_none() && origin.is_some_and(Assignment::is_in_memory)
         });
-        Ok(Self {
+        let mut stream = Self {
             account: asset.account.into(),
             // Prefer the creation time in the cluster's metadata. The identity by which sources
             // know this stream derives from that time.
@@ -322,11 +320,17 @@ impl SourceStream {
                 cluster,
                 report,
             )?,
-            stored_consumers,
+            stored_consumers: Vec::new(),
             config,
             directory,
             keyring,
-        })
+        };
+        for (name, path) in stored_consumers {
+            if skip(SourceConsumer::read(&path, &name, &stream), report)?.is_some() {
+                stream.stored_consumers.push((name, path));
+            }
+        }
+        Ok(Some(stream))
     }
 
     /// Passes the messages and their removals to `emit`. A message with an invalid subject is
@@ -368,10 +372,10 @@ impl SourceStream {
         // The last message is in the middle of an atomic batch, and nats-server still has the
         // batch's staged files. Importing now would keep only half of the batch.
         if is_within_batch && !list(&self.directory.join("batches"))?.is_empty() {
-            return Err(Error::Refused(self.directory.clone(), PARTIAL_BATCH));
+            report(Progress::Loss(format!("{}: {PARTIAL_BATCH}", self.directory.display())));
         }
         self.report_skipped(&invalid, "subjects", report);
-        self.check(&summary, report)?;
+        self.check(&summary, report);
         let last_seq = summary.last_seq;
         Ok(End { last_seq, positions: self.positions(last_seq, report)? })
     }
@@ -427,9 +431,9 @@ impl SourceStream {
         self.config.allow_rollup_hdrs && (is_origin || time > self.configured)
     }
 
-    /// Reports what the read of the blocks has found amiss: an unclean stop, a torn record or
-    /// missing messages. Fails if a block is gone that no limit can have removed.
-    fn check(&self, summary: &Summary, report: &mut dyn FnMut(Progress)) -> Result<()> {
+    /// Reports what the read of the blocks has found amiss: an unclean stop, a torn record, and
+    /// damaged or missing messages.
+    fn check(&self, summary: &Summary, report: &mut dyn FnMut(Progress)) {
         let Summary { torn_bytes, missing, lacks_block, indexed, .. } = summary;
         let config = &self.config;
         let path = self.directory.display();
@@ -458,13 +462,19 @@ impl SourceStream {
         let is_lowered = Some(self.configured) >= *indexed && limits.iter().any(|limit| *limit > 0);
         let may_have_expired = config.allow_msg_ttl || config.max_age > 0 || is_lowered;
         let text = format!("{missing} messages of its index are in no block");
-        if *lacks_block && !may_have_expired {
-            return Err(Error::corrupt(&self.directory, text));
-        }
-        if *missing > 0 {
+        let mut damage = summary.damage.clone();
+        if *missing > 0 && (!damage.is_empty() || (*lacks_block && !may_have_expired)) {
+            damage.push(text);
+        } else if *missing > 0 {
             report(Progress::Warning(format!("{path}: {text}. They may have been removed")));
         }
-        Ok(())
+        for text in damage {
+            report(if self.replicas > 1 {
+                Progress::Loss(format!("{path}: {text}. Move it away to use another replica"))
+            } else {
+                Progress::Warning(format!("{path}: {text}. nats-server has lost them too"))
+            });
+        }
     }
 
     pub(super) fn read_consumers(&self) -> impl Iterator<Item = Result<SourceConsumer>> {
@@ -492,7 +502,13 @@ fn find_consumers(
         let all = list(&directory.join("obs"))?.into_iter();
         for (name, path) in all.filter(|(_, path)| !is_absent(&path.join(META))) {
             let asset = Asset { consumer: Some(&name), ..stream };
-            if let Some(replica) = Replica::new(cluster, *server, asset, path, report)? {
+            if let Some(replica) = Replica::new(cluster, *server, asset, path, report)?
+                && skip(
+                    SourceConsumer::load(&replica.directory, stream.stream, &name, keyring),
+                    report,
+                )?
+                .is_some()
+            {
                 found.entry(name).or_default().push(replica);
             }
         }
@@ -527,7 +543,8 @@ fn define_consumers(
         if stored.binary_search_by(|(other, _)| other.cmp(name)).is_ok() {
             continue;
         }
-        let Some(consumer) = SourceConsumer::define(asset, assignment, config, cluster)? else {
+        let consumer = SourceConsumer::define(asset, assignment, config, cluster);
+        let Some(consumer) = skip(consumer, report)?.flatten() else {
             continue;
         };
         if consumer.config.mem_storage {
@@ -551,11 +568,24 @@ fn define_consumers(
 
 impl SourceConsumer {
     fn read(directory: &Path, name: &str, stream: &SourceStream) -> Result<Self> {
-        let key = consumer_key(directory, &stream.config.name, name, &stream.keyring)?;
+        let loaded = Self::load(directory, &stream.config.name, name, &stream.keyring)?;
+        let config = convert_consumer_config(loaded.config, name, &stream.config, directory)?;
+        Ok(Self { config, ..loaded })
+    }
+
+    /// Reads a consumer's files, without validating its configuration.
+    fn load(directory: &Path, stream: &str, name: &str, keyring: &Keyring) -> Result<Self> {
+        let key = consumer_key(directory, stream, name, keyring)?;
         let meta = directory.join(META);
-        let file = std::fs::read(&meta).map_err(Error::io(&meta))?;
-        let (config, created) = parse_meta(&meta, &plaintext(key.as_ref(), &meta, file)?)?;
-        let config = convert_consumer_config(config, name, &stream.config, directory)?;
+        let (file, is_intact) = read_meta(directory, &format!("{stream}/{name}"))?;
+        // nats-server does not compare a consumer's checksum, so a file that was edited by hand
+        // works. The checksum only tells damage from the setting of a later version.
+        let (config, created) = match parse_meta(&meta, &plaintext(key.as_ref(), &meta, file)?) {
+            Err(Error::Unsupported(path, reason)) if !is_intact => {
+                Err(Error::Corrupt(path, reason))
+            }
+            other => other,
+        }?;
         Ok(Self { config, created, state: read_consumer_state(directory, key.as_ref())? })
     }
 
@@ -590,7 +620,13 @@ fn convert_consumer_config(
     if config.num_replicas > 1 {
         config.num_replicas = 0;
     }
-    config.check(stream, false).map_err(unsupported(path))
+    config.clone().check(stream, false).map_err(|error| {
+        if is_dead_consumer(&config, stream, &error) {
+            Error::corrupt(path, error.description)
+        } else {
+            unsupported(path)(error)
+        }
+    })
 }
 
 fn consumer_key(
@@ -599,7 +635,11 @@ fn consumer_key(
     name: &str,
     keyring: &Keyring,
 ) -> Result<Option<DataKey>> {
-    keyring.open(&directory.join(META_KEY), &format!("{stream}.{name}"))
+    match keyring.open(&directory.join(META_KEY), &format!("{stream}.{name}")) {
+        // The configured keys have opened the stream, so the fault is in this file.
+        Err(Error::Encrypted { path, .. }) => Err(Error::corrupt(&path, "no key opens it")),
+        other => other,
+    }
 }
 
 fn read_consumer_state(directory: &Path, key: Option<&DataKey>) -> Result<Option<ConsumerState>> {
@@ -609,32 +649,46 @@ fn read_consumer_state(directory: &Path, key: Option<&DataKey>) -> Result<Option
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         other => other.map_err(Error::io(&path))?,
     };
-    let state = read_progress(&plaintext(key, &path, file)?);
-    let state = state.map_err(|reason| Error::corrupt(&path, reason))?;
+    let file = plaintext(key, &path, file)?;
+    // The magic byte and version 1, which nats-server still reads, so the file is not damaged.
+    if file.starts_with(&[0x16, 0x01]) {
+        return Err(Error::Unsupported(path, "it has an obsolete format".into()));
+    }
+    let state = read_progress(&file).map_err(|reason| Error::corrupt(&path, reason))?;
+    // nats-server takes a cursor with its highest bit set for damage, and checks no other sequence.
+    if i64::try_from(state.delivered.stream_seq.max(state.ack_floor.stream_seq)).is_err() {
+        return Err(Error::corrupt(&path, "its position is out of range"));
+    }
     if !state.is_valid() {
-        return Err(Error::corrupt(&path, "a sequence is out of range"));
+        return Err(Error::Unsupported(path, "a sequence is out of range".into()));
     }
     Ok(Some(state))
 }
 
-fn read_stream_config(
-    directory: &Path,
-    name: &str,
-    keyring: &Keyring,
-) -> Result<(StreamConfig, u64)> {
+/// The definition in a directory, and whether it matches its checksum, whose key is `name`.
+fn read_meta(directory: &Path, name: &str) -> Result<(Vec<u8>, bool)> {
     let read = |path: &Path| match std::fs::read(path) {
         Err(error) if is_absence(&error) => Err(Error::corrupt(path, "it is missing")),
         other => other.map_err(Error::io(path)),
     };
-    let meta = directory.join(META);
-    let file = read(&meta)?;
+    let file = read(&directory.join(META))?;
     let checksum = HEXLOWER.encode(&hasher(name).hash64(&file).to_le_bytes());
-    if read(&directory.join("meta.sum"))? != checksum.as_bytes() {
+    Ok((file, read(&directory.join("meta.sum"))? == checksum.as_bytes()))
+}
+
+/// A stream's configuration, which is not yet validated, and its creation time.
+fn read_stream_meta(
+    directory: &Path,
+    name: &str,
+    keyring: &Keyring,
+) -> Result<(StreamConfig, u64)> {
+    let meta = directory.join(META);
+    let (file, is_intact) = read_meta(directory, name)?;
+    if !is_intact {
         return Err(Error::corrupt(&meta, "it does not match meta.sum"));
     }
     let key = keyring.open(&directory.join(META_KEY), name)?;
-    let (config, created) = parse_meta(&meta, &plaintext(key.as_ref(), &meta, file)?)?;
-    Ok((convert_stream_config(config, directory)?, created))
+    parse_meta(&meta, &plaintext(key.as_ref(), &meta, file)?)
 }
 
 fn convert_stream_config(mut config: StreamConfig, path: &Path) -> Result<StreamConfig> {
@@ -643,12 +697,22 @@ fn convert_stream_config(mut config: StreamConfig, path: &Path) -> Result<Stream
     if let Some(subjects) = mqtt::import::subjects_of(&config.name) {
         config.subjects = subjects;
     }
-    config.check(false, 0, &|_| None).map_err(unsupported(path))
+    // nats-server makes these two repairs when it loads the streams of its old versions.
+    config.subjects.iter_mut().for_each(|subject| *subject = subject.trim_ascii().into());
+    if config.mirror.is_some() {
+        config.subjects.clear();
+    }
+    let is_dead = is_dead_stream(&config);
+    config.check(false, 0, &|_| None).map_err(|error| {
+        if is_dead { Error::corrupt(path, error.description) } else { unsupported(path)(error) }
+    })
 }
 
 /// Splits `meta.inf` into a configuration and the creation time.
 fn parse_meta<T: DeserializeOwned>(path: &Path, text: &[u8]) -> Result<(T, u64)> {
-    let mut value = json::parse(text).map_err(|error| Error::corrupt(path, error.description))?;
+    // `json::parse` also rejects what exceeds the limits of a request, which is no sign of damage.
+    serde_json::from_slice::<IgnoredAny>(text).map_err(|error| Error::corrupt(path, error))?;
+    let mut value = json::parse(text).map_err(unsupported(path))?;
     let created = value.as_object_mut().and_then(|fields| fields.remove("created"));
     let created: Stamp =
         created.and_then(|time| serde_json::from_value(time).ok()).unwrap_or_default();

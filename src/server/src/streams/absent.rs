@@ -3,13 +3,14 @@
 //! `StoreDir::open` fails if JetStream is configured, and returns `None` otherwise. `StoreDir` is
 //! an empty enum, so its other methods can never be called.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ringmesh_base::encryption::Encryption;
 use ringmesh_base::ids::ShardId;
 use ringmesh_base::jetstream::JetStreamOptions;
-use ringmesh_config::{Feature, StoreCommand};
+use ringmesh_config::{Feature, Options, StoreCommand};
 use ringmesh_ring::Clocks;
 use ringmesh_shard::JetStream;
 
@@ -40,6 +41,14 @@ impl StoreDir {
     pub(super) fn open_shard(&self, _: ShardId, _: &str, _: Clocks) -> Result<JetStream, String> {
         match *self {}
     }
+}
+
+pub(super) fn rehearse_import(
+    _: &Options,
+    _: &Path,
+    _warn: &mut dyn FnMut(String),
+) -> Result<Option<String>, String> {
+    Err(Feature::JetStream.missing("JetStream"))
 }
 
 /// Runs a `store` subcommand.

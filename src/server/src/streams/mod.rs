@@ -31,6 +31,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 pub use self::commands::run_store_command;
+pub(super) use self::import::rehearse_import;
 use super::descriptors::Shares;
 
 /// The prefix of stores that were set aside because they cannot be opened.

@@ -11,12 +11,24 @@ use std::path::{Path, PathBuf};
 use indicatif::ProgressBar;
 use ringmesh_base::jetstream::JetStreamOptions;
 use ringmesh_base::store_dir::{SOURCES, home};
-use ringmesh_config::Feature;
+use ringmesh_config::{Feature, Options};
 use ringmesh_storage::Encryption;
 
 /// Fails if the server would start without streams that nats-server has stored.
 pub(super) fn at_startup(options: &JetStreamOptions, _: Option<&Encryption>) -> Result<(), String> {
-    let directory = &*options.store_dir;
+    check(&options.store_dir)
+}
+
+/// Fails if [`at_startup`] would.
+pub(crate) fn rehearse_import(
+    _: &Options,
+    directory: &Path,
+    _warn: &mut dyn FnMut(String),
+) -> Result<Option<String>, String> {
+    check(directory).map(|()| None)
+}
+
+fn check(directory: &Path) -> Result<(), String> {
     let home = home(directory);
     // `home` differs from `store_dir` if a store was imported: Ringmesh's files are then in a
     // directory of their own, and its file `SOURCES` lists the original stores.

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use indicatif::ProgressBar;
 use ringmesh_base::jetstream::JetStreamOptions;
 use ringmesh_base::store_dir::home;
+use ringmesh_config::Options;
 use ringmesh_jetstream::convert::{self, Conversion, Progress};
 use ringmesh_storage::Encryption;
 
@@ -24,6 +25,23 @@ pub(super) fn at_startup(
     encryption: Option<&Encryption>,
 ) -> Result<(), convert::Error> {
     convert::at_startup(&options.store_dir, options.is_replicated, encryption, store_users::find)
+}
+
+/// Tries the import that a start would make, without writing. Passes each warning and loss to
+/// `warn`. Returns a summary if there is anything to import, or why the server would not start.
+pub(crate) fn rehearse_import(
+    options: &Options,
+    directory: &Path,
+    warn: &mut dyn FnMut(String),
+) -> Result<Option<String>, String> {
+    let mut report = |progress| match progress {
+        Progress::Read(..) | Progress::Stream(_) => {}
+        Progress::Warning(text) => warn(printable(&format!("The import warns: {text}."))),
+        Progress::Loss(text) => warn(printable(&format!("Not carried over: {text}."))),
+    };
+    let is_clustered = options.has_replicated_jetstream();
+    convert::rehearse(directory, is_clustered, options.encryption(), store_users::find, &mut report)
+        .map_err(|error| printable(&error.to_string()))
 }
 
 /// Runs `ringmesh store import`. Returns its summary.
