@@ -240,8 +240,8 @@ impl Upstream {
 
     pub(crate) fn info(&self, now: Time) -> SourceInfo<'_> {
         let since = |at| i64::try_from(now.since(at).as_nanos()).unwrap_or(i64::MAX);
-        // nats-server reports a mirror's filter only once it is connected.
-        let is_new = self.is_mirror && self.last_seen.is_none();
+        // nats-server reports a mirror's filter only after its first attempt to connect.
+        let is_new = self.is_mirror && self.last_seen.is_none() && self.error.is_none();
         SourceInfo {
             name: &self.source.name,
             external: self.source.external.as_ref(),
