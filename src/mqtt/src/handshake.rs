@@ -28,8 +28,9 @@ use crate::{
     Action, Close, Env, KeepAlive, Node, Options, Registry, Reply, Request, Session, Timer, Will,
 };
 
-/// Maximum topic filters per packet.
-const FILTERS_MAX: usize = 1000;
+/// The most topic filters in a packet, which the shard applies without yielding to other clients.
+/// Some clients repeat all their subscriptions in one packet, so this is more than a client has.
+const FILTERS_MAX: usize = 10_000;
 /// The JetStream error for a stream that exists with another configuration.
 const NAME_IN_USE: u32 = 10058;
 /// How often a connecting client reloads a session record that has changed meanwhile.
@@ -96,7 +97,7 @@ pub struct Rejection {
 /// Checks that a packet may come at this point of a connection.
 ///
 /// # Errors
-/// If the first packet is not CONNECT, if a later packet is, or if a packet has over 1,000 topic
+/// If the first packet is not CONNECT, if a later packet is, or if a packet has over 10,000 topic
 /// filters.
 #[inline]
 pub fn check_packet(packet: &Packet<'_>, is_first: bool) -> Result<(), Rejection> {
@@ -107,7 +108,7 @@ pub fn check_packet(packet: &Packet<'_>, is_first: bool) -> Result<(), Rejection
         Packet::Subscribe { filters, .. } | Packet::Unsubscribe { filters, .. }
             if filters.count() > FILTERS_MAX =>
         {
-            "too many topic filters in a packet"
+            "more than 10,000 topic filters in a packet"
         }
         _ => return Ok(()),
     };
