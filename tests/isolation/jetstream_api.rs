@@ -137,24 +137,26 @@ fn audit_advisories_do_not_disclose_stored_messages() {
 }
 
 #[test]
-fn lists_in_requests_are_bounded() {
+#[ignore = "slow"]
+fn lists_in_requests_are_bounded_only_by_the_size_of_the_request() {
     let (_broker, mut client) = start(json!({"allow_direct": true}));
-    let stream = |len| json!({"name": "T", "subjects": numbered("t.#", len)});
-    assert_error(&client.js("STREAM.CREATE.T", stream(4097)), 10003);
-    client.js_ok("STREAM.CREATE.T", stream(4096));
+    client.js_ok("STREAM.CREATE.T", json!({"name": "T", "subjects": numbered("t.#", 4097)}));
     assert_error(&client.js("STREAM.CREATE.U", json!({"name": "U", "subjects": ["t.77"]})), 10065);
-    for (config, code) in [
-        (json!({"filter_subjects": numbered("s.#", 4097)}), 10003),
-        (json!({"filter_subjects": numbered("s.*.#", 33)}), 10052),
-        (json!({"backoff": vec![1; 4097]}), 10003),
-        (json!({"priority_policy": "overflow", "priority_groups": numbered("g#", 65)}), 10003),
-    ] {
-        assert_error(&create_consumer(&mut client, &config), code);
-    }
-    for filters in [numbered(">", 4097), numbered("s.*.#", 33)] {
-        let request = json!({"multi_last": filters}).to_string();
-        assert_eq!(client.request("$JS.API.DIRECT.GET.S", &request).status(), Some(408));
-    }
+    let sources = Vec::from_iter((0..1001).map(|number| json!({"name": format!("O{number}")})));
+    client.js_ok("STREAM.CREATE.O1000", json!({"name": "O1000"}));
+    client.request("O1000", "");
+    client.js_ok("STREAM.CREATE.V", json!({"name": "V", "sources": sources}));
+    eventually("the last source", || client.js("STREAM.INFO.V", "")["state"]["messages"] == 1);
+    client.request("s.a.4096", "found");
+    let filters = numbered("s.*.#", 4097);
+    assert_eq!(
+        create_consumer(&mut client, &json!({"filter_subjects": filters}))["num_pending"],
+        1
+    );
+    let groups = json!({"priority_policy": "overflow", "priority_groups": numbered("g#", 65)});
+    assert_error(&create_consumer(&mut client, &groups), 10003);
+    let request = json!({"multi_last": filters}).to_string();
+    assert_eq!(client.request("$JS.API.DIRECT.GET.S", &request).text(), "found");
 }
 
 #[test]

@@ -66,7 +66,6 @@ fn a_backup_beyond_a_limit_is_refused_and_leaves_nothing() {
     let cases = [
         (archive(&[consumer("C", &huge_group, "")]), "configuration is too large"),
         (archive(&[message(1, 6000), message(2, 6000)]), "limits exceeded for account"),
-        (archive(&[message(1, 7001)]), "message size exceeds"),
         (archive(&[message(u64::MAX, 1)]), "out of range"),
         (archive(&[entry_header("S", 1, 100 << 20)]), "max_payload"),
         (huge_record.concat(), "max_payload"),
@@ -78,7 +77,7 @@ fn a_backup_beyond_a_limit_is_refused_and_leaves_nothing() {
         (archive(&[consumer("C", "", &overflowing)]), "invalid consumer state"),
     ];
     for storage in ["file", "memory"] {
-        let stream = json!({"storage": storage, "max_msg_size": 7000});
+        let stream = json!({"storage": storage});
         for (uncompressed, expected) in &cases {
             let response = restore(&mut client, &stream, uncompressed);
             assert!(response["error"].to_string().contains(expected), "{expected}: {response}");
@@ -88,6 +87,33 @@ fn a_backup_beyond_a_limit_is_refused_and_leaves_nothing() {
     let messages: Vec<_> = (1..=5).map(|seq| message(seq, 4000)).collect();
     let state = &restore(&mut client, &json!({"max_bytes": 5000}), &archive(&messages))["state"];
     assert!(state["messages"] == 1 && state["last_seq"] == 5, "{state}");
+}
+
+#[test]
+fn updates_before_a_backup_do_not_prevent_its_restore() {
+    let broker = Broker::new(&config("", "enabled"));
+    let captured = consumer("D", r#","deliver_subject":"d""#, "");
+    let uncompressed = archive(&[consumer("C", "", ""), captured, message(1, 100)]);
+    let stream = json!({
+        "subjects": ["S", "d"], "max_msg_size": 10, "max_consumers": 1,
+        "allow_msg_schedules": true, "sealed": true, "discard": "new", "deny_purge": true,
+    });
+    let state = &restore(&mut broker.login("a", "p"), &stream, &uncompressed)["state"];
+    assert!(state["messages"] == 1 && state["consumer_count"] == 2, "{state}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_entry_of_a_consumer_may_have_any_length() {
+    let broker = Broker::new(&config("", "enabled"));
+    let mut client = broker.login("a", "p");
+    // The padding makes 1,000 pending messages as long as 270,000.
+    let pending = (1..=1000).map(|seq| format!(r#""{seq}":{{"Sequence":{seq:17000}}}"#));
+    let delivered = r#""delivered":{"consumer_seq":1000,"stream_seq":1000}"#;
+    let state = format!(r#"{delivered},"pending":{{{}}}"#, Vec::from_iter(pending).join(","));
+    let messages = (1..=1000).flat_map(|seq| message(seq, 0)).collect();
+    restore(&mut client, &json!({}), &archive(&[consumer("C", "", &state), messages]));
+    assert_eq!(client.js_ok("CONSUMER.INFO.S.C", "")["num_ack_pending"], 1000);
 }
 
 #[test]

@@ -32,9 +32,9 @@ pub struct StreamLimits {
     /// Open atomic batches per stream, and likewise open fast batches. `None` allows 50 atomic and
     /// 1,000 fast batches.
     pub batches_per_stream: Option<usize>,
-    /// Open batches of each kind per account, on each shard (event loop thread). This can only
-    /// lower the built-in quota of an account, so the default is `usize::MAX`.
-    pub batches_per_account: usize,
+    /// Open batches of each kind per account, on each shard (event loop thread). `None` allows
+    /// 1,000 atomic and 50,000 fast batches.
+    pub batches_per_account: Option<usize>,
     /// How long a batch waits for its next message.
     pub batch_timeout: Duration,
 }
@@ -46,7 +46,7 @@ impl Default for StreamLimits {
             default_max_consumers: 100_000,
             batch_messages: 1000,
             batches_per_stream: None,
-            batches_per_account: usize::MAX,
+            batches_per_account: None,
             batch_timeout: Duration::from_secs(10),
         }
     }

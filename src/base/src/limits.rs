@@ -38,9 +38,6 @@ pub const STORED_HEADERS_MAX: u32 = 65_535;
 /// The largest message that a file stream stores, in bytes, as the stream's state counts them.
 pub const FILE_MESSAGE_MAX: u64 = 32 << 20;
 
-/// The most message ids that the duplicate windows of one account hold on one shard.
-pub const MESSAGE_IDS_MAX: usize = 8_000_000;
-
 /// The header size of a no-responders (503) message.
 #[must_use]
 pub(crate) const fn no_responders_size(subject_len: usize) -> usize {

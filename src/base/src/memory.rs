@@ -105,6 +105,51 @@ impl Default for MemoryShare {
     }
 }
 
+/// The memory for one account's JetStream state on all shards: message ids, definitions, staged
+/// batches and so on. The default is unlimited.
+///
+/// It is as large as the budget of the caches, a quarter of the process's memory. All kinds of
+/// state draw on it, but each kind may always have a sixteenth. An account whose message ids have
+/// taken all 64 MiB can therefore still have 4 MiB of pull requests, and drain its streams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AccountMemory {
+    bytes: usize,
+}
+
+impl AccountMemory {
+    /// An account's memory on a server whose caches have `budget` bytes; `None` is unlimited.
+    #[must_use]
+    pub fn of(budget: Option<u64>) -> Self {
+        let bytes = budget.and_then(|bytes| usize::try_from(bytes).ok());
+        // Half of the range, so that a sum which overdraws the limit cannot overflow.
+        Self { bytes: bytes.unwrap_or(usize::MAX / 2) }
+    }
+
+    /// The bytes for all kinds of state together.
+    #[must_use]
+    pub const fn bytes(self) -> usize {
+        self.bytes
+    }
+
+    /// The bytes that each kind of state may have, whatever the other kinds take.
+    #[must_use]
+    pub const fn guaranteed(self) -> usize {
+        self.bytes / 16
+    }
+
+    /// The bytes that one kind of state may have while the other kinds take `others` bytes.
+    #[must_use]
+    pub fn left_by(self, others: usize) -> usize {
+        self.bytes.saturating_sub(others).max(self.guaranteed())
+    }
+}
+
+impl Default for AccountMemory {
+    fn default() -> Self {
+        Self::of(None)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -60,14 +60,9 @@ const DIFFERENCES: &[Difference] = &[
         text: "only streams count, not their consumers: lower the limit accordingly",
     },
     Difference {
-        path: "jetstream.limits.default_max_consumers",
-        applies: |_, node| matches!(node.value, Value::Integer(..0)),
-        text: "a negative value means 100,000: set a higher number if a stream needs more",
-    },
-    Difference {
         path: "jetstream.limits.batch.max_inflight_total",
         applies: is_positive,
-        text: "the limit applies per account and shard: values above 1000 have no effect",
+        text: "the limit applies per account and shard: lower it accordingly",
     },
     Difference {
         path: "mqtt.max_ack_pending|max_pending|max_inflight",

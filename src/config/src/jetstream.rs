@@ -155,12 +155,14 @@ impl JetStreamSettings {
         let default = StreamLimits::default();
         StreamLimits {
             duplicate_window: positive(self.duplicate_window).unwrap_or(default.duplicate_window),
-            default_max_consumers: positive(self.default_max_consumers)
-                .unwrap_or(default.default_max_consumers),
+            default_max_consumers: match self.default_max_consumers {
+                // Unlimited, as a number that every client can read from `/jsz`.
+                Some(..0) => i32::MAX as usize,
+                limit => positive(limit).unwrap_or(default.default_max_consumers),
+            },
             batch_messages: positive(self.batch_messages).unwrap_or(default.batch_messages),
             batches_per_stream: positive(self.batches_per_stream),
-            batches_per_account: positive(self.batches_total)
-                .unwrap_or(default.batches_per_account),
+            batches_per_account: positive(self.batches_total),
             batch_timeout: positive(self.batch_timeout)
                 .map_or(default.batch_timeout, Duration::from_nanos),
         }

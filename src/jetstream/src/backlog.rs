@@ -33,6 +33,8 @@ use super::bus::{MessageBus, Subscription, is_direct_get};
 use super::consumer::dead_letter::ReplySubject;
 use super::core::{MESSAGE_VISITS, Timer};
 use super::overload::{Charge, StreamBacklog, Tally};
+use super::quotas::Resource;
+use super::refusals;
 use super::stream::Stream;
 use super::stream::prefetch::prefetch_publish;
 use super::stream::table::Definition;
@@ -146,6 +148,7 @@ impl Streams {
         // A backlog that has long waited for the disk or a quorum takes only a limited amount of
         // requests.
         if tally.refuses(&message) {
+            refusals::note(&self.core, message.account, Resource::BacklogBytes);
             self.reject(&message, bus);
             return None;
         }

@@ -37,6 +37,7 @@ use super::ledger::Ledger;
 use super::margin::Margin;
 use super::operation::GatedBus;
 use super::quotas::Quotas;
+use super::refusals::Refusals;
 use super::shortage::Shortages;
 use super::stream::bodies::Waiting;
 use super::timers::Timers;
@@ -103,6 +104,7 @@ pub(crate) struct Core {
     /// Storage usage and limits.
     pub(crate) ledger: Ledger,
     pub(crate) quotas: Quotas,
+    pub(crate) refusals: Refusals,
     /// The stream that owns each mirror or source link, by link number.
     pub(crate) upstream_owners: Slab<u32>,
     /// Reusable buffers for outgoing messages and for the last body read.
@@ -124,6 +126,9 @@ pub(crate) struct Core {
     /// Consumers, gets and snapshots whose disk read or commit has completed, and which wait for
     /// their share of a turn.
     pub(crate) ready_readers: VecDeque<Waiting>,
+    /// Until when an account with too many gets that wait for the disk is paused. Completed reads
+    /// postpone this time, so it passes only if the disk hangs.
+    pub(crate) reads_stuck_at: Option<Time>,
     /// Batched direct gets that have paused between two bursts of responses.
     pub(crate) paused_gets: Slab<Waiting>,
     /// Requests to the replication layer.
@@ -199,6 +204,7 @@ impl Core {
             accounts: Arc::default(),
             ledger,
             quotas: Quotas::default(),
+            refusals: Refusals::default(),
             upstream_owners: Slab::new(),
             scratch: Vec::new(),
             body: Vec::new(),
@@ -209,6 +215,7 @@ impl Core {
             needs_turn: false,
             read_barrier: 1,
             ready_readers: VecDeque::new(),
+            reads_stuck_at: None,
             paused_gets: Slab::new(),
             events: Vec::new(),
             visited: Rc::default(),

@@ -14,11 +14,11 @@ use super::error::{ApiError, BAD_REQUEST};
 use super::lenient::Lenient;
 use crate::date::Date;
 
-/// Bytes of a request body, whatever `max_payload` allows.
+/// Bytes of a request body, whatever `max_payload` allows. A request is parsed and applied without
+/// yielding to other accounts. This is the default `max_payload`, and holds 50,000 subjects.
 const BODY_MAX: usize = 1 << 20;
-/// Entries of any list or map in a request.
-pub(crate) const LIST_MAX: usize = 4096;
-/// Bytes of any string in a request, except metadata, which is bounded as a whole.
+/// Bytes of any string in a request, except metadata, which is bounded as a whole. The strings are
+/// names and subjects, and this is four times the default `max_control_line`.
 const STRING_MAX: usize = 16 << 10;
 
 /// Decodes a required body, which may have unknown fields under `strict: false`.
@@ -58,6 +58,11 @@ fn parse_required(body: &[u8]) -> Result<Value, ApiError> {
 /// Parses and normalizes a body. Every request passes here, so the bounds also cover new fields.
 pub(crate) fn parse(body: &[u8]) -> Result<Value, ApiError> {
     check_len("request body", body.len(), BODY_MAX)?;
+    parse_stored(body)
+}
+
+/// Like [`parse`], for a definition in a store of nats-server, which may have any size.
+pub(crate) fn parse_stored(body: &[u8]) -> Result<Value, ApiError> {
     let mut value: Value = serde_json::from_slice(body).map_err(|error| {
         if error.is_eof() {
             return ApiError::json("unexpected EOF");
@@ -86,18 +91,10 @@ pub(crate) fn check_len(field: &str, len: usize, max: usize) -> Result<(), ApiEr
 /// The recursion is bounded by the nesting limit of `serde_json`.
 fn check_bounds(field: &str, value: &Value) -> Result<(), ApiError> {
     match value {
-        // A restore request echoes the stream's state. Its lists may be long, but nothing reads
-        // them.
-        Value::Object(_) if field == "state" => Ok(()),
-        Value::Object(map) if field == "metadata" => check_len(field, map.len(), LIST_MAX),
-        Value::Object(map) => {
-            check_len(field, map.len(), LIST_MAX)?;
-            map.iter().try_for_each(|(name, value)| check_bounds(name, value))
-        }
-        Value::Array(items) => {
-            check_len(field, items.len(), LIST_MAX)?;
-            items.iter().try_for_each(|item| check_bounds(field, item))
-        }
+        // A restore request echoes the stream's state, whose strings nothing reads.
+        Value::Object(_) if matches!(field, "state" | "metadata") => Ok(()),
+        Value::Object(map) => map.iter().try_for_each(|(name, value)| check_bounds(name, value)),
+        Value::Array(items) => items.iter().try_for_each(|item| check_bounds(field, item)),
         Value::String(text) => check_len(field, text.len(), STRING_MAX),
         Value::Null | Value::Bool(_) | Value::Number(_) => Ok(()),
     }

@@ -96,6 +96,7 @@ mod operation;
 mod outbox;
 mod overload;
 mod quotas;
+mod refusals;
 mod shortage;
 mod stream;
 mod streams;

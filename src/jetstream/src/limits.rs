@@ -5,7 +5,7 @@
 //! it applies to later allocations.
 //!
 //! A message must fit the server's `max_memory` or `max_storage`, and its account's limit. The
-//! *ledger* counts the bytes in use for both. *Quotas* are fixed per-account bounds on other
+//! *ledger* counts the bytes in use for both. *Quotas* are per-account bounds on other
 //! memory, such as the message ids that are kept to detect duplicates.
 
 use ringmesh_auth::account::StorageLimits;
@@ -17,14 +17,12 @@ use super::consumer::table::Consumers;
 use super::core::Core;
 use super::error::{ACCOUNT_MAX, ApiError, CONSUMERS_MAX, INSUFFICIENT, STORAGE_MAX};
 use super::quotas::{Permit, Resource, metadata_size};
+use super::refusals;
 use super::shortage::{self, Refusal, Shortage};
 use super::stream::config::Storage;
 use super::stream::log::MessageLog;
 use super::stream::messages::index_bytes;
 
-/// The hard limit on a stream's consumers, counting the consumers of mirrors and sources. A higher
-/// configured limit replaces it.
-const CONSUMERS_CEILING: usize = 100_000;
 /// How many consumers mirrors and sources may add to a stream beyond the account's `max_consumers`.
 /// nats-server does not count such consumers at all. We need a bound, because a client of another
 /// server can imitate their requests.
@@ -110,11 +108,15 @@ impl MessageLog {
             return Err(INSUFFICIENT);
         }
         core.ledger.check_up_to(ceiling, self.account, &self.config, bytes)?;
-        let tracks_ids = ids > 0 && self.config.duplicate_window > 0;
-        if tracks_ids && !core.quotas.allows(self.account, Resource::MessageIds, ids) {
-            return Err(INSUFFICIENT);
+        if self.exceeds_id_quota(core, ids) {
+            return Err(refusals::named(Resource::MessageIds, &INSUFFICIENT));
         }
         Ok(Admission { bytes })
+    }
+
+    fn exceeds_id_quota(&self, core: &Core, ids: usize) -> bool {
+        let tracks_ids = ids > 0 && self.config.duplicate_window > 0;
+        tracks_ids && !core.quotas.allows(self.account, Resource::MessageIds, ids)
     }
 
     fn exceeds_server_limit(&self, core: &Core, ceiling: Ceiling, bytes: u64) -> bool {
@@ -140,8 +142,7 @@ impl MessageLog {
                 Storage::File => Shortage::FileStore,
             });
         }
-        let of_account = self.admit(core, demand).err();
-        if of_account == Some(ACCOUNT_MAX) || of_account == Some(INSUFFICIENT) {
+        if self.admit(core, demand).err() == Some(ACCOUNT_MAX) {
             return Some(Shortage::Account(self.account));
         }
         if self.check_disk(core, demand.bytes) != Err(STORAGE_MAX) {
@@ -157,6 +158,8 @@ impl MessageLog {
         if let Some(shortage) = self.shortage(core, demand) {
             let refused = Refusal { stream: self.slot, last_seq: self.messages.last_seq(), demand };
             shortage::note(core, shortage, Some(refused));
+        } else if self.exceeds_id_quota(core, demand.ids) {
+            refusals::note(core, self.account, Resource::MessageIds);
         }
     }
 
@@ -174,10 +177,13 @@ impl MessageLog {
 
     /// Charges one more open batch of this kind to the account. `None` if the account has too many.
     pub(crate) fn admit_batch(&self, core: &mut Core, kind: Resource) -> Option<Permit> {
-        if core.quotas.used(self.account, kind) >= core.options.stream_limits.batches_per_account {
+        let configured = core.options.stream_limits.batches_per_account;
+        let max = configured.unwrap_or_else(|| core.quotas.limit(self.account, kind));
+        if core.quotas.used(self.account, kind) >= max {
+            refusals::note(core, self.account, kind);
             return None;
         }
-        core.quotas.acquire(self.account, kind, 1)
+        Some(core.quotas.charge(self.account, kind, 1))
     }
 
     /// Brings the ledger up to date with the stream's messages, regardless of limits.
@@ -214,7 +220,10 @@ impl Consumers {
         creator: Principal,
     ) -> Result<(), ApiError> {
         let of_account = self.account_consumers_max(core, log, config)?;
-        let limit = positive(log.config.max_consumers).into_iter().chain(of_account).min();
+        // Lowering `max_consumers` deletes no consumer, so a backup can have more than that.
+        let of_stream = positive(log.config.max_consumers);
+        let of_stream = of_stream.map(|max| if log.is_complete { max } else { usize::MAX });
+        let limit = of_stream.into_iter().chain(of_account).min();
         let limit = limit.unwrap_or(core.options.stream_limits.default_max_consumers);
         // `total` includes the *sourcing* consumers, which mirrors and sources have created. They
         // do not count against `limit`, so reaching it only means that we must look closer.
@@ -222,7 +231,6 @@ impl Consumers {
         if total >= limit {
             core.charge(total);
             let ordinary = self.iter().filter(|consumer| !consumer.config.is_sourcing());
-            let ceiling = of_account.unwrap_or_else(|| limit.max(CONSUMERS_CEILING));
             // A sourcing consumer may exceed the limit if a server has requested it, but not if a
             // user has. An ordinary consumer is rejected only if the ordinary consumers alone have
             // reached the limit.
@@ -231,20 +239,25 @@ impl Consumers {
             } else {
                 ordinary.count() >= limit
             };
-            if is_rejected || total >= ceiling + SOURCING_ALLOWANCE {
+            if is_rejected || of_account.is_some_and(|max| total >= max + SOURCING_ALLOWANCE) {
                 return Err(CONSUMERS_MAX);
             }
         }
         // A `LastPerSubject` consumer keeps a list of each subject's last sequence. The list's
         // length is known only after a scan, so check just that some quota is left. The last
-        // consumer that is admitted may therefore exceed the quota.
-        if config.deliver_policy == DeliverPolicy::LastPerSubject
-            && !core.quotas.allows(log.account, Resource::StartListBytes, 1)
-        {
-            return Err(ACCOUNT_MAX);
+        // consumer that is admitted may therefore exceed the quota. With one message per subject,
+        // the consumer can do without its list.
+        let needs_list = config.deliver_policy == DeliverPolicy::LastPerSubject
+            && log.config.max_msgs_per_subject != 1;
+        for (resource, amount) in [
+            (Resource::StartListBytes, usize::from(needs_list)),
+            (Resource::MetadataBytes, config.memory_size()),
+        ] {
+            if !core.quotas.allows(log.account, resource, amount) {
+                return Err(refusals::refuse(core, log.account, resource, &ACCOUNT_MAX));
+            }
         }
-        let fits = core.quotas.allows(log.account, Resource::MetadataBytes, config.memory_size());
-        if fits { Ok(()) } else { Err(ACCOUNT_MAX) }
+        Ok(())
     }
 
     /// The most consumers that the stream may have under the account's `max_consumers`, when a

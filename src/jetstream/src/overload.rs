@@ -36,7 +36,7 @@ pub(crate) const SHARE_BYTES_MIN: usize = 256 << 10;
 /// A queued request is charged at least this many bytes, which bounds the number of such requests.
 const REQUEST_BYTES_MIN: usize = 1024;
 /// A backlog is stuck when it has waited this long for the disk or a quorum without progress.
-const STUCK_AFTER: Duration = Duration::from_secs(3);
+pub(crate) const STUCK_AFTER: Duration = Duration::from_secs(3);
 
 /// The messages that wait for one busy stream.
 #[derive(Clone, Copy, Debug)]
@@ -101,9 +101,7 @@ impl Tally {
     /// else would stop its requests from piling up.
     pub(crate) fn refuses(&self, message: &Delivered) -> bool {
         let counts = self.0.borrow();
-        counts.is_stuck
-            && !is_publish(message)
-            && counts.request_bytes >= Resource::BacklogBytes.limit()
+        counts.is_stuck && !is_publish(message) && counts.request_bytes >= counts.blocking.limit()
     }
 
     pub(crate) fn charge(&self, message: &Delivered) -> Charge {
@@ -181,14 +179,17 @@ impl Streams {
         let Core { quotas, options, .. } = &self.core;
         // This limit is a last resort: the shard throttles publishers long before a single backlog
         // reaches it.
-        let queued_max =
-            Resource::QueuedBytes.limit().max(options.inbox_limits.bytes.saturating_mul(4));
+        let queued_max = quotas
+            .limit(account, Resource::QueuedBytes)
+            .max(options.inbox_limits.bytes.saturating_mul(4));
         quotas.used(account, Resource::QueuedBytes) >= queued_max
             || !quotas.allows(account, Resource::BacklogBytes, 1)
             // Direct gets that wait until their replica is known to be up to date have used more
             // than half of their quota. This passes soon: they wait for a round trip, or at most
             // until the replica stops serving direct gets.
-            || !quotas.allows(account, Resource::HeldGetBytes, Resource::HeldGetBytes.limit() / 2)
+            || quotas.used(account, Resource::HeldGetBytes)
+                > quotas.free(account, Resource::HeldGetBytes)
+            || self.core.awaits_reads(account)
             || self.core.is_rationed(account)
             // Orphans are requests that still waited in a backlog when its stream went away. The
             // account's later requests must not overtake them.

@@ -1,8 +1,15 @@
-//! Fixed per-account limits on the memory and the table slots that JetStream allocates for tenants.
+//! Per-account limits on the memory and the table slots that JetStream allocates for tenants.
 //!
 //! Whatever occupies such a resource owns a [`Permit`], which releases it on drop, so no error path
 //! can leak quota. There is deliberately no server-wide pool, which one tenant could exhaust for
 //! all. The limits that operators configure are in [`limits`](super::limits).
+//!
+//! State that stays, such as message ids, draws on the [`AccountMemory`], which follows the
+//! server's memory. Work that passes has a fixed limit per shard, at which its sender usually
+//! waits.
+//!
+//! Only the server that admits a request checks a quota. What a replica copies, or a server loads
+//! from disk, is charged but never refused. Servers with different memory thus hold the same data.
 //!
 //! Other resources that tenants share are bounded per account where they are used:
 //!
@@ -14,14 +21,26 @@
 //! | messages queued for JetStream | `jetstream::inbox` of the crate `shard` |
 //! | pending requests to imported services | `imports::responses` of the crate `shard` |
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use ringmesh_base::ids::AccountId;
-use ringmesh_base::limits::MESSAGE_IDS_MAX;
+use ringmesh_base::memory::AccountMemory;
+
+/// The bytes of responses, and likewise of deliveries, that an account may have under way.
+pub(crate) const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// The memory of a message id, including the spare capacity of the tables that hold it.
+const MESSAGE_ID_BYTES: usize = 64;
+/// A message of an atomic batch counts this many times, for the copies that its commit makes.
+const STAGED_COPIES: usize = 2;
+/// A shard tells the other shards its usage in multiples of this many bytes, so that most publishes
+/// and pull requests write to no shared memory.
+const GRAIN_BYTES: usize = 64 << 10;
 
 /// Something of which each account may hold a bounded amount.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Resource {
     /// Restores in progress.
     Restores,
@@ -48,6 +67,8 @@ pub(crate) enum Resource {
     FailureBytes,
     /// The progress entries of sources, including the entries that mirrors find in message headers.
     SourceProgressBytes,
+    /// The links of mirrors and sources to their origins.
+    Links,
     /// Waiting pull requests.
     PullBytes,
     /// Messages that wait for a busy stream.
@@ -55,8 +76,10 @@ pub(crate) enum Resource {
     /// The requests among `QueuedBytes`, as opposed to publishes. A stream that has made no
     /// progress for seconds does not count, or it would block its whole account.
     BacklogBytes,
-    /// Read requests that wait for the disk.
+    /// Gets that wait for the disk, for a commit or for their recipient.
     ReadBytes,
+    /// The gets among `ReadBytes` that wait for the disk, each with a page for its read.
+    DiskReadBytes,
     /// Direct gets that wait until their replica is known to be current.
     HeldGetBytes,
     /// Deliveries to a mirror or source that overtook the response to its consumer request.
@@ -78,46 +101,201 @@ pub(crate) enum Resource {
 impl Resource {
     const COUNT: usize = Self::HeldReplyBytes as usize + 1;
 
-    /// The limit for each account, as documented in docs/jetstream.md.
-    pub(crate) const fn limit(self) -> usize {
+    /// The resources that draw on the [`AccountMemory`].
+    const STATE: [Self; 8] = [
+        Self::BackupBytes,
+        Self::StagedBytes,
+        Self::MessageIds,
+        Self::MetadataBytes,
+        Self::StartListBytes,
+        Self::KeyBytes,
+        Self::SourceProgressBytes,
+        Self::PullBytes,
+    ];
+
+    pub(crate) fn is_state(self) -> bool {
+        Self::STATE.contains(&self)
+    }
+
+    /// The memory of one unit of a resource that is [state](Self::is_state).
+    const fn unit_bytes(self) -> usize {
+        if matches!(self, Self::MessageIds) {
+            MESSAGE_ID_BYTES
+        } else if matches!(self, Self::StagedBytes) {
+            STAGED_COPIES
+        } else {
+            1
+        }
+    }
+
+    /// The whole [`GRAIN_BYTES`] in `amount`.
+    const fn grains(self, amount: usize) -> usize {
+        amount * self.unit_bytes() / GRAIN_BYTES
+    }
+
+    /// What errors, the log and docs/jetstream.md call the resource.
+    pub(crate) const fn name(self) -> &'static str {
         match self {
-            Self::Restores => 8,
-            Self::Snapshots => 16,
-            Self::AtomicBatches => 1000,
-            Self::FastBatches => 50_000,
-            Self::MessageIds => MESSAGE_IDS_MAX,
-            Self::BacklogBytes | Self::ForwardedBytes => 16 << 20,
-            Self::ReadBytes | Self::SourceProgressBytes => 16 << 20,
-            Self::HeldGetBytes => 32 << 20,
-            Self::PullBytes | Self::EarlyDeliveryBytes => 64 << 20,
-            Self::ResponseBytes | Self::FailureBytes => 64 << 20,
-            Self::GatherBytes => 16 << 20,
-            Self::UncommittedBytes => 128 << 20,
-            Self::HeldReplyBytes => 256 << 20,
-            Self::QueuedBytes => 512 << 20,
-            Self::HeldDeliveryBytes => 64 << 20,
-            Self::StagedBytes | Self::BackupBytes => 128 << 20,
-            Self::MetadataBytes | Self::StartListBytes | Self::KeyBytes => 256 << 20,
+            Self::Restores => "restores in progress",
+            Self::Snapshots => "backups in progress",
+            Self::BackupBytes => "consumer state in backups and restores",
+            Self::AtomicBatches => "open atomic batches",
+            Self::StagedBytes => "messages of atomic batches",
+            Self::FastBatches => "open fast batches",
+            Self::MessageIds => "message ids in duplicate windows",
+            Self::MetadataBytes => "streams and consumers",
+            Self::StartListBytes => "start lists of last_per_subject consumers",
+            Self::KeyBytes => "keys of consumers that order by key",
+            Self::FailureBytes => "failed messages",
+            Self::SourceProgressBytes => "source progress",
+            Self::Links => "mirrors and sources",
+            Self::PullBytes => "waiting pull requests",
+            Self::QueuedBytes | Self::BacklogBytes => "messages that wait for a busy stream",
+            Self::ReadBytes | Self::DiskReadBytes | Self::HeldGetBytes => "waiting gets",
+            Self::ForwardedBytes => "API requests that wait for another shard or server",
+            Self::ResponseBytes | Self::GatherBytes | Self::HeldReplyBytes => "waiting responses",
+            Self::EarlyDeliveryBytes | Self::HeldDeliveryBytes => "waiting deliveries",
+            Self::UncommittedBytes => "uncommitted changes",
         }
     }
 }
 
-type Usage = [Cell<usize>; Resource::COUNT];
+/// One account's state on all shards, by resource, in [`GRAIN_BYTES`].
+type Grains = [AtomicUsize; Resource::COUNT];
 
-/// Usage of every [`Resource`], indexed by account.
+/// The state that each account has on all shards of a server. A shard takes the lock only when it
+/// first meets an account.
+#[derive(Debug, Default)]
+pub(crate) struct SharedQuotas(Mutex<Vec<Arc<Grains>>>);
+
+impl SharedQuotas {
+    fn of(&self, account: AccountId) -> Arc<Grains> {
+        let mut accounts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if accounts.len() <= account.index() {
+            accounts.resize_with(account.index() + 1, Arc::default);
+        }
+        Arc::clone(&accounts[account.index()])
+    }
+}
+
+/// What one account holds.
+#[derive(Debug)]
+struct Usage {
+    /// On this shard, by resource.
+    amounts: [Cell<usize>; Resource::COUNT],
+    grains: Arc<Grains>,
+    memory: AccountMemory,
+}
+
+impl Usage {
+    fn used(&self, resource: Resource) -> usize {
+        self.amounts[resource as usize].get()
+    }
+
+    fn set(&self, resource: Resource, amount: usize) {
+        let before = self.amounts[resource as usize].replace(amount);
+        let change = resource.grains(amount).wrapping_sub(resource.grains(before));
+        if change != 0 && resource.is_state() {
+            self.grains[resource as usize].fetch_add(change, Ordering::Relaxed);
+        }
+    }
+
+    fn free(&self, resource: Resource) -> usize {
+        self.limit(resource).saturating_sub(self.used(resource))
+    }
+
+    /// The most that this shard may hold now, as documented in docs/jetstream.md.
+    fn limit(&self, resource: Resource) -> usize {
+        use Resource as R;
+        match resource {
+            R::BackupBytes
+            | R::StagedBytes
+            | R::MessageIds
+            | R::MetadataBytes
+            | R::StartListBytes
+            | R::KeyBytes
+            | R::SourceProgressBytes
+            | R::PullBytes => self.state_limit(resource),
+            // The account's queue cannot wait for these requests, because their stream may have no
+            // leader. 16 MiB holds twice the 10,000 requests that nats-server queues.
+            R::ForwardedBytes => self.memory.guaranteed().max(16 << 20),
+            // Their number only paces their retries. `MetadataBytes` has their memory.
+            R::Links => usize::MAX,
+            // Tools back up and restore a few streams at a time.
+            R::Restores => 8,
+            R::Snapshots => 16,
+            // The defaults of nats-server, which `max_inflight_total` replaces.
+            R::AtomicBatches => 1000,
+            R::FastBatches => 50_000,
+            // Last resorts: the account's queue waits long before, unless the disk hangs.
+            R::ReadBytes | R::HeldGetBytes => 32 << 20,
+            // A source fetches a dropped delivery again, and a failure only omits its text.
+            R::EarlyDeliveryBytes | R::FailureBytes => 64 << 20,
+            // The sender waits at the remaining limits.
+            R::BacklogBytes | R::DiskReadBytes | R::GatherBytes => 16 << 20,
+            R::ResponseBytes | R::HeldDeliveryBytes => RESPONSE_BYTES_MAX,
+            R::UncommittedBytes => 128 << 20,
+            R::HeldReplyBytes => 256 << 20,
+            R::QueuedBytes => 512 << 20,
+        }
+    }
+
+    /// What the account's other state, and this resource on the other shards, leave.
+    fn state_limit(&self, resource: Resource) -> usize {
+        let grains = |resource: Resource| self.grains[resource as usize].load(Ordering::Relaxed);
+        let others = Resource::STATE.into_iter().filter(|other| *other != resource);
+        let left = self.memory.left_by(others.map(grains).sum::<usize>() * GRAIN_BYTES);
+        let elsewhere = grains(resource) - resource.grains(self.used(resource));
+        left.saturating_sub(elsewhere * GRAIN_BYTES) / resource.unit_bytes()
+    }
+}
+
+/// Usage of every [`Resource`], indexed by account. By default, memory is unlimited.
 #[derive(Debug, Default)]
 pub(crate) struct Quotas {
-    accounts: Vec<Rc<Usage>>,
+    /// The `RefCell` lets a check add an account that so far has state only on other shards.
+    accounts: RefCell<Vec<Option<Rc<Usage>>>>,
+    shared: Arc<SharedQuotas>,
+    memory: AccountMemory,
 }
 
 impl Quotas {
+    pub(crate) fn new(memory: AccountMemory, shared: Arc<SharedQuotas>) -> Self {
+        Self { accounts: RefCell::default(), shared, memory }
+    }
+
+    pub(crate) const fn memory(&self) -> AccountMemory {
+        self.memory
+    }
+
+    fn usage(&self, account: AccountId) -> Rc<Usage> {
+        let mut accounts = self.accounts.borrow_mut();
+        if accounts.len() <= account.index() {
+            accounts.resize(account.index() + 1, None);
+        }
+        Rc::clone(accounts[account.index()].get_or_insert_with(|| {
+            let grains = self.shared.of(account);
+            Rc::new(Usage { amounts: Default::default(), grains, memory: self.memory })
+        }))
+    }
+
+    /// The most that the account may now hold on this shard.
+    pub(crate) fn limit(&self, account: AccountId, resource: Resource) -> usize {
+        self.usage(account).limit(resource)
+    }
+
+    /// How much more the account may take.
+    pub(crate) fn free(&self, account: AccountId, resource: Resource) -> usize {
+        self.usage(account).free(resource)
+    }
+
     /// Whether `amount` more would stay within the account's limit.
     pub(crate) fn allows(&self, account: AccountId, resource: Resource, amount: usize) -> bool {
-        amount <= resource.limit().saturating_sub(self.used(account, resource))
+        amount <= self.free(account, resource)
     }
 
     pub(crate) fn used(&self, account: AccountId, resource: Resource) -> usize {
-        self.accounts.get(account.index()).map_or(0, |counts| counts[resource as usize].get())
+        self.usage(account).used(resource)
     }
 
     /// Takes `amount` of a resource, or returns `None` if that would exceed the limit.
@@ -138,11 +316,7 @@ impl Quotas {
         resource: Resource,
         amount: usize,
     ) -> Permit {
-        if self.accounts.len() <= account.index() {
-            self.accounts.resize_with(account.index() + 1, Rc::default);
-        }
-        let usage = Rc::clone(&self.accounts[account.index()]);
-        let mut permit = Permit { usage, resource, amount: 0 };
+        let mut permit = Permit { usage: self.usage(account), resource, amount: 0 };
         permit.resize(amount);
         permit
     }
@@ -164,7 +338,12 @@ impl Permit {
 
     /// The sum of all the account's permits for this resource.
     pub(crate) fn account_total(&self) -> usize {
-        self.usage[self.resource as usize].get()
+        self.usage.used(self.resource)
+    }
+
+    /// The most that the account's permits for this resource may now add up to.
+    pub(crate) fn limit(&self) -> usize {
+        self.usage.limit(self.resource)
     }
 
     /// Whether the permit's holder should stop taking more of the resource.
@@ -178,7 +357,7 @@ impl Permit {
     /// which leaves 16 MiB free. A second holder then stops at 8 MiB, which leaves 8 MiB free.
     pub(crate) fn has_its_share(&self, floor: usize) -> bool {
         let total = self.account_total();
-        let limit = self.resource.limit();
+        let limit = self.limit();
         total >= limit || (self.amount >= floor && self.amount + total >= limit / 4)
     }
 
@@ -189,15 +368,13 @@ impl Permit {
 
     /// Changes the amount regardless of the limit; see [`Quotas::charge`].
     pub(crate) fn resize(&mut self, amount: usize) {
-        let used = &self.usage[self.resource as usize];
-        used.set(used.get() - self.amount + amount);
+        self.usage.set(self.resource, self.account_total() - self.amount + amount);
         self.amount = amount;
     }
 
     /// Whether the amount could change to `amount` without growing beyond the limit.
     pub(crate) fn allows(&self, amount: usize) -> bool {
-        let free = self.resource.limit().saturating_sub(self.usage[self.resource as usize].get());
-        amount <= self.amount + free
+        amount <= self.amount + self.usage.free(self.resource)
     }
 
     /// Changes the amount unless growing would exceed the limit. Returns whether it did.
@@ -217,7 +394,7 @@ impl Drop for Permit {
     }
 }
 
-/// Estimates the memory of an empty stream or consumer with this configuration, in bytes.
+/// Estimates the memory of one copy of a configuration, in bytes.
 pub(crate) fn metadata_size(config: &impl serde::Serialize) -> usize {
     const FIXED: usize = 512;
     // Every string costs an allocation and an entry in a list or map, however short it is. Counting
@@ -232,14 +409,31 @@ mod tests {
     use super::*;
 
     #[test]
+    fn all_shards_and_kinds_of_state_share_the_memory_of_an_account() {
+        let (memory, shared) = (AccountMemory::of(Some(64 << 20)), Arc::default());
+        let [mut one, other] = [(); 2].map(|()| Quotas::new(memory, Arc::clone(&shared)));
+        let (a, b) = (AccountId(2), AccountId(3));
+        let mut lists = one.acquire(a, Resource::StartListBytes, 48 << 20).unwrap();
+        assert_eq!(other.free(a, Resource::StartListBytes), 16 << 20);
+        assert_eq!(other.free(a, Resource::MessageIds), (16 << 20) / MESSAGE_ID_BYTES);
+        // A store from a larger host overdraws the memory, and its consumers can still pull.
+        lists.resize(100 << 20);
+        assert_eq!(other.free(a, Resource::StartListBytes), 0);
+        assert_eq!(other.free(a, Resource::PullBytes), 4 << 20);
+        assert_eq!(other.free(b, Resource::StartListBytes), 64 << 20);
+        drop(lists);
+        assert_eq!(other.free(a, Resource::StartListBytes), 64 << 20);
+    }
+
+    #[test]
     fn permits_count_against_one_account_until_dropped() {
         let (mut quotas, resource) = (Quotas::default(), Resource::Restores);
         let (a, b) = (AccountId(2), AccountId(3));
-        let mut all = quotas.acquire(a, resource, resource.limit()).unwrap();
+        let mut all = quotas.acquire(a, resource, quotas.limit(a, resource)).unwrap();
         assert!(quotas.acquire(a, resource, 1).is_none());
-        assert!(!all.try_resize(resource.limit() + 1));
+        assert!(!all.try_resize(quotas.limit(a, resource) + 1));
         assert!(quotas.allows(a, Resource::Snapshots, 1) && quotas.allows(b, resource, 1));
         drop(all);
-        assert!(quotas.allows(a, resource, resource.limit()));
+        assert!(quotas.allows(a, resource, quotas.limit(a, resource)));
     }
 }

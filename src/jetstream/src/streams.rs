@@ -501,7 +501,8 @@ impl Streams {
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         let backlogs = self.backlogs.next_deadline(self.core.now);
         let dates = self.core.calendar.next_deadline(self.core.clocks());
-        let deadlines = [self.core.timers.next_deadline(), dates, backlogs];
+        let reads = self.core.reads_stuck_at.filter(|at| *at > self.core.now);
+        let deadlines = [self.core.timers.next_deadline(), dates, backlogs, reads];
         deadlines.into_iter().flatten().min()
     }
 

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::HumanBytes;
-use ringmesh_base::limits::{FILE_MESSAGE_MAX, MESSAGE_IDS_MAX, STORED_HEADERS_MAX};
+use ringmesh_base::limits::{FILE_MESSAGE_MAX, STORED_HEADERS_MAX};
 use ringmesh_base::subject::{self, Subject};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -39,9 +39,6 @@ use crate::{Migration, consumers, legacy, pending, verify, whole};
 /// temporary streams that feed live copies.
 const STAND_IN_PREFIX: &str = "_MIGRATE_DRY_RUN_";
 const TOO_MANY_STREAMS: u16 = 10027;
-
-/// Ringmesh restores a consumer of up to 16 MiB, and a pending delivery takes up to 80 bytes.
-const PENDING_MAX: u64 = 200_000;
 
 /// Reports each obstacle to `moves`, and fails if there is any.
 pub(crate) async fn check(migration: &Migration, moves: &[Move]) -> Result<()> {
@@ -66,7 +63,6 @@ pub(crate) async fn check(migration: &Migration, moves: &[Move]) -> Result<()> {
         .map(|step| persist(migration, step.name(), async || read(migration, step).await));
     let contents: Vec<Contents> = reads.buffered(PARALLEL / 2).try_collect().await?;
     report.finish();
-    check_message_ids(migration, &steps, &contents);
 
     // Try the streams that already have a copy last. Their stand-ins exist beside the copies, and
     // take room that the real move would not need.
@@ -268,8 +264,6 @@ struct Contents {
     /// The number of [bookmarks](crate::sources) that the copy needs: empty messages that only
     /// record how far a source has been copied.
     bookmarks: usize,
-    /// The number of message ids in the duplicate window.
-    recent_ids: u64,
 }
 
 /// Reads all messages of a stream, and names the first that the destination would refuse.
@@ -277,8 +271,7 @@ async fn read(migration: &Migration, step: &Move) -> Result<Contents> {
     let Migration { origin, destination, report, .. } = migration;
     let (max_payload, is_nats_server) =
         (destination.client.max_payload(), destination.is_nats_server());
-    let window_start = crate::now().saturating_sub(step.target.number("duplicate_window"));
-    let (mut trail, mut recent_ids, mut refused) = (Trail::default(), 0, 0_u64);
+    let (mut trail, mut refused) = (Trail::default(), 0_u64);
     let mut first_refused = None;
     let (mut reader, _) = Reader::open(origin, step.name()).await?;
     while let Some(message) = reader.next().await? {
@@ -286,8 +279,6 @@ async fn read(migration: &Migration, step: &Move) -> Result<Contents> {
         report.advance(message.size());
         trail.add(&message);
         whole::report_dropped(migration, step, &message);
-        recent_ids +=
-            u64::from(message.time > window_start && message.header("Nats-Msg-Id").is_some());
         if let Some(why) = refusal(&message, &step.target, max_payload, is_nats_server) {
             refused += 1;
             first_refused.get_or_insert((message.seq, why));
@@ -304,15 +295,8 @@ async fn read(migration: &Migration, step: &Move) -> Result<Contents> {
         legacy::check_permission(origin, &step.origin).await?;
     }
     let is_whole = step.method == Method::Whole;
-    for consumer in &step.origin.consumers {
-        if is_whole && !is_nats_server && consumer.num_ack_pending > PENDING_MAX {
-            let name = &consumer.name;
-            let text = format!("{name} has over {PENDING_MAX} pending messages: finish some first");
-            report.obstacle(step.name(), text);
-        }
-    }
     let bookmarks = trail.bookmarks(&step.origin.info, &step.positions).len();
-    Ok(Contents { bookmarks: if is_whole { bookmarks } else { 0 }, recent_ids })
+    Ok(Contents { bookmarks: if is_whole { bookmarks } else { 0 } })
 }
 
 /// Why a server would not restore a message, and the remedy.
@@ -341,23 +325,6 @@ fn refusal(
     }
     let error = Subject::parse(message.subject.as_bytes()).err()?;
     Some(format!("has a subject that {error}: delete it"))
-}
-
-/// Reports an obstacle if the streams together have more message ids in their duplicate windows
-/// than one Ringmesh shard keeps. It names the stream with the most ids.
-fn check_message_ids(migration: &Migration, steps: &[&Move], contents: &[Contents]) {
-    let total: u64 = contents.iter().map(|contents| contents.recent_ids).sum();
-    let largest = steps.iter().zip(contents).max_by_key(|(_, contents)| contents.recent_ids);
-    if total > MESSAGE_IDS_MAX as u64
-        && !migration.destination.is_nats_server()
-        && let Some((step, _)) = largest
-    {
-        let text = format!(
-            "the account has {total} recent message ids, and each shard keeps {MESSAGE_IDS_MAX}: \
-             shorten the duplicate_window"
-        );
-        migration.report.obstacle(step.name(), text);
-    }
 }
 
 fn stand_in_name(stream: &str) -> String {

@@ -26,6 +26,7 @@ const SNAPSHOT_FAILED: u16 = 10064;
 /// The error of a request for a snapshot that names no valid subject to send it to.
 const INVALID_DELIVER_SUBJECT: u16 = 10015;
 /// The most bytes of a file that is held in memory.
+/// That is more than a block of nats-server with a message of the largest `max_payload`.
 const FILE_MAX: u64 = 256 << 20;
 
 /// The consumers of a stream, in the form in which a snapshot of nats-server 2.15 has them.

@@ -258,6 +258,7 @@ const OFFLINE_MARGIN: Duration = Duration::from_millis(1300);
 /// normal interval.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const FORGET_AFTER: Duration = Duration::from_secs(24 * 3600);
+/// Far more servers than a full mesh of routes can have.
 const PEERS_MAX: usize = 4096;
 
 #[cfg(test)]

@@ -123,6 +123,8 @@ pub struct StoreMetrics {
     pub wal_bytes: u64,
     /// The number of reads for which the shard's thread had to block on the disk.
     pub blocking_reads: u64,
+    /// The requests and messages that the shard has refused because of an account's quota.
+    pub quota_refusals: u64,
 }
 
 impl StoreMetrics {

@@ -26,6 +26,7 @@ use crate::error::{API_LEVEL, ApiError};
 use crate::json;
 use crate::operation::GatedBus;
 use crate::quotas::Resource;
+use crate::refusals;
 use crate::stream::headers::has_level;
 use crate::stream::messages::Messages;
 use crate::stream::{Stream, config};
@@ -100,6 +101,7 @@ pub(super) fn reset_response(
 }
 
 /// The most pull requests that may wait at a consumer, whatever its `max_waiting`.
+/// Some operations walk all of them at once, and the default is 128 times lower.
 const WAITING_MAX: usize = 65_536;
 
 /// Why a pull request is refused. It displays as the status line of the response.
@@ -176,6 +178,7 @@ impl Consumer {
                 }
                 pull.permit = core.quotas.acquire(account, Resource::PullBytes, pull.memory_size());
                 if pull.permit.is_none() {
+                    refusals::note(core, account, Resource::PullBytes);
                     let to = Destination::response(account, reply);
                     core.send_status(bus, to, &PullError::MaxWaiting.to_string(), "");
                     return None;

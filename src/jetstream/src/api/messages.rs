@@ -35,7 +35,6 @@ use crate::stream::Stream;
 use crate::stream::bodies::{Batch, BatchedGet, LoadedMessage, Reader, Wait};
 use crate::stream::commit::Visible;
 use crate::stream::config::LEVEL;
-use crate::stream::filters::check_scans;
 use crate::stream::get_flow::{Flow, Next};
 use crate::stream::headers::{extend_headers, has_level, line, write_origin_headers};
 use crate::stream::select::{Query, Selected, Selection};
@@ -117,8 +116,10 @@ struct MessageInfo<'a> {
 }
 
 /// The default batch size, and the limit on subjects matched by `multi_last`.
+/// nats-server has the same limit.
 const RESULTS_MAX: usize = 1024;
 /// The maximum batch size.
+/// The end of a batch tells the client how many messages remain.
 const BATCH_MAX: usize = 32_768;
 /// The default and maximum bytes per batch.
 const BYTES_MAX: usize = 64 << 20;
@@ -155,11 +156,6 @@ impl Stream {
                 params.multi_last.iter().map(|filter| filter.as_bytes().into()).collect();
             filters.sort_unstable();
             filters.dedup();
-            // The wildcards would cost too much. `serve_get` rejects a `multi_last` request that
-            // comes without the result of a scan.
-            if check_scans(&filters).is_err() {
-                return Ok(None);
-            }
             let (from, up_to) = (params.seq, self.up_to(params)?);
             (filters, Query::LastPerSubject { from, up_to, max: RESULTS_MAX })
         } else if subject::has_wildcard(params.last_by_subj.as_bytes()) && params.batch <= 0 {
@@ -249,8 +245,8 @@ impl Stream {
         } else if !params.is_valid() {
             return Err(NoResult::Status("408 Bad Request"));
         } else if !params.multi_last.is_empty() {
-            // There is no selection if `plan` has refused to scan so many wildcards.
-            let selected = selected.ok_or(NoResult::Status("408 Too Many Wildcards"))?;
+            // There is no selection if `may_need_scan` did not recognise the request.
+            let selected = selected.ok_or(NoResult::Status("408 Bad Request"))?;
             self.find_last_per_subject(params, selected)?
         } else if params.batch > 0 {
             self.find_batch(params, selected)?
@@ -436,14 +432,13 @@ impl Stream {
                     let has_more = !get.seqs.is_empty() && get.batch.bytes_left > 0;
                     match next {
                         Next::Send => {}
-                        Next::Pause(pause) if has_more && core.may_wait(self.account) => {
+                        Next::Pause(pause) if has_more && core.admit_parked_get(self.account) => {
                             return core.pause_get(get, pause);
                         }
                         Next::Pause(_) | Next::End => break,
                     }
                 }
-                // `may_wait` is the account's quota of waiting requests.
-                Some(Err(wait)) if core.may_wait(self.account) => {
+                Some(Err(wait)) if core.admit_parked_get(self.account) => {
                     return self.log.park(core, wait, Reader::Batched(get));
                 }
                 // We can neither send nor wait. If a part of the batch has been sent, we end the
@@ -612,7 +607,7 @@ impl Streams {
         message: &Delivered,
         bus: &mut GatedBus<'_>,
     ) {
-        if self.core.may_wait(message.account) {
+        if self.core.admit_parked_get(message.account) {
             // The caller completes the message trace, if there is one, so the parked copy has none.
             let message = Box::new(Delivered { traced: None, ..message.clone() });
             self.streams[slot as usize].log.park(

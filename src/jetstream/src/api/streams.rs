@@ -40,8 +40,10 @@ pub(crate) const NAMES_PER_PAGE: usize = 1024;
 pub(crate) const INFOS_PER_PAGE: usize = 256;
 const SUBJECTS_PER_PAGE: usize = 100_000;
 /// Sequences listed for `deleted_details`; `num_deleted` is always exact.
+/// The list is built at once, and a single gap can have 2^62 sequences.
 const DELETED_MAX: usize = 100_000;
 /// The most lost sequences that are listed.
+/// A single lost range can have more sequences than fit into a response.
 const LOST_MAX: usize = 10_000;
 
 #[derive(Serialize)]

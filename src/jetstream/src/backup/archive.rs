@@ -10,6 +10,7 @@ use ringmesh_base::subject::Subject;
 use ringmesh_ring::WallTime;
 use serde::{Deserialize, Serialize};
 
+use super::consumer_entry::ConsumerEntry;
 use crate::consumer::SequencePair;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::keys::KEY_BYTES;
@@ -209,14 +210,13 @@ impl From<ConsumerState> for Progress {
 }
 
 #[derive(Serialize, Deserialize)]
-struct ConsumerBody {
-    config: ConsumerConfig,
-    state: ConsumerState,
+pub(super) struct ConsumerBody {
+    pub(super) config: ConsumerConfig,
+    pub(super) state: ConsumerState,
 }
 
-/// The largest entry that is not a message, in bytes. It fits a consumer with about 250,000 pending
-/// deliveries.
-const METADATA_MAX: usize = 16 << 20;
+/// The largest stream state, in bytes. It has only a few numbers.
+const STATE_BYTES_MAX: usize = 16 << 20;
 /// Bytes of an entry's name, which for a message is its subject.
 pub(crate) const NAME_MAX: usize = 64 << 10;
 /// Restored sequences stay below this, so that incrementing them never overflows.
@@ -241,25 +241,55 @@ pub(crate) fn write_consumer(
     Record::document(&format!("{CONSUMERS}{name}"), date.unix_nanos(), &body).encode(out);
 }
 
-/// Reads the next entry, and how many bytes it takes; `None` while it is incomplete.
-/// A message longer than `message_max` bytes is refused by its header, before it is buffered.
-pub(crate) fn read_entry(
-    bytes: &[u8],
-    message_max: usize,
-) -> Result<Option<(Entry, usize)>, String> {
-    let mut rest = bytes;
-    let head = RecordHead::parse(&mut rest).map_err(|error| error.to_string())?;
-    let Some(head @ RecordHead { name_len, seq, .. }) = head else { return Ok(None) };
-    let body_len = head.header_len.saturating_add(head.payload_len);
-    // Only a message has a sequence. It is 0 in all other entries.
-    if seq > 0 && body_len > message_max as u64 {
-        return Err(MESSAGE_TOO_LONG.into());
+/// An incremental parser for the entries that follow the magic number.
+#[derive(Default)]
+pub(crate) struct Archive {
+    /// The consumer whose entry is being read.
+    consumer: Option<ConsumerEntry>,
+}
+
+impl Archive {
+    /// Returns the next entry, if any, and the bytes consumed. `(None, 0)` requests more input.
+    /// A message longer than `message_max` bytes is refused by its header, before it is buffered.
+    pub(crate) fn read(
+        &mut self,
+        bytes: &[u8],
+        message_max: usize,
+    ) -> Result<(Option<Entry>, usize), String> {
+        if let Some(consumer) = &mut self.consumer {
+            let used = consumer.read(bytes)?;
+            let complete = self.consumer.take_if(|consumer| consumer.is_complete());
+            let stored = complete.map(ConsumerEntry::finish).transpose()?;
+            return Ok((stored.map(|stored| Entry::Consumer(Box::new(stored))), used));
+        }
+        let mut rest = bytes;
+        let head = RecordHead::parse(&mut rest).map_err(|error| error.to_string())?;
+        let Some(head @ RecordHead { name_len, seq, .. }) = head else { return Ok((None, 0)) };
+        let body_len = head.header_len.saturating_add(head.payload_len);
+        // Only a message has a sequence. It is 0 in all other entries.
+        if seq > 0 && body_len > message_max as u64 {
+            return Err(MESSAGE_TOO_LONG.into());
+        }
+        let name_len = usize::try_from(name_len).ok().filter(|len| *len <= NAME_MAX);
+        let name_len = name_len.ok_or("an entry's name is too long")?;
+        let Some(name) = rest.get(..name_len) else { return Ok((None, 0)) };
+        if seq == 0 {
+            if let Some(name) = name.strip_prefix(CONSUMERS.as_bytes()) {
+                self.consumer = Some(ConsumerEntry::new(name, body_len));
+                return Ok((None, bytes.len() - rest.len() + name_len));
+            }
+            if body_len > STATE_BYTES_MAX as u64 {
+                return Err("an entry is too long".into());
+            }
+        }
+        let Some(record) = head.parse_record(&mut rest) else { return Ok((None, 0)) };
+        Ok((Some(entry(record)?), bytes.len() - rest.len()))
     }
-    if name_len > NAME_MAX as u64 || (seq == 0 && body_len > METADATA_MAX as u64) {
-        return Err("an entry is too long".into());
+
+    /// The memory of the consumer that is being read.
+    pub(crate) fn consumer_bytes(&self) -> usize {
+        self.consumer.as_ref().map_or(0, ConsumerEntry::memory_size)
     }
-    let Some(record) = head.parse_record(&mut rest) else { return Ok(None) };
-    Ok(Some((entry(record)?, bytes.len() - rest.len())))
 }
 
 fn entry(record: Record<'_>) -> Result<Entry, String> {
@@ -267,7 +297,6 @@ fn entry(record: Record<'_>) -> Result<Entry, String> {
         return Ok(Entry::End);
     }
     let Record { name, time, seq, headers, payload } = record;
-    let bad = |what: &str, error: serde_json::Error| format!("error in {what}: {error}");
     if seq > 0 {
         let header_len = u32::try_from(headers.len()).map_err(|error| error.to_string())?;
         let subject = name.to_vec();
@@ -277,17 +306,9 @@ fn entry(record: Record<'_>) -> Result<Entry, String> {
     if name == STATE.as_bytes() {
         return serde_json::from_slice(payload)
             .map(Entry::State)
-            .map_err(|error| bad("state.json", error));
+            .map_err(|error| format!("error in state.json: {error}"));
     }
-    let name = String::from_utf8_lossy(name);
-    let Some(name) = name.strip_prefix(CONSUMERS) else {
-        return Err("expected message sequence".into());
-    };
-    let found: ConsumerBody =
-        serde_json::from_slice(payload).map_err(|error| bad(&format!("consumer {name}"), error))?;
-    let ConsumerBody { config, state } = found;
-    let (name, state) = (name.to_owned(), state.into_exact());
-    Ok(Entry::Consumer(Box::new(StoredConsumer { name, created: 0, config, state })))
+    Err("expected message sequence".into())
 }
 
 #[cfg(test)]
@@ -308,12 +329,14 @@ mod tests {
         Record { name: b"a.b", time: 300, seq: 7, headers, payload: b"hello" }.encode(&mut out);
         Record::END.encode(&mut out);
         let mut rest = out.strip_prefix(MAGIC).unwrap();
-        let mut next = || {
-            let cut = read_entry(&rest[..rest.len().min(3)], 100).unwrap();
-            assert!(cut.is_none() || rest.len() <= 5);
-            let (entry, used) = read_entry(rest, 100).unwrap().unwrap();
+        let mut archive = Archive::default();
+        let mut next = || loop {
+            let (entry, used) = archive.read(rest, 100).unwrap();
+            assert!(used > 0);
             rest = &rest[used..];
-            entry
+            if let Some(entry) = entry {
+                break entry;
+            }
         };
         assert_eq!(next(), Entry::State(state));
         let consumer = StoredConsumer { name: "C".into(), created: 0, config, state: progress };
@@ -342,6 +365,6 @@ mod tests {
         check(3, 3, 4, false);
         check(0, 9, 4, false);
         check(1, 1, u64::MAX, false);
-        assert!(read_entry(&[0xff; 20], 100).is_err());
+        assert!(Archive::default().read(&[0xff; 20], 100).is_err());
     }
 }

@@ -14,6 +14,7 @@
 //! `BLOCK` is unrelated to message blocks: it is the 512 bytes of a tar header.
 
 use ringmesh_base::backup::legacy::{BLOCK, ConsumerFile, TarHeader, pax_path};
+use ringmesh_base::memory::AccountMemory;
 use serde::Deserialize;
 
 use super::archive::{
@@ -36,6 +37,7 @@ pub(crate) struct LegacyArchive {
     /// The creation time and configuration of the consumer whose state follows.
     consumer: Option<(u64, ConsumerConfig)>,
     is_finished: bool,
+    memory: AccountMemory,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -65,8 +67,10 @@ struct Created {
     created: Stamp,
 }
 
-/// The size limit of files that are buffered whole.
+/// The size limit of a configuration, which is twice the largest request that can define it.
 const FILE_MAX: u64 = 2 << 20;
+/// A consumer's state takes up to this many times the size of its file once it is decoded.
+const STATE_EXPANSION: usize = 32;
 /// The size of an empty message record.
 const RECORD_MIN: usize = 30;
 /// A flag in a record's length field.
@@ -78,6 +82,10 @@ const ERASED: u64 = 1 << 63;
 const REMOVED: u64 = 1 << 62;
 
 impl LegacyArchive {
+    pub(crate) fn new(memory: AccountMemory) -> Self {
+        Self { memory, ..Self::default() }
+    }
+
     /// Returns the next entry, if any, and the bytes consumed. `(None, 0)` requests more input.
     /// `message_max` limits the size of a message's headers and payload.
     pub(crate) fn read(
@@ -125,8 +133,16 @@ impl LegacyArchive {
             b'0' | 0 => File::of(&name),
             _ => File::Other,
         };
-        if self.left > FILE_MAX && !matches!(self.file, File::Messages | File::Other) {
-            return Err(format!("{name} is too long"));
+        let max = match self.file {
+            File::Messages | File::Other => return Ok(()),
+            // The state is decoded before it is charged, so it must fit in any case.
+            File::Progress(_) => FILE_MAX.max((self.memory.guaranteed() / STATE_EXPANSION) as u64),
+            File::None | File::Attributes | File::Stream | File::Consumer | File::Errors => {
+                FILE_MAX
+            }
+        };
+        if self.left > max {
+            return Err(format!("{name} is too long, maximum allowed is {max}"));
         }
         Ok(())
     }

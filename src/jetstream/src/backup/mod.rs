@@ -1,6 +1,7 @@
 //! Stream backup and restore, in the archive formats of nats-server.
 
 pub(super) mod archive;
+mod consumer_entry;
 pub(super) mod legacy_archive;
 pub(super) mod restore;
 pub(super) mod snapshot;

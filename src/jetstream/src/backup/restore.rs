@@ -31,16 +31,18 @@ use crate::consumer::state::Progress;
 use crate::consumer::table::Consumers;
 use crate::core::{Core, Event, Job, Timer};
 use crate::error::{
-    ACCOUNT_MAX, ApiError, INSUFFICIENT, NAME_TAKEN_FOR_RESTORE, NOT_ENABLED, STORAGE_MAX,
-    TOO_MANY_REQUESTS,
+    ACCOUNT_MAX, ApiError, HEADERS_TOO_LARGE, INSUFFICIENT, NAME_TAKEN_FOR_RESTORE, NOT_ENABLED,
+    STORAGE_MAX, TOO_MANY_REQUESTS,
 };
 use crate::jobs::{Jobs, MESSAGE_OVERHEAD, STEP_BYTES, Step};
 use crate::json::{self, Stamp};
 use crate::limits::Demand;
 use crate::mirror::config::read_header;
 use crate::operation::GatedBus;
-use crate::quotas::{Permit, Resource, metadata_size};
+use crate::quotas::{Permit, Resource};
+use crate::refusals;
 use crate::stream::Stream;
+use crate::stream::config::StreamConfig;
 use crate::stream::headers::{PublishHeaders, Ttl, ttl};
 use crate::stream::log::MessageLog;
 use crate::stream::messages::{Expires, Incoming, message_size};
@@ -58,8 +60,8 @@ pub(crate) struct Restore {
     inbox: String,
     /// The server's `max_payload` when the restore began.
     max_payload: usize,
-    /// Bytes of the distinct source names in message headers, which outlive their messages.
-    source_bytes: usize,
+    /// The part of `memory` for the consumers that have been read completely.
+    consumer_bytes: usize,
     /// How many consumers have been *reconciled* since the end of the archive: they drop their
     /// state for messages that the backup lacks, and count their pending messages.
     reconciled: u32,
@@ -68,6 +70,9 @@ pub(crate) struct Restore {
     pub(crate) stream: u32,
     client: Client,
     pub(crate) subscription: Option<SubscriptionId>,
+    /// The configuration against which the consumers are validated. It has no subjects, because an
+    /// update may have added a subject that covers a consumer's deliver subject.
+    parent: StreamConfig,
     state: StoredState,
     unpacker: Unpacker,
     /// The message to store next, as soon as the disk accepts it.
@@ -116,13 +121,11 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The retry interval while the disk is busy.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// The limit on buffered compressed bytes.
+/// Clients await the response to each chunk, or keep a window of a few megabytes.
 const WAITING_MAX: usize = 16 << 20;
 /// Chunks that may wait for their responses.
+/// Clients have a few in flight at most.
 const CHUNKS_MAX: usize = 1024;
-/// Limit of [`Restore::source_bytes`].
-const SOURCE_BYTES_MAX: usize = 256 << 10;
-/// The largest [`metadata_size`] of a restored consumer. It is more than an API request can define.
-const CONSUMER_CONFIG_MAX: usize = 2 << 20;
 /// The longest error description, in characters. A description may quote the archive.
 const ERROR_MAX: usize = 1024;
 
@@ -151,7 +154,8 @@ pub(crate) fn begin(
             return Err(failed("invalid stream state"));
         }
         let permit = core.quotas.acquire(account, Resource::Restores, 1);
-        Ok((state, permit.ok_or(TOO_MANY_REQUESTS)?))
+        let refuse = || refusals::refuse(core, account, Resource::Restores, &TOO_MANY_REQUESTS);
+        Ok((state, permit.ok_or_else(refuse)?))
     });
     let (state, permit) = checked.inspect_err(|_| core.events.push(Event::RestoreFailed(group)))?;
     let client = request.client(&core.accounts);
@@ -168,16 +172,17 @@ pub(crate) fn begin(
         memory: core.quotas.charge(account, Resource::BackupBytes, 0),
         inbox: inbox.clone(),
         max_payload,
-        source_bytes: 0,
+        consumer_bytes: 0,
         reconciled: 0,
         account,
         stream: stream.slot,
         client,
         subscription: bus.subscribe(account, &inbox, None, Subscription::Restore(slot)),
+        parent: StreamConfig { subjects: Vec::new(), ..stream.config.clone() },
         state,
         // Allow more than `max_payload`, because servers add headers to the messages that they
         // store.
-        unpacker: Unpacker::new(max_payload + STORED_HEADERS_MAX as usize),
+        unpacker: Unpacker::new(max_payload + STORED_HEADERS_MAX as usize, core.quotas.memory()),
         next_message: None,
         replies: Vec::new(),
         is_sent: false,
@@ -365,7 +370,7 @@ impl Restore {
             }
             if let Some(message) = self.next_message.take() {
                 stream.check_disk(core, stored_size(&stream.log, &message))?;
-                restore_message(core, &mut stream.appender(), message, &mut self.source_bytes)?;
+                restore_message(core, &mut stream.appender(), message)?;
             } else if self.is_read {
                 // No consumer is removed during a restore, so their slots are consecutive.
                 let consumer = stream.consumers.get_mut(self.reconciled);
@@ -384,12 +389,22 @@ impl Restore {
                 work += MESSAGE_OVERHEAD + bytes;
                 if let Some(entry) = entry {
                     self.apply(core, stream, entry)?;
+                } else {
+                    self.charge_consumers(core)?;
                 }
             }
             if work >= STEP_BYTES || core.is_budget_spent() {
                 return Ok(Pause::Turn);
             }
         }
+    }
+
+    /// Charges the state of the consumers so far, including the consumer that is being read.
+    fn charge_consumers(&mut self, core: &Core) -> Result<(), ApiError> {
+        if self.memory.try_resize(self.consumer_bytes + self.unpacker.consumer_bytes()) {
+            return Ok(());
+        }
+        Err(refusals::refuse(core, self.account, Resource::BackupBytes, &ACCOUNT_MAX))
     }
 
     fn apply(
@@ -420,10 +435,9 @@ impl Restore {
                 stream.messages.skip_to(self.state.first_seq.saturating_sub(1));
             }
             Entry::Consumer(consumer) => {
-                if !self.memory.try_resize(self.memory.amount() + consumer.state.memory_size()) {
-                    return Err(ACCOUNT_MAX);
-                }
-                stream.consumers.restore(core, &stream.log, *consumer)?;
+                self.consumer_bytes += consumer.state.memory_size();
+                self.charge_consumers(core)?;
+                stream.consumers.restore(core, &stream.log, &self.parent, *consumer)?;
             }
             Entry::Removed(seq) => drop(stream.contents().take(core, seq)),
             // A copy of nats-server's storage blocks may still contain deleted messages.
@@ -437,7 +451,10 @@ impl Restore {
                 if message.seq >= SEQUENCE_MAX || i64::try_from(message.time).is_err() {
                     return Err(failed("message sequence or timestamp out of range"));
                 }
-                stream.appender().validator().check_size(message.header_len, len)?;
+                // `max_msg_size` does not apply: it may have been lowered after the publish.
+                if message.header_len > STORED_HEADERS_MAX {
+                    return Err(HEADERS_TOO_LARGE);
+                }
                 self.next_message = Some(message);
             }
         }
@@ -464,7 +481,6 @@ fn restore_message(
     core: &mut Core,
     target: &mut Appender<'_>,
     message: StoredMessage,
-    source_bytes: &mut usize,
 ) -> Result<(), ApiError> {
     let headers = PublishHeaders::of(&message.body[..message.header_len as usize]);
     // Skip an expired message, but use up its sequence. If it is also out of order, fall through,
@@ -476,20 +492,26 @@ fn restore_message(
         target.log().messages.skip_to(message.seq);
         return Ok(());
     }
-    check_restored(core, target, &message, source_bytes)?;
+    let (account, before) = (target.log().account, target.log().source_tracker.permit.amount());
+    check_restored(core, target, &message)?;
+    // A forged backup could name ever more sources, whose progress outlives their messages.
+    let resource = Resource::SourceProgressBytes;
+    let has_grown = target.log().source_tracker.permit.amount() > before;
+    if has_grown && target.log().config.mirror.is_none() && core.quotas.free(account, resource) == 0
+    {
+        return Err(refusals::refuse(core, account, resource, &ACCOUNT_MAX));
+    }
     store_restored(core, target, message)
 }
 
 /// Validates a message of a backup, or of a store that is being converted.
 ///
 /// If the message was copied from another stream, its header names that source and the sequence
-/// there. We record both, so that sourcing resumes after that message. `source_bytes` adds up the
-/// memory of these records, to keep a forged backup from naming ever more sources.
+/// there. We record both, so that sourcing resumes after that message.
 pub(crate) fn check_restored(
     core: &Core,
     target: &mut Appender<'_>,
     message: &StoredMessage,
-    source_bytes: &mut usize,
 ) -> Result<(), ApiError> {
     let StoredMessage { seq, ref subject, header_len, ref body, .. } = *message;
     // A stored subject may contain wildcards.
@@ -508,16 +530,9 @@ pub(crate) fn check_restored(
             message.date().min(core.date()),
         )?;
     }
-    if let Some((key, progress)) = headers.source.and_then(read_header) {
-        let before = target
-            .log()
-            .source_tracker
-            .get(&key)
-            .map_or(0, |known| key.len() + known.identity.len());
-        *source_bytes += (key.len() + progress.identity.len()).saturating_sub(before);
-        if *source_bytes > SOURCE_BYTES_MAX {
-            return Err(failed("messages name too many sources"));
-        }
+    if let Some((key, progress)) = headers.source.and_then(read_header)
+        && target.log().source_tracker.admits(&target.log().config, &key, &progress)
+    {
         target.contents.log.set_source_progress(&key, progress);
     }
     Ok(())
@@ -537,9 +552,10 @@ pub(crate) fn store_restored(
     let id = headers.msg_id.unwrap_or_default();
     let window = span(target.log().config.duplicate_window);
     let tracks_id = !id.is_empty() && !window.is_zero() && time + window > core.date();
-    let mut admission = target
-        .log()
-        .admit(core, Demand { bytes, ids: usize::from(tracks_id) })
+    let (log, demand) = (target.log(), Demand { bytes, ids: usize::from(tracks_id) });
+    let mut admission = log
+        .admit(core, demand)
+        .inspect_err(|_| log.note_shortage(core, demand))
         .map_err(|error| if error == INSUFFICIENT { STORAGE_MAX } else { error })?;
     if tracks_id {
         target.contents.ids.insert(target.contents.log.table(), time.min(core.date()), id, seq);
@@ -560,6 +576,7 @@ impl Consumers {
         &mut self,
         core: &mut Core,
         log: &MessageLog,
+        parent: &StreamConfig,
         consumer: StoredConsumer,
     ) -> Result<(), ApiError> {
         let StoredConsumer { name, created, mut config, state } = consumer;
@@ -570,15 +587,12 @@ impl Consumers {
         if !state.is_valid() {
             return Err(bad("invalid consumer state"));
         }
-        if metadata_size(&config) > CONSUMER_CONFIG_MAX {
-            return Err(bad("its configuration is too large"));
-        }
         let rejected = |error: ApiError| bad(&error.description);
         // Put the name into the configuration, so that the checks below validate it and compare it
         // with `durable_name`.
         config.name.clone_from(&name);
         core.ledger.limit_consumer(log.account, &log.config, &mut config).map_err(rejected)?;
-        let config = config.check(&log.config, false).map_err(rejected)?;
+        let config = config.check(parent, false).map_err(rejected)?;
         // The consumers of mirrors and sources are exempt from the stream's `max_consumers`, as
         // they were at their creation. They are not exempt from the account's limit, because a
         // backup can be forged.

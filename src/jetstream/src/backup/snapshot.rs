@@ -36,6 +36,7 @@ use crate::json::{self, Stamp};
 use crate::operation::GatedBus;
 use crate::outbox::{Outgoing, Position};
 use crate::quotas::{Permit, Resource};
+use crate::refusals;
 use crate::stream::Stream;
 use crate::stream::bodies::{LoadedMessage, Reader, Wait};
 use crate::stream::config::StreamConfig;
@@ -155,9 +156,10 @@ pub(crate) fn begin(
     }
     // Check only that some quota is left. The copy of the consumers may overdraw it, so that even a
     // very large stream can be backed up.
-    let allows = |resource| core.quotas.allows(request.message.account, resource, 1);
-    if !allows(Resource::Snapshots) || !allows(Resource::BackupBytes) {
-        return Err(TOO_MANY_REQUESTS);
+    for resource in [Resource::Snapshots, Resource::BackupBytes] {
+        if !core.quotas.allows(stream.account, resource, 1) {
+            return Err(refusals::refuse(core, stream.account, resource, &TOO_MANY_REQUESTS));
+        }
     }
     let entry = jobs.snapshots.vacant_entry();
     let slot = u32::try_from(entry.key()).expect("slots fit in u32");
@@ -246,6 +248,14 @@ impl Snapshot {
             state.memory_size() + consumer.map_or(0, |consumer| consumer.permit.amount())
         });
         let copied: usize = copied.sum();
+        if copied > core.quotas.memory().bytes() {
+            let account = &stream.account_name;
+            tracing::warn!(
+                "Restoring the backup of '{account} > {name}' needs a server with more memory: \
+                 its consumers take {} MiB, and an account may use a quarter of the memory",
+                copied >> 20
+            );
+        }
         // Count the copying towards the shard's limit on work per iteration of its event loop.
         core.charge(copied / 64);
         Self {

@@ -7,9 +7,10 @@
 //! decompresses at most 5 MiB, and the buffer holds one entry plus one such step.
 
 use ringmesh_base::backup::MAGIC;
+use ringmesh_base::memory::AccountMemory;
 use ringmesh_transport::s2::{Decoder, Progress};
 
-use super::archive::{Entry, read_entry};
+use super::archive::{Archive, Entry};
 use super::legacy_archive::LegacyArchive;
 
 /// Turns arbitrarily split chunks into archive entries.
@@ -25,6 +26,7 @@ pub(crate) struct Unpacker {
     received: usize,
     /// The longest message, in bytes of headers and payload.
     message_max: usize,
+    memory: AccountMemory,
 }
 
 /// The result of one [`Unpacker::step`].
@@ -37,7 +39,7 @@ pub(crate) struct Unpacked {
 
 enum Format {
     Unknown,
-    Current,
+    Current(Box<Archive>),
     Legacy(Box<LegacyArchive>),
 }
 
@@ -48,7 +50,7 @@ const PREAMBLE_MAX: usize = 17 << 20;
 const COMPACT_AFTER: usize = 1 << 20;
 
 impl Unpacker {
-    pub(crate) fn new(message_max: usize) -> Self {
+    pub(crate) fn new(message_max: usize, memory: AccountMemory) -> Self {
         let decoder = Decoder::new(usize::MAX);
         Self {
             decoder,
@@ -58,12 +60,18 @@ impl Unpacker {
             format: Format::Unknown,
             received: 0,
             message_max,
+            memory,
         }
     }
 
     /// Compressed bytes buffered.
     pub(crate) const fn waiting(&self) -> usize {
         self.decoder.buffered_bytes()
+    }
+
+    /// The memory of a consumer whose entry has been read in part.
+    pub(crate) fn consumer_bytes(&self) -> usize {
+        if let Format::Current(archive) = &self.format { archive.consumer_bytes() } else { 0 }
     }
 
     /// Buffers a chunk.
@@ -110,19 +118,17 @@ impl Unpacker {
             Format::Unknown if bytes.len() < MAGIC.len() => Ok(None),
             Format::Unknown => {
                 if bytes.starts_with(MAGIC) {
-                    self.format = Format::Current;
+                    self.format = Format::Current(Box::default());
                     self.used += MAGIC.len();
                 } else {
-                    self.format = Format::Legacy(Box::default());
+                    self.format = Format::Legacy(Box::new(LegacyArchive::new(self.memory)));
                 }
                 self.read()
             }
-            Format::Current => {
-                let Some((entry, used)) = read_entry(bytes, self.message_max)? else {
-                    return Ok(None);
-                };
+            Format::Current(archive) => {
+                let (entry, used) = archive.read(bytes, self.message_max)?;
                 self.used += used;
-                Ok(Some(entry))
+                Ok(entry)
             }
             Format::Legacy(archive) => {
                 let (entry, used) = archive.read(bytes, self.message_max)?;
@@ -145,7 +151,7 @@ mod tests {
 
     #[test]
     fn endless_padding_is_rejected() {
-        let mut unpacker = Unpacker::new(1000);
+        let mut unpacker = Unpacker::new(1000, AccountMemory::default());
         unpacker.feed(b"\xff\x06\x00\x00S2sTwO");
         let padding = [&[0xfe, 0, 0, 1][..], &vec![0; 1 << 16]].concat();
         let error = (0..300).find_map(|_| {
@@ -170,7 +176,7 @@ mod tests {
         Record::END.encode(&mut uncompressed);
         let mut sealed = Vec::new();
         Encoder::new().seal(Level::Fast, [&*uncompressed], &mut sealed);
-        let mut unpacker = Unpacker::new(1000);
+        let mut unpacker = Unpacker::new(1000, AccountMemory::default());
         let (mut messages, mut is_over) = (0, false);
         for chunk in sealed.chunks(7) {
             unpacker.feed(chunk);

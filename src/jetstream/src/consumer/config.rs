@@ -18,13 +18,13 @@ use crate::error::{
     PULL_HEARTBEAT, PULL_RATE, PULL_WORKQUEUE_ACK, PUSH_MAX_WAITING, REPLICAS_NEGATIVE,
     TWO_FILTER_FORMS, TWO_NAMES,
 };
-use crate::json::{LIST_MAX, check_len, is_default};
+use crate::json::{check_len, is_default};
 use crate::quotas::metadata_size;
 use crate::stream::config::{
     NAME_MAX, Retention, StreamConfig, has_name_syntax, metadata_len, pedantic_error,
     require_level, strip_metadata, unlimited,
 };
-use crate::stream::filters::{OverlapIndex, check_scans};
+use crate::stream::filters::OverlapIndex;
 
 /// Where in the stream a consumer starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -155,8 +155,11 @@ const PIN_TIMEOUT: i64 = 120_000_000_000;
 const HEARTBEAT_OF_FLOW_ACKS: i64 = 1_000_000_000;
 const HEARTBEAT_MIN: i64 = 100_000_000;
 const MILLISECOND: i64 = 1_000_000;
+/// Every pull request searches the groups. Client libraries use a single group.
 const PRIORITY_GROUPS_MAX: usize = 64;
+/// The characters of `sample_freq`, which is a percentage.
 const SAMPLE_FREQ_MAX: usize = 64;
+/// The limit of nats-server.
 const METADATA_BYTES_MAX: usize = 128 << 10;
 
 impl ConsumerConfig {
@@ -179,12 +182,15 @@ impl ConsumerConfig {
         filters
     }
 
-    /// Estimates the bytes of the definition, including its part of the stream's filter index.
+    /// Estimates the bytes of an idle consumer, including its part of the stream's filter index.
     pub(crate) fn memory_size(&self) -> usize {
+        const FIXED: usize = 1024;
+        /// The configuration itself, its stored form, and the copy that a checkpoint makes.
+        const COPIES: usize = 3;
         const TRIE_NODE_BYTES: usize = 80;
         let filters = std::iter::once(&self.filter_subject).chain(&self.filter_subjects);
         let tokens: usize = filters.map(|filter| subject::token_count(filter.as_bytes())).sum();
-        metadata_size(self) + tokens * TRIE_NODE_BYTES
+        FIXED + COPIES * metadata_size(self) + tokens * TRIE_NODE_BYTES
     }
 
     /// Whether the consumer's state is persisted, provided that its stream's state is. In a cluster
@@ -205,9 +211,6 @@ impl ConsumerConfig {
     /// With the request's `pedantic` flag, several values that the server would otherwise adjust,
     /// such as a negative `max_waiting`, are errors.
     pub(crate) fn check(mut self, stream: &StreamConfig, pedantic: bool) -> Result<Self, ApiError> {
-        // A configuration from a backup has not passed the request parser.
-        check_len("filter_subjects", self.filter_subjects.len(), LIST_MAX)?;
-        check_len("backoff", self.backoff.len(), LIST_MAX)?;
         check_len("priority_groups", self.priority_groups.len(), PRIORITY_GROUPS_MAX)?;
         check_len("sample_freq", self.sample_freq.len(), SAMPLE_FREQ_MAX)?;
         self.normalize_negatives(pedantic)?;
@@ -441,7 +444,6 @@ impl ConsumerConfig {
             return Err(FILTER_EMPTY);
         }
         let filters = self.filters();
-        check_scans(&filters)?;
         let index = OverlapIndex::new(&filters);
         for filter in &filters {
             if !subject::is_valid_filter(filter) {

@@ -177,8 +177,7 @@ impl HeldDeliveries {
         // The whole queue may be released at once and to one connection, so keep it well below
         // `max_pending`, at which that connection would be a slow consumer.
         let stream_max = STREAM_BYTES_MAX.min(bus.max_pending() / 4);
-        let resource = Resource::HeldDeliveryBytes;
-        let account_free = resource.limit().saturating_sub(core.quotas.used(account, resource));
+        let account_free = core.quotas.free(account, Resource::HeldDeliveryBytes);
         let free = stream_max.saturating_sub(self.queue.memory_size()).min(account_free);
         window.bytes < free.saturating_sub(staged) / SHARE_DIVISOR
     }

@@ -20,6 +20,7 @@
 //! - Every delivery waits until all earlier changes have committed (see [`held`](super::held)). In
 //!   the example, 2 is sent only when a crash can no longer undo the acknowledgement of 1.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -308,8 +309,8 @@ impl Consumer {
     }
 
     /// Whether the consumer's filters match a subject.
-    pub(super) fn matches(&self, subject: &[u8]) -> bool {
-        self.filters.is_empty() || any_matches(&self.filters, subject)
+    pub(super) fn matches(&self, core: &Core, subject: &[u8]) -> bool {
+        self.filters.is_empty() || any_matches(&self.filters, subject, |visits| core.charge(visits))
     }
 
     /// Selects the lowest undelivered message whose key is free. `Pick::Skipped` means that the
@@ -370,12 +371,12 @@ impl Consumer {
     /// keys have a backlog. Nothing is recorded: a new leader with an older cursor skips them
     /// again.
     fn skip_backlogs(&mut self, messages: &Messages) {
-        let scanned =
-            messages.scan(self.state.cursor.next + 1, SKIPPED_PER_STEP, &mut |_, subject| {
-                messages.charge(1);
-                let backlog = self.state.keys.as_ref().and_then(|keys| keys.backlog_of(subject));
-                backlog.is_none() && self.matches(subject)
-            });
+        let (from, work) = (self.state.cursor.next + 1, Cell::new(0));
+        let scanned = messages.scan_matching(from, SKIPPED_PER_STEP, &work, |subject| {
+            let backlog = self.state.keys.as_ref().and_then(|keys| keys.backlog_of(subject));
+            backlog.is_none()
+                && (self.filters.is_empty() || messages.any_matches(&self.filters, subject, &work))
+        });
         self.state.cursor.next = match scanned {
             Scan::Found(stored) => stored.seq,
             Scan::Paused(next) | Scan::Pending(next) => next.max(self.state.cursor.next + 1),
@@ -400,7 +401,7 @@ impl Consumer {
         let (resume_at, result) = match scanned {
             Scan::Found(stored) if stored.seq < self.state.cursor.next => {
                 // The search may also find other keys, and ignores the consumer's own filters.
-                if *keys.key_of(&stored.subject) == *key && self.matches(&stored.subject) {
+                if *keys.key_of(&stored.subject) == *key && self.matches(core, &stored.subject) {
                     self.on_backlog_found(core, &key, stored.seq);
                     return Ok(true);
                 }
@@ -470,7 +471,7 @@ mod tests {
         for subject in ["a", "a.b", "a.b.c.d", "a.>", "a.>.c", "*.b.c"].map(str::as_bytes) {
             for order_by in [OrderBy::Subject, OrderBy::Prefix(1), OrderBy::Prefix(2)] {
                 let filters = order_by.filters_of(order_by.key_of(subject));
-                assert!(filters.is_sorted() && any_matches(&filters, subject));
+                assert!(filters.is_sorted() && any_matches(&filters, subject, drop));
                 assert!(
                     filters.iter().all(|filter| ringmesh_base::subject::is_valid_filter(filter))
                 );
@@ -481,7 +482,8 @@ mod tests {
     #[test]
     fn a_full_quota_allows_one_key_at_a_time() {
         let (mut quotas, resource) = (Quotas::default(), Resource::KeyBytes);
-        let others = quotas.charge(AccountId::GLOBAL, resource, resource.limit());
+        let others =
+            quotas.charge(AccountId::GLOBAL, resource, quotas.limit(AccountId::GLOBAL, resource));
         let mut keys = Keys::new(OrderBy::Subject, &others);
         assert!(keys.is_available(b"a"));
         keys.acquire(b"a", 1, 1);

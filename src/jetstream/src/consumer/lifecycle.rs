@@ -27,6 +27,7 @@ use crate::error::{
 use crate::limits::resize_consumer;
 use crate::operation::GatedBus;
 use crate::quotas::Resource;
+use crate::refusals;
 use crate::stream::config::Retention;
 use crate::stream::filters::OverlapIndex;
 use crate::stream::log::MessageLog;
@@ -182,7 +183,7 @@ impl Consumers {
         let (account, is_persisted) = (log.account, config.is_persisted_in(core, log));
         let consumer = &mut self[slot];
         if !consumer.permit.try_resize(config.memory_size()) {
-            return Err(ACCOUNT_MAX);
+            return Err(refusals::refuse(core, account, Resource::MetadataBytes, &ACCOUNT_MAX));
         }
         // `unbound` lists the push consumers whose deliver subject has no subscriber. The subject
         // may change, so take the consumer out; `bind` below checks for a subscriber again.

@@ -28,7 +28,6 @@ use crate::time::stored_at;
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct RedriveRequest {
-    /// At most [`LIST_MAX`](crate::json::LIST_MAX) sequences, like any list in a request.
     seqs: Option<Vec<u64>>,
 }
 
@@ -93,7 +92,7 @@ impl Redrive {
             self.result.remaining += 1;
             return;
         }
-        if !consumer.state.exhausted().contains(&seq) && !consumer.has_finished(stored) {
+        if !consumer.state.exhausted().contains(&seq) && !consumer.has_finished(core, stored) {
             return;
         }
         let keys = consumer.state.keys.as_ref();
@@ -110,7 +109,7 @@ impl Redrive {
 
 impl Consumer {
     /// Whether a message has been delivered, and is no longer pending.
-    fn has_finished(&self, stored: &Meta) -> bool {
+    fn has_finished(&self, core: &Core, stored: &Meta) -> bool {
         // A redrive must not reveal what precedes the consumer's start.
         let is_after_start = match self.config.deliver_policy {
             DeliverPolicy::All => true,
@@ -126,7 +125,7 @@ impl Consumer {
         };
         is_after_start
             && stored.seq <= self.state.delivered.stream_seq
-            && self.matches(&stored.subject)
+            && self.matches(core, &stored.subject)
             && !self.state.needs(stored.seq, &stored.subject)
     }
 

@@ -6,7 +6,12 @@
 //!
 //! The consumer's *cursor* is the next sequence to consider for delivery. A `last_per_subject`
 //! consumer first delivers a *start list*: the last sequence of each subject.
+//!
+//! If the stream keeps one message per subject, every matching message is its subject's last. The
+//! list then only saves searching, so the consumer drops it if matches are frequent or memory is
+//! short. A watcher of a whole bucket of a million keys thus needs no list.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use ringmesh_storage::Pending;
@@ -14,6 +19,7 @@ use ringmesh_storage::Pending;
 use super::config::DeliverPolicy;
 use super::{Consumer, SequencePair};
 use crate::core::Core;
+use crate::stream::log::MessageLog;
 use crate::stream::messages::Messages;
 use crate::stream::scan::SubjectScan;
 
@@ -42,10 +48,15 @@ enum Goal {
     Last(Option<u64>),
     /// Build the start list.
     LastPerSubject,
+    /// Move the cursor back to the first matching message, in place of a start list. This is the
+    /// number of matches so far.
+    AllMatches(u64),
 }
 
 /// An insertion into a start list is charged as much work as visiting this many subjects.
 const LIST_VISITS: usize = 4;
+/// Searching is cheap enough to replace a start list if one in this many messages matches.
+const MESSAGES_PER_MATCH: u64 = 256;
 
 impl Seek {
     /// Recomputes `num_pending`.
@@ -70,8 +81,9 @@ impl Seek {
         &mut self,
         core: &mut Core,
         consumer: &mut Consumer,
-        messages: &Messages,
+        log: &MessageLog,
     ) -> Result<ControlFlow<()>, Pending> {
+        let messages = &log.messages;
         // Without filters, every message from the cursor on is pending, and the stream can count
         // those without a scan. The same holds if no message follows the cursor. The exception is a
         // consumer with `ringmesh.order_by`: it skips a message while an earlier message with the
@@ -92,7 +104,9 @@ impl Seek {
                 self.finish(core, consumer);
                 return Ok(ControlFlow::Break(()));
             }
-            Goal::Count(_) | Goal::Last(_) | Goal::LastPerSubject if self.scan.is_done() => {
+            Goal::Count(_) | Goal::Last(_) | Goal::LastPerSubject | Goal::AllMatches(_)
+                if self.scan.is_done() =>
+            {
                 if self.is_new && consumer.config.deliver_policy == DeliverPolicy::ByStartTime {
                     // The cursor is at the first message since the start time, whether or not it
                     // matches the filters. If the oldest matching message comes later, start there
@@ -103,11 +117,29 @@ impl Seek {
                 self.finish(core, consumer);
                 return Ok(ControlFlow::Break(()));
             }
-            Goal::Count(_) | Goal::Last(_) | Goal::LastPerSubject => {
-                self.scan(consumer, messages)?
+            Goal::Count(_) | Goal::Last(_) | Goal::LastPerSubject | Goal::AllMatches(_) => {
+                self.scan(consumer, messages)?;
+                if log.config.max_msgs_per_subject == 1 {
+                    self.drop_costly_list(consumer, messages);
+                }
             }
         }
         Ok(ControlFlow::Continue(()))
+    }
+
+    /// Continues without the start list, unless it is short and fits the account's quota.
+    fn drop_costly_list(&mut self, consumer: &mut Consumer, messages: &Messages) {
+        let cursor = &mut consumer.state.cursor;
+        let (Goal::LastPerSubject, Some(&first)) = (self.goal, cursor.listed().first()) else {
+            return;
+        };
+        let count = cursor.listed().len() as u64;
+        let is_overdrawn = cursor.permit().account_total() > cursor.permit().limit();
+        if is_overdrawn || count * MESSAGES_PER_MATCH >= messages.len() {
+            cursor.edit_list(BTreeSet::clear);
+            cursor.next = first;
+            self.goal = Goal::AllMatches(count);
+        }
     }
 
     fn scan(&mut self, consumer: &mut Consumer, messages: &Messages) -> Result<(), Pending> {
@@ -127,6 +159,10 @@ impl Seek {
                     messages.charge(LIST_VISITS);
                     consumer.state.cursor.edit_list(|listed| listed.insert(state.last));
                 }
+                Goal::AllMatches(count) => {
+                    *count += state.count;
+                    consumer.state.cursor.next = consumer.state.cursor.next.min(state.first);
+                }
                 Goal::Start | Goal::Reconcile(_) => unreachable!("these goals precede the scan"),
             }
             Ok(ControlFlow::Continue(()))
@@ -136,7 +172,7 @@ impl Seek {
 
     fn finish(&self, core: &mut Core, consumer: &mut Consumer) {
         let count = match self.goal {
-            Goal::Count(count) => count,
+            Goal::Count(count) | Goal::AllMatches(count) => count,
             Goal::Last(Some(last)) => {
                 consumer.state.cursor.next = last;
                 1

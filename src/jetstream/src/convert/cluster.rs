@@ -111,6 +111,7 @@ struct Client {
 }
 
 const METADATA_GROUP: &str = "_meta_";
+/// Guards against a damaged length. It holds the definitions of a million consumers.
 const SNAPSHOT_BYTES_MAX: usize = 1 << 30;
 const ASSIGN_STREAM: u8 = 0;
 const ASSIGN_CONSUMER: u8 = 1;

@@ -44,6 +44,7 @@ const NORMAL: u8 = 0;
 const MESSAGE: u8 = 4;
 const COMPRESSED_MESSAGE: u8 = 14;
 const BATCH_COMMIT: u8 = 17;
+/// Guards against a damaged length. It is twice the largest `max_payload`.
 const MESSAGE_BYTES_MAX: usize = 128 << 20;
 
 impl RaftGroup {

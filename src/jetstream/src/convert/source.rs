@@ -710,9 +710,9 @@ fn convert_stream_config(mut config: StreamConfig, path: &Path) -> Result<Stream
 
 /// Splits `meta.inf` into a configuration and the creation time.
 fn parse_meta<T: DeserializeOwned>(path: &Path, text: &[u8]) -> Result<(T, u64)> {
-    // `json::parse` also rejects what exceeds the limits of a request, which is no sign of damage.
+    // `json::parse_stored` also rejects a very long string, which is no sign of damage.
     serde_json::from_slice::<IgnoredAny>(text).map_err(|error| Error::corrupt(path, error))?;
-    let mut value = json::parse(text).map_err(unsupported(path))?;
+    let mut value = json::parse_stored(text).map_err(unsupported(path))?;
     let created = value.as_object_mut().and_then(|fields| fields.remove("created"));
     let created: Stamp =
         created.and_then(|time| serde_json::from_value(time).ok()).unwrap_or_default();

@@ -197,7 +197,6 @@ impl Writer {
         report: &mut dyn FnMut(Progress),
     ) -> Result<()> {
         let mut bytes = 0;
-        let mut source_bytes = 0;
         // The sequences of the messages that fail validation, and are skipped. A skipped message
         // that nats-server has removed later is no loss, so it leaves the set.
         let mut invalid = RoaringTreemap::new();
@@ -208,9 +207,7 @@ impl Writer {
                     // First remove what had expired when this message arrived, because nats-server
                     // no longer counted that towards the limits.
                     stream.reaper().remove_expired_by(core, message.date().min(core.date()));
-                    if check_restored(core, &mut stream.appender(), &message, &mut source_bytes)
-                        .is_err()
-                    {
+                    if check_restored(core, &mut stream.appender(), &message).is_err() {
                         invalid.insert(message.seq);
                         return Ok(());
                     }
@@ -395,7 +392,7 @@ fn add_consumer(core: &mut Core, stream: &mut Stream, source: SourceConsumer) {
     consumer.created = WallTime::from_unix_nanos(created);
     if seeks_last {
         let mut seek = Seek::start(consumer);
-        while blocking(|| seek.step(core, consumer, messages)).is_continue() {}
+        while blocking(|| seek.step(core, consumer, &stream.log)).is_continue() {}
         return;
     }
     consumer.state.restore_backup(state.into(), core.clocks());

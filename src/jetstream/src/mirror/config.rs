@@ -22,7 +22,7 @@ use crate::error::{
 use crate::json::is_default;
 use crate::quotas::Permit;
 use crate::stream::config::{NAME_MAX, StreamConfig, SubjectTransform, is_name, pedantic_error};
-use crate::stream::filters::{Budget, check_scans};
+use crate::stream::filters::{Budget, OverlapIndex};
 
 /// The configuration of a mirror or a source.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,9 +78,9 @@ impl SourceConsumer {
 /// Finds the configuration of another stream of the account.
 pub(crate) type Lookup<'a> = &'a dyn Fn(&str) -> Option<&'a StreamConfig>;
 
-/// Limits on sources per stream and transforms per source, whose validation is quadratic.
-const SOURCES_MAX: usize = 1000;
-const TRANSFORMS_MAX: usize = 100;
+/// Mirrors track no further source progress once their account has this many bytes of it on the
+/// shard. An origin in another account could otherwise fill the memory of the mirror's account.
+const MIRRORED_PROGRESS_BYTES_MAX: usize = 16 << 20;
 const API: &str = "$JS.API";
 
 impl Source {
@@ -161,10 +161,6 @@ impl Source {
             return Err(ApiError::new(400, filter_code, format!("{what} filter subject {error}")));
         }
         let rules = &self.subject_transforms;
-        if rules.len() > TRANSFORMS_MAX {
-            let text = format!("a {what} can have {TRANSFORMS_MAX} subject transforms at most");
-            return Err(ApiError::config(text));
-        }
         for SubjectTransform { src, dest } in rules {
             if !src.is_empty() && !subject::is_valid_filter(src.as_bytes()) {
                 let text = format!("{what} transform source: invalid subject {src}");
@@ -176,16 +172,24 @@ impl Source {
                 })?;
             }
         }
-        // Reject wildcard filters that would scan the origin's subjects too many times.
-        check_scans(&self.filters())?;
         Ok(())
     }
 
-    /// Whether `conflicts` holds for the filters of two transforms, in either order.
-    fn has_conflict(&self, conflicts: impl Fn(&[u8], &[u8]) -> bool) -> bool {
-        let filters = || self.subject_transforms.iter().map(|rule| rule.src.as_bytes()).enumerate();
-        filters()
-            .any(|(at, one)| filters().any(|(index, other)| at != index && conflicts(one, other)))
+    /// Whether `count` finds another filter besides itself for the filter of some transform. Empty
+    /// filters are left out.
+    fn has_conflict(
+        &self,
+        count: impl Fn(&OverlapIndex<'_>, &[u8]) -> Result<usize, ApiError>,
+    ) -> Result<bool, ApiError> {
+        let filters = self.subject_transforms.iter().map(|rule| rule.src.as_bytes());
+        let filters: Vec<_> = filters.filter(|filter| !filter.is_empty()).collect();
+        let index = OverlapIndex::new(&filters);
+        for filter in &filters {
+            if count(&index, filter)? > 1 {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 
@@ -201,10 +205,6 @@ impl StreamConfig {
         }
         if !self.sources.is_empty() && self.allow_msg_schedules {
             return Err(SOURCE_SCHEDULES);
-        }
-        if self.sources.len() > SOURCES_MAX {
-            let text = format!("a stream can have {SOURCES_MAX} sources at most");
-            return Err(ApiError::config(text));
         }
         let (mut keys, mut consumers) = (BTreeSet::new(), BTreeSet::new());
         for source in &self.sources {
@@ -253,9 +253,8 @@ impl StreamConfig {
         }
         mirror.check_rules(10151, 10154, "mirror")?;
         // nats-server's comparisons match no wildcard with an empty filter.
-        if mirror.has_conflict(|one, other| {
-            one.is_empty() == other.is_empty() && subject::overlap(one, other)
-        }) {
+        let empty = mirror.subject_transforms.iter().filter(|rule| rule.src.is_empty());
+        if empty.count() > 1 || mirror.has_conflict(|index, filter| index.count(filter))? {
             return Err(MIRROR_FILTERS_OVERLAP);
         }
         if !is_name(&mirror.name) {
@@ -291,7 +290,7 @@ impl StreamConfig {
         source.check_rules(10145, 10146, "source")?;
         // Unlike a mirror's filters, a source's may cross, as `s.eu.*` and `s.*.failed` do. A
         // message that matches both is copied once, by the first transform with a destination.
-        if source.has_conflict(|one, other| !other.is_empty() && subject::covers(one, other)) {
+        if source.has_conflict(|index, filter| index.count_covering(filter))? {
             return Err(SOURCE_FILTERS_OVERLAP);
         }
         if source.consumer.as_ref().is_some_and(|consumer| !consumer.is_valid(source)) {
@@ -311,6 +310,9 @@ impl StreamConfig {
     /// Validates the external API and deliver prefixes.
     fn check_prefixes(&self, find: Lookup<'_>) -> Result<(), ApiError> {
         let budget = Budget::new();
+        let near = self.origins().filter(|origin| origin.external.is_none());
+        let near = near.filter_map(|origin| find(&origin.name)).map(|config| &config.subjects);
+        let near: Vec<_> = near.filter(|subjects| !subjects.is_empty()).collect();
         for External { deliver, .. } in self.origins().filter_map(|origin| origin.external.as_ref())
         {
             if deliver.is_empty() {
@@ -321,10 +323,7 @@ impl StreamConfig {
                     format!("stream external delivery prefix {deliver} must not contain wildcards");
                 return Err(ApiError::new(400, 10024, text));
             }
-            let near = self.origins().filter(|origin| origin.external.is_none());
-            for taken in
-                near.filter_map(|origin| find(&origin.name)).flat_map(|config| &config.subjects)
-            {
+            for taken in near.iter().copied().flatten() {
                 if budget.overlap(taken.as_bytes(), format!("{deliver}.{taken}").as_bytes())? {
                     let text = format!(
                         "stream external delivery prefix {deliver} overlaps with stream subject {taken}"
@@ -449,15 +448,16 @@ impl SourceTracker {
     /// Whether to track the progress in the `Nats-Stream-Source` header of a stored message.
     ///
     /// A mirror copies such headers from its origin, so it cannot limit how many sources they name.
-    /// A mirror does not need their progress either, and ignores the headers once the account's
-    /// memory quota for this tracker is used up.
+    /// A mirror does not need their progress either, and ignores the headers beyond
+    /// [`MIRRORED_PROGRESS_BYTES_MAX`].
     pub(crate) fn admits(
         &self,
         config: &StreamConfig,
         key: &str,
         progress: &SourceProgress,
     ) -> bool {
-        config.mirror.is_none() || self.permit.allows(self.size_with(key, progress))
+        let free = MIRRORED_PROGRESS_BYTES_MAX.saturating_sub(self.permit.account_total());
+        config.mirror.is_none() || self.size_with(key, progress) <= self.permit.amount() + free
     }
 
     pub(crate) fn get(&self, key: &str) -> Option<&SourceProgress> {

@@ -25,7 +25,7 @@ pub(super) mod config;
 pub(super) mod origin;
 pub(super) mod upstream;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ringmesh_auth::account::crossing::Admission;
@@ -42,9 +42,10 @@ use self::upstream::{CreateResponse, Delivery, Event, Phase, Upstream};
 use super::bus::{Destination, PublishOutcome, Subscription};
 use super::consumer::SequencePair;
 use super::consumer::config::AckPolicy;
-use super::core::{Core, Timer};
+use super::core::{Core, MESSAGE_VISITS, Timer};
 use super::error::{ApiError, MIRROR_NEEDS_FLOW_CONTROL, SOURCE_NEEDS_FLOW_CONTROL};
 use super::operation::GatedBus;
+use super::quotas::Resource;
 use super::stream::direct_get_subjects;
 use super::stream::headers::line;
 use super::stream::log::MessageLog;
@@ -58,6 +59,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A mirror starts serving its origin's direct gets below this lag, in messages.
 const DIRECT_GET_LAG_MAX: u64 = 10;
+/// The cost of requesting a consumer at the origin, in subject visits. It includes four changes of
+/// subscriptions, here and on the other shards.
+const REQUEST_VISITS: usize = 512;
 /// Error codes which indicate that the origin's server lacks the requested API level.
 const UNSUPPORTED_LEVEL: [u16; 2] = [10185, 10025];
 /// The error code for an origin that was recreated.
@@ -91,9 +95,9 @@ impl Sources {
         let mirror = log.config.mirror.iter().map(|source| (true, source.clone()));
         let sources = log.config.sources.iter().map(|source| (false, source.clone()));
         let wanted: Vec<(bool, Source)> = mirror.chain(sources).collect();
-        core.charge(wanted.len() * wanted.len());
-        let is_wanted =
-            |upstream: &Upstream| wanted.iter().any(|(_, source)| *source == upstream.source);
+        let by_key: BTreeMap<_, _> =
+            wanted.iter().map(|(_, source)| (source.key(), source)).collect();
+        let is_wanted = |upstream: &Upstream| by_key.get(&upstream.key) == Some(&&upstream.source);
         let all = std::mem::take(&mut self.upstreams).into_iter();
         let (kept, removed) = all.partition(|(_, upstream)| is_wanted(upstream));
         self.upstreams = kept;
@@ -104,21 +108,35 @@ impl Sources {
             }
             close_upstream(core, bus, log, number, upstream);
         }
+        let linked: BTreeSet<_> = self.links().map(|upstream| upstream.key.clone()).collect();
+        let mut names = BTreeSet::new();
+        let all_names = log.config.sources.iter().map(|source| &source.name);
+        let repeated: BTreeSet<_> = all_names.filter(|name| !names.insert(*name)).collect();
         for (is_mirror, source) in wanted {
-            if self.upstreams.values().any(|upstream| upstream.source == source) {
+            core.charge(MESSAGE_VISITS);
+            if linked.contains(&source.key()) {
                 continue;
             }
-            let requested_name = name_consumer(core, log, is_mirror, &source);
+            let has_namesake = repeated.contains(&source.name);
+            let requested_name = name_consumer(core, log, is_mirror, &source, has_namesake);
             let number =
                 u32::try_from(core.upstream_owners.insert(log.slot)).expect("slots fit in u32");
-            let mut upstream = Upstream::new(number, source, is_mirror, requested_name);
+            let permit = core.quotas.charge(log.account, Resource::Links, 1);
+            let mut upstream = Upstream::new(number, source, is_mirror, requested_name, permit);
             if !is_mirror && let Some(progress) = log.source_tracker.get(&upstream.key) {
                 upstream.seq = progress.seq;
                 upstream.latest = progress.latest;
                 upstream.identity.clone_from(&progress.identity);
             }
-            self.upstreams.insert(number, upstream);
-            self.request_consumer(core, bus, log, number);
+            // Thousands of requests at once would hold up the shard, so timers send the rest.
+            if core.is_budget_spent() {
+                upstream.due = core.now;
+                upstream.arm(core, log.slot);
+                self.upstreams.insert(number, upstream);
+            } else {
+                self.upstreams.insert(number, upstream);
+                self.request_consumer(core, bus, log, number);
+            }
         }
     }
 
@@ -186,6 +204,7 @@ impl Sources {
             upstream.seq = last_seq;
             upstream.rereads = has_other_history(&log.source_tracker, upstream);
         }
+        core.charge(REQUEST_VISITS);
         upstream.inbox = format!("$JSC.R.{}", core.random_name(8));
         upstream.phase = Phase::Requested;
         upstream.due = core.now + REQUEST_TIMEOUT;
@@ -497,6 +516,7 @@ impl Sources {
                 return Err(ApiError::new(400, 10003, text));
             }
         };
+        core.charge(upstream.rules.len());
         let transformed = upstream
             .rules
             .iter()
@@ -572,8 +592,14 @@ fn close_upstream(
 }
 
 /// The name to request for a link's consumer. It is deterministic, so that a durable consumer is
-/// resumed after a restart.
-fn name_consumer(core: &Core, log: &MessageLog, is_mirror: bool, source: &Source) -> String {
+/// resumed after a restart. `has_namesake` says that another source has the same stream name.
+fn name_consumer(
+    core: &Core,
+    log: &MessageLog,
+    is_mirror: bool,
+    source: &Source,
+    has_namesake: bool,
+) -> String {
     let mut id = format!("{} {}", log.config.name, log.account_name);
     if !core.options.domain.is_empty() {
         id = format!("{id} {}", core.options.domain);
@@ -588,7 +614,7 @@ fn name_consumer(core: &Core, log: &MessageLog, is_mirror: bool, source: &Source
     if let Some(name) = log.table().and_then(|table| table.value(&key)) {
         return String::from_utf8_lossy(&name).into_owned();
     }
-    if log.config.sources.iter().filter(|other| other.name == source.name).count() > 1 {
+    if has_namesake {
         id = format!("{id} {}", source.key());
     }
     let name = format!("JS_SRC_{}", hash(&id));

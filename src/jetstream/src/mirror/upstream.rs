@@ -32,6 +32,8 @@ use crate::stream::headers::line;
 
 /// The state of one link.
 pub(crate) struct Upstream {
+    /// Counts the link among the links of its account.
+    permit: Permit,
     /// Identifies its subscriptions and timer.
     number: u32,
     pub(crate) is_mirror: bool,
@@ -206,6 +208,7 @@ impl Upstream {
         source: Source,
         is_mirror: bool,
         requested_name: String,
+        permit: Permit,
     ) -> Self {
         Self {
             number,
@@ -214,6 +217,7 @@ impl Upstream {
             rules: source.rules(),
             source,
             requested_name,
+            permit,
             consumer: String::new(),
             phase: Phase::Backoff,
             seq: 0,
@@ -312,7 +316,12 @@ impl Upstream {
             // that election has taken.
             self.failures = self.failures.min(UNREACHABLE_DOUBLINGS_MAX);
         }
-        self.due = core.now + (BACKOFF_INITIAL * (1 << self.failures.min(16))).min(BACKOFF_MAX);
+        let backoff = (BACKOFF_INITIAL * (1 << self.failures.min(16))).min(BACKOFF_MAX);
+        // Each attempt changes subscriptions, which every shard and route must follow. If 20,000
+        // links retried every second, other accounts would wait behind those changes. So an
+        // account's links together retry about once per millisecond at most.
+        let spacing = Duration::from_millis(self.permit.account_total() as u64);
+        self.due = core.now + backoff.max(spacing);
         self.failures = self.failures.saturating_add(1);
     }
 
@@ -613,7 +622,8 @@ mod tests {
 
     #[test]
     fn a_lost_delivery_is_detected() {
-        let mut upstream = Upstream::new(0, Source::default(), false, "C".into());
+        let permit = crate::quotas::Quotas::default().charge(AccountId::GLOBAL, Resource::Links, 1);
+        let mut upstream = Upstream::new(0, Source::default(), false, "C".into(), permit);
         upstream.succeed(Time::ZERO, "C".into());
         let mut read = |reply: &str, status: &str| {
             let message = Delivered {

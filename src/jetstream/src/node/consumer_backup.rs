@@ -21,7 +21,6 @@ use super::context::Context;
 use super::envelope::{Method, Outcome};
 use super::index;
 use super::metadata::redirect;
-use crate::quotas::Resource;
 use crate::stream::table::Definition;
 
 /// The most bytes of consumer definitions per stream. Every server holds them in memory.
@@ -159,6 +158,6 @@ fn admits(old: &Definition, bytes: usize, ctx: &Context) -> bool {
     let growth = bytes.saturating_sub(old.consumers.len());
     let used = ctx.index.account(&old.account).map_or(0, |account| account.metadata_bytes);
     growth == 0
-        || (used + growth <= Resource::MetadataBytes.limit()
+        || (used + growth <= ctx.streams.core.quotas.memory().bytes()
             && ctx.node.servers().iter().all(|server| server.writable || !server.online))
 }

@@ -6,6 +6,8 @@
 //! streams, and proposes the change. The caller sends the response only after the change has
 //! committed.
 
+use std::collections::BTreeSet;
+
 use ringmesh_base::ids::AccountId;
 use ringmesh_replication::{Create, Error, GroupId, Spec};
 use serde::Deserialize;
@@ -24,12 +26,10 @@ use crate::error::{
 use crate::json;
 use crate::ledger::{bytes_max, replicas};
 use crate::quotas::{Resource, metadata_size};
-use crate::stream::config::{REQUIRED_LEVEL, Storage, StreamConfig};
+use crate::refusals;
+use crate::stream::config::{Discard, REQUIRED_LEVEL, Storage, StreamConfig};
 use crate::stream::filters::Budget;
 use crate::stream::table::Definition;
-
-/// The hard limit on streams per account; each takes a few kilobytes.
-const STREAMS_MAX_COUNT: usize = 100_000;
 
 /// A request about one stream of an account.
 #[derive(Clone, Copy)]
@@ -84,7 +84,14 @@ pub(super) fn restore(request: Request<'_>, ctx: &mut Context) -> Result<GroupId
     // Validation adds the required API level to the metadata. A backup from before API levels has
     // no such entry, and keeps its metadata as it was.
     let has_level = config.metadata.contains_key(REQUIRED_LEVEL);
+    // Sealing sets `discard: new`, which validation forbids beside counters and schedules.
+    if config.sealed && (config.allow_msg_counter || config.allow_msg_schedules) {
+        config.discard = Discard::Old;
+    }
     let mut config = check_config(request.account, config, false, ctx)?;
+    if config.sealed {
+        config.seal();
+    }
     config.metadata.retain(|key, _| has_level || key != REQUIRED_LEVEL);
     check_replicas(request.account, &config, ctx)?;
     let name = ctx.account_name(request.account);
@@ -94,9 +101,10 @@ pub(super) fn restore(request: Request<'_>, ctx: &mut Context) -> Result<GroupId
     if !state.is_valid() {
         return Err(ApiError::new(500, 10062, "restore failed: invalid stream state"));
     }
-    if ctx.index.account(name).is_some_and(|streams| streams.restores >= Resource::Restores.limit())
-    {
-        return Err(TOO_MANY_REQUESTS);
+    let (core, restores) = (&ctx.streams.core, Resource::Restores);
+    let restores_max = core.quotas.limit(request.account, restores);
+    if ctx.index.account(name).is_some_and(|streams| streams.restores >= restores_max) {
+        return Err(refusals::refuse(core, request.account, restores, &TOO_MANY_REQUESTS));
     }
     insert(request, config, true, ctx)
 }
@@ -249,11 +257,15 @@ fn check_resources(
     ctx: &Context,
 ) -> Result<(), ApiError> {
     check_account_limits(account, config, own, ctx)?;
+    check_memory(account, config, own, ctx)?;
     if let Some(streams) = ctx.index.account(ctx.account_name(account)) {
         // Comparing wildcard subjects can take long. The budget fails a search that takes too many
         // steps, and `charge` counts the steps towards this iteration of the shard's event loop.
         let budget = Budget::new();
-        let checked = config.subjects.iter().try_for_each(|subject| {
+        let old = own.and_then(|group| ctx.index.get(group));
+        let kept: BTreeSet<_> = old.iter().flat_map(|old| &old.config.subjects).collect();
+        let mut added = config.subjects.iter().filter(|subject| !kept.contains(subject));
+        let checked = added.try_for_each(|subject| {
             let found = streams.overlapping(subject.as_bytes(), &budget)?;
             if found.iter().all(|group| Some(*group) == own) {
                 Ok(())
@@ -289,6 +301,27 @@ fn check_reservation(
     }
 }
 
+/// Checks that the account has memory for a new or larger definition. This server stands in for the
+/// servers that will hold the stream, which do not check.
+fn check_memory(
+    account: AccountId,
+    config: &StreamConfig,
+    own: Option<GroupId>,
+    ctx: &Context,
+) -> Result<(), ApiError> {
+    let (core, resource) = (&ctx.streams.core, Resource::MetadataBytes);
+    let before = own.and_then(|group| ctx.index.get(group)).map(|old| old.config.memory_size());
+    let growth = config.memory_size().saturating_sub(before.unwrap_or(0));
+    // The catalog also has the streams of other servers, and the streams that have yet to start.
+    let streams = ctx.index.account(ctx.account_name(account));
+    let in_catalog = streams.map_or(0, |streams| streams.metadata_bytes);
+    let free = core.quotas.memory().bytes().saturating_sub(in_catalog);
+    if growth > free.min(core.quotas.free(account, resource)) {
+        return Err(refusals::refuse(core, account, resource, &ACCOUNT_MAX));
+    }
+    Ok(())
+}
+
 fn check_account_limits(
     account: AccountId,
     config: &StreamConfig,
@@ -298,11 +331,6 @@ fn check_account_limits(
     let ledger = &ctx.streams.core.ledger;
     let limits = ledger.limits_of(account, config)?;
     let streams = ctx.index.account(ctx.account_name(account));
-    let others = streams.map_or(0, |streams| streams.metadata_bytes)
-        - own.map_or(0, |group| ctx.index.metadata_bytes(group));
-    if others + metadata_size(config) > Resource::MetadataBytes.limit() {
-        return Err(ACCOUNT_MAX);
-    }
     // The account's streams and reserved bytes, indexed by replica count. For an update, take out
     // the stream's old configuration, because `demand` adds the new configuration.
     let mut tiers = streams.map(|streams| streams.tiers).unwrap_or_default();
@@ -313,10 +341,7 @@ fn check_account_limits(
     }
     let is_tiered = ledger.tiers(account).is_some();
     let (count, reserved) = demand(&tiers, config, is_tiered);
-    let total: usize = tiers.iter().map(|tier| tier.streams).sum();
-    if total >= STREAMS_MAX_COUNT
-        || usize::try_from(limits.max_streams).is_ok_and(|max| max > 0 && count > max)
-    {
+    if usize::try_from(limits.max_streams).is_ok_and(|max| max > 0 && count > max) {
         return Err(STREAMS_MAX);
     }
     if limits.max_consumers > 0 && config.max_consumers > limits.max_consumers {

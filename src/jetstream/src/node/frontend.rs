@@ -34,7 +34,8 @@ use crate::api::{PAGE_BYTES, Request};
 use crate::bus::{self, Destination, MessageBus, Subscription};
 use crate::error::{NOT_CLUSTERED, STREAM_OFFLINE, TOO_MANY_REQUESTS, UNAVAILABLE};
 use crate::json;
-use crate::quotas::{Permit, Resource};
+use crate::quotas::{Permit, RESPONSE_BYTES_MAX, Resource};
+use crate::refusals;
 
 /// The most forwarded requests per account that may await their responses, each of which can be
 /// large.
@@ -139,7 +140,9 @@ impl Frontend {
         let quotas = &mut ctx.streams.core.quotas;
         if !quotas.allows(account, Resource::ForwardedBytes, 1) {
             ctx.alerts.on_request_rejected();
-            return ctx.respond(&message, Err(TOO_MANY_REQUESTS), bus);
+            let (core, resource) = (&ctx.streams.core, Resource::ForwardedBytes);
+            let error = refusals::refuse(core, account, resource, &TOO_MANY_REQUESTS);
+            return ctx.respond(&message, Err(error), bus);
         }
         let permit = quotas.charge(account, Resource::ForwardedBytes, size);
         let response_bytes = response_size(op, &message, &stream, ctx, bus);
@@ -351,7 +354,7 @@ impl Tenant {
         // part twice.) A stream that does not respond thus cannot block the account's other
         // streams.
         let has_its_bytes = queue.responses.as_ref().is_some_and(|responses| {
-            responses.amount() + responses.account_total() >= Resource::ResponseBytes.limit()
+            responses.amount() + responses.account_total() >= RESPONSE_BYTES_MAX
         });
         let has_its_share = queue.in_flight > 0
             && (has_its_bytes || queue.in_flight + self.in_flight >= IN_FLIGHT_MAX);
@@ -442,7 +445,7 @@ fn response_size(
         _ => json::escaped_len(body),
     };
     // One stream that does not respond must not take the whole quota.
-    bytes.min(Resource::ResponseBytes.limit() / 4)
+    bytes.min(RESPONSE_BYTES_MAX / 4)
 }
 
 pub(super) fn find(account: AccountId, name: &str, ctx: &Context) -> Option<GroupId> {
@@ -465,6 +468,9 @@ pub(super) fn forward_with_reply(
     let mut request = Forwarded::new(&message, &ctx.streams.core.accounts, &ctx.cluster);
     let size = message.memory_size() + OVERHEAD_BYTES;
     let permit = ctx.streams.core.quotas.acquire(message.account, Resource::ForwardedBytes, size);
+    if permit.is_none() {
+        refusals::note(&ctx.streams.core, message.account, Resource::ForwardedBytes);
+    }
     if message.reply.is_none() || permit.is_none() {
         return Err(Box::new(message));
     }

@@ -31,6 +31,7 @@ use super::envelope::Outcome;
 use super::{frontend, index};
 use crate::bus::{self, Destination, MessageBus, PublishOutcome, Subscription};
 use crate::quotas::{Permit, Resource};
+use crate::refusals;
 use crate::stream::Role;
 
 /// How long a leader relies on a confirmation, counted from when it asked. Another replica needs
@@ -140,6 +141,9 @@ pub(super) fn admit(message: Delivered, ctx: &mut Context, bus: &mut dyn Message
             // the quota.
             let permit =
                 quotas.acquire(message.account, Resource::HeldGetBytes, message.memory_size());
+            if permit.is_none() {
+                refusals::note(&ctx.streams.core, message.account, Resource::HeldGetBytes);
+            }
             let round = ctx.gets.request(group, number, UNCONFIRMED, ctx.now);
             match permit {
                 Some(permit) => round.gets.push((message, permit)),

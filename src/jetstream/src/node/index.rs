@@ -12,7 +12,6 @@ use ringmesh_replication::{Assignment, Catalog, GroupId};
 use crate::error::ApiError;
 use crate::json;
 use crate::ledger::{REPLICAS_MAX, replicas};
-use crate::quotas::metadata_size;
 use crate::stream::config::StreamConfig;
 use crate::stream::filters::Budget;
 use crate::stream::table::Definition;
@@ -82,10 +81,6 @@ impl Index {
         self.entries.get(&group).map(|entry| &entry.definition)
     }
 
-    pub(super) fn metadata_bytes(&self, group: GroupId) -> usize {
-        self.entries.get(&group).map_or(0, |entry| entry.metadata_bytes)
-    }
-
     /// About how large a stream's info is, without its subjects and deleted messages.
     pub(super) fn info_bytes(&self, group: GroupId) -> usize {
         self.entries.get(&group).map_or(0, |entry| entry.info_bytes)
@@ -108,7 +103,7 @@ impl Index {
             }
         }
         if let Some(definition) = definition {
-            let metadata_bytes = metadata_size(&definition.config) + definition.consumers.len();
+            let metadata_bytes = definition.config.catalog_size() + definition.consumers.len();
             let info_bytes = info_size(&definition.config);
             let entry = Entry { definition, metadata_bytes, info_bytes };
             self.accounts

@@ -147,6 +147,7 @@ fn store_metrics(ctx: &mut Context) -> StoreMetrics {
             .map_or(Duration::ZERO, |at| ctx.now.since(at)),
         wal_bytes: stats.wal_file_bytes,
         blocking_reads: stats.blocking_reads,
+        quota_refusals: ctx.streams.core.refusals.total(),
     }
 }
 

@@ -61,7 +61,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 
 use bytes::Bytes;
-use ringmesh_base::memory::MemoryShare;
+use ringmesh_base::memory::{AccountMemory, MemoryShare};
 use ringmesh_base::secrets::Secrets;
 use ringmesh_replication::{Limits, Node, OpenError, Profile, Topology};
 use ringmesh_ring::{Clocks, FileOutcome, Op, Time, Token};
@@ -92,6 +92,7 @@ use self::usage::Reporter;
 use super::bus::{MessageBus, Subscription};
 use super::ledger::SharedUsage;
 use super::overload::StreamBacklog;
+use super::quotas::{Quotas, SharedQuotas};
 use super::streams::Streams;
 
 /// The highest level of disk and wire formats that this version supports. A change that the
@@ -117,6 +118,7 @@ pub struct SharedState {
     boot_id: u64,
     supported_format_level: u32,
     usage: Arc<SharedUsage>,
+    quotas: Arc<SharedQuotas>,
     /// The server takes the API requests of its clients. In a cluster that it shares with
     /// nats-server, it may leave them to those servers; see `update_participation`.
     serves_api: AtomicBool,
@@ -144,6 +146,7 @@ impl SharedState {
             boot_id,
             supported_format_level,
             usage: Arc::default(),
+            quotas: Arc::default(),
             serves_api: AtomicBool::new(true),
             reencrypted: AtomicU16::new(0),
             may_found: AtomicBool::new(true),
@@ -230,7 +233,9 @@ impl JetStream {
         let is_reencrypting = options.is_encrypted;
         let mut node = Node::open(node_options, store, now)?;
         let extender = Extender::new(options.extends_hub, &mut node, now);
+        let account_memory = AccountMemory::of(options.memory_budget);
         let mut streams = Streams::new(options, secrets.fork(), clocks);
+        streams.core.quotas = Quotas::new(account_memory, Arc::clone(&shared.quotas));
         streams.core.ledger.share(Arc::clone(&shared.usage));
         let ctx = Context {
             now,

@@ -29,6 +29,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// its `Table` (1 byte), and the value of that cell (8 bytes).
 const ENTRY_BYTES: usize = 17;
 /// The limit of [`ringmesh_replication::Usage::report`].
+/// It holds 15,000 accounts whose streams have their leaders on one server.
 const REPORT_BYTES_MAX: usize = 256 << 10;
 
 /// What one shard holds for an account, in the streams that the shard leads.

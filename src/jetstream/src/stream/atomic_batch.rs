@@ -29,11 +29,14 @@ use crate::error::{
 use crate::limits::Demand;
 use crate::operation::GatedBus;
 use crate::quotas::{Permit, Resource};
+use crate::refusals;
 
-/// The largest batch, in bytes. The whole batch is stored in one turn.
-const BATCH_BYTES_MAX: usize = 7 << 20;
+/// The largest batch, in bytes. A batch is one Raft log entry, which the shard writes without
+/// yielding to other accounts, and which must fit well within the queue of a link to a replica.
+const BATCH_BYTES_MAX: usize = 128 << 20;
 /// Open batches per stream, unless a limit is configured.
 const PER_STREAM_MAX: usize = 50;
+/// The longest batch id, as in nats-server.
 const ID_MAX: usize = 64;
 
 /// A stream's uncommitted batches, by id.
@@ -50,6 +53,9 @@ struct Batch {
     memory: Permit,
     messages: Vec<Staged>,
     bytes: usize,
+    /// Why the batch's messages were dropped for their size. Most messages have no reply subject,
+    /// so the error is kept for the commit, which would otherwise only learn of a gap.
+    refusal: Option<ApiError>,
     /// The batch is dropped unless another message arrives by then.
     deadline: Time,
 }
@@ -167,13 +173,17 @@ impl Batches {
             return Err(BATCH_ID);
         }
         let part = BatchHeaders::of(&headers)?;
+        self.repeat_refusal(&id, &part)?;
         self.open_batch(core, target.log(), &id, &part)?;
         let mut staged = self.check_part(core, &id, &part, &body[..header_len as usize]);
         if staged.is_ok() && part.end != CommitMode::EndOfBatch {
-            staged = self.add_to_batch(core, &id, Staged { subject, header_len, body });
+            staged =
+                self.add_to_batch(core, target.log(), &id, Staged { subject, header_len, body });
         }
         if let Err((error, reason)) = staged {
-            self.open.remove(&id);
+            if part.end != CommitMode::None || self.open[&id].refusal.is_none() {
+                self.open.remove(&id);
+            }
             send_abandoned_advisory(core, bus, target.log(), &id, reason);
             return Err(error);
         }
@@ -192,6 +202,18 @@ impl Batches {
         let count = messages.len();
         let seq = commit(core, bus, target, messages)?;
         Ok(Some(Committed { seq, count, id }))
+    }
+
+    /// Fails if the message continues a batch that was refused for its size.
+    fn repeat_refusal(&mut self, id: &[u8], part: &BatchHeaders) -> Result<(), ApiError> {
+        let Some(error) = self.open.get(id).and_then(|batch| batch.refusal.clone()) else {
+            return Ok(());
+        };
+        let starts_again = part.seq == 1;
+        if starts_again || part.end != CommitMode::None {
+            self.open.remove(id);
+        }
+        if starts_again { Ok(()) } else { Err(error) }
     }
 
     /// Opens the batch if this is its first message.
@@ -217,6 +239,7 @@ impl Batches {
                 memory: core.quotas.charge(log.account, Resource::StagedBytes, 0),
                 messages: Vec::new(),
                 bytes: 0,
+                refusal: None,
                 deadline: core.now + limits.batch_timeout,
             };
             self.open.insert(id.into(), batch);
@@ -246,13 +269,29 @@ impl Batches {
         }
     }
 
-    fn add_to_batch(&mut self, core: &Core, id: &[u8], staged: Staged) -> Result<(), Failure> {
+    fn add_to_batch(
+        &mut self,
+        core: &Core,
+        log: &MessageLog,
+        id: &[u8],
+        staged: Staged,
+    ) -> Result<(), Failure> {
         let bytes = staged.subject.len() + staged.body.len();
-        let batch = self.open.get_mut(id);
-        let batch = batch.filter(|batch| batch.bytes + bytes <= BATCH_BYTES_MAX);
-        let batch = batch.ok_or_else(|| (too_large(core), Some("large")))?;
-        if !batch.memory.try_resize(batch.memory.amount() + size_of::<Staged>() + bytes) {
-            return Err((BATCHES_MAX, Some("large")));
+        let batch = self.open.get_mut(id).expect("the batch was opened");
+        let memory = batch.memory.amount() + size_of::<Staged>() + bytes;
+        if batch.bytes + bytes > BATCH_BYTES_MAX {
+            let text = format!("atomic publish batch is too large: {} MiB", BATCH_BYTES_MAX >> 20);
+            let (account, stream) = (&log.account_name, &log.config.name);
+            tracing::warn!("JetStream refuses a batch for '{account} > {stream}': {text}");
+            batch.refusal = Some(ApiError::new(400, 10199, text));
+        } else if !batch.memory.try_resize(memory) {
+            let resource = Resource::StagedBytes;
+            batch.refusal = Some(refusals::refuse(core, log.account, resource, &BATCHES_MAX));
+        }
+        if let Some(error) = &batch.refusal {
+            batch.messages = Vec::new();
+            batch.memory.resize(0);
+            return Err((error.clone(), Some("large")));
         }
         batch.bytes += bytes;
         batch.deadline = core.now + core.options.stream_limits.batch_timeout;
@@ -265,8 +304,10 @@ impl Batches {
         let expired = self.open.iter().filter(|(_, batch)| batch.deadline <= core.now);
         let expired: Vec<Box<[u8]>> = expired.map(|(id, _)| id.clone()).collect();
         for id in expired {
-            self.open.remove(&id);
-            send_abandoned_advisory(core, bus, log, &id, Some("timeout"));
+            // A refused batch has had its advisory.
+            if self.open.remove(&id).is_some_and(|batch| batch.refusal.is_none()) {
+                send_abandoned_advisory(core, bus, log, &id, Some("timeout"));
+            }
         }
     }
 
@@ -333,7 +374,8 @@ fn commit(
         // Each wildcard in an expected-sequence header or a roll-up scans the subject index, and
         // `visited` counts the subjects scanned. Reject a batch that would block the shard.
         if core.visited.get() > visits_max {
-            return Err(INSUFFICIENT);
+            let text = "insufficient resources: the batch's wildcards scan too many subjects";
+            return Err(ApiError::new(INSUFFICIENT.code, INSUFFICIENT.err_code, text));
         }
         if let Some(subject) = target.intake.stored_subject(core, &message.subject)? {
             message.subject = subject.as_bytes().into();
@@ -516,7 +558,8 @@ mod tests {
     fn batches_count_against_the_message_id_quota() {
         let mut process = start(&SimWorld::with(SimOptions::default()));
         let (account, ids) = (process.jetstream.streams[0].account, super::Resource::MessageIds);
-        let _all = process.jetstream.core.quotas.charge(account, ids, ids.limit());
+        let quotas = &mut process.jetstream.core.quotas;
+        let _all = quotas.charge(account, ids, quotas.limit(account, ids));
         send_batch(&mut process, "Nats-Msg-Id: y");
         assert_eq!(process.jetstream.streams[0].messages.last_seq(), 0);
         send_batch(&mut process, "A: b");

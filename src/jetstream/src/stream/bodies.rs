@@ -3,7 +3,8 @@
 //! A *reader* is anything that needs a stored message: a consumer, a backup job or a get request.
 //! If the body is not in the cache, or the message has not committed, the reader is *parked* in a
 //! list of its stream, and the shard carries on. When the disk read or the commit completes, the
-//! reader is woken and tries again. Parked requests count against a per-account quota.
+//! reader is woken and tries again. Once 4,096 gets of an account wait for the disk, the account's
+//! queue waits too, which in turn pauses its clients.
 //!
 //! Invariant: clients never see an uncommitted message. Suppose that a consumer delivered message 7
 //! early, and a crash then lost it. The next publish would also get sequence 7, and a client that
@@ -19,7 +20,9 @@ use ringmesh_storage::{ChangeId, Meta, Partition, Pending};
 use super::get_flow::Flow;
 use super::log::MessageLog;
 use crate::core::{Core, Job, Timer};
+use crate::overload::STUCK_AFTER;
 use crate::quotas::{Permit, Resource};
+use crate::refusals;
 
 /// A parked reader.
 pub(crate) enum Reader {
@@ -110,7 +113,12 @@ impl Readers {
     /// every waiting request start over after each completed read.
     pub(crate) fn on_ready(&mut self, core: &mut Core, messages: &Partition) {
         let ready = self.for_disk.extract_if(.., |(pending, _)| !messages.is_loading(*pending));
-        core.ready_readers.extend(ready.map(|(_, waiting)| waiting));
+        for (_, waiting) in ready {
+            if waiting.disk_read.as_ref().is_some_and(|read| read.account_total() >= read.limit()) {
+                core.reads_stuck_at = Some(core.now + STUCK_AFTER);
+            }
+            core.ready_readers.push_back(waiting);
+        }
         if self.for_disk.is_empty() {
             // Free the list's memory.
             self.for_disk = Vec::new();
@@ -129,11 +137,13 @@ pub(crate) struct Waiting {
     /// Charges a parked request to its account. Consumers and jobs need no permit, because their
     /// number is already limited.
     _permit: Option<Permit>,
+    /// Charges a request that waits for the disk to the limit at which its account is paused.
+    disk_read: Option<Permit>,
 }
 
 impl From<Reader> for Waiting {
     fn from(reader: Reader) -> Self {
-        Self { reader, _permit: None }
+        Self { reader, _permit: None, disk_read: None }
     }
 }
 
@@ -155,9 +165,10 @@ impl<'a> LoadedMessage<'a> {
     }
 }
 
-/// A parked request is charged at least this many bytes, which also limits the disk reads in
-/// flight.
-const REQUEST_BYTES_MIN: usize = 4096;
+/// A parked request is charged at least this many bytes.
+const REQUEST_BYTES_MIN: usize = 256;
+/// A disk read is charged at least this many bytes, which limits the reads in flight.
+const DISK_READ_BYTES_MIN: usize = 4096;
 /// A shard meters its work, so that no request keeps it busy for long. The unit is the cost of
 /// visiting one subject in a search, and copying this many bytes of a body counts as one unit. The
 /// router also charges for bytes, but only for those that reach a subscriber.
@@ -207,7 +218,15 @@ impl MessageLog {
         let permit = size.map(|size| {
             core.quotas.charge(self.account, Resource::ReadBytes, size.max(REQUEST_BYTES_MIN))
         });
-        let waiting = Waiting { reader, _permit: permit };
+        let disk_read = size.filter(|_| wait != Wait::Commit).map(|size| {
+            let (resource, size) = (Resource::DiskReadBytes, size.max(DISK_READ_BYTES_MIN));
+            // This read takes the last of the quota, so the account's pause begins.
+            if (1..=size).contains(&core.quotas.free(self.account, resource)) {
+                core.reads_stuck_at = Some(core.now + STUCK_AFTER);
+            }
+            core.quotas.charge(self.account, resource, size)
+        });
+        let waiting = Waiting { reader, _permit: permit, disk_read };
         match wait {
             Wait::Disk(pending) => self.readers.for_disk.push((pending, waiting)),
             Wait::Commit => self.readers.for_commit.push(waiting),
@@ -220,14 +239,25 @@ impl Core {
     pub(crate) fn pause_get(&mut self, get: Box<BatchedGet>, pause: Duration) {
         let size = get.memory_size().max(REQUEST_BYTES_MIN);
         let permit = Some(self.quotas.charge(get.account, Resource::ReadBytes, size));
-        let key =
-            self.paused_gets.insert(Waiting { reader: Reader::Batched(get), _permit: permit });
+        let waiting = Waiting { reader: Reader::Batched(get), _permit: permit, disk_read: None };
+        let key = self.paused_gets.insert(waiting);
         self.timers.arm(Timer::Get(key), self.now + pause);
     }
 
-    /// Whether one more request may wait for the disk.
-    pub(crate) fn may_wait(&self, account: AccountId) -> bool {
-        self.quotas.allows(account, Resource::ReadBytes, REQUEST_BYTES_MIN)
+    /// Whether an account's queue must wait until the disk has served some of its gets. A disk that
+    /// hangs does not hold the queue for long, because the account may also have memory streams.
+    pub(crate) fn awaits_reads(&self, account: AccountId) -> bool {
+        self.reads_stuck_at.is_some_and(|at| self.now < at)
+            && !self.quotas.allows(account, Resource::DiskReadBytes, 1)
+    }
+
+    /// Whether one more get may be parked. If not, this reports the refusal.
+    pub(crate) fn admit_parked_get(&self, account: AccountId) -> bool {
+        let fits = self.quotas.allows(account, Resource::ReadBytes, REQUEST_BYTES_MIN);
+        if !fits {
+            refusals::note(self, account, Resource::ReadBytes);
+        }
+        fits
     }
 }
 

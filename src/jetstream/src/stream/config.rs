@@ -15,6 +15,7 @@ use super::filters::OverlapIndex;
 use crate::error::{ApiError, REPLICAS_NEGATIVE, STREAM_PATH};
 use crate::json::is_default;
 use crate::mirror::config::{Lookup, Source};
+use crate::quotas::metadata_size;
 
 /// The retention policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -168,11 +169,36 @@ pub(crate) const LEVEL: u64 = API_LEVEL;
 const SHORTEST: i64 = 100_000_000;
 const DUPLICATE_WINDOW: i64 = 120_000_000_000;
 const SECOND: i64 = 1_000_000_000;
+/// The limit of nats-server.
 const METADATA_BYTES_MAX: usize = 128 << 10;
 
 pub(crate) const REQUIRED_LEVEL: &str = "_nats.req.level";
 
 impl StreamConfig {
+    /// Sets what `sealed` implies.
+    pub(crate) const fn seal(&mut self) {
+        self.max_age = 0;
+        self.discard = Discard::New;
+        (self.deny_delete, self.deny_purge) = (true, true);
+        self.allow_rollup_hdrs = false;
+    }
+
+    /// Estimates the bytes that every server of a cluster needs for the stream: the copies of the
+    /// definition in the catalog and its index, and the interest in its subjects.
+    pub(crate) fn catalog_size(&self) -> usize {
+        const COPIES: usize = 6;
+        const TOKEN_BYTES: usize = 160;
+        let tokens = self.subjects.iter().map(|filter| subject::token_count(filter.as_bytes()));
+        COPIES * metadata_size(self) + TOKEN_BYTES * tokens.sum::<usize>()
+    }
+
+    /// Estimates the bytes that the stream's leader needs while the stream is empty.
+    pub(crate) fn memory_size(&self) -> usize {
+        const FIXED: usize = 16 << 10;
+        const SOURCE_BYTES: usize = 3 << 10;
+        FIXED + self.catalog_size() + SOURCE_BYTES * self.sources.len()
+    }
+
     /// Applies defaults and validates. `pedantic` rejects values that would otherwise be corrected.
     /// `find` looks up the account's other streams. `window_max` is the server's limit on
     /// `duplicate_window`, or 0.
@@ -447,10 +473,7 @@ impl StreamConfig {
                 republish.dest = ">".into();
             }
             if self.sealed {
-                self.max_age = 0;
-                self.discard = Discard::New;
-                (self.deny_delete, self.deny_purge) = (true, true);
-                self.allow_rollup_hdrs = false;
+                self.seal();
             }
             return Ok(());
         };

@@ -23,6 +23,7 @@ use crate::error::{
 use crate::json;
 
 /// The most characters in an increment or a total. Decimal conversion takes quadratic time.
+/// A number of 256 bits has only 78 digits.
 const NUMBER_LEN_MAX: usize = 1024;
 
 /// The last totals of source counters, by stream and subject.

@@ -33,6 +33,7 @@ use crate::quotas::{Permit, Resource};
 
 /// Open batches per stream, unless a limit is configured.
 const PER_STREAM_MAX: usize = 1000;
+/// The longest batch id, as in nats-server.
 const ID_MAX: usize = 64;
 /// The ack interval in messages, divided among a stream's open batches.
 const FLOW_MAX: u64 = 500;

@@ -2,22 +2,22 @@
 //!
 //! A request can list thousands of filters, and comparing each with every other would stall the
 //! shard. A sorted list serves as an implicit trie instead: binary search narrows it token by
-//! token. For `a.b`, for example, only the filters that begin with `*`, `>`, `a.*` or `a.>`, or
-//! that equal `a.b`, need a full comparison.
+//! token. For `a.b`, for example, the search follows `a`, `*` and `>`, and below the first two it
+//! follows `b`, `*` and `>`.
 
 use std::cell::Cell;
+use std::ops::ControlFlow;
 
 use ringmesh_base::subject;
 
 use crate::error::ApiError;
 
-/// The most wildcard filters of one request that may have to visit the same stored subject.
-const SCANS_MAX: usize = 32;
 /// Lists up to this length are faster to search linearly.
 const LINEAR_MAX: usize = 8;
 
 /// The comparisons that one validation may spend. Overlap between wildcard filters is quadratic in
-/// the worst case, so a request that exhausts the budget is rejected.
+/// the worst case, so a request that exhausts the budget is rejected. That takes over a thousand
+/// filters with a wildcard where a thousand others have different literal tokens.
 pub(crate) struct Budget {
     /// In bytes compared.
     spent: Cell<usize>,
@@ -69,22 +69,21 @@ impl<'a> OverlapIndex<'a> {
 
     /// The number of indexed filters that overlap `filter`, itself included if it is indexed.
     pub(crate) fn count(&self, filter: &[u8]) -> Result<usize, ApiError> {
-        self.count_if(filter, |_| true)
+        self.count_related(filter, Relation::Overlaps)
     }
 
     /// The number of indexed filters that match every subject that `filter` does.
     pub(crate) fn count_covering(&self, filter: &[u8]) -> Result<usize, ApiError> {
-        self.count_if(filter, |other| subject::covers(other, filter))
+        self.count_related(filter, Relation::Covers)
     }
 
-    fn count_if(&self, filter: &[u8], holds: impl Fn(&[u8]) -> bool) -> Result<usize, ApiError> {
-        self.budget.spend(filter.len())?;
-        let prefix = wildcard_prefix(filter);
+    fn count_related(&self, filter: &[u8], relation: Relation) -> Result<usize, ApiError> {
         let mut count = 0;
-        for other in candidates(&self.sorted, prefix.unwrap_or(filter), prefix.is_some()) {
-            count += usize::from(self.budget.overlap(filter, other)? && holds(other));
-        }
-        Ok(count)
+        let flow = walk(&self.sorted, filter, relation, |bytes, found| {
+            count += found;
+            self.budget.spend(bytes).map_or_else(ControlFlow::Break, ControlFlow::Continue)
+        });
+        flow.break_value().map_or(Ok(count), Err)
     }
 
     /// Whether any of `filters` overlaps an indexed one.
@@ -102,66 +101,103 @@ impl<'a> OverlapIndex<'a> {
 }
 
 /// Whether any filter of a sorted list matches `subject`.
-pub(crate) fn any_matches(sorted: &[Box<[u8]>], subject: &[u8]) -> bool {
+///
+/// It passes its work to `charge`, in subject visits. That is about one visit per token, but a list
+/// of near matches, such as all mixtures of `a` and `*`, can cost one visit per filter.
+pub(crate) fn any_matches(sorted: &[Box<[u8]>], subject: &[u8], charge: impl Fn(usize)) -> bool {
     if sorted.len() <= LINEAR_MAX {
         return sorted.iter().any(|filter| subject::matches(filter, subject));
     }
-    candidates(sorted, subject, false).any(|filter| subject::matches(filter, subject))
-}
-
-/// Rejects filters that would scan a stream's subject index too often.
-///
-/// A wildcard filter visits every stored subject under its literal prefix, so what counts is how
-/// deeply the prefixes nest. `*.x`, `a.*.x` and `a.b.*` all visit `a.b.c`, whereas `a.*` and `b.*`
-/// visit no subject in common.
-pub(crate) fn check_scans<T: AsRef<[u8]>>(filters: &[T]) -> Result<(), ApiError> {
-    let mut prefixes: Vec<_> =
-        filters.iter().filter_map(|filter| wildcard_prefix(filter.as_ref())).collect();
-    prefixes.sort_unstable();
-    // The prefixes that the current prefix starts with. Their filters all visit its subjects.
-    let mut nested: Vec<&[u8]> = Vec::new();
-    for prefix in prefixes {
-        nested.retain(|outer| prefix.starts_with(outer));
-        nested.push(prefix);
-        if nested.len() > SCANS_MAX {
-            let text = format!("more than {SCANS_MAX} wildcard filters share a prefix");
-            return Err(ApiError::config(text));
-        }
-    }
-    Ok(())
-}
-
-/// The bytes before the first wildcard character, if there is one.
-fn wildcard_prefix(filter: &[u8]) -> Option<&[u8]> {
-    memchr::memchr2(b'*', b'>', filter).map(|at| &filter[..at])
-}
-
-/// The filters that may match `path`, which is a subject or, if `is_prefix`, the part of a filter
-/// before its first wildcard.
-///
-/// For `a.b`, it first yields the filters that begin with `*` or `>`, and narrows `rest` to those
-/// that begin with `a.`. Then it yields those that continue with `*` or `>`, and narrows `rest` to
-/// `a.b`. Finally it yields the filters that equal `a.b` or, if `is_prefix`, all of `rest`.
-fn candidates<'a, T: AsRef<[u8]>>(
-    sorted: &'a [T],
-    path: &'a [u8],
-    is_prefix: bool,
-) -> impl Iterator<Item = &'a T> {
-    let mut tokens = path.split_inclusive(|byte| *byte == b'.');
-    let (mut rest, mut offset) = (sorted, 0);
-    let ranges = std::iter::from_fn(move || {
-        let range = Some(std::mem::take(&mut rest)).filter(|range| !range.is_empty())?;
-        let Some(token) = tokens.next() else {
-            // All of `range` starts with `path`, and the filters that end there sort first.
-            let end = range.partition_point(|filter| is_prefix || filter.as_ref().len() == offset);
-            return Some([&range[..end], &[]]);
-        };
-        let wildcards = [narrow(range, offset, b"*"), narrow(range, offset, b">")];
-        rest = narrow(range, offset, token);
-        offset += token.len();
-        Some(wildcards)
+    let flow = walk(sorted, subject, Relation::Matches, |bytes, found| {
+        charge(1 + bytes / 64);
+        if found > 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
-    ranges.flatten().flatten()
+    flow.is_break()
+}
+
+/// How the filters that a search finds relate to its query.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Relation {
+    /// They match the query, which is a subject.
+    Matches,
+    /// They match every subject that the query matches.
+    Covers,
+    /// They match some subject that the query matches.
+    Overlaps,
+}
+
+/// Searches the implicit trie. For each branch, `visit` gets the length of the branch's token, and
+/// the number of filters that were found there.
+fn walk<T: AsRef<[u8]>, B>(
+    sorted: &[T],
+    query: &[u8],
+    relation: Relation,
+    mut visit: impl FnMut(usize, usize) -> ControlFlow<B>,
+) -> ControlFlow<B> {
+    // A node has the filters that share their first `offset` bytes, and the rest of the query.
+    // `next` is the top of the stack, so that a search without a fork allocates nothing.
+    let (mut next, mut stack) = (Some((sorted, 0, query)), Vec::new());
+    while let Some((filters, offset, query)) = next.take().or_else(|| stack.pop()) {
+        let (wanted, tail) = split_token(query);
+        // `branch` has the filters whose next token is `token`. They all end there or all go on.
+        let mut follow = |branch, token: &[u8], is_last: bool| {
+            let is_found = is_last && (tail.is_none() || token == b">");
+            if !is_last && let Some(tail) = tail {
+                stack.extend(next.replace((branch, offset + token.len() + 1, tail)));
+            }
+            if is_found { <[T]>::len(branch) } else { 0 }
+        };
+        let tokens: &[&[u8]] = match (wanted, relation) {
+            (b">", Relation::Overlaps) => {
+                visit(1, filters.len())?;
+                continue;
+            }
+            (b"*", Relation::Overlaps) => {
+                let mut rest = filters;
+                while let Some(first) = rest.first() {
+                    let (token, more) = split_token(&first.as_ref()[offset..]);
+                    let branch = branch_of(rest, offset, token, more.is_none());
+                    visit(token.len(), follow(branch, token, more.is_none()))?;
+                    rest = &rest[branch.len()..];
+                }
+                continue;
+            }
+            (b">", Relation::Covers) => &[b">"],
+            (b"*" | b">", _) => &[b">", b"*"],
+            _ => &[b">", b"*", wanted],
+        };
+        let mut total = 0;
+        for &token in tokens {
+            let is_last = tail.is_none() || token == b">";
+            let branch = branch_of(filters, offset, token, is_last);
+            if !branch.is_empty() {
+                total += follow(branch, token, is_last);
+            }
+        }
+        visit(wanted.len(), total)?;
+    }
+    ControlFlow::Continue(())
+}
+
+/// The first token, and what follows its dot.
+fn split_token(filter: &[u8]) -> (&[u8], Option<&[u8]>) {
+    memchr::memchr(b'.', filter)
+        .map_or((filter, None), |at| (&filter[..at], Some(&filter[at + 1..])))
+}
+
+/// The filters that have `token` at `offset`, and that end there if `is_last`, or else go on.
+fn branch_of<'a, T: AsRef<[u8]>>(
+    sorted: &'a [T],
+    offset: usize,
+    token: &[u8],
+    is_last: bool,
+) -> &'a [T] {
+    let (rest, end) = (narrow(sorted, offset, token), offset + token.len());
+    if is_last {
+        &rest[..rest.partition_point(|filter| filter.as_ref().len() == end)]
+    } else {
+        narrow(rest, end, b".")
+    }
 }
 
 /// Narrows sorted filters that share their first `offset` bytes to the filters that continue with
@@ -193,18 +229,18 @@ mod tests {
                 let overlapping = filters.iter().filter(|filter| subject::overlap(filter, &query));
                 assert_eq!(index.count(&query), Ok(overlapping.count()));
                 let matches = filters.iter().any(|filter| subject::matches(filter, &query));
-                assert_eq!(any_matches(&filters, &query), matches);
+                assert_eq!(any_matches(&filters, &query, drop), matches);
+                let covering = filters.iter().filter(|filter| subject::covers(filter, &query));
+                assert_eq!(index.count_covering(&query), Ok(covering.count()));
             }
         }
     }
 
     #[test]
-    fn only_filters_with_nested_prefixes_count_as_repeated_scans() {
-        let list = |pattern: &str, len: usize| -> Vec<String> {
-            (0..len).map(|number| pattern.replace('#', &number.to_string())).collect()
-        };
-        assert!(check_scans(&list("a.#.>", 1000)).is_ok());
-        assert!(check_scans(&list("a.*.#", SCANS_MAX)).is_ok());
-        assert!(check_scans(&list("a.*.#", SCANS_MAX + 1)).is_err());
+    fn filters_that_share_a_wildcard_are_not_compared_in_pairs() {
+        let filters: Vec<_> = (0..5000).map(|number| format!("a.*.{number}")).collect();
+        let index = OverlapIndex::new(&filters);
+        assert!(filters.iter().all(|filter| index.count(filter.as_bytes()) == Ok(1)));
+        assert!(index.budget.visits() < 4 * filters.len());
     }
 }

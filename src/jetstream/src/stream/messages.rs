@@ -28,6 +28,8 @@ pub(crate) const MARKER: u8 = 1;
 const SKIPPED_MAX: u64 = u64::MAX / 2;
 /// How many messages a search scans before it tries the subject index.
 const SCANNED_MIN: usize = 256;
+/// A scan pauses once matching subjects against a long list of filters has cost this many visits.
+pub(crate) const MATCHING_VISITS_MAX: usize = 32_768;
 /// How many of the newest messages are checked for the last match of a wildcard, before all
 /// subjects are scanned.
 const RECENT: u64 = 32;
@@ -291,10 +293,10 @@ impl Messages {
         };
         // The index finds a literal subject with one lookup, so scan only one message first.
         let mut effort = if is_literal { 1 } else { SCANNED_MIN };
+        let work = Cell::new(0);
         loop {
-            let scanned = self.scan(seq, effort, &mut |_, subject| {
-                self.charge(1);
-                any_matches(filters, subject)
+            let scanned = self.scan_matching(seq, effort, &work, |subject| {
+                self.any_matches(filters, subject, &work)
             });
             let (Scan::Paused(next) | Scan::Pending(next)) = scanned else { return scanned };
             seq = next;
@@ -306,10 +308,47 @@ impl Messages {
                 Err(Pending { .. }) if is_literal => return Scan::Pending(seq),
                 Ok(ControlFlow::Continue(())) | Err(Pending { .. }) => {}
             }
-            if matches!(scanned, Scan::Pending(_)) || effort >= effort_max {
+            if matches!(scanned, Scan::Pending(_))
+                || effort >= effort_max
+                || work.get() > MATCHING_VISITS_MAX
+            {
                 return scanned;
             }
             effort = effort.saturating_mul(2);
+        }
+    }
+
+    /// Whether one of the sorted `filters` matches. The cost is charged, and added to `work`.
+    pub(crate) fn any_matches(
+        &self,
+        filters: &[Box<[u8]>],
+        subject: &[u8],
+        work: &Cell<usize>,
+    ) -> bool {
+        any_matches(filters, subject, |visits| {
+            self.charge(visits);
+            work.set(work.get() + visits);
+        })
+    }
+
+    /// Looks at up to `count` messages from `seq` on, for a subject that `matches` accepts. It
+    /// pauses early if `matches` has added more than [`MATCHING_VISITS_MAX`] to `work`.
+    pub(crate) fn scan_matching(
+        &self,
+        seq: u64,
+        count: usize,
+        work: &Cell<usize>,
+        matches: impl Fn(&[u8]) -> bool,
+    ) -> Scan {
+        let mut is_match = false;
+        let scanned = self.scan(seq, count, &mut |_, subject| {
+            self.charge(1);
+            is_match = matches(subject);
+            is_match || work.get() > MATCHING_VISITS_MAX
+        });
+        match scanned {
+            Scan::Found(meta) if !is_match => Scan::Paused(meta.seq + 1),
+            Scan::Found(_) | Scan::Paused(_) | Scan::Pending(_) | Scan::End => scanned,
         }
     }
 

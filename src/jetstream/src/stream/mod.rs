@@ -88,7 +88,7 @@ use super::core::{Core, Event};
 use super::mirror::Sources;
 use super::mirror::config::SourceProgress;
 use super::operation::GatedBus;
-use super::quotas::{Permit, Resource, metadata_size};
+use super::quotas::{Permit, Resource};
 
 /// A stream and its consumers. It dereferences to its `MessageLog`, for reading only.
 pub(crate) struct Stream {
@@ -332,7 +332,7 @@ impl Stream {
     fn on_configured(&mut self, core: &Core) {
         let MessageLog { config, commits, .. } = &mut self.log;
         self.intake.configure(core, config);
-        self.permit.resize(metadata_size(config));
+        self.permit.resize(config.memory_size());
         commits.is_replicated |= core.options.is_replicated && config.num_replicas > 1;
     }
 

@@ -6,14 +6,14 @@
 //! A step returns `Pending` if it needs data that is not cached. The caller repeats the step when
 //! the disk read has completed.
 
+use std::cell::Cell;
 use std::ops::ControlFlow;
 
 use ringmesh_base::subject;
 use ringmesh_storage::{Meta, Pending, Scan, SubjectState};
 
-use super::filters::any_matches;
 use super::matching::SubjectPage;
-use super::messages::Messages;
+use super::messages::{MATCHING_VISITS_MAX, Messages};
 
 /// How many subjects of the index a scan looks at before it pauses, so that its caller can yield to
 /// the event loop.
@@ -58,9 +58,13 @@ impl SubjectScan {
             self.next = 0;
             self.page.load_next(messages, filter, VISITS_PER_STEP)?;
         }
+        let work = Cell::new(0);
         while let Some((subject, state)) = self.page.get(self.next) {
+            if work.get() > MATCHING_VISITS_MAX {
+                return Ok(None);
+            }
             // A subject that an earlier filter matches too has been visited already.
-            let is_new = !any_matches(&self.filters[..self.current], subject);
+            let is_new = !messages.any_matches(&self.filters[..self.current], subject, &work);
             let flow = if is_new { visit(subject, state)? } else { ControlFlow::Continue(()) };
             self.next += 1;
             if let ControlFlow::Break(found) = flow {

@@ -481,11 +481,7 @@ impl<'a> Runner<'a> {
                 keys.pop().inspect(|key| self.contents.log.delete_key(*key)).is_none()
             }
             Task::Seek { slot, seek } => {
-                return seek.step(
-                    core,
-                    &mut self.contents.consumers[*slot],
-                    &self.contents.log.messages,
-                );
+                return seek.step(core, &mut self.contents.consumers[*slot], self.contents.log);
             }
             Task::Redrive { slot, redrive } => {
                 let flow = redrive.step(

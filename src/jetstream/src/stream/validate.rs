@@ -133,11 +133,6 @@ impl Validator<'_> {
         if self.config.sealed {
             return Err(SEALED);
         }
-        self.check_size(header_len, size)
-    }
-
-    /// Refuses a message whose headers, or whose `size` including them, are too large.
-    pub(crate) fn check_size(&self, header_len: u32, size: usize) -> Result<(), ApiError> {
         if usize::try_from(self.config.max_msg_size).is_ok_and(|max| size > max) {
             return Err(MESSAGE_TOO_LARGE);
         }

@@ -1,10 +1,13 @@
 //! What small requests can make the server write, read or keep.
 
+use std::sync::Arc;
+
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::memory::AccountMemory;
 use ringmesh_ring::Ring;
 
 use super::*;
-use crate::quotas::Resource;
+use crate::quotas::{Quotas, Resource};
 
 fn start(sim: &SimWorld, consumer: &Value) -> Process {
     let mut process = Process::start(sim);
@@ -113,7 +116,8 @@ fn start_lists_are_charged_until_they_are_delivered() {
     process.send("S", "");
     process.write_all(&sim);
     let (quotas, resource) = (&mut process.jetstream.core.quotas, Resource::StartListBytes);
-    let _others = quotas.charge(AccountId::GLOBAL, resource, resource.limit() - 8);
+    let _others =
+        quotas.charge(AccountId::GLOBAL, resource, quotas.limit(AccountId::GLOBAL, resource) - 8);
     let create = |process: &mut Process, name: &str| {
         let config = json!({"deliver_policy": "last_per_subject", "filter_subject": "S"});
         let request = json!({"stream_name": "S", "config": config}).to_string();
@@ -148,7 +152,11 @@ fn held_responses_to_direct_gets_are_bounded() {
 fn gets_that_waited_for_the_disk_respect_the_quota_of_held_responses() {
     let mut server = Server::cold(&"x".repeat(100_000));
     let (quotas, resource) = (&mut server.process.jetstream.core.quotas, Resource::HeldReplyBytes);
-    let _others = quotas.charge(AccountId::GLOBAL, resource, resource.limit() - 200_000);
+    let _others = quotas.charge(
+        AccountId::GLOBAL,
+        resource,
+        quotas.limit(AccountId::GLOBAL, resource) - 200_000,
+    );
     (0..20).for_each(|_| _ = server.request("STREAM.MSG.GET.S", &json!({"seq": 1})));
     server.process.send("s.b", "");
     server.complete_reads();
@@ -172,4 +180,95 @@ fn the_indexes_of_memory_streams_count_towards_the_memory_of_the_machine() {
     };
     let counts = [fill(500), fill(1)];
     assert!((100..120).contains(&counts[0]) && (340..380).contains(&counts[1]), "{counts:?}");
+}
+
+/// A server whose accounts have `bytes` of memory each.
+fn with_memory(bytes: u64, stream: &Value) -> Server {
+    let sim = SimWorld::with(SimOptions::default());
+    let mut process = Process::start(&sim);
+    process.jetstream.core.quotas = Quotas::new(AccountMemory::of(Some(bytes)), Arc::default());
+    let mut server = Server { sim, process };
+    server.configure("CREATE", stream);
+    server
+}
+
+/// Publishes a message, and returns the description of its error, if any.
+fn try_publish(server: &mut Server, headers: &str, len: usize) -> Option<String> {
+    server.process.send_with(b"s.a", &format!("NATS/1.0\r\n{headers}\r\n\r\n"), &"x".repeat(len));
+    server.run_until_idle();
+    let response = server.response(server.process.last_request()).unwrap();
+    response["error"]["description"].as_str().map(str::to_owned)
+}
+
+#[test]
+fn message_ids_and_consumers_are_limited_by_memory() {
+    let mut server = with_memory(6400, &json!({}));
+    let mut publish = |id| try_publish(&mut server, &format!("Nats-Msg-Id: {id}"), 0);
+    assert_eq!((0..100).find_map(&mut publish), None);
+    assert!(publish(100).unwrap().contains("message ids"));
+    let request = Server::consumer_request("C", &json!({}));
+    let error = &server.try_call("CONSUMER.CREATE.S.C", &request)["error"];
+    assert!(error["err_code"] == 10002 && error.to_string().contains("streams and consumers"));
+    assert_eq!(server.process.jetstream.core.refusals.total(), 2);
+}
+
+#[test]
+fn the_commit_of_a_batch_learns_that_memory_was_short() {
+    let mut server = with_memory(100_000, &json!({"allow_atomic": true}));
+    let part = |seq| format!("Nats-Batch-Id: b\r\nNats-Batch-Sequence: {seq}");
+    let mut send_batch = |len| {
+        (1..9).for_each(|seq| _ = try_publish(&mut server, &part(seq), len));
+        try_publish(&mut server, &(part(9) + "\r\nNats-Batch-Commit: 1"), 0)
+    };
+    assert!(send_batch(20_000).unwrap().contains("messages of atomic batches"));
+    assert_eq!(send_batch(1000), None);
+    assert_eq!(server.seqs().len(), 9);
+}
+
+#[test]
+fn gets_that_wait_for_the_disk_pause_their_account_unless_it_hangs() {
+    let mut server = Server::cold(&"x".repeat(30_000));
+    let (quotas, resource) = (&mut server.process.jetstream.core.quotas, Resource::DiskReadBytes);
+    let limit = quotas.limit(AccountId::GLOBAL, resource);
+    let _others = quotas.charge(AccountId::GLOBAL, resource, limit - 10_000);
+    (0..10).for_each(|_| _ = server.request("DIRECT.GET.S", &json!({"seq": 1})));
+    assert!(server.process.jetstream.is_blocked(AccountId::GLOBAL));
+    run_without_disk(&mut server.process, &server.sim, 3);
+    assert!(!server.process.jetstream.is_blocked(AccountId::GLOBAL));
+    server.run_until_idle();
+    let responses = server.take_sent("in.answer.");
+    assert_eq!(responses.iter().filter(|sent| sent.body.len() > 30_000).count(), 10);
+}
+
+#[test]
+fn a_watcher_of_a_bucket_without_history_needs_no_start_list() {
+    let mut server = Server::new(&json!({"max_msgs_per_subject": 1, "storage": "memory"}));
+    // The scan meets the oldest messages last.
+    server.publish((0..700).rev().chain([699]).map(|key| format!("s.{key:03}")));
+    let (account, resource) = (AccountId::GLOBAL, Resource::StartListBytes);
+    let quotas = &mut server.process.jetstream.core.quotas;
+    let others = quotas.charge(account, resource, quotas.limit(account, resource));
+    for (name, filter, count, first) in [("ALL", "s.*", 700, 2), ("ONE", "s.000", 1, 700)] {
+        let config = json!({"deliver_policy": "last_per_subject", "filter_subject": filter});
+        assert_eq!(server.consumer(name, &config)["num_pending"], count);
+        assert_eq!(others.account_total(), others.amount());
+        assert_eq!(server.pull(name, 1), [(first, 1)]);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn filters_that_nearly_match_are_searched_in_steps() {
+    let mut server = Server::new(&json!({"storage": "memory"}));
+    let subject = |last| format!("s.{}{last}", "a.".repeat(9));
+    server.publish((0..500).map(|_| subject("none")).chain([subject("7")]));
+    let filter = |number: u32| {
+        let tokens = (0..9).map(|bit| if (number >> bit) & 1 == 0 { "a." } else { "*." });
+        format!("s.{}{number}", String::from_iter(tokens))
+    };
+    server.consumer("C", &json!({"filter_subjects": Vec::from_iter((0..512).map(filter))}));
+    server.request("CONSUMER.MSG.NEXT.S.C", &json!({"batch": 1}));
+    let turns = [vec![server.take_visits()], server.run_until_idle()].concat();
+    assert!(turns.iter().all(|visits| *visits < 100_000), "{turns:?}");
+    assert_eq!(server.take_deliveries("in.pull."), [(501, 1)]);
 }

@@ -88,12 +88,9 @@ fn invalid_requests_are_refused() {
     let mut server = Server::new(&json!({}));
     server.consumer("C", &json!({}));
     server.consumer("N", &json!({"ack_policy": "none"}));
-    for (consumer, body, code) in [
-        ("C", json!({"seq": 1}), 10025),
-        ("C", json!({"seqs": vec![1; 4097]}), 10003),
-        ("N", Value::Null, 10003),
-        ("X", Value::Null, 10014),
-    ] {
+    for (consumer, body, code) in
+        [("C", json!({"seq": 1}), 10025), ("N", Value::Null, 10003), ("X", Value::Null, 10014)]
+    {
         let response = server.try_call(&format!("CONSUMER.REDRIVE.S.{consumer}"), &body);
         assert_eq!(response["error"]["err_code"], code, "{response}");
     }

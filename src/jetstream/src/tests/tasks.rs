@@ -212,7 +212,7 @@ fn a_long_backlog_blocks_its_account_until_it_has_drained() {
     server.request("STREAM.PURGE.S", &json!({"keep": 1}));
     let quotas = &mut server.process.jetstream.core.quotas;
     let (account, resource) = (AccountId::GLOBAL, Resource::BacklogBytes);
-    let _others = quotas.charge(account, resource, resource.limit() - 1);
+    let _others = quotas.charge(account, resource, quotas.limit(AccountId::GLOBAL, resource) - 1);
     assert!(!server.process.jetstream.is_blocked(account));
     server.process.send("s.few.0", "");
     assert!(!server.process.jetstream.is_blocked(account), "publishers are throttled by stream");

@@ -384,7 +384,7 @@ const FAULT_ROWS: [FaultRow; 4] = [
 /// The name, type, help text and value of a store's metric.
 type StoreRow = (&'static str, Kind, &'static str, fn(&StoreMetrics) -> f64);
 
-const STORE_ROWS: [StoreRow; 3] = [
+const STORE_ROWS: [StoreRow; 4] = [
     ("ringmesh_store_wal_bytes", Kind::Gauge, "The size of the WAL's files.", |store| {
         float(store.wal_bytes)
     }),
@@ -399,5 +399,11 @@ const STORE_ROWS: [StoreRow; 3] = [
         Kind::Counter,
         "Reads that stalled the shard.",
         |store| float(store.blocking_reads),
+    ),
+    (
+        "ringmesh_store_quota_refusals_total",
+        Kind::Counter,
+        "Requests and messages that an account's quota refused.",
+        |store| float(store.quota_refusals),
     ),
 ];

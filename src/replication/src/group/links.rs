@@ -416,5 +416,7 @@ const UNUSED_TICKS: u32 = 200;
 const FRAMES_PER_TURN: usize = 4;
 const CONGESTED_BYTES: usize = 4 << 20;
 /// A queue that holds this much drops further messages.
+/// Raft sends them again, as after any loss.
 const QUEUE_BYTES_MAX: usize = 256 << 20;
+/// One link per remote shard: enough for a thousand servers with 64 shards each.
 const LINKS_MAX: usize = 1 << 16;

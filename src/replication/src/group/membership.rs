@@ -217,4 +217,5 @@ impl Seat {
 }
 
 const VERSION: u8 = 1;
+/// Far more servers than a full mesh of routes can have.
 const MEMBERS_MAX: usize = 4096;

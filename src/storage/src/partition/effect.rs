@@ -17,10 +17,13 @@ use crate::types::{Footprint, Message, SEQ_MAX};
 
 /// The first byte of entries, snapshot requests and snapshots.
 pub(super) const VERSION: u8 = 1;
+/// A limit of the format. No protocol line can carry a longer subject.
 pub(super) const SUBJECT_BYTES_MAX: usize = u16::MAX as usize;
 /// 64 MiB of payload, plus the caller's framing.
 pub(super) const BODY_BYTES_MAX: usize = 65 << 20;
+/// A limit of the format. Keys are made of names from one API request.
 pub(super) const KEY_BYTES_MAX: usize = 1 << 20;
+/// A limit of the format. It holds a consumer with tens of millions of pending messages.
 pub(super) const VALUE_BYTES_MAX: usize = 1 << 30;
 
 const APPEND: u8 = 1;

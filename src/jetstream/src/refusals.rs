@@ -1,0 +1,75 @@
+//! Makes it visible when a [quota](super::quotas) refuses work: in the error, the log and a metric.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use ringmesh_base::ids::AccountId;
+use ringmesh_ring::Time;
+
+use crate::core::Core;
+use crate::error::ApiError;
+use crate::quotas::Resource;
+
+/// The least time between two warnings about one quota of an account.
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// The refusals of a shard. The cells let a check that has only a `&Core` record a refusal.
+#[derive(Debug, Default)]
+pub(crate) struct Refusals {
+    total: Cell<u64>,
+    quiet_until: RefCell<BTreeMap<(AccountId, Resource), Time>>,
+}
+
+impl Refusals {
+    pub(crate) const fn total(&self) -> u64 {
+        self.total.get()
+    }
+
+    /// Counts a refusal, and returns whether to log it.
+    fn count(&self, account: AccountId, resource: Resource, now: Time) -> bool {
+        self.total.set(self.total.get() + 1);
+        let mut all = self.quiet_until.borrow_mut();
+        let quiet_until = all.entry((account, resource)).or_insert(now);
+        let is_due = *quiet_until <= now;
+        if is_due {
+            *quiet_until = now + INTERVAL;
+        }
+        is_due
+    }
+}
+
+/// Counts and logs a refusal.
+pub(crate) fn note(core: &Core, account: AccountId, resource: Resource) {
+    if !core.refusals.count(account, resource, core.now) {
+        return;
+    }
+    let (account, what) = (core.accounts.name(account), resource.name());
+    if resource.is_state() {
+        let mebibytes = core.quotas.memory().bytes() >> 20;
+        tracing::warn!(
+            "JetStream refuses requests of account {account:?}: no memory is left for {what}. \
+             An account may use {mebibytes} MiB, a quarter of the server's memory"
+        );
+    } else {
+        tracing::warn!("JetStream refuses requests of account {account:?}: too many {what}");
+    }
+}
+
+/// Adds the name of the quota to an error, and keeps its codes.
+pub(crate) fn named(resource: Resource, error: &ApiError) -> ApiError {
+    let reason = if resource.is_state() { "no memory is left for" } else { "too many" };
+    let text = format!("{}: {reason} {}", error.description, resource.name());
+    ApiError::new(error.code, error.err_code, text)
+}
+
+/// Counts and logs a refusal, and returns its error.
+pub(crate) fn refuse(
+    core: &Core,
+    account: AccountId,
+    resource: Resource,
+    error: &ApiError,
+) -> ApiError {
+    note(core, account, resource);
+    named(resource, error)
+}
