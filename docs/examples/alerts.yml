@@ -151,7 +151,7 @@ groups:
         expr: increase(ringmesh_sessions_abandoned_total[15m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: Another server has not come back, and the messages kept for it are lost.
+          summary: A link to another server could not resume, and the messages on their way are lost.
       - alert: RingmeshRouteSheds
         expr: rate(ringmesh_shed_msgs_total[5m]) > 0
         labels: { severity: critical }

@@ -109,7 +109,7 @@ pub trait Ring {
         RegisteredPool::default()
     }
 
-    /// Samples an open socket, for diagnostics only. `None` in a simulation.
+    /// Samples an open socket. `None` in a simulation.
     fn tcp_stats(&self, _socket: Socket) -> Option<TcpStats> {
         None
     }

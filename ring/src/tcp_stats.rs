@@ -21,6 +21,10 @@ pub struct TcpStats {
     pub unsent_bytes: u32,
     /// Whether the retransmission timer has expired since the last acknowledgement.
     pub is_timing_out: bool,
+    /// The time since data last reached the peer: since the last transmission of data or the last
+    /// acknowledgement, whichever is longer ago. `None` while the kernel retransmits into a closed
+    /// window, because the peer then acknowledges without taking anything.
+    pub since_delivery: Option<Duration>,
     /// Segments retransmitted since the connection was opened.
     pub retransmits: u32,
     /// The time with data in the send buffer since the connection was opened.
@@ -47,6 +51,8 @@ impl TcpStats {
         let (info, len) = socket::tcp_info(fd)?;
         let queued = u32::try_from(socket::queued_bytes(fd)).unwrap_or(u32::MAX);
         let has_window = len > std::mem::offset_of!(libc::tcp_info, tcpi_snd_wnd);
+        let is_rejected = info.tcpi_retransmits > 0 && info.tcpi_snd_wnd == 0;
+        let idle_millis = info.tcpi_last_data_sent.max(info.tcpi_last_ack_recv);
         Some(Self {
             rtt: Duration::from_micros(info.tcpi_rtt.into()),
             rtt_min: Duration::from_micros(info.tcpi_min_rtt.into()),
@@ -55,6 +61,7 @@ impl TcpStats {
             unacked_bytes: queued.saturating_sub(info.tcpi_notsent_bytes),
             unsent_bytes: info.tcpi_notsent_bytes,
             is_timing_out: info.tcpi_retransmits > 0,
+            since_delivery: (!is_rejected).then(|| Duration::from_millis(idle_millis.into())),
             retransmits: info.tcpi_total_retrans,
             busy: Duration::from_micros(info.tcpi_busy_time),
             window_limited: Duration::from_micros(info.tcpi_rwnd_limited),

@@ -4,11 +4,11 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use ringmesh_test_support::certificates::Authority;
-use ringmesh_test_support::relay::{Direction, Flow, Relay, reset};
-use ringmesh_test_support::{Broker, Client, Listener, await_interest, eventually, http};
+use ringmesh_test_support::relay::{Direction, Flow, Relay};
+use ringmesh_test_support::{Broker, Listener, await_interest, eventually, http};
 use serde_json::json;
 
-/// Longer than any test, so that a session that ends has another reason.
+/// Longer than any test, so that no link moves because of silence.
 const WINDOW: &str = "resume_window: \"10m\"\n";
 
 /// Two servers. The second dials the first through the relay.
@@ -150,169 +150,21 @@ fn leaf_nodes_outlast_resets_of_a_websocket() {
     });
 }
 
-/// Waits until a client's requests on `probe`, to which it has seen a subscriber, are refused.
-fn await_away(client: &mut Client) {
-    eventually("the link to go away", || client.has_no_responders("probe"));
-}
-
 #[test]
-fn a_link_that_is_away_refuses_requests_and_keeps_messages() {
-    let pairs = [
-        (Pair::routes(""), "/routez"),
-        (Pair::gateways(""), "/gatewayz"),
-        (Pair::leaf(""), "/leafz"),
-    ];
-    let mut clients = pairs.each_ref().map(|(pair, _)| {
-        let mut service = pair.servers[0].client();
-        service.subscribe("probe");
-        let commands = service.subscribe("command.*");
-        // Consecutive clients are on different shards.
-        let mut requesters = [(); 2].map(|()| pair.servers[1].client());
-        requesters.iter_mut().for_each(|requester| await_interest(requester, &mut service));
-        pair.relay.cut();
-        (service, commands, requesters)
-    });
-    for ((pair, endpoint), (service, commands, requesters)) in pairs.iter().zip(&mut clients) {
-        for requester in requesters {
-            await_away(requester);
-            assert!(requester.request("command.refused", "").is_no_responders(), "{endpoint}");
-            requester.publish("command.kept", "plain");
-            // Nobody would be told of a refusal.
-            requester.publish_with_reply("command.kept", "elsewhere", "untold");
-            requester.flush();
-        }
-        let mut observer = pair.servers[1].client();
-        observer.subscribe("command.*");
-        observer.flush();
-        let mut requester = pair.servers[1].client();
-        requester.subscribe("inbox");
-        requester.publish_with_reply("command.kept", "inbox", "observed");
-        assert_eq!(observer.message().text(), "observed");
-        assert_eq!(pair.servers[1].monitor(endpoint)["away"][0]["state"], "away");
-
-        pair.relay.forward_to(&pair.servers[0].address(pair.listener));
-        let mut texts = [(); 5].map(|()| service.message_of(*commands).text());
-        texts.sort();
-        assert_eq!(texts, ["observed", "plain", "plain", "untold", "untold"], "{endpoint}");
-        eventually("the link to be back", || !requester.has_no_responders("probe"));
-        assert_eq!(counter(&pair.servers[1], "sessions_abandoned"), 0);
-    }
-}
-
-/// The requests come over a route, over a gateway, and from a leaf node of another hub.
-#[test]
-fn other_servers_refuse_the_requests_for_a_leaf_node_that_is_away() {
-    let hub = |more: &str| {
-        Broker::sharded(&format!(
-            "{WINDOW}leafnodes {{ listen: {{leaf}}, no_advertise: true }}\n{more}"
-        ))
-    };
-    let cluster = |routes: &str| {
-        format!(
-            "cluster {{ name: C, listen: {{route}}, routes: [{routes}] }}
-             gateway {{ name: C, listen: {{gateway}} }}"
-        )
-    };
-    let leaf = |address: &str| {
-        Broker::sharded(&format!(
-            "{WINDOW}leafnodes {{ remotes: [{{ url: \"nats://{address}\" }}] }}"
-        ))
-    };
-    let first = hub(&cluster(""));
-    let second = hub(&cluster(&format!("\"nats://{}\"", first.address(Listener::Route))));
-    let url = format!("nats://{}", second.address(Listener::Gateway));
-    let far = hub(&format!(
-        "gateway {{ name: F, listen: {{gateway}}, gateways: [{{ name: C, url: {url:?} }}] }}"
-    ));
-    let relay = Relay::new();
-    relay.forward_to(&first.address(Listener::Leaf));
-    let (site, other_site) =
-        (leaf(&relay.address.to_string()), leaf(&second.address(Listener::Leaf)));
-    let mut service = site.client();
-    service.queue_subscribe("probe", "q");
-    let commands = service.subscribe("command.*");
-    let mut clients = [&second, &second, &far, &other_site].map(Broker::client);
-    for _ in 0..2 {
-        clients.iter_mut().for_each(|client| await_interest(client, &mut service));
-    }
-
-    relay.cut();
-    for client in &mut clients {
-        await_away(client);
-        eventually("a refusal", || client.has_no_responders("command.probe"));
-        assert!(client.request("command.refused", "").is_no_responders());
-        client.publish("command.kept", "");
-        client.flush();
-    }
-    // The hub already advertises this filter, so only the end of its notice can announce it.
-    let mut standby = first.client();
-    standby.subscribe("command.*");
-    for client in &mut clients {
-        eventually("a responder", || !client.has_no_responders("command.probe"));
-    }
-
-    relay.forward_to(&first.address(Listener::Leaf));
-    let subjects = std::iter::repeat_with(|| service.message_of(commands).subject);
-    let subjects: Vec<_> = subjects.filter(|subject| subject != "command.probe").take(4).collect();
-    assert_eq!(subjects, ["command.kept"; 4]);
-}
-
-/// Starts a leaf node that dials `address` as the user `a`.
-fn leaf_at(address: impl std::fmt::Display) -> Broker {
-    Broker::new(&format!("{WINDOW}leafnodes {{ remotes: [{{ url: \"nats://a:pw@{address}\" }}] }}"))
-}
-
-#[test]
-fn two_hubs_do_not_count_on_each_others_dead_group_members() {
-    let cluster = |routes: &str| {
-        format!(
-            "leafnodes {{ listen: {{leaf}}, no_advertise: true }}\ncluster {{ name: C, listen: {{route}}, routes: [{routes}] }}"
-        )
-    };
-    let hubs = Pair::start(Listener::Route, &cluster(""), &cluster("\"nats://{relay}\""));
-    let mut sites = hubs.servers.each_ref().map(|hub| leaf_at(hub.address(Listener::Leaf)));
-    let mut clients = hubs.servers.each_ref().map(Broker::client);
-    let _members = sites.each_ref().map(|site| {
-        let mut member = site.client();
-        member.queue_subscribe("probe", "q");
-        // Twice, because a session starts a round trip after its link.
-        for _ in 0..2 {
-            clients.iter_mut().for_each(|client| await_interest(client, &mut member));
-        }
-        member
-    });
-    sites.iter_mut().for_each(Broker::kill);
-    clients.iter_mut().for_each(await_away);
-}
-
-#[test]
-fn a_leaf_node_still_reaches_an_import_whose_subject_a_dead_leaf_node_shares() {
-    let hub = Broker::sharded(&format!(
-        r#"{WINDOW}leafnodes {{ listen: {{leaf}} }}
-           accounts {{
-             A {{ users: [{{ user: a, password: pw }}]
-                  imports: [{{ service: {{ account: B, subject: "service.*" }} }}] }}
-             B {{ users: [{{ user: b, password: pw }}], exports: [{{ service: "service.*" }}] }}
-           }}"#
-    ));
-    let [mut dead, site] = [(); 2].map(|()| leaf_at(hub.address(Listener::Leaf)));
-    let (mut exporter, mut service, mut client) =
-        (hub.login("b", "pw"), dead.client(), site.client());
-    exporter.subscribe("service.live");
-    exporter.flush();
-    service.subscribe("service.dead");
-    service.subscribe("probe");
-    service.subscribe("later");
-    for _ in 0..2 {
+#[ignore = "slow"]
+fn a_link_that_cannot_resume_closes_and_delivers_nothing_later() {
+    for pair in [Pair::gateways(""), Pair::leaf("")] {
+        let [mut service, mut client] = pair.servers.each_ref().map(Broker::client);
+        let commands = service.subscribe("command");
         await_interest(&mut client, &mut service);
+        pair.relay.cut();
+        client.publish("command", "stale");
+        eventually("the session to end", || counter(&pair.servers[1], "sessions_abandoned") > 0);
+        pair.relay.forward_to(&pair.servers[0].address(pair.listener));
+        await_interest(&mut client, &mut service);
+        client.publish("command", "fresh");
+        assert_eq!(service.message_of(commands).text(), "fresh");
     }
-    dead.kill();
-    await_away(&mut client);
-    client.publish_with_reply("service.dead", "inbox", "");
-    // A notice for that request would arrive before the notice for the next.
-    eventually("a refusal", || client.has_no_responders("later"));
-    assert!(!client.has_no_responders("service.live"));
-    assert_eq!(exporter.message().subject, "service.live");
 }
 
 /// The hub has no address at which to look for the leaf node.
@@ -350,52 +202,45 @@ fn a_killed_leaf_node_disconnects_and_holds_up_no_import_or_consumer() {
 
     leaf.kill();
     assert_eq!(system.message_of(disconnects).json()["client"]["kind"], "Leafnode");
-    await_away(&mut importer);
+    eventually("a refusal", || importer.has_no_responders("probe"));
     assert_eq!(hub.monitor("/varz")["leafnodes"], 0);
     eventually("the pull to end", || {
         owner.request("$JS.API.CONSUMER.INFO.S.C", "").json()["num_waiting"] == 0
     });
     owner.request("job", "first");
     assert_eq!(owner.request("$JS.API.CONSUMER.MSG.NEXT.S.C", "1").text(), "first");
-    assert_eq!(counter(&hub, "sessions_abandoned"), 0);
+    assert_eq!(counter(&hub, "sessions_abandoned"), 1);
 }
 
+/// One send takes many write deadlines, and the peer sends nothing meanwhile.
 #[test]
-fn a_push_consumer_is_not_inactive_while_its_client_is_away() {
-    let pair = Pair::start(
-        Listener::Leaf,
-        "leafnodes { listen: {leaf}, no_advertise: true }\njetstream { store_dir: {dir} }",
-        "leafnodes { remotes: [{ url: \"nats://{relay}\" }] }",
-    );
-    let [mut owner, mut subscriber] = pair.servers.each_ref().map(Broker::client);
-    owner.js_ok("STREAM.CREATE.S", json!({ "name": "S", "subjects": ["event"] }));
-    subscriber.subscribe("probe");
-    let deliveries = subscriber.subscribe("to.KEPT");
-    await_interest(&mut owner, &mut subscriber);
-    let create = |owner: &mut Client, name: &str, threshold: u64| {
-        let config = json!({
-            "name": name, "deliver_subject": format!("to.{name}"), "inactive_threshold": threshold,
-        });
-        let request = json!({ "stream_name": "S", "config": config });
-        owner.js_ok(&format!("CONSUMER.CREATE.S.{name}"), &request);
-    };
-    create(&mut owner, "KEPT", 100_000_000);
-    pair.relay.cut();
-    await_away(&mut owner);
-
-    // This consumer has no subscriber, and its deletion shows that several thresholds have passed.
-    create(&mut owner, "CLOCK", 500_000_000);
-    eventually("the deletion", || {
-        owner.request("$JS.API.CONSUMER.INFO.S.CLOCK", "").json()["error"].is_object()
-    });
-    owner.request("event", "during the fault");
-    pair.relay.forward_to(&pair.servers[0].address(pair.listener));
-    assert_eq!(subscriber.message_of(deliveries).text(), "during the fault");
+#[ignore = "slow"]
+fn a_slow_leaf_node_without_a_session_stays_while_it_reads() {
+    let hub = Broker::new(&format!("write_deadline: \"2s\"\n{}", hub_config(&["ann"])));
+    let mut script = Script::connect(&hub, "ann", "pw", "");
+    script.send("LS+ x\r\nPING\r\n");
+    script.line_with("PONG");
+    let mut client = hub.client();
+    (0..16).for_each(|_| client.publish("x", vec![b'x'; 500_000]));
+    client.flush();
+    for _ in 0..100 {
+        script.0.read_exact(&mut [0; 16_000]).unwrap();
+        std::thread::park_timeout(std::time::Duration::from_millis(50));
+    }
+    assert!(!has_no_session(&hub), "{}", hub.log());
+    eventually("the write deadline", || has_no_session(&hub));
+    assert!(!hub.log().contains("Slow Consumer State"), "a second deadline has passed");
 }
 
 /// The relay stays, and accepts connections for the server that has gone, as a proxy would.
 #[test]
-fn a_link_that_is_away_is_replaced_by_a_link_to_another_server() {
+#[ignore = "slow"]
+fn a_silent_leaf_node_moves_at_its_ping_limit_or_after_the_window() {
+    leave_silent_hub(&format!("{WINDOW}ping_interval: \"200ms\""));
+    leave_silent_hub("resume_window: \"1s\"");
+}
+
+fn leave_silent_hub(settings: &str) {
     let hubs = ["main", "standby"].map(|name| {
         Broker::sharded(&format!("server_name: {name}\n{WINDOW}leafnodes {{ listen: {{leaf}} }}"))
     });
@@ -404,11 +249,10 @@ fn a_link_that_is_away_is_replaced_by_a_link_to_another_server() {
     let urls =
         format!(r#"["nats://{}", "nats://{}"]"#, relay.address, hubs[1].address(Listener::Leaf));
     let remote = format!("leafnodes {{ remotes: [{{ urls: {urls}, no_randomize: true }}] }}");
-    let leaf = Broker::sharded(&format!("{WINDOW}ping_interval: \"200ms\"\n{remote}"));
+    let leaf = Broker::sharded(&format!("{settings}\n{remote}"));
     for _ in 0..2 {
         await_interest(&mut leaf.client(), &mut hubs[0].client());
     }
-    // No connection fails, so only the operator's `ping_interval` can notice the fault.
     relay.set_flow(Direction::Out, Flow::Drop);
     relay.set_flow(Direction::Back, Flow::Drop);
     await_interest(&mut leaf.client(), &mut hubs[1].client());
@@ -426,8 +270,7 @@ fn a_restarted_server_gets_a_new_session() {
 }
 
 fn has_no_session(hub: &Broker) -> bool {
-    let report = hub.monitor("/leafz");
-    report["leafnodes"] == 0 && report["away"].is_null()
+    hub.monitor("/leafz")["leafnodes"] == 0
 }
 
 fn hub_config(users: &[&str]) -> String {
@@ -490,8 +333,9 @@ impl Script {
 #[test]
 fn a_session_needs_its_secret_and_the_same_login() {
     let hub = Broker::sharded(&hub_config(&["ann", "bob"]));
+    // The old connections stay open, or the session would have only a second left.
     let (script, ticket) = Script::start(&hub);
-    reset(&script.0);
+    let mut open = vec![script];
     let mut client = hub.client();
     client.publish("x", "kept");
     client.flush();
@@ -515,9 +359,10 @@ fn a_session_needs_its_secret_and_the_same_login() {
         script.0.read_exact(&mut first).unwrap();
         assert_eq!(first, [0], "output must wait for the offset, and be framed");
         script.line_with("kept");
-        reset(&script.0);
+        open.push(script);
     }
     assert!(!hub.log().contains(&ticket));
+    drop(open);
 }
 
 #[test]
@@ -563,9 +408,7 @@ fn a_reload_that_revokes_a_peer_ends_its_session() {
         )
     };
     let hub = Broker::sharded(&config("ann"));
-    let (script, ticket) = Script::start(&hub);
-    reset(&script.0);
-    hub.await_log("Connection interrupted");
+    let (_script, ticket) = Script::start(&hub);
     hub.reload(&config("bob"));
     eventually("the session to end", || has_no_session(&hub));
     hub.reload(&config("ann"));

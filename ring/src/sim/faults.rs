@@ -48,6 +48,8 @@ pub struct Faults {
     /// [`reset`](Self::reset) and [`vanish`](Self::vanish) hit only connections between servers,
     /// and spare those of a `Peer`, a client or server that the test controls directly.
     pub spares_peers: bool,
+    /// Both ends learn of each `reset`. Otherwise a third of them are timeouts of one end.
+    pub resets_both_ends: bool,
     /// A dial is refused although there is a listener.
     pub connect_refused: u32,
     /// A SYN is lost.
@@ -111,6 +113,7 @@ impl Faults {
         reset: 0,
         vanish: 0,
         spares_peers: false,
+        resets_both_ends: false,
         connect_refused: 0,
         connect_silent: 0,
         spurious_wake: 0,

@@ -363,6 +363,7 @@ impl World {
         let error = match self.network.below(3) {
             0 => Errno::RESET,
             1 => Errno::BROKEN_PIPE,
+            _ if self.options.faults.resets_both_ends => Errno::RESET,
             _ => Errno::TIMED_OUT,
         };
         if error == Errno::TIMED_OUT {

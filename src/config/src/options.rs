@@ -188,8 +188,8 @@ pub struct Options {
     pub max_pending_total: u64,
     /// The memory that was detected at startup. No key sets it.
     pub memory: ProcessMemory,
-    /// `resume_window` (Ringmesh only): how long a route, gateway or leaf node connection to
-    /// another Ringmesh server may take to resume after a network fault. Zero disables resumption.
+    /// `resume_window` (Ringmesh only): how long a Ringmesh peer may be silent before a leaf node
+    /// or gateway looks for another server. Zero disables the resumption of all links.
     pub resume_window: Duration,
     /// `queue_balance` (Ringmesh only).
     pub queue_balance: QueueBalance,
@@ -508,7 +508,7 @@ impl fmt::Debug for User {
 /// The policy when a write makes no progress for `write_deadline`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WriteTimeout {
-    /// `Close` for clients, `Retry` for server connections.
+    /// Like `Retry`, but a server that is also silent gets no further deadline.
     #[default]
     Default,
     /// Close the connection.

@@ -21,6 +21,7 @@ use super::kind::ConnectionKind;
 use super::leaf::LeafnodeRules;
 use super::route::RouteOptions;
 use super::session::Session;
+use crate::watermarks::WritePolicy;
 
 /// Server-wide client limits.
 #[derive(Clone, Copy, Debug)]
@@ -42,9 +43,8 @@ pub struct ClientLimits {
 pub struct WriteLimit {
     /// A connection is closed after this long without write progress.
     pub deadline: Duration,
-    /// Count the deadline from when a batch of output is submitted, even if the socket keeps
-    /// accepting parts of the batch (`write_timeout: close`).
-    pub closes_on_deadline: bool,
+    /// What a missed deadline leads to.
+    pub policy: WritePolicy,
 }
 
 /// The part of the server configuration that shards use.
@@ -82,9 +82,8 @@ pub struct EngineOptions {
     pub max_closed: usize,
     /// Protocol tracing, if enabled.
     pub trace: Option<TraceOptions>,
-    /// Close a client if writing one batch of output takes longer than the write deadline, even if
-    /// the socket keeps accepting parts of the batch (`write_timeout: close`).
-    pub closes_on_deadline: bool,
+    /// The top-level `write_timeout`.
+    pub write_policy: WritePolicy,
     /// Whether subscriptions' match results are cached.
     pub sublist_cache: bool,
     /// The server's id.
@@ -159,7 +158,7 @@ impl Default for EngineOptions {
             queue_balance: ringmesh_routing::balance::Policy::default(),
             jetstream: None,
             max_closed: 0,
-            closes_on_deadline: false,
+            write_policy: WritePolicy::Default,
             sublist_cache: true,
             server_name: "ringmesh".into(),
             server_id: "NRINGMESH".into(),

@@ -12,8 +12,7 @@
 //! | `max` | 64 MiB | the client is closed |
 //!
 //! A `Link` is the socket and the outbound queue of any connection. It is *multiplexed* if accounts
-//! share it, as they do a route or an outbound gateway. A link to another server is *away* while it
-//! has lost its peer, and only keeps its messages in case the peer returns.
+//! share it, as they do a route or an outbound gateway.
 
 use std::time::Duration;
 
@@ -35,9 +34,21 @@ const HARD_HIGH_WATER_MAX: usize = 24 << 20;
 /// and one mailbox between shards can hold this much.
 const HEADROOM_MIN: usize = 8 << 20;
 
-/// The write deadlines without progress after which a link to a server is closed. nats-server gives
-/// up only after a whole attempt has moved no byte, which takes it between two and three.
+/// The write deadlines after which a link is closed if its peer sends but does not read. Such a
+/// peer never reaches the PING limit. nats-server gives up after a whole attempt has moved no byte,
+/// which takes it between two and three.
 const SERVER_DEADLINES_MAX: u32 = 3;
+
+/// The option `write_timeout`: which missed write deadline closes a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WritePolicy {
+    /// The first without progress. A server that still sends may miss three.
+    Default,
+    /// The first that one batch exceeds, even if the socket keeps accepting parts of the batch.
+    Close,
+    /// The first without progress. A server may miss three, even in silence.
+    Retry,
+}
 
 /// The watermarks for these limits.
 pub fn marks(limits: &OutboundLimits) -> PendingWatermarks {
@@ -61,6 +72,15 @@ impl EngineOptions {
             Some(own) if link.kind.leaf().is_some() => own.deadline,
             _ if link.is_multiplexed() => self.routes.outbound.write_deadline,
             _ => self.outbound.write_deadline,
+        }
+    }
+
+    /// The `write_timeout` of a link.
+    pub fn write_policy_of(&self, link: &Link) -> WritePolicy {
+        match self.leaf_write_limit {
+            Some(own) if link.kind.leaf().is_some() => own.policy,
+            _ if link.is_multiplexed() => self.routes.write_policy,
+            _ => self.write_policy,
         }
     }
 
@@ -91,14 +111,8 @@ impl EngineOptions {
     /// Whether a link has queued more than it may. For a client that is `max_pending`, including
     /// protocol responses.
     ///
-    /// A link to a server normally bounds its queue by making publishers wait. It stops doing so
-    /// while it is away, so only then can it overflow.
+    /// A link to a server cannot overflow: it bounds its queue by making publishers wait.
     pub fn is_overflowed(&self, link: &Link) -> bool {
-        if link.is_away() {
-            // Retained bytes have been sent, but are kept until the peer acknowledges them.
-            let bytes = link.pending_bytes() + link.retained_bytes();
-            return link.closing == Closing::No && bytes >= self.marks_of(link).max;
-        }
         let is_bounded = !link.leads_to_server() && link.closing == Closing::No;
         is_bounded && link.queue.pending_bytes() > self.outbound.max_pending
     }
@@ -107,17 +121,13 @@ impl EngineOptions {
     /// to be closed.
     ///
     /// With `write_timeout: close`, the deadline begins when a batch is first submitted. Otherwise
-    /// it begins anew whenever the socket accepts any bytes.
+    /// it begins anew whenever the socket accepts any bytes, or a session's peer acknowledges any.
     pub fn write_patience(&self, link: &Link) -> (Time, u32) {
-        let closes_on_deadline = match self.leaf_write_limit {
-            Some(own) if link.kind.leaf().is_some() => own.closes_on_deadline,
-            _ if link.is_multiplexed() => self.routes.closes_on_deadline,
-            _ => self.closes_on_deadline,
-        };
-        if closes_on_deadline {
+        if self.write_policy_of(link) == WritePolicy::Close {
             (link.batch_at, 1)
         } else if link.leads_to_server() {
-            (link.progress_at, SERVER_DEADLINES_MAX)
+            let acknowledged_at = link.acknowledged_at().unwrap_or(link.progress_at);
+            (link.progress_at.max(acknowledged_at), SERVER_DEADLINES_MAX)
         } else {
             (link.progress_at, 1)
         }

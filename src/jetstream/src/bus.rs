@@ -4,9 +4,6 @@
 //! the shard implements. Each message that JetStream receives carries the numeric id of the
 //! subscription that matched, and `Subscription` turns that id into its meaning: an API request, an
 //! acknowledgement, a publish to the stream in slot 3, and so on.
-//!
-//! A link to another server is *away* while a network fault has cut it off, and it keeps its
-//! subscriptions and messages only in case the peer returns.
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
@@ -63,17 +60,13 @@ pub trait MessageBus {
     fn discard_queued(&mut self, _account: AccountId, _id: InternalId) {}
     /// Whether `subject` has a subscriber or, if `queue` is given, a member of that queue group.
     fn has_interest(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool;
-    /// Whether a subscription has exactly this subject and queue group, and its link is not away.
+    /// Whether a subscription has exactly this subject and queue group.
     fn has_literal_interest(
         &self,
         account: AccountId,
         subject: &[u8],
         queue: Option<&[u8]>,
     ) -> bool;
-    /// Whether all subscribers of `subject` are behind links that are away.
-    fn is_only_away(&mut self, _account: AccountId, _subject: &[u8]) -> bool {
-        false
-    }
     /// Whether a server of this cluster answers direct gets on `subject`. This shard's own
     /// subscription `except` does not count.
     fn has_get_responder(

@@ -226,20 +226,6 @@ impl GatedBus<'_> {
         self.bus.has_get_responder(account, subject, except.id())
     }
 
-    /// Whether a message on `subject` can reach a subscriber now.
-    ///
-    /// A subscriber does not count if it is behind a link that is *away*: a connection to another
-    /// server that has failed, and may still resume. A message delivered there would not be
-    /// redelivered before its ack timeout, although other workers could have handled it at once.
-    pub(crate) fn is_reachable(&mut self, account: AccountId, subject: &[u8]) -> bool {
-        self.bus.has_interest(account, subject, None) && !self.bus.is_only_away(account, subject)
-    }
-
-    /// See [`MessageBus::is_only_away`].
-    pub(crate) fn is_only_away(&mut self, account: AccountId, subject: &[u8]) -> bool {
-        self.bus.is_only_away(account, subject)
-    }
-
     /// See [`MessageBus::has_interest`].
     pub(crate) fn has_interest(
         &mut self,

@@ -213,11 +213,7 @@ impl Mesh {
     /// is the time until the first dial, or `None` if the peer should get the chance to dial first.
     fn remote_left(&mut self, id: &str, delay: Option<Duration>, step: &mut Step<'_>) {
         let Some(remote) = self.remotes.remove(id) else { return };
-        // A peer is *away* while all its routes have lost their connections and wait to be resumed.
-        // Such a peer counts as having left already.
-        if !remote.is_away {
-            step.out.push(Action::RemoteLeft { id: id.to_owned() });
-        }
+        step.out.push(Action::RemoteLeft { id: id.to_owned() });
         let repair = REPAIR_DELAY + jitter(&mut self.rng, REPAIR_DELAY);
         let has_shut_down =
             remote.shutdown_at.is_some_and(|at| step.now.since(at) < SHUTDOWN_WINDOW);

@@ -4,9 +4,6 @@
 //! that accounts share, and a dedicated route for each *pinned* account. A route is *registered*
 //! once its handshake is complete, and its `Lane` then says which of these it is. To *solicit* a
 //! route is to dial it.
-//!
-//! A route is *away* when its TCP connection has failed or fallen silent for a few seconds, but its
-//! shard is still trying to resume it on a new connection.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -45,8 +42,6 @@ pub(super) struct Conn {
     pub(super) connect_keeps_origins: bool,
     /// Whether the next PONG triggers the dial of the next pooled route.
     pub(super) is_probing: bool,
-    /// Whether the route is away. It keeps its place in `Remote`, but counts as missing.
-    pub(super) is_away: bool,
     /// Whether this server redials on loss, because it dialled this route or a duplicate of it.
     pub(super) solicited: bool,
     /// Whether this server dialled this route, or its duplicate, at a URL from `routes`.
@@ -95,7 +90,6 @@ impl Conn {
             is_retry: false,
             connect_keeps_origins: false,
             is_probing: false,
-            is_away: false,
             solicited: false,
             configured: false,
             listed: false,
@@ -176,8 +170,6 @@ pub(super) struct Remote {
     /// may have been lost with a route, and was resent at `resent_at`. Cleared once a PONG confirms
     /// delivery.
     pub(super) unconfirmed_gossip: Option<(Time, Time)>,
-    /// Whether all routes to the peer are away, so that it counts as having left.
-    pub(super) is_away: bool,
     /// Whether the peer is in lame duck mode.
     pub(super) is_lame_duck: bool,
     /// When the peer announced its shutdown.

@@ -93,10 +93,6 @@ impl Mesh {
     ) {
         let slack = jitter(&mut self.rng, REDIAL_JITTER);
         let has_backoff = self.options.connect_backoff;
-        // A peer whose routes have failed but may still resume (it is *away*) may return at another
-        // address, so keep looking the hostname up meanwhile.
-        let is_awaited = (self.targets.iter())
-            .any(|(id, target)| id.seed.as_ref() == Some(seed) && self.leads_away(target));
         let Some(name) = self.names.get_mut(seed) else { return };
         let addresses = match addresses {
             Ok(addresses) if !addresses.is_empty() => addresses,
@@ -114,7 +110,7 @@ impl Mesh {
         let found: BTreeSet<_> = addresses.into_iter().take(ADDRESSES_MAX).collect();
         name.failures = 0;
         name.unchanged_lookups =
-            if name.addresses == found && !is_awaited { name.unchanged_lookups + 1 } else { 0 };
+            if name.addresses == found { name.unchanged_lookups + 1 } else { 0 };
         name.stage = if name.unchanged_lookups >= STABLE_LOOKUPS {
             LookupStage::Stable
         } else {

@@ -23,11 +23,8 @@ impl Mesh {
         }
     }
 
-    /// Leaves out a peer that is *away*: all its routes have failed, although they may still
-    /// resume.
     fn jetstream_peers(&self) -> Peers {
-        let servers =
-            || self.remotes.values().filter(|remote| remote.has_jetstream() && !remote.is_away);
+        let servers = || self.remotes.values().filter(|remote| remote.has_jetstream());
         let in_domain = || servers().filter(|remote| self.shares_domain(remote));
         let names = |is_ringmesh| {
             let of_kind = in_domain().filter(|remote| remote.is_ringmesh == is_ringmesh);

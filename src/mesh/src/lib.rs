@@ -35,8 +35,7 @@
 //!   routes and peers, `name` negotiates the cluster name, and `accounts` pins accounts.
 //! - `dialing`, `target`, `dns` and `retry` decide which address to dial and when. `gossip` and
 //!   `gateways` spread the addresses of peers and of other clusters.
-//! - `startup` decides when a starting server greets clients. `away` handles peers whose routes
-//!   have all failed, but may still resume.
+//! - `startup` decides when a starting server greets clients.
 //! - `urls`, `links` and `jetstream` derive the views for clients ([`ClientUrls`]), monitoring
 //!   ([`ServerLink`]) and the JetStream metadata group.
 //!
@@ -51,7 +50,6 @@
 #![forbid(unsafe_code)]
 
 mod accounts;
-mod away;
 mod close;
 mod conn;
 mod dialing;

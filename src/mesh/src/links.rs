@@ -2,8 +2,8 @@
 //!
 //! A *link* is the set of routes to one server: a *pool* of routes that accounts share, and a
 //! dedicated route for each pinned account. A route is *registered* once its handshake is complete.
-//! It is *away* while its connection has failed and its shard is still trying to resume it. Servers
-//! without routes are found among the *targets*, the configured and gossiped addresses to dial.
+//! Servers without routes are found among the *targets*, the configured and gossiped addresses to
+//! dial.
 //!
 //! A configured hostname has one target for each of its IP addresses. A target's `endpoint` is the
 //! address to dial, and `named()` is the host and port as they were configured or gossiped.
@@ -44,7 +44,7 @@ pub struct ServerLink {
     pub(crate) pool_expected: u16,
     /// The accounts that should have a dedicated route.
     pub(crate) accounts_expected: Vec<String>,
-    /// The registered routes that are not away.
+    /// The registered routes.
     pub conns: Vec<LinkConn>,
     /// The lowest RTT among the routes to the server.
     pub rtt: Option<Duration>,
@@ -68,8 +68,6 @@ pub enum LinkState {
     Partial,
     /// All routes are registered.
     Connected,
-    /// All routes are away.
-    Away,
     /// The last route has closed.
     Disconnected,
 }
@@ -218,9 +216,7 @@ impl Mesh {
         let mut conns = remote.conns().filter_map(|id| self.conns.get(&id));
         if remote.status.is_none() && !conns.any(Conn::is_confirmed) {
             None
-        } else if remote.is_away {
-            Some(LinkState::Away)
-        } else if self.is_fully_connected(remote) && self.present_conns(remote).eq(remote.conns()) {
+        } else if self.is_fully_connected(remote) {
             Some(LinkState::Connected)
         } else {
             Some(LinkState::Partial)
@@ -235,8 +231,8 @@ impl Mesh {
 
     fn link(&self, id: &str) -> ServerLink {
         let remote = &self.remotes[id];
-        let conns: Vec<_> = self
-            .present_conns(remote)
+        let conns: Vec<_> = remote
+            .conns()
             .filter_map(|id| {
                 let conn = self.conns.get(&id)?;
                 Some(LinkConn {

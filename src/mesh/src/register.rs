@@ -355,11 +355,11 @@ impl Mesh {
     }
 
     /// Drops the gossiped addresses of a server that has restarted with the same name and a new id.
-    pub(super) fn drop_previous_incarnation(&mut self, info: &RouteInfo) {
+    fn drop_previous_incarnation(&mut self, info: &RouteInfo) {
         self.prune_targets(|target| target.name == info.server_name);
     }
 
-    pub(super) fn apply_client_urls(&mut self, info: &RouteInfo, step: &mut Step<'_>) {
+    fn apply_client_urls(&mut self, info: &RouteInfo, step: &mut Step<'_>) {
         let urls = ClientUrls::of(info).advertised(self.options.no_advertise);
         if self.urls.add(&urls) {
             step.out.push(Action::ClientUrls(self.urls.list()));
@@ -391,7 +391,6 @@ impl Remote {
             status: None,
             joined,
             unconfirmed_gossip: None,
-            is_away: false,
             is_lame_duck: false,
             shutdown_at: None,
             repair_at: None,

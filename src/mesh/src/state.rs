@@ -149,7 +149,6 @@ impl Mesh {
             RouteEvent::InfoOmitted { conn } => self.handle_info_omitted(conn, step),
             RouteEvent::Pong { conn, rtt } => self.handle_pong(conn, rtt, step),
             RouteEvent::Refused { conn, text } => self.handle_refused(conn, &text, step),
-            RouteEvent::Away { conn, is_away } => self.handle_away(conn, is_away),
             RouteEvent::Closed { conn, reason } => self.handle_closed(conn, reason, step),
         }
     }
@@ -175,7 +174,6 @@ impl Mesh {
 
     /// Updates what is derived from the routes as a whole.
     fn finish_step(&mut self, step: &mut Step<'_>) {
-        self.update_presence(step);
         self.update_startup(step.now);
         self.update_link_states(step.now);
         self.update_jetstream_peers(step);

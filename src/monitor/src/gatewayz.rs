@@ -1,23 +1,18 @@
 //! `/gatewayz`, the gateways to other clusters.
-//!
-//! Ringmesh adds two states to nats-server's report. A gateway is *suspected* if its connection has
-//! failed or is silent. It is *away* once nats-server would have closed it, while this server still
-//! keeps its messages in case the peer returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringmesh_auth::account::GLOBAL;
 use ringmesh_base::report::{
-    AccountInterest, ConnectionReport, GatewayReport, LinkProtocol, ReportRequest,
-    SubscriptionReport,
+    AccountInterest, ConnectionReport, GatewayReport, ReportRequest, SubscriptionReport,
 };
 use ringmesh_ring::Clocks;
 use serde::{Deserialize, Serialize};
 
 use super::format::{duration, is_zero, time, uptime};
-use super::impaired::{AwayLink, Impaired};
 use super::query::{Query, Subs};
 use super::routez::{Lists, lists};
+use super::suspected::Suspected;
 use super::{Source, gather};
 
 /// The request options.
@@ -70,8 +65,7 @@ pub(super) async fn gatewayz(source: &dyn Source, params: &Params) -> Gatewayz {
     let info = source.details();
     let request = ReportRequest { gateways: true, ..ReportRequest::default() };
     let reports = source.reports(request).await;
-    let mut impaired = Impaired::new(&reports, LinkProtocol::Gateway, source.clocks());
-    impaired.away.retain(|link| params.name.is_empty() || params.name == link.name);
+    let suspected = Suspected::new(&reports);
     let mut reports: Vec<_> = reports.into_iter().flat_map(|report| report.gateways).collect();
     reports.retain(|report| params.name.is_empty() || params.name == report.cluster);
     let cids: BTreeSet<_> = reports.iter().map(|report| report.connection.cid).collect();
@@ -93,13 +87,12 @@ pub(super) async fn gatewayz(source: &dyn Source, params: &Params) -> Gatewayz {
         port: settings.map_or(0, |gateway| gateway.port.into()),
         outbound_gateways: BTreeMap::new(),
         inbound_gateways: BTreeMap::new(),
-        away: std::mem::take(&mut impaired.away),
     };
     for report in reports {
         let listed = subscriptions.remove(&report.connection.cid).unwrap_or_default();
         let cluster = report.cluster.clone();
         let is_outbound = report.is_outbound;
-        let gateway = Gateway::new(report, listed, params, &impaired, clocks);
+        let gateway = Gateway::new(report, listed, params, &suspected, clocks);
         if is_outbound {
             body.outbound_gateways.insert(cluster, gateway);
         } else {
@@ -122,9 +115,6 @@ pub(super) struct Gatewayz {
     port: u64,
     outbound_gateways: BTreeMap<String, Gateway>,
     inbound_gateways: BTreeMap<String, Vec<Gateway>>,
-    /// The gateways that are away. nats-server has no such field.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    away: Vec<AwayLink>,
 }
 
 /// One gateway connection.
@@ -143,7 +133,7 @@ impl Gateway {
         mut report: GatewayReport,
         listed: Vec<SubscriptionReport>,
         params: &Params,
-        impaired: &Impaired,
+        suspected: &Suspected,
         clocks: Clocks,
     ) -> Self {
         // Every server has the global account, and nats-server always has interest in it.
@@ -168,7 +158,7 @@ impl Gateway {
         });
         Self {
             configured: report.is_configured,
-            state: impaired.state(report.connection.cid),
+            state: suspected.state(report.connection.cid),
             accounts: accounts.collect(),
             connection: Connection::new(
                 report.connection,

@@ -1,18 +1,15 @@
 //! `/leafz`, the leaf nodes.
 //!
-//! The list has both inbound and outbound leaf node connections. Ringmesh adds two states to
-//! nats-server's report. A connection is *suspected* if it has failed or is silent. It is *away*
-//! once nats-server would have closed it, while this server still keeps its messages in case the
-//! peer returns.
+//! The list has both inbound and outbound leaf node connections.
 
 use std::collections::BTreeMap;
 
-use ringmesh_base::report::{ConnectionKind, ConnectionReport, LinkProtocol, ReportRequest};
+use ringmesh_base::report::{ConnectionKind, ConnectionReport, ReportRequest};
 use serde::{Deserialize, Serialize};
 
 use super::format::{duration, is_false, time};
-use super::impaired::{AwayLink, Impaired};
 use super::query::Query;
+use super::suspected::Suspected;
 use super::{Source, gather};
 
 /// The `/leafz` options.
@@ -39,8 +36,7 @@ impl LeafParams {
 /// The body of `/leafz`.
 pub(super) async fn leafz(source: &dyn Source, params: &LeafParams) -> Leafz {
     let shards = source.reports(ReportRequest::default()).await;
-    let mut impaired = Impaired::new(&shards, LinkProtocol::Leaf, source.clocks());
-    impaired.away.retain(|link| params.account.is_empty() || params.account == link.account);
+    let suspected = Suspected::new(&shards);
     let mut leafs = Vec::new();
     let is_selected = |report: &ConnectionReport| {
         report.kind != ConnectionKind::Client
@@ -48,7 +44,7 @@ pub(super) async fn leafz(source: &dyn Source, params: &LeafParams) -> Leafz {
     };
     gather::connections(source, |report| {
         if is_selected(&report) {
-            leafs.push(Leaf::new(report, &impaired));
+            leafs.push(Leaf::new(report, &suspected));
         }
     })
     .await;
@@ -67,7 +63,6 @@ pub(super) async fn leafz(source: &dyn Source, params: &LeafParams) -> Leafz {
         now: time(source.clocks().wall),
         leafnodes: leafs.len(),
         leafs,
-        away: impaired.away,
     }
 }
 
@@ -78,9 +73,6 @@ pub(super) struct Leafz {
     now: String,
     leafnodes: usize,
     leafs: Vec<Leaf>,
-    /// Ringmesh only.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    away: Vec<AwayLink>,
 }
 
 /// One leaf node connection.
@@ -113,9 +105,9 @@ struct Leaf {
 }
 
 impl Leaf {
-    fn new(report: ConnectionReport, impaired: &Impaired) -> Self {
+    fn new(report: ConnectionReport, suspected: &Suspected) -> Self {
         Self {
-            state: impaired.state(report.cid),
+            state: suspected.state(report.cid),
             id: report.cid,
             name: report.name,
             is_spoke: report.kind == ConnectionKind::Hub,

@@ -35,7 +35,6 @@ mod gatewayz;
 mod gather;
 mod healthz;
 mod http;
-mod impaired;
 mod index;
 mod inventory;
 mod jsz;
@@ -53,6 +52,7 @@ mod routez;
 mod servicez;
 mod slowz;
 mod subsz;
+mod suspected;
 mod ui;
 mod varz;
 

@@ -1,9 +1,7 @@
 //! Cluster topology for `/routez`, `/metrics` and `/healthz`.
 //!
 //! This server keeps several routes to each *member*, that is, to each other server of its cluster.
-//! This module sums up their health in one state per member. A route between Ringmesh servers can
-//! outlive its TCP connection, so a failed route is first *suspected*, and then *away*: it counts
-//! as closed, but its messages are kept in case the member returns.
+//! This module sums up their health in one state per member.
 
 use std::collections::BTreeMap;
 
@@ -59,8 +57,6 @@ pub enum MemberState {
     Partial,
     /// The connection of a route has failed, or the member has stopped responding on it.
     Suspected,
-    /// All routes are away. They can still be resumed if the member returns.
-    Away,
     /// The last route has closed.
     Disconnected,
     /// No server has accepted a route at the member's URL yet.
@@ -68,21 +64,14 @@ pub enum MemberState {
 }
 
 impl MemberState {
-    pub(super) const ALL: [Self; 6] = [
-        Self::Connected,
-        Self::Partial,
-        Self::Suspected,
-        Self::Away,
-        Self::Disconnected,
-        Self::Unreached,
-    ];
+    pub(super) const ALL: [Self; 5] =
+        [Self::Connected, Self::Partial, Self::Suspected, Self::Disconnected, Self::Unreached];
 
     pub(super) const fn as_str(self) -> &'static str {
         match self {
             Self::Connected => "connected",
             Self::Partial => "partial",
             Self::Suspected => "suspected",
-            Self::Away => "away",
             Self::Disconnected => "disconnected",
             Self::Unreached => "unreached",
         }
@@ -91,7 +80,7 @@ impl MemberState {
     const fn has_routes(self) -> bool {
         match self {
             Self::Connected | Self::Partial | Self::Suspected => true,
-            Self::Away | Self::Disconnected | Self::Unreached => false,
+            Self::Disconnected | Self::Unreached => false,
         }
     }
 }

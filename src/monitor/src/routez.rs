@@ -1,22 +1,18 @@
 //! `/routez`: connected and missing routes.
 //!
-//! A route between Ringmesh servers can resume on a new connection, so the report has two states
-//! that nats-server lacks. A route is *suspected* if its connection has failed or is silent. It is
-//! *away* once nats-server would have closed it, while this server still keeps its messages in case
-//! the peer returns. The list `mesh` has one entry for each other server, with the routes that are
-//! expected and the routes that are missing.
+//! The list `mesh` has one entry for each other server, with the routes that are expected and the
+//! routes that are missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ringmesh_base::report::{
-    LinkHealth, LinkProtocol, ReportRequest, RouteReport, ShardReport, SubscriptionReport,
+    LinkHealth, ReportRequest, RouteReport, ShardReport, SubscriptionReport,
 };
 use ringmesh_ring::Clocks;
 use serde::{Deserialize, Serialize};
 
 use super::format::{Float, duration, ratio, time, uptime};
-use super::impaired::{AwayLink, Impaired};
 use super::mesh::{Member, MeshView, RouteRules};
 use super::query::{Query, Subs};
 use super::subsz::SubscriptionDetail;
@@ -60,7 +56,6 @@ pub(super) async fn routez(source: &dyn Source, params: &Params) -> Routez {
     let request =
         ReportRequest { routes: true, probe_routes: params.ping, ..ReportRequest::default() };
     let shards = source.reports(request).await;
-    let away = Impaired::new(&shards, LinkProtocol::Route, source.clocks()).away;
     let mut reports: Vec<_> = shards.into_iter().flat_map(|report| report.routes).collect();
     reports.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
     let subs = Subs::new(params.subscriptions, params.subscriptions_detail);
@@ -87,7 +82,6 @@ pub(super) async fn routez(source: &dyn Source, params: &Params) -> Routez {
         own_rules: mesh.as_ref().map(|mesh| mesh.own_rules.clone()).unwrap_or_default(),
         num_routes: routes.len(),
         routes,
-        away,
         missing_links: mesh.as_ref().map(MeshView::missing_links),
         mesh: mesh
             .map(|mesh| mesh.members.into_iter().map(|member| Pair::new(member, clocks)).collect()),
@@ -131,7 +125,7 @@ pub(super) struct Lists {
     detail: Vec<SubscriptionDetail>,
 }
 
-/// The `/routez` response. `away`, `mesh` and `missing_links` are Ringmesh extensions.
+/// The `/routez` response. `mesh` and `missing_links` are Ringmesh extensions.
 #[derive(Debug, Serialize)]
 pub(super) struct Routez {
     server_id: String,
@@ -142,8 +136,6 @@ pub(super) struct Routez {
     own_rules: RouteRules,
     num_routes: usize,
     routes: Vec<Route>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    away: Vec<AwayLink>,
     #[serde(skip_serializing_if = "Option::is_none")]
     mesh: Option<Vec<Pair>>,
     #[serde(skip_serializing_if = "Option::is_none")]

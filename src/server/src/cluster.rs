@@ -131,7 +131,6 @@ impl Cluster {
                         LinkState::Unreached => MemberState::Unreached,
                         LinkState::Partial => MemberState::Partial,
                         LinkState::Connected => MemberState::Connected,
-                        LinkState::Away => MemberState::Away,
                         LinkState::Disconnected => MemberState::Disconnected,
                     },
                     since: link.status.since,

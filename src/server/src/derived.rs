@@ -24,6 +24,7 @@ use ringmesh_config::{
     RoutePermissions, SubBarrier, SubjectRules, TlsOptions, WriteTimeout, domain_mappings,
 };
 use ringmesh_conn::route::{RouteOptions, RouteTls, SubjectRule};
+use ringmesh_conn::watermarks::WritePolicy;
 use ringmesh_conn::{ClientLimits, EngineOptions, TraceOptions};
 use ringmesh_mesh::ClientUrls;
 use ringmesh_proto::info::{InfoTemplate, ServerInfo};
@@ -327,7 +328,7 @@ pub(super) fn engine(
             headers_only: options.trace_headers,
             verbose: options.trace_verbose,
         }),
-        closes_on_deadline: options.write_timeout == WriteTimeout::Close,
+        write_policy: write_policy(options.write_timeout),
         sublist_cache: !options.disable_sublist_cache,
         server_id: identity.info.server_id.as_str().into(),
         server_name: identity.info.server_name.as_str().into(),
@@ -417,7 +418,7 @@ fn routes(options: &Options, tls: Option<Arc<RouteTls>>) -> RouteOptions {
             max_pending: usize::try_from(cluster.max_pending).unwrap_or(usize::MAX),
             write_deadline: cluster.write_deadline,
         },
-        closes_on_deadline: cluster.write_timeout == WriteTimeout::Close,
+        write_policy: write_policy(cluster.write_timeout),
         auth_timeout: (cluster.authorization.is_some() || cluster.maps_certificates())
             .then_some(cluster.auth_timeout),
         ping_interval: cluster.ping_interval,
@@ -431,6 +432,14 @@ fn routes(options: &Options, tls: Option<Arc<RouteTls>>) -> RouteOptions {
         barrier: options.sub_barrier == SubBarrier::Cluster,
         resume_window: options.resume_window,
         tls,
+    }
+}
+
+pub(super) const fn write_policy(timeout: WriteTimeout) -> WritePolicy {
+    match timeout {
+        WriteTimeout::Default => WritePolicy::Default,
+        WriteTimeout::Close => WritePolicy::Close,
+        WriteTimeout::Retry => WritePolicy::Retry,
     }
 }
 

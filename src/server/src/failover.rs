@@ -2,12 +2,15 @@
 //!
 //! A connection between two Ringmesh servers (a *link*) has a *session*, which can continue on a
 //! new socket without losing messages. After a fault, the shard redials the address that the
-//! session had. If that takes too long, the link is *away*, and the peer may be gone for good.
+//! session had. After `resume_window` of silence, the peer may be gone for good.
 //!
 //! The control plane's task that dialled the link then tries all its URLs, and names the session in
 //! each dial. If the session's peer answers, the session resumes there. If another server answers,
 //! the peer gets about a second more to return. Then the session ends, and the task connects to the
 //! other server without its usual delay.
+//!
+//! If the session ends for another reason, the reconnect delay counts from the start of the fault.
+//! The second in which a failed connection tries to resume then costs no time.
 
 use std::time::Duration;
 
@@ -22,11 +25,13 @@ pub(super) enum Failover {
     /// The link works.
     #[default]
     Unneeded,
-    /// The link is away. `rounds` counts the rounds of dials so far, and the next is due at
+    /// The link is silent. `rounds` counts the rounds of dials so far, and the next is due at
     /// `next_at`.
     Searching { session: Token, rounds: usize, next_at: Instant },
     /// Another server has answered at the URL with this host and port.
     Found(String),
+    /// The session has ended after a fault of this length, and no other server has answered.
+    Abandoned(Duration),
 }
 
 /// What a dialling task has to do next.
@@ -41,14 +46,10 @@ impl Failover {
     pub(super) fn on_event(&mut self, event: FailoverEvent) {
         *self = match event {
             FailoverEvent::Back => Self::Unneeded,
-            // Keep the first server that was found. It may have answered the shard's redial of the
-            // old address even before the link was away.
-            FailoverEvent::Away { .. } | FailoverEvent::Answered { .. }
-                if self.found().is_some() =>
-            {
-                return;
-            }
-            FailoverEvent::Away { session } => {
+            // Keep the first server that was found.
+            _ if self.found().is_some() => return,
+            FailoverEvent::Abandoned { outage } => Self::Abandoned(outage),
+            FailoverEvent::Silent { session } => {
                 Self::Searching { session, rounds: 0, next_at: Instant::now() }
             }
             FailoverEvent::Answered { url } => Self::Found(url),
@@ -70,6 +71,15 @@ impl Failover {
         *next_at = Instant::now() + interval;
         *rounds += 1;
         Next::Dial { session: *session, round: *rounds - 1 }
+    }
+
+    /// What is left of the reconnect `delay` when the link has closed.
+    pub(super) const fn remaining(&self, delay: Duration) -> Duration {
+        match self {
+            Self::Found(_) => Duration::ZERO,
+            Self::Abandoned(outage) => delay.saturating_sub(*outage),
+            Self::Unneeded | Self::Searching { .. } => delay,
+        }
     }
 
     /// The host and port of the URL at which another server has answered.

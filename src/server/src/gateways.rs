@@ -6,8 +6,7 @@
 //!
 //! The task runs on the control thread, and the shard reports to it by `GatewayEvent`s. A
 //! connection to a Ringmesh server does not close at the first fault, because it can resume on a
-//! new socket. If that takes too long, the link is *away*, and the task looks for another server of
-//! the cluster.
+//! new socket. If the link stays silent, the task looks for another server of the cluster.
 //!
 //! The module also tells JetStream which remote clusters are connected. A server with an empty
 //! store must not found a new JetStream cluster while an absent cluster may have the streams.
@@ -26,7 +25,7 @@ use ringmesh_config::{GatewayOptions, Options, RouteUrl, TlsOptions};
 use ringmesh_conn::gateway::{
     GatewayEvent, GatewayRules, GatewayUrls, RemoteCluster, StreamHost, open_clusters,
 };
-use ringmesh_conn::peer::{FailoverEvent, OutboundTls};
+use ringmesh_conn::peer::OutboundTls;
 use ringmesh_conn::route::RouteCommand;
 use ringmesh_mesh::{Event, RemoteGateways};
 use ringmesh_proto::gateway_handshake::JetStreamRole;
@@ -91,7 +90,6 @@ enum Outbound {
     /// server's domain.
     Registered {
         is_member: bool,
-        is_away: bool,
     },
 }
 
@@ -193,8 +191,17 @@ impl Control {
         let shard = self.assign_shard();
         let random = self.random();
         let tls_names = TlsNames::default();
-        let dialler =
-            Dialler { control, shard, name, is_configured, tls_names, random, events, found: None };
+        let dialler = Dialler {
+            control,
+            shard,
+            name,
+            is_configured,
+            tls_names,
+            random,
+            events,
+            failover: Failover::default(),
+            closed_url: None,
+        };
         tokio::task::spawn_local(dialler.run());
         self.announce_jetstream_peers();
     }
@@ -216,10 +223,8 @@ impl Control {
                 gateway.remotes.iter().filter(|remote| !known.contains_key(&remote.name)).count();
             for (name, remote) in known.iter() {
                 match remote.outbound {
-                    Outbound::Closed | Outbound::Registered { is_away: true, .. } => {
-                        peers.absent += 1
-                    }
-                    Outbound::Registered { is_member, .. } => {
+                    Outbound::Closed => peers.absent += 1,
+                    Outbound::Registered { is_member } => {
                         peers.clusters.extend(is_member.then(|| name.clone()));
                     }
                 }
@@ -262,19 +267,13 @@ impl Control {
     /// Handles a gateway event from the shard.
     pub(super) fn on_gateway(self: &Rc<Self>, event: GatewayEvent) {
         match event {
-            GatewayEvent::Failed { ref name, .. } => self.gateways.report(&name.clone(), event),
-            GatewayEvent::OutboundRegistered { name, is_member } => {
-                self.set_outbound(&name, Outbound::Registered { is_member, is_away: false });
-            }
-            GatewayEvent::StreamHost { name, host } => self.set_stream_host(&name, host),
-            GatewayEvent::Failover { ref name, event: ref step } => {
-                let outbound = self.gateways.known.borrow().get(name).map(|known| known.outbound);
-                if let Some(Outbound::Registered { is_member, .. }) = outbound {
-                    let is_away = !matches!(step, FailoverEvent::Back);
-                    self.set_outbound(name, Outbound::Registered { is_member, is_away });
-                }
+            GatewayEvent::Failed { ref name, .. } | GatewayEvent::Failover { ref name, .. } => {
                 self.gateways.report(&name.clone(), event);
             }
+            GatewayEvent::OutboundRegistered { name, is_member } => {
+                self.set_outbound(&name, Outbound::Registered { is_member });
+            }
+            GatewayEvent::StreamHost { name, host } => self.set_stream_host(&name, host),
             GatewayEvent::OutboundClosed { ref name, .. } => {
                 self.set_outbound(name, Outbound::Closed);
                 self.gateways.report(&name.clone(), event);
@@ -399,9 +398,10 @@ struct Dialler {
     tls_names: TlsNames,
     random: fastrand::Rng,
     events: mpsc::UnboundedReceiver<GatewayEvent>,
-    /// The host and port at which another server of the cluster answered while the last link was
-    /// away. The next dial starts there.
-    found: Option<String>,
+    /// What is known about the fault of the latest link.
+    failover: Failover,
+    /// The host and port of the URL whose link closed last.
+    closed_url: Option<String>,
 }
 
 impl Dialler {
@@ -422,10 +422,12 @@ impl Dialler {
                 self.control.gateways.known.borrow_mut().remove(&self.name);
                 return self.control.announce_jetstream_peers();
             }
-            // No delay is needed if another server is already known to answer.
-            if self.found.is_none() {
-                tokio::time::sleep(delay + JITTER.mul_f64(self.random.f64())).await;
-            }
+            let left = match self.failover {
+                // nats-server redials an implicit gateway as soon as its connection has failed.
+                Failover::Abandoned(_) if !self.is_configured => Duration::ZERO,
+                _ => self.failover.remaining(delay),
+            };
+            tokio::time::sleep(left + JITTER.mul_f64(self.random.f64())).await;
             let options = self.control.options();
             if attempt > 0
                 && options.gateway.as_ref().is_some_and(|gateway| gateway.connect_backoff)
@@ -448,9 +450,13 @@ impl Dialler {
     async fn dial(&mut self, attempt: u32, is_first: bool) -> bool {
         let mut urls = self.control.gateways.urls_of(&self.name);
         self.random.shuffle(&mut urls);
-        let found = self.found.take();
-        // If a server has just answered at one of the URLs, try that URL first.
-        urls.sort_by_key(|url| Some(url.address()) != found);
+        let failover = std::mem::take(&mut self.failover);
+        // Begin with a server that has just answered. End with the server that has just left,
+        // because a dial of a dead host takes a second to fail.
+        urls.sort_by_cached_key(|url| {
+            let address = Some(url.address());
+            (address.as_deref() != failover.found(), address == self.closed_url)
+        });
         let is_reported = is_reported(&self.control.options(), attempt, is_first);
         let kind = if self.is_configured { "explicit" } else { "implicit" };
         for url in &urls {
@@ -478,6 +484,7 @@ impl Dialler {
                 }
                 Some(GatewayEvent::OutboundClosed { reason, .. }) => {
                     self.tls_names.on_closed(url, &urls, reason);
+                    self.closed_url = Some(url.address());
                     return true;
                 }
                 _ => return true,
@@ -487,7 +494,7 @@ impl Dialler {
     }
 
     /// Has the shard connect to `url`, which is one of `urls`. If `resumes` is set, the new socket
-    /// is meant to resume that link, which is away.
+    /// is meant to resume that link, which is silent.
     fn send_dial(
         &self,
         url: &RouteUrl,
@@ -502,14 +509,14 @@ impl Dialler {
         self.control.send_to(self.shard, command);
     }
 
-    /// Waits until a dial fails or its link closes. Tries all URLs while that link is away.
+    /// Waits until a dial fails or its link closes. Tries all URLs while that link is silent.
     async fn await_end(&mut self) -> Option<GatewayEvent> {
         let mut failover = Failover::default();
         loop {
             match failover.next(&mut self.events, RECONNECT_DELAY).await {
                 Next::Event(Some(GatewayEvent::Failover { event, .. })) => failover.on_event(event),
                 Next::Event(end) => {
-                    self.found = failover.found().map(str::to_owned);
+                    self.failover = failover;
                     return end;
                 }
                 Next::Dial { session, .. } => {

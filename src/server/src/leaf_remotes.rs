@@ -6,7 +6,7 @@
 //! proxy, the task connects by itself, and hands the connection to the shard.
 //!
 //! A connection to a Ringmesh hub has a *session*, which can resume on a new socket after a fault.
-//! If that takes too long, the link is *away*, and the task tries the other URLs meanwhile.
+//! If the link stays silent, the task tries the other URLs meanwhile.
 //!
 //! A leaf node *extends* its hub's JetStream if both share the same streams. That is safe for an
 //! account only if the hub *binds* the remote to its account of the same name, so the task records
@@ -176,7 +176,7 @@ impl Dialler {
         self.remote.reconnect.min(JITTER_MAX).mul_f64(self.random.f64())
     }
 
-    /// Has the shard connect to `url`. `resumes` is the link that is away, if any.
+    /// Has the shard connect to `url`. `resumes` is the link that is silent, if any.
     async fn dial(&mut self, url: &RouteUrl, resumes: Option<Token>) -> Result<Arc<Hub>, String> {
         let is_direct = !url.is_unix() && self.remote.proxy.is_none();
         let address = if is_direct { Some(resolve(url, &mut self.random).await?) } else { None };
@@ -208,7 +208,7 @@ impl Dialler {
             let event = match failover.next(&mut self.events, interval).await {
                 Next::Event(event) => event.ok_or("the server is shutting down")?,
                 Next::Dial { session, round } => {
-                    // The link is away. Try the URLs in turn, and offer to resume its session.
+                    // The link is silent. Try the URLs in turn, and offer to resume its session.
                     let other = self.urls[round % self.urls.len()].clone();
                     if let Err(error) = self.dial(&other, Some(session)).await {
                         tracing::debug!("Error trying to reach {:?}: {error}", other.address());
@@ -244,16 +244,14 @@ impl Dialler {
                 HubEvent::Ended { reason, reconnect_delay, urls } => {
                     self.tls_names.on_closed(url, &self.urls, reason);
                     self.learn(url, &urls);
-                    // Another hub may have answered while the link was away. If so, dial it at
-                    // once.
+                    // If another hub has answered during the fault, dial that hub next.
                     let is_found = |other: &RouteUrl| Some(&*other.address()) == failover.found();
                     if let Some(position) = self.urls.iter().position(is_found) {
                         self.urls.rotate_left(position);
-                        return Ok(Duration::ZERO);
                     }
                     // Jitter keeps two servers from repeatedly dialling each other at once.
                     let delay = reconnect_delay.map(|delay| delay + self.jitter());
-                    return Ok(delay.unwrap_or(self.remote.reconnect));
+                    return Ok(delay.unwrap_or_else(|| failover.remaining(self.remote.reconnect)));
                 }
                 HubEvent::Failed { error } => return Err(error),
             }
@@ -440,7 +438,8 @@ impl Dialler {
             let Some(url) = from.at(address) else { continue };
             let is_known = self.urls.iter().any(|derived| derived.address() == url.address());
             if !is_known && self.urls.len() < URLS_MAX {
-                self.urls.push(url);
+                // `from` is last after the rotation, and stays last: it has just failed.
+                self.urls.insert(self.urls.len() - 1, url);
             }
         }
     }

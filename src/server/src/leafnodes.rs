@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use ringmesh_auth::ConnectionTypes;
-use ringmesh_config::{LeafWriteOptions, Options, WriteTimeout};
+use ringmesh_config::{LeafWriteOptions, Options};
 use ringmesh_conn::WriteLimit;
 use ringmesh_conn::leaf::LeafnodeRules;
 use ringmesh_proto::info::ServerInfo;
@@ -74,6 +74,6 @@ pub(super) fn write_limit(options: &Options) -> Option<WriteLimit> {
     let timeout = own.timeout.unwrap_or(options.write_timeout);
     (own != LeafWriteOptions::default()).then(|| WriteLimit {
         deadline: own.deadline.unwrap_or(options.write_deadline),
-        closes_on_deadline: timeout == WriteTimeout::Close,
+        policy: super::derived::write_policy(timeout),
     })
 }

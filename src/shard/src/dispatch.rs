@@ -14,8 +14,7 @@
 //! sessions, so `protocol` returns `None` for a route.
 //!
 //! A link between two Ringmesh servers can outlive its TCP connection. An *attempt* is a new
-//! connection that is trying to resume such a link. The link is *away* once it has been reported as
-//! disconnected, while it can still be resumed.
+//! connection that is trying to resume such a link.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -327,7 +326,7 @@ impl Engine {
     }
 
     /// Runs the handler of a timer.
-    pub(super) fn on_timer(&mut self, token: Token, timer: Timer) {
+    pub(super) fn on_timer(&mut self, token: Token, timer: Timer, sample: crate::SampleSocket<'_>) {
         let slot = ConnSlot::of(token);
         match timer {
             Timer::Dial => self.dialer().on_dial_timeout(token),
@@ -341,7 +340,7 @@ impl Engine {
             Timer::Login => self.on_auth_timeout(token),
             Timer::Ping => self.watchdog().on_ping_timer(token, false),
             Timer::FirstPing => self.watchdog().on_ping_timer(token, true),
-            Timer::Write => self.watchdog().on_write_deadline(token),
+            Timer::Write => self.watchdog().on_write_deadline(token, sample),
             Timer::Linger => self.watchdog().on_linger_timeout(token),
             Timer::Resume => self.resumer().on_timer(token),
             Timer::ResumeAttempt => self.closer().close(slot, CloseReason::ReadError.into()),
@@ -451,13 +450,14 @@ impl Closer<'_> {
 
     /// Reports a closing connection while its session still exists.
     pub(super) fn on_closing(&mut self, slot: ConnSlot, end: Disconnect) {
+        self.report_outage(slot);
         protocols::leaf::on_closing(self, slot, end.reason);
         let is_attempt = self.conns.resumptions.is_attempt(slot);
         if !is_attempt {
             protocols::route::on_closing(self, slot, end.reason);
             protocols::gateway::on_closing(self, slot, end.reason);
         }
-        self.end_resumable(slot);
+        self.end_resumable(slot, end.reason);
         // Remove the connection from the list of routes and gateways that replies can be sent over.
         peer::set_peer(&mut self.subscriptions(), slot, None);
         if end.reason.is_authentication_failure() {
@@ -467,10 +467,7 @@ impl Closer<'_> {
         if !is_attempt {
             self.record_closed(slot, end.reason);
         }
-        // The disconnect of a link that is away has been announced already.
-        if !self.conns.is_away(slot) {
-            self.notifier().note_closed(slot, end.reason);
-        }
+        self.notifier().note_closed(slot, end.reason);
         protocols::mqtt::detach_session(self, slot);
     }
 

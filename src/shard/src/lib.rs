@@ -101,6 +101,9 @@ pub use handshake::tls::{HandshakeOffload, HandshakeRate, HandshakeStep, Handsha
 pub use io::flush::ZERO_COPY_BYTES_MIN;
 pub use jetstream::JetStream;
 
+/// Asks the kernel about a socket, as [`Ring::tcp_stats`](ringmesh_ring::Ring::tcp_stats) does.
+pub type SampleSocket<'a> = &'a dyn Fn(ringmesh_ring::Socket) -> Option<ringmesh_ring::TcpStats>;
+
 /// The token of timers and I/O operations that belong to no connection.
 const NO_CONNECTION: Token = Token::new(u32::MAX, 1);
 
@@ -276,14 +279,14 @@ impl Engine {
     /// `is_idle`, or the shard would sleep on it.
     ///
     /// `clock` only measures how long TLS and compression take.
-    pub fn end_turn(&mut self, clock: &dyn Fn() -> Time) {
-        self.continue_input();
+    pub fn end_turn(&mut self, clock: &dyn Fn() -> Time, sample: SampleSocket<'_>) {
+        self.continue_input(sample);
         self.regulate_input();
         self.send_output(clock);
     }
 
     /// Runs everything that can still publish in this turn.
-    fn continue_input(&mut self) {
+    fn continue_input(&mut self, sample: SampleSocket<'_>) {
         // Small reads were handled as they completed. If their deliveries are waiting, *bulk* work
         // (the input of connections that send a lot, and JetStream) yields for one turn, so that it
         // does not delay those deliveries.
@@ -298,7 +301,7 @@ impl Engine {
         // Timers follow the input, so that a PONG or CONNECT that has arrived beats its timeout.
         let mut due = self.conns.timers.take_due(self.cx.clocks());
         for (token, timer) in due.drain(..) {
-            self.on_timer(token, timer);
+            self.on_timer(token, timer, sample);
             self.reader().resume_woken();
         }
         self.conns.timers.recycle(due);
@@ -337,10 +340,6 @@ impl Engine {
         self.reader().rearm_starved();
         // A session changes its socket only after the input of the old socket has been handled.
         self.resumer().continue_handovers();
-        // Every shard has a copy of the subscriptions of a link that is *away* (failed, but able to
-        // resume), in order to discount them. If a copy is outdated, they must learn that in this
-        // turn.
-        self.subscriptions().update_away();
     }
 
     /// Passes the output of this turn to the control plane, the sockets and the other shards.
@@ -384,7 +383,6 @@ impl Engine {
             // `regulate_input`
             && self.flow.backpressure.is_idle()
             && self.conns.starved.is_empty()
-            && self.routing.router.is_away_current()
             // `send_output`
             && self.cx.events.is_empty()
             && self.peers.leafs.is_idle()

@@ -359,7 +359,6 @@ impl Engine {
             ShardMessage::Peer(slot, peer) => {
                 self.routing.router.directory.set(self.cx.mail.shard, (from, slot), peer);
             }
-            ShardMessage::Away(source, keys) => self.routing.router.set_away(from, source, keys),
             ShardMessage::Evict(token) => self.evict_for(from, token),
             ShardMessage::Batch(_) => unreachable!("the caller delivers batches"),
             ShardMessage::Requester(client) => {

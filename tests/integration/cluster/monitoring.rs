@@ -248,7 +248,7 @@ fn a_server_without_its_peers_says_so() {
     cluster.nodes[0].signal("STOP");
     await_state(&cluster, "suspected", "unavailable");
     cluster.kill(0);
-    await_state(&cluster, "away", "unavailable");
+    await_state(&cluster, "disconnected", "unavailable");
     cluster.kill(1);
     cluster.restart(1);
     await_state(&cluster, "unreached", "unavailable");

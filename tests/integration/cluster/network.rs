@@ -180,7 +180,7 @@ fn stalled_route_is_closed_and_reconnects() {
 
 #[test]
 fn stalled_route_with_a_session_is_closed_and_reconnects() {
-    stall_a_route(1);
+    stall_a_route(30);
 }
 
 /// Stalls all routes between two servers whose `resume_window` is `window` seconds.
@@ -210,11 +210,8 @@ fn stall_a_route(window: u32) {
             !routes.is_subset(&cluster.route_ids(0))
         });
         cluster.nodes[0].await_log("Slow Consumer");
-        // With sessions, the idle routes miss their heartbeats, and close at about the same time.
-        if window == 0 {
-            let open = routes.intersection(&cluster.route_ids(0)).count();
-            assert_eq!(open, routes.len() - 1, "only the route with a backlog is closed");
-        }
+        let open = routes.intersection(&cluster.route_ids(0)).count();
+        assert_eq!(open, routes.len() - 1, "only the route with a backlog is closed");
         relay.set_flow(Direction::Back, Flow::Pass);
         cluster.await_full_mesh();
         await_interest_all(&mut cluster.clients());
@@ -279,7 +276,7 @@ fn producers_wait_for_a_stalled_route() {
 #[test]
 fn silent_route_is_closed_and_reconnects() {
     on_each_layout(2, |layout| {
-        let (cluster, relay) = relayed(Plan::new(layout).cluster(FAST_PINGS).resume_window(1));
+        let (cluster, relay) = relayed(Plan::new(layout).cluster(FAST_PINGS));
         let routes = [0, 1].map(|node| cluster.route_ids(node));
         for way in [Direction::Out, Direction::Back] {
             relay.set_flow(way, Flow::Drop);
@@ -304,7 +301,7 @@ fn silent_route_is_closed_and_reconnects() {
 fn route_with_a_one_way_partition_is_closed_and_reconnects() {
     on_each_layout(2, |layout| {
         for way in [Direction::Out, Direction::Back] {
-            let (cluster, relay) = relayed(Plan::new(layout).cluster(FAST_PINGS).resume_window(1));
+            let (cluster, relay) = relayed(Plan::new(layout).cluster(FAST_PINGS));
             let routes = [0, 1].map(|node| cluster.route_ids(node));
             relay.set_flow(way, Flow::Drop);
             // The second node redials at once, so it may never be seen without a route.
@@ -337,8 +334,7 @@ fn mesh_recovers_after_a_network_partition() {
         let (plan, switch) = on_a_switch(layout, FAST_PINGS);
         // Implicit routes are dialled only once, so configure those that must recover.
         let everybody = ["{0}", "{1}", "{2}"].map(|address| format!("nats://{address}"));
-        let cluster =
-            plan.resume_window(1).each(|_, node| node.routes = everybody.to_vec()).start();
+        let cluster = plan.each(|_, node| node.routes = everybody.to_vec()).start();
         let mut clients = cluster.clients();
         clients[2].subscribe("news");
         await_interest_all(&mut clients);

@@ -260,10 +260,8 @@ fn monitoring_reports_the_hub(kind: Kind) {
     for hub in HUBS {
         let hub = Hub::start(hub, "", "");
         let url = format!("nats-leaf://{}", hub.leaf_address());
-        // The link to a killed Ringmesh hub closes only when its window has passed.
-        let window = if kind == Kind::NatsServer { "" } else { "resume_window: \"1s\"" };
         let remotes = format!("leafnodes {{ remotes: [ {{ url: {url:?} }} ] }}");
-        let text = format!("server_name: SP\n{remotes}\n{window}\n");
+        let text = format!("server_name: SP\n{remotes}\n");
         let (broker, _home) = start(kind, &text, &["-m", "-1"]);
         let monitor_json =
             |path: &str| http::get(TcpStream::connect(broker.monitor_address()).unwrap(), path);

@@ -47,10 +47,10 @@ fn clients_leave_descriptors_for_routes() {
     let mut local = full.client();
     let _idle = flood(&full, Listener::Client);
     // Together these peers need more than the share of routes, so each must return its part. A
-    // route to a killed peer keeps its descriptor until the window has passed.
+    // route to a killed peer keeps its descriptor for up to a second.
     let seed = format!("\"nats://{}\"", full.address(Listener::Route));
     for _ in 0..5 {
-        let peer = Broker::new(&format!("resume_window: \"1s\"\n{}", cluster(&seed)));
+        let peer = Broker::new(&cluster(&seed));
         await_interest(&mut peer.client(), &mut local);
     }
 

@@ -234,7 +234,7 @@ impl Cluster {
             pool_size: self.shape.pool_size.unwrap_or(1),
             barrier: self.shape.barrier,
             resume_window: self.resume_window,
-            closes_on_deadline: self.shape.closes_on_deadline,
+            write_policy: self.shape.write_policy,
             ..RouteOptions::default()
         }
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ringmesh_conn::watermarks::WritePolicy;
 use ringmesh_ring::sim::{Rng, range_variable};
 use ringmesh_transport::Mode;
 
@@ -21,8 +22,7 @@ pub struct Shape {
     pub seeds: usize,
     pub barrier: bool,
     pub ping_interval: Duration,
-    /// Close routes whose batch exceeds the write deadline (`write_timeout: close`).
-    pub closes_on_deadline: bool,
+    pub write_policy: WritePolicy,
     pub compressions: Vec<Mode>,
     /// The work budget per turn.
     pub work_per_turn: u64,
@@ -69,7 +69,7 @@ impl Plan {
             seeds: rng.between(2, 3),
             barrier: rng.below(2) == 0,
             ping_interval: Duration::from_secs(5),
-            closes_on_deadline: false,
+            write_policy: WritePolicy::Default,
             compressions,
             work_per_turn: [1, 8_000, 1_000_000][rng.below(3)],
         };

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use ringmesh_base::stats::Counters;
+use ringmesh_conn::watermarks::WritePolicy;
 use ringmesh_ring::Time;
 use ringmesh_ring::sim::{Rng, SimOptions, chosen_seeds, seeds};
 use ringmesh_transport::Mode;
@@ -50,7 +51,7 @@ impl World {
             seeds: 1,
             barrier: false,
             ping_interval: Duration::from_secs(60),
-            closes_on_deadline: false,
+            write_policy: WritePolicy::Default,
             compressions: vec![Mode::Off],
             work_per_turn: 1_000_000,
         };

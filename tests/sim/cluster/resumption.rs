@@ -1,5 +1,5 @@
-//! Resumable routes: faults within the window lose, repeat and reorder nothing, and nobody waits for
-//! a peer that is gone.
+//! Resumable routes: resets and short silences lose, repeat and reorder nothing, and nobody waits
+//! for a peer that is gone.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -141,16 +141,10 @@ impl World {
         self.clients.iter().all(|client| client.received == published)
     }
 
-    /// The ids of a server's routes, away or not, which only a resumption preserves.
+    /// The ids of a server's routes, which only a resumption preserves.
     fn routes(&mut self, node: usize) -> BTreeSet<u64> {
         let reports = self.cluster.reports(node);
-        let away = reports.iter().flat_map(|report| &report.impaired).map(|link| link.id);
-        reports
-            .iter()
-            .flat_map(|report| &report.routes)
-            .map(|route| route.rid)
-            .chain(away)
-            .collect()
+        reports.iter().flat_map(|report| &report.routes).map(|route| route.rid).collect()
     }
 
     fn all_routes(&mut self) -> Vec<BTreeSet<u64>> {
@@ -159,7 +153,7 @@ impl World {
 
     fn is_resuming(&mut self) -> bool {
         let mut reports = (0..self.cluster.shape.nodes).flat_map(|node| self.cluster.reports(node));
-        reports.any(|report| !report.impaired.is_empty())
+        reports.any(|report| !report.suspected.is_empty())
     }
 
     fn counters(&mut self, node: usize) -> Counters {
@@ -171,8 +165,14 @@ impl World {
     /// Resets every route of a pair, and lets no new connection through.
     fn cut(&mut self) {
         let world = self.cluster.sim.world().clone();
-        world.set_faults(Faults { reset: 10_000, spares_peers: true, ..Faults::NONE });
-        self.run_for(3 * SECOND);
+        world.set_faults(Faults {
+            reset: 10_000,
+            resets_both_ends: true,
+            spares_peers: true,
+            ..Faults::NONE
+        });
+        self.publish(0, 0);
+        self.run_for(SLICE);
         self.cluster.partition(0, 1);
         world.set_faults(Faults::NONE);
     }
@@ -186,18 +186,23 @@ fn outlast_faults(seed: u64) -> u64 {
         nodes: [2, 2, 3][rng.below(3)],
         shards: [1, 2, 3][rng.below(3)],
         seeds: 2,
-        ping_interval: [2, 5, 30][rng.below(3)] * SECOND,
+        ping_interval: [5, 10, 30][rng.below(3)] * SECOND,
         ..Plan::fault_free(2 * seed + 1).shape
     };
     let nodes = shape.nodes;
-    // A lost SYN is a fault too, which would prolong those below beyond the window.
-    let calm = Faults { connect_silent: 0, spares_peers: true, ..Faults::lossless(seed) };
+    // A lost SYN is a fault too, which would prolong those below beyond their limits. So is a
+    // reset of which the dialling side does not learn.
+    let calm = Faults {
+        connect_silent: 0,
+        resets_both_ends: true,
+        spares_peers: true,
+        ..Faults::lossless(seed)
+    };
     let options = SimOptions {
         seed,
         faults: calm.clone(),
         window: [16 << 10, 64 << 10, 1 << 20][rng.below(3)],
-        // Whether TCP gives up during a partition, on one side or both, or recovers after it.
-        give_up: [4, 900][rng.below(2)] * SECOND,
+
         ..SimOptions::default()
     };
     let mut world = World::start(shape, options, &vec![30; nodes]);
@@ -206,19 +211,16 @@ fn outlast_faults(seed: u64) -> u64 {
     for _ in 0..4 {
         let mut faults = calm.clone();
         let [one, other] = [0, rng.between(1, nodes - 1)].map(|node| world.cluster.nodes[node].ip);
-        let mut millis = rng.between(100, 4_000);
-        match rng.below(6) {
+        let kind = rng.below(6);
+        // Resets hit the new connections too, so they must end within the second that a session
+        // has. Silence must end before the write deadline of five seconds.
+        let millis = rng.between(100, if kind < 3 { 500 } else { 4_000 });
+        match kind {
             0 | 1 => faults.reset = [30, 200, 1_000][rng.below(3)],
-            2 => (faults.reset, faults.vanish) = (100, 100),
-            kind => {
-                faults.reset = [0, 300][rng.below(2)];
-                millis = [millis, 12_000, 30_000][rng.below(3)];
-                match kind {
-                    3 => network.partition_one_way(one, other),
-                    4 => network.partition_one_way(other, one),
-                    _ => network.partition(one, other),
-                }
-            }
+            2 => faults.vanish = 100,
+            3 => network.partition_one_way(one, other),
+            4 => network.partition_one_way(other, one),
+            _ => network.partition(one, other),
         }
         network.set_faults(faults);
         const BURSTS: u32 = 12;
@@ -234,7 +236,7 @@ fn outlast_faults(seed: u64) -> u64 {
         network.heal_all();
         world.run_until("every message", World::has_delivered_all);
         // Long enough to notice a route that has vanished without any traffic.
-        world.run_for(12 * SECOND);
+        world.run_for(4 * SECOND);
         world.run_until("every route", |world| !world.is_resuming());
         assert_eq!(world.all_routes(), routes, "a route was closed");
     }
@@ -252,7 +254,7 @@ fn outlast_faults(seed: u64) -> u64 {
 fn run_seeds(usual: std::ops::Range<u64>) {
     let chosen = chosen_seeds();
     let run = |seed| {
-        let _hint = replay_hint("faults_within_the_window_lose_nothing", seed);
+        let _hint = replay_hint("short_faults_lose_nothing", seed);
         outlast_faults(seed)
     };
     let resumptions: u64 = chosen.clone().unwrap_or(usual).map(run).sum();
@@ -261,7 +263,7 @@ fn run_seeds(usual: std::ops::Range<u64>) {
 }
 
 #[test]
-fn faults_within_the_window_lose_nothing() {
+fn short_faults_lose_nothing() {
     run_seeds(0..12);
 }
 
@@ -272,18 +274,12 @@ fn many_more_seeds() {
 }
 
 #[test]
-fn a_killed_peer_is_away_at_once_and_given_up_when_it_restarts() {
+fn a_killed_peer_is_given_up_as_soon_as_its_port_refuses() {
     for (killed, other) in [(0, 1), (1, 0)] {
         let mut world = World::pair([30, 30]);
-        let before = world.routes(other);
         world.cluster.kill(killed, false);
         world.run_for(SLICE);
-        assert!(world.cluster.reports(other).iter().all(|report| report.routes.is_empty()));
-        world.run_for(20 * SECOND);
-        assert_eq!(world.routes(other), before, "{killed}");
-        world.cluster.start(killed);
-        world.run_for(SECOND);
-        assert!(world.routes(other).is_disjoint(&before), "{killed}");
+        assert_eq!(world.routes(other), BTreeSet::new(), "{killed}");
         assert_eq!(world.counters(other).sessions_abandoned, 1);
     }
 }
@@ -300,14 +296,14 @@ fn a_peer_that_shuts_down_ends_the_session_itself() {
 }
 
 #[test]
-fn the_shorter_window_ends_the_session_on_both_sides() {
+fn a_failed_route_closes_after_a_second_whatever_the_window() {
     for windows in [[10, 60], [60, 10]] {
         let mut world = World::pair(windows);
         world.cut();
         world.publish(0, 1_000);
-        world.run_for(6 * SECOND);
+        world.run_for(SECOND * 3 / 4);
         assert!(world.is_resuming() && world.all_routes().iter().all(|routes| routes.len() == 1));
-        world.run_for(7 * SECOND);
+        world.run_for(SECOND / 2);
         assert_eq!(world.all_routes(), [BTreeSet::new(), BTreeSet::new()]);
         let counters = world.counters(0);
         assert!(counters.sessions_abandoned == 1 && counters.session_bytes_abandoned > 1_000);
@@ -334,16 +330,32 @@ fn a_window_of_zero_on_either_side_turns_sessions_off() {
 }
 
 #[test]
-fn nobody_waits_for_a_peer_that_is_down() {
+fn silence_closes_a_quiet_route_only_at_its_ping_limit() {
+    let mut world = World::pair([5, 5]);
+    let routes = world.all_routes();
+    world.cluster.partition(0, 1);
+    world.publish(0, 1_000);
+    world.run_for(55 * SECOND);
+    world.cluster.heal(0, 1);
+    world.run_until("every message", World::has_delivered_all);
+    assert_eq!(world.all_routes(), routes);
+    world.cluster.partition(0, 1);
+    world.run_for(91 * SECOND);
+    assert_eq!(world.all_routes(), [BTreeSet::new(), BTreeSet::new()]);
+}
+
+#[test]
+fn publishers_wait_one_write_deadline_for_a_silent_peer() {
     let mut world = World::pair([30, 30]);
-    world.cut();
+    world.cluster.partition(0, 1);
     for _ in 0..3 * MAX_PENDING / 500_000 {
         world.publish(0, 500_000);
         world.run_for(SLICE);
     }
+    world.run_for(5 * SECOND);
     assert_eq!(world.clients[1].received[0], world.clients[0].published);
     assert_eq!(world.routes(0), BTreeSet::new());
-    assert!(world.counters(0).session_bytes_abandoned >= MAX_PENDING as u64);
+    assert!(world.counters(0).session_bytes_abandoned >= MAX_PENDING as u64 / 2);
     assert!(world.peak_bytes < MAX_PENDING * 3 / 2, "{} bytes", world.peak_bytes);
     // The other side learns from the refusal of its claim that the session has ended.
     let before = world.routes(1);
@@ -352,85 +364,4 @@ fn nobody_waits_for_a_peer_that_is_down() {
     assert!(world.routes(1).is_disjoint(&before));
     world.run_until("a full mesh", |world| world.cluster.defect().is_none());
     world.cluster.end();
-}
-
-/// Sends requests to two services while a server dies for good. `only` runs on that server alone,
-/// and `shared` is a queue group that has a member on another server too. Returns for each service
-/// when the last request was sent that got neither a response nor "no responders".
-fn time_to_recover(seed: u64, window: u64) -> [Duration; 2] {
-    const SERVICES: [&str; 2] = ["only", "shared"];
-    let _log = std::env::var_os("SIM_LOG").map(|_| crate::streams::log::print());
-    let mut rng = Rng::new(seed).fork("death");
-    let shape = Shape {
-        nodes: 3,
-        shards: [1, 2, 3][rng.below(3)],
-        seeds: 3,
-        barrier: false,
-        ping_interval: [1, 2][rng.below(2)] * SECOND,
-        ..Plan::fault_free(2 * seed + 1).shape
-    };
-    let (dead, is_silent) = (rng.below(3), rng.below(2) == 0);
-    let (home, survivor) = ((dead + 1) % 3, (dead + 1 + rng.below(2)) % 3);
-    let options = SimOptions { seed, ..SimOptions::default() };
-    let mut world = World::start(shape, options, &[window; 3]);
-    let options = r#""verbose":false,"headers":true,"no_responders":true"#;
-    let mut clients = [home, dead, survivor].map(|node| world.connect(node, options));
-    clients[0].subscribe("inbox.*", 1);
-    clients[1].subscribe("only", 1);
-    clients[1].subscribe("shared q", 2);
-    clients[2].subscribe("shared q", 2);
-    world.run_for(SECOND);
-    let (death, requests) = (10 + rng.below(40), 300);
-    let (mut served, mut answered) = (BTreeSet::new(), BTreeSet::new());
-    for number in 0..requests + 10 {
-        if number == death {
-            world.cluster.kill(dead, is_silent);
-        }
-        for service in SERVICES.iter().filter(|_| number < requests) {
-            clients[0].publish(service, Some(&format!("inbox.{service}{number}")), None, b"");
-        }
-        world.cluster.run_for(SLICE);
-        for client in &mut clients {
-            for op in client.receive().ops() {
-                let ServerOp::Message(message) = op else { continue };
-                match message.reply {
-                    Some(reply) => {
-                        assert!(served.insert(reply.to_owned()), "a request has arrived twice");
-                        client.publish(reply, None, None, b"");
-                    }
-                    None => assert!(answered.insert(message.subject.to_owned()), "two responses"),
-                }
-            }
-        }
-    }
-    let last = format!("inbox.shared{}", requests - 1);
-    assert!(served.contains(&last), "the other member must take over");
-    SERVICES.map(|service| {
-        let is_lost = |number: &usize| !answered.contains(&format!("inbox.{service}{number}"));
-        let last = (0..requests).rfind(is_lost).unwrap_or(0);
-        assert!(last + 40 < requests, "{service} does not recover with a window of {window} s");
-        SLICE * u32::try_from(last.saturating_sub(death)).unwrap()
-    })
-}
-
-fn compare_recovery(usual: std::ops::Range<u64>) {
-    for seed in chosen_seeds().unwrap_or(usual) {
-        let _hint =
-            replay_hint("a_session_delays_recovery_from_a_death_by_two_seconds_at_most", seed);
-        let [with, without] = [30, 0].map(|window| time_to_recover(seed, window));
-        for (with, without) in with.into_iter().zip(without) {
-            assert!(with <= without + 2 * SECOND + 2 * SLICE, "{with:?} against {without:?}");
-        }
-    }
-}
-
-#[test]
-fn a_session_delays_recovery_from_a_death_by_two_seconds_at_most() {
-    compare_recovery(12..20);
-}
-
-#[test]
-#[ignore = "takes minutes; the same checks on more seeds"]
-fn many_more_deaths() {
-    compare_recovery(20..320);
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ringmesh_conn::watermarks::WritePolicy;
 use ringmesh_ring::sim::{Peer, SimOptions};
 use ringmesh_transport::Mode;
 
@@ -22,7 +23,7 @@ fn start() -> (Cluster, [Peer; 4]) {
         seeds: 2,
         barrier: true,
         ping_interval: 60 * SECOND,
-        closes_on_deadline: false,
+        write_policy: WritePolicy::Default,
         compressions: vec![Mode::Off],
         work_per_turn: 1_000_000,
     };

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ringmesh_base::close::CloseReason;
+use ringmesh_conn::watermarks::WritePolicy;
 use ringmesh_ring::sim::{Faults, SimOptions};
 use ringmesh_transport::Mode;
 
@@ -32,7 +33,7 @@ struct Pair {
 
 impl Pair {
     /// Only the write deadline closes routes, unless `ping_interval` is short.
-    fn new(closes_on_deadline: bool, ping_interval: Duration) -> Self {
+    fn new(write_policy: WritePolicy, ping_interval: Duration) -> Self {
         let shape = Shape {
             nodes: 2,
             shards: 1,
@@ -42,7 +43,7 @@ impl Pair {
             seeds: 2,
             barrier: true,
             ping_interval,
-            closes_on_deadline,
+            write_policy,
             compressions: vec![Mode::Off],
             work_per_turn: 1_000_000,
         };
@@ -55,7 +56,7 @@ impl Pair {
             ..SimOptions::default()
         };
         let mut cluster = Cluster::new(shape, world);
-        // No deadline would end a session before its window does.
+        // As with a nats-server. A session would replace the stalled connection.
         cluster.resume_window = Duration::ZERO;
         (0..2).for_each(|node| cluster.start(node));
         let client = |cluster: &Cluster, node| {
@@ -129,16 +130,11 @@ impl Pair {
 
 #[test]
 fn stalled_route_is_closed_at_the_write_deadline_and_redialled() {
-    for closes_on_deadline in [false, true] {
-        let mut pair = Pair::new(closes_on_deadline, RARELY);
+    for write_policy in [WritePolicy::Default, WritePolicy::Close] {
+        let mut pair = Pair::new(write_policy, RARELY);
         pair.cluster.partition(0, 1);
         pair.flood();
         pair.advance(LONGER_THAN_THE_DEADLINE);
-        if !closes_on_deadline {
-            pair.advance(LONGER_THAN_THE_DEADLINE);
-            assert_eq!(pair.ended(), [], "only two deadlines have passed");
-            pair.advance(SHORTER_THAN_THE_DEADLINE);
-        }
         assert_eq!(pair.ended(), [CloseReason::SlowConsumerWriteDeadline]);
         pair.cluster.heal(0, 1);
         pair.advance_until("a mesh", |pair| pair.cluster.defect().is_none());
@@ -150,8 +146,25 @@ fn stalled_route_is_closed_at_the_write_deadline_and_redialled() {
 }
 
 #[test]
-fn route_loses_nothing_in_pauses_of_two_write_deadlines() {
-    let mut pair = Pair::new(false, RARELY);
+fn route_whose_peer_sends_but_does_not_read_is_closed_at_the_third_deadline() {
+    let mut pair = Pair::new(WritePolicy::Default, RARELY);
+    pair.publisher.subscribe(&mut pair.history, "a.c", None);
+    pair.advance(SHORTER_THAN_THE_DEADLINE);
+    let [from, to] = [0, 1].map(|node| pair.cluster.nodes[node].ip);
+    pair.cluster.sim.world().partition_one_way(from, to);
+    pair.flood();
+    for _ in 0..8 {
+        assert_eq!(pair.ended(), []);
+        pair.subscriber.publish(&mut pair.history, "a.c", 0);
+        pair.advance(SHORTER_THAN_THE_DEADLINE);
+    }
+    assert_eq!(pair.ended(), [CloseReason::SlowConsumerWriteDeadline]);
+    assert_eq!(pair.cluster.reports(0)[0].counters.slow_consumers_routes, 3);
+}
+
+#[test]
+fn route_loses_nothing_in_pauses_of_two_write_deadlines_under_the_retry_policy() {
+    let mut pair = Pair::new(WritePolicy::Retry, RARELY);
     pair.flood();
     (0..2).for_each(|_| pair.trickle(2 * LONGER_THAN_THE_DEADLINE));
     pair.advance_until("the messages", |pair| pair.has_everything());
@@ -161,7 +174,7 @@ fn route_loses_nothing_in_pauses_of_two_write_deadlines() {
 
 #[test]
 fn slow_route_is_closed_under_the_close_policy() {
-    let mut pair = Pair::new(true, RARELY);
+    let mut pair = Pair::new(WritePolicy::Close, RARELY);
     pair.flood();
     let mut times = 0;
     while pair.ended().is_empty() && times < 6 {
@@ -172,8 +185,8 @@ fn slow_route_is_closed_under_the_close_policy() {
 }
 
 #[test]
-fn slow_route_survives_under_the_retry_policy() {
-    let mut pair = Pair::new(false, RARELY);
+fn slow_route_survives_under_the_default_policy() {
+    let mut pair = Pair::new(WritePolicy::Default, RARELY);
     pair.flood();
     pair.gets_everything(3);
 }
@@ -181,7 +194,7 @@ fn slow_route_survives_under_the_retry_policy() {
 #[test]
 fn route_is_not_stale_while_the_backlog_before_its_ping_drains() {
     let interval = SHORTER_THAN_THE_DEADLINE.mul_f64(1.5);
-    let mut pair = Pair::new(false, interval);
+    let mut pair = Pair::new(WritePolicy::Default, interval);
     pair.flood();
     // Two PINGs may be outstanding; a third would normally make the route stale.
     pair.gets_everything(4);

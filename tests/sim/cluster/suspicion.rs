@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ringmesh_conn::watermarks::WritePolicy;
 use ringmesh_ring::sim::{Faults, Peer, SimOptions};
 use ringmesh_transport::Mode;
 
@@ -22,7 +23,7 @@ fn start(shards: u16, latency: Duration, seed: u64) -> Cluster {
         seeds: 3,
         barrier: false,
         ping_interval: 60 * SECOND,
-        closes_on_deadline: false,
+        write_policy: WritePolicy::Default,
         compressions: vec![Mode::Off],
         work_per_turn: 1_000_000,
     };

@@ -6,6 +6,7 @@
 //! with the servers' logs.
 
 mod clients;
+mod deaths;
 mod network;
 
 use std::time::Duration;

@@ -74,13 +74,18 @@ impl Network {
     /// Starts and connects all servers. Unless `leafs_know_mark`, leaf nodes do not announce that
     /// they understand messages for queue groups only.
     pub fn start(seed: u64, sites: &[Site], leafs_know_mark: bool) -> Self {
+        Self::start_with(seed, sites, leafs_know_mark, "")
+    }
+
+    /// Like [`start`](Self::start), with top-level `settings` for all servers.
+    pub fn start_with(seed: u64, sites: &[Site], leafs_know_mark: bool, settings: &str) -> Self {
         let faults = Faults { latency_max: Duration::from_millis(2), ..Faults::NONE };
         let world = SimWorld::with(SimOptions { seed, faults, ..SimOptions::default() });
         let mut rng = world.rng("network");
         let mut network = Self { sim: Simulation::new(world), servers: Vec::new() };
         for (site, Site { shards, .. }) in sites.iter().enumerate() {
             for (member, shards) in shards.iter().copied().enumerate() {
-                let config = config(sites, site, member, network.servers.len());
+                let config = config(sites, site, member, network.servers.len()) + "\n" + settings;
                 let stores = (0..shards).map(|_| None).collect();
                 let ip = ip(site, member);
                 let process = Process::start(&mut network.sim, ip, &config, stores, &mut rng);
@@ -97,6 +102,11 @@ impl Network {
 
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.servers.iter().map(|server| server.process.ring.ip())
+    }
+
+    /// Kills a server's process or, if `silently`, its host. The later servers move up by one.
+    pub fn kill(&mut self, server: usize, silently: bool) {
+        self.servers.remove(server).process.kill(&mut self.sim, silently);
     }
 
     pub fn run_for(&mut self, span: Duration) {

@@ -51,7 +51,7 @@ impl Plan {
         self.each(|_, node| append(&mut node.top, lines))
     }
 
-    /// Sets the `resume_window` of the Ringmesh nodes, before which no fault closes their routes.
+    /// Sets the `resume_window` of the Ringmesh nodes; 0 turns their sessions off.
     pub fn resume_window(self, seconds: u32) -> Self {
         self.each(|_, node| {
             if node.kind != Kind::NatsServer {

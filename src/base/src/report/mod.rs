@@ -35,7 +35,7 @@ pub use incident::{INCIDENTS_MAX, Incident, IncidentKind, PendingSubject};
 pub use jetstream::{
     JetStreamAccount, JetStreamProblem, JetStreamReport, JetStreamRequest, MissingAsset,
 };
-pub use link::{ImpairedLink, LinkHealth, LinkProtocol};
+pub use link::{LinkHealth, LinkProtocol, SuspectedLink};
 pub use metrics::{
     BlockedLetters, BrokenSources, Children, ConsumerMetrics, ConsumerPosition, DeadLetterMetrics,
     FollowerMetrics, LeaderMetrics, METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK, MetricsPage,
@@ -114,10 +114,8 @@ pub struct ShardReport {
     pub gateways_open: u64,
     /// Open leaf node connections.
     pub leafs_open: u64,
-    /// The connections to other servers that do not work: those that have just failed or fallen
-    /// silent (*suspected*), and those that nats-server would have closed by now (*away*). A link
-    /// that is away counts as closed in the rest of the report.
-    pub impaired: Vec<ImpairedLink>,
+    /// The open links to other servers that are [suspected](LinkHealth::Suspected).
+    pub suspected: Vec<SuspectedLink>,
     /// Subscriptions of the shard's own connections.
     pub subscriptions_open: u64,
     /// Subscriptions of other servers over the shard's routes and leaf connections.

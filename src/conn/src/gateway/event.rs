@@ -4,10 +4,6 @@
 //! clusters to dial and when to retry. These events tell it how each connection has fared, and
 //! which other clusters the peers have announced. An *outbound* gateway is a connection that this
 //! server has dialled. A gateway is *registered* once its handshake is complete.
-//!
-//! A gateway between Ringmesh servers can survive the loss of its TCP connection. If the fault
-//! lasts, the gateway is *away*: it keeps its messages in case the peer returns, but the control
-//! plane looks for a replacement.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnId;
@@ -53,8 +49,7 @@ pub enum GatewayEvent {
         /// Why the gateway closed.
         reason: CloseReason,
     },
-    /// An outbound gateway has gone away or is back, or a redial has reached another server of the
-    /// remote cluster.
+    /// The session of an outbound gateway has a fault.
     Failover {
         /// The name of the remote cluster.
         name: String,

@@ -13,9 +13,8 @@
 //! A *remote* is an entry of `leafnodes.remotes`. The control plane, a separate thread, decides
 //! when to dial which of its URLs, and learns the outcome from `HubEvent`s. With a Ringmesh hub,
 //! the CONNECT may ask for a *resumable session*, which continues on a new TCP connection after a
-//! fault. If the fault lasts, the link is *away*: it keeps its messages in case the hub returns,
-//! but another connection may take its place. The `Session` that many methods take is something
-//! else: the protocol state that every connection has.
+//! fault. The `Session` that many methods take is something else: the protocol state that every
+//! connection has.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,7 +93,7 @@ pub enum HubEvent {
         /// Identifies the interrupted connection on its shard.
         session: Token,
     },
-    /// The link has gone away or is back, or another hub has answered.
+    /// The link's session has a fault.
     Failover {
         /// What has happened.
         event: crate::peer::FailoverEvent,
@@ -502,9 +501,6 @@ impl Outbound {
         if connections.is_dialled_by(&info.cluster, view.cluster_name) {
             return Err(self.on_loop(view, out));
         }
-        // Close an earlier connection to this hub that is away. It carries no messages, so the
-        // check below must not reject the new connection as its duplicate.
-        out.extend(connections.take_away_outbound(&hub_id).map(Action::Evict));
         if !self.hub.connect.is_hub && connections.has_outbound(&hub_id) {
             // A second connection between the same two accounts would duplicate messages.
             let text = "Another remote is connected to this hub, standing by";

@@ -4,11 +4,8 @@
 //! reconnected while its old connection still exists, whether an account has reached its limit of
 //! leaf nodes, and which connection survives if two servers dial each other. So the shards share
 //! this table under a lock. It is used when connections open and close, never for a message.
-//!
-//! A connection is *away* if its socket has failed or fallen silent, and it is kept only in case
-//! its peer resumes it. Such a connection stays registered, but never keeps a new connection out.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use ringmesh_base::ids::{AccountId, ConnId};
@@ -25,8 +22,6 @@ pub struct Registry {
 pub(super) struct Connections {
     inbound: BTreeMap<LeafId, Inbound>,
     outbound: Vec<(ConnId, HubId)>,
-    /// The connections that are away. Each must give up its place if a new connection needs it.
-    away: BTreeSet<ConnId>,
     /// The subject that detects loops, generated on first use.
     pub(super) loop_subject: Option<FilterBuf>,
 }
@@ -61,17 +56,6 @@ pub(super) fn lock(registry: &Mutex<Registry>) -> MutexGuard<'_, Registry> {
 }
 
 impl Registry {
-    /// Records that a registered connection has gone away, or is back.
-    pub fn set_away(registry: &Mutex<Self>, account: AccountId, conn: ConnId, is_away: bool) {
-        let mut registry = lock(registry);
-        let away = &mut registry.of(account).away;
-        if is_away {
-            away.insert(conn)
-        } else {
-            away.remove(&conn)
-        };
-    }
-
     /// The connections of an account.
     pub(super) fn of(&mut self, account: AccountId) -> &mut Connections {
         self.accounts.entry(account).or_default()
@@ -79,9 +63,8 @@ impl Registry {
 }
 
 impl Connections {
-    /// Registers an inbound connection. Returns the connection whose place it takes, which the
-    /// caller must close: the previous connection of the same leaf node or, if the account is at
-    /// `max`, a connection that is away.
+    /// Registers an inbound connection. Returns the previous connection of the same leaf node,
+    /// which the caller must close.
     pub(super) fn add_inbound(
         &mut self,
         conn: ConnId,
@@ -91,36 +74,16 @@ impl Connections {
         let id = LeafId::of(conn, connect);
         let others =
             self.inbound.len() + self.outbound.len() - usize::from(self.inbound.contains_key(&id));
-        let mut displaced = None;
         if max.is_some_and(|max| others >= max as usize) {
-            // Evicting an away connection makes room for a new leaf node only. A known leaf node
-            // gets here if the other connections alone fill the limit, and is refused.
-            let away = self.away.first().copied().filter(|_| !self.inbound.contains_key(&id));
-            let away = away.ok_or(LimitExceeded)?;
-            self.forget(away);
-            displaced = Some(away);
+            return Err(LimitExceeded);
         }
         let earlier = self.inbound.insert(id, Inbound { conn, has_subscribed: false });
-        Ok(earlier.map(|inbound| inbound.conn).or(displaced))
+        Ok(earlier.map(|inbound| inbound.conn))
     }
 
     /// Registers an outbound connection.
     pub(super) fn add_outbound(&mut self, conn: ConnId, hub: HubId) {
         self.outbound.push((conn, hub));
-    }
-
-    /// Removes an outbound connection to this hub that is away. The caller must close it.
-    pub(super) fn take_away_outbound(&mut self, hub: &HubId) -> Option<ConnId> {
-        let is_away = |(conn, other): &&(ConnId, HubId)| other == hub && self.away.contains(conn);
-        let (conn, _) = *self.outbound.iter().find(is_away)?;
-        self.forget(conn);
-        Some(conn)
-    }
-
-    fn forget(&mut self, conn: ConnId) {
-        self.away.remove(&conn);
-        self.outbound.retain(|(other, _)| *other != conn);
-        self.inbound.retain(|_, inbound| inbound.conn != conn);
     }
 
     /// Whether an outbound connection to this hub is registered.
@@ -130,7 +93,6 @@ impl Connections {
 
     /// Removes a connection, unless a newer connection of the same leaf node has replaced it.
     pub(super) fn remove(&mut self, conn: ConnId, connect: &LeafConnect) {
-        self.away.remove(&conn);
         self.outbound.retain(|(other, _)| *other != conn);
         let id = LeafId::of(conn, connect);
         if self.inbound.get(&id).is_some_and(|inbound| inbound.conn == conn) {
@@ -153,9 +115,7 @@ impl Connections {
     /// between `east` and `west`, the connection that `east` dialled survives.
     pub(super) fn is_dialled_by(&self, hub: &str, own: &str) -> bool {
         let wins = |(id, inbound): (&LeafId, &Inbound)| {
-            id.cluster == hub
-                && !self.away.contains(&inbound.conn)
-                && (inbound.has_subscribed || own >= hub)
+            id.cluster == hub && (inbound.has_subscribed || own >= hub)
         };
         !hub.is_empty() && self.inbound.iter().any(wins)
     }

@@ -28,16 +28,12 @@ pub fn name_hash(name: &str) -> String {
     node_hash(name)[..GATEWAY_HASH_LEN].to_owned()
 }
 
-/// What the control plane must know to find a replacement for a hub or gateway that is away.
-///
-/// A link between Ringmesh servers has a *session* that can resume on a new TCP connection. If a
-/// fault lasts, the link is *away*: the server treats it as closed, but keeps its messages in case
-/// the peer returns. Meanwhile the control plane, the thread that decides what to dial, tries the
-/// other URLs of the hub or cluster.
+/// What the task that has dialled a hub or gateway must know about a fault of the link's session.
 #[derive(Debug)]
 pub enum FailoverEvent {
-    /// The link has gone away. Dials to the other URLs must name its `session`.
-    Away {
+    /// The peer has been silent for `resume_window`. Dials to the other URLs must name its
+    /// `session`.
+    Silent {
         /// The link.
         session: ringmesh_ring::Token,
     },
@@ -48,4 +44,9 @@ pub enum FailoverEvent {
     },
     /// The link works again.
     Back,
+    /// The session has not resumed. The next event reports that the link has closed.
+    Abandoned {
+        /// The time since the fault began.
+        outage: std::time::Duration,
+    },
 }

@@ -3,9 +3,6 @@
 //! A shard (an event loop thread) owns a route's socket, but the control plane, a separate thread,
 //! runs the handshake. The shard reports what happens on the socket with these events, and gets
 //! `RouteCommand`s back.
-//!
-//! A route between Ringmesh servers can resume on a new TCP connection. If a fault lasts, the route
-//! is *away*: the server treats it as closed, but keeps its messages in case the peer returns.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -76,13 +73,6 @@ pub enum RouteEvent {
         conn: ConnId,
         /// The text of the `-ERR`.
         text: String,
-    },
-    /// The route has gone away, or is back.
-    Away {
-        /// The connection.
-        conn: ConnId,
-        /// Whether the route is away now.
-        is_away: bool,
     },
     /// The connection is closing.
     Closed {

@@ -9,6 +9,7 @@ use ringmesh_transport::tls::user::ServerNames;
 use ringmesh_transport::tls::{TlsAcceptor, TlsConnector};
 
 use super::session::SubjectRule;
+use crate::watermarks::WritePolicy;
 
 impl Default for RouteOptions {
     /// The options of a standalone server.
@@ -19,7 +20,7 @@ impl Default for RouteOptions {
                 max_pending: 512 << 20,
                 write_deadline: Duration::from_secs(10),
             },
-            closes_on_deadline: false,
+            write_policy: WritePolicy::Default,
             auth_timeout: None,
             ping_interval: Duration::from_secs(30),
             ping_max: 2,
@@ -43,9 +44,8 @@ pub struct RouteOptions {
     pub enabled: bool,
     /// The outbound buffer limits of one route.
     pub outbound: OutboundLimits,
-    /// Close a route if sending one batch of output takes longer than the write deadline, even
-    /// though the peer keeps reading (`cluster.write_timeout: close`).
-    pub closes_on_deadline: bool,
+    /// `cluster.write_timeout`.
+    pub write_policy: WritePolicy,
     /// The timeout for the CONNECT of an inbound route, if authentication is required.
     pub auth_timeout: Option<Duration>,
     /// The keepalive interval.
@@ -70,9 +70,8 @@ pub struct RouteOptions {
     pub thresholds: Vec<Duration>,
     /// A client's PONG waits until its subscriptions have reached the whole cluster.
     pub barrier: bool,
-    /// How long a link to another Ringmesh server waits for its peer after a network fault, so that
-    /// it can resume without losing messages. Zero turns resumption off. It applies to gateways and
-    /// leaf nodes too.
+    /// How long a Ringmesh peer may be silent before another server may take its place. Zero turns
+    /// resumable sessions off. It applies to gateways and leaf nodes too.
     pub resume_window: Duration,
     /// The TLS configuration, if TLS is enabled.
     pub tls: Option<Arc<RouteTls>>,

@@ -311,11 +311,8 @@ impl Snapshot {
             return Ok(Step::Blocked(None));
         };
         // Wait for a subscription to exactly this subject. The client's wildcard inbox would match
-        // earlier, before the client is ready for the chunks. If the link to the client's server is
-        // interrupted (*away*) in the middle, carry on: the link keeps the chunks until it resumes,
-        // and the window bounds them.
-        let is_away = self.sent > 0 && bus.is_only_away(self.account, &self.deliver);
-        if !is_away && !bus.has_literal_interest(self.account, &self.deliver, None) {
+        // earlier, before the client is ready for the chunks.
+        if !bus.has_literal_interest(self.account, &self.deliver, None) {
             // Only the first chunk waits for a subscriber. After that, no interest means that the
             // client has gone.
             let is_late = self.sent > 0 || core.now >= self.started + INTEREST_TIMEOUT;

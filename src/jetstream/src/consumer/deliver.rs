@@ -350,20 +350,18 @@ impl Consumer {
             self.end_pull(core, bus, account, pull_index, "423 Nats-Wrong-Pin-Id");
             return Flow::Continue;
         }
-        // Sending normally reveals that a pull request's client has gone. In four cases that is too
-        // late or does not work, so check the interest in the reply subject beforehand:
+        // Sending normally reveals that a pull request's client has gone. In three cases that is
+        // too late or does not work, so check the interest in the reply subject beforehand:
         //
         // - The delivery will be held. One check per request and turn is enough.
         // - The delivery would pin a priority group to this client.
         // - The reply subject is routed through a gateway.
-        // - The client is behind a link that is away (interrupted, and waiting to resume).
         let is_held = needs != Needs::Order || !self.window.is_empty();
         if let Some(pull_index) = pull_index
             && let pull = &self.pulls.waiting[pull_index]
             && ((is_held && (pull.sent == 0 || pull.last_sent != core.now))
                 || self.pulls.is_pinned_next(self.config.priority_policy, pull_index)
-                || pull.has_gateway_prefix()
-                || bus.is_only_away(account, &pull.reply))
+                || pull.has_gateway_prefix())
             && !pull.has_interest(bus, account, core.now)
         {
             return self.on_no_interest(core, account, log.slot, Some(pull_index));
@@ -763,13 +761,6 @@ impl Consumer {
         }
         self.check_binding(core, bus, stream.account, stream_slot);
         self.send_heartbeat(core, bus, stream);
-        // A client behind a link that is away (interrupted, and waiting to resume) has not been
-        // disconnected. It would not notice that its consumer had been deleted, and would receive
-        // nothing once the link is back.
-        let subject = self.config.deliver_subject.as_bytes();
-        if self.push.is_some() && bus.is_only_away(stream.account, subject) {
-            self.active_at = core.now;
-        }
         self.inactive_deadline(core.now).is_some_and(|at| at <= core.now)
     }
 }

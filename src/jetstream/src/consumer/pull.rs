@@ -174,9 +174,9 @@ impl Pull {
     ) -> bool {
         match without_gateway_prefix(&self.reply) {
             Some(inbox) => {
-                now < self.received_at + GATEWAY_GRACE || bus.is_reachable(account, inbox)
+                now < self.received_at + GATEWAY_GRACE || bus.has_interest(account, inbox, None)
             }
-            None => bus.is_reachable(account, &self.reply),
+            None => bus.has_interest(account, &self.reply, None),
         }
     }
 

@@ -221,13 +221,10 @@ pub(super) fn route(message: Delivered, ctx: &mut Context, bus: &mut dyn Message
     let account = message.account;
     if !is_confined(&message, ctx) {
         // Publish the get in the client's account, where it cannot overtake the interest in its
-        // reply subject. Refuse it if there is no other replica, or if all replicas are behind
-        // links that are *away*: disconnected, and waiting to resume.
+        // reply subject. Refuse it if there is no other replica.
         let to = Destination::new(message.principal, account, &message.subject);
-        if bus.is_only_away(account, &message.subject)
-            || bus::publish(bus, to, Some(&reply), message.header_len, &message.body)
-                == PublishOutcome::NoInterest
-        {
+        let outcome = bus::publish(bus, to, Some(&reply), message.header_len, &message.body);
+        if outcome == PublishOutcome::NoInterest {
             refuse(account, Some(&reply), ctx, bus);
         }
     } else if let Some(group) = frontend::find(account, call.names[0].unwrap_or_default(), ctx) {

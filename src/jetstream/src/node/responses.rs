@@ -305,10 +305,6 @@ impl MessageBus for Intercept<'_> {
         self.bus.has_literal_interest(account, subject, queue)
     }
 
-    fn is_only_away(&mut self, account: AccountId, subject: &[u8]) -> bool {
-        self.bus.is_only_away(account, subject)
-    }
-
     fn has_get_responder(
         &mut self,
         account: AccountId,

@@ -206,17 +206,12 @@ impl Scrape<'_> {
             ("gateway", LinkProtocol::Gateway, sum(|report| report.gateways_open)),
             ("leaf", LinkProtocol::Leaf, sum(|report| report.leafs_open)),
         ] {
-            let count = |health| {
-                let links = self.reports.iter().flat_map(|report| &report.impaired);
-                links.filter(|link| link.protocol == protocol && link.health == health).count()
-                    as u64
-            };
+            let links = self.reports.iter().flat_map(|report| &report.suspected);
+            let suspected = links.filter(|link| link.protocol == protocol).count() as u64;
             for health in LinkHealth::ALL {
                 let links = match health {
-                    // `open` includes the suspected links, which have just failed or fallen silent.
-                    // It excludes the links that are away, which count as closed.
-                    LinkHealth::Connected => open - count(LinkHealth::Suspected),
-                    LinkHealth::Suspected | LinkHealth::Away => count(health),
+                    LinkHealth::Connected => open - suspected,
+                    LinkHealth::Suspected => suspected,
                 };
                 family.sample(&self.labels(&[("kind", kind), ("state", health.as_str())]), links);
             }

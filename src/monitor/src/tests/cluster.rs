@@ -244,7 +244,6 @@ fn healthz_fails_on_request_while_no_peer_is_reached() {
         (vec![working()], vec![S::Connected, S::Disconnected], Some("connected"), "ok"),
         (vec![working(), silent()], vec![S::Connected], Some("suspected"), "ok"),
         (vec![silent(), silent()], vec![S::Connected], Some("suspected"), "unavailable"),
-        (vec![], vec![S::Away], Some("away"), "unavailable"),
         (vec![], vec![S::Disconnected, S::Unreached], Some("disconnected"), "unavailable"),
         // The peer is about to reject this route.
         (vec![working()], vec![S::Unreached], Some("unreached"), "unavailable"),

@@ -197,13 +197,12 @@ export class Cluster {
       const [outbound, inbound, before] = [answer.data.outbound_gateways, answer.data.inbound_gateways, answer.before?.data.outbound_gateways]
         .map((byCluster) => new Map(Object.entries(byCluster ?? {})));
       const configured = this.byName.get(answer.name)?.varz?.gateway?.gateways?.map((gateway) => gateway.name) ?? [];
-      const away = (answer.data.away ?? []).map((link) => link.name);
-      const clusters = [...new Set([...configured, ...outbound.keys(), ...inbound.keys(), ...away])].filter((name) => name !== answer.data.name);
+      const clusters = [...new Set([...configured, ...outbound.keys(), ...inbound.keys()])].filter((name) => name !== answer.data.name);
       return clusters.map((cluster) => {
         const connection = outbound.get(cluster)?.connection;
         return {
           cluster, connection, inbound: inbound.get(cluster)?.length ?? 0,
-          state: linkState(connection ? outbound.get(cluster).state : away.includes(cluster) ? "away" : "not connected"),
+          state: linkState(connection ? outbound.get(cluster).state : "not connected"),
           sent: rate(answer, before.get(cluster)?.connection.out_msgs, connection?.out_msgs),
         };
       });
@@ -211,12 +210,10 @@ export class Cluster {
   }
 
   leafs() {
-    // `leafnodes` does not count the connections that are away.
-    const mayHaveLeafs = (varz) => varz?.leafnodes > 0 || varz?.leaf?.port || varz?.leaf?.remotes;
-    if (!this.servers.some((server) => mayHaveLeafs(server.varz))) return [];
+    if (!this.servers.some((server) => server.varz?.leafnodes > 0)) return [];
     return this.rows("leafz", {}, this.scanSeconds(), (answer) => {
       const before = index(answer.before?.data.leafs, (leaf) => leaf.id);
-      return [...(answer.data.leafs ?? []), ...(answer.data.away ?? [])].map((leaf) => ({
+      return (answer.data.leafs ?? []).map((leaf) => ({
         ...leaf,
         state: linkState(leaf.state),
         received: rate(answer, before.get(leaf.id)?.in_msgs, leaf.in_msgs),

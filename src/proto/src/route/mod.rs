@@ -24,14 +24,12 @@ use super::line::{
 };
 use super::resume::SessionLine;
 
-mod away;
 mod backlog;
 mod encode;
 mod leaf;
 mod naming;
 mod queues;
 
-pub use away::AwayNotice;
 pub use backlog::{Backlog, Recipients, encode_backlog};
 pub use encode::{RoutedHead, encode_interest, encode_leaf_interest, interest_len_max};
 pub use leaf::next_of_leaf;
@@ -58,8 +56,6 @@ pub enum RouteOp<'a> {
     /// `+OK` with a report on slow recipients, by which the peer asks us to pause or resume our
     /// publishers. A Ringmesh extension.
     Backlog(Backlog<'a>),
-    /// `+OK AWAY` or `+OK BACK`, a Ringmesh extension.
-    Away(AwayNotice<'a>),
     /// `+OK SESSION` or `+OK RESUMED`, a Ringmesh extension: see [`resume`](crate::resume).
     Session(SessionLine),
     /// `-ERR text`, which closes the connection with [`CloseReason::ParseError`].
@@ -435,7 +431,6 @@ fn operation(verb: Verb, args: &[u8], accounts: bool) -> Result<RouteOp<'_>, Rou
         Verb::Info => Ok(RouteOp::Info(args.trim_ascii())),
         Verb::Connect => Ok(RouteOp::Connect(args.trim_ascii())),
         Verb::Ok => Ok(backlog::parse(args)
-            .or_else(|| AwayNotice::parse(args).map(RouteOp::Away))
             .or_else(|| SessionLine::parse(args).map(RouteOp::Session))
             .unwrap_or(RouteOp::Ok)),
         Verb::Err => Ok(RouteOp::Err(args.trim_ascii())),

@@ -81,12 +81,6 @@ pub enum ShardMessage {
     /// One of the sender's routes or outbound gateways, for the directory by which every shard
     /// routes gateway replies; `None` once it closes.
     Peer(ConnSlot, Option<Peer>),
-    /// The interest of one of the sender's links to another server, while that link is *away*.
-    /// `None` withdraws the report.
-    ///
-    /// A link is away if its connection has failed, and it counts as closed, but it still collects
-    /// messages in case its peer returns.
-    Away(crate::router::AwaySource, Option<crate::router::AwayKeys>),
     /// Closes a leaf node or MQTT connection that a newer one has replaced.
     Evict(Token),
     /// Messages for the receiver's clients.

@@ -19,10 +19,6 @@
 //! A route has a queue per account in front of step 2, so that accounts take turns. A connection to
 //! another Ringmesh server may also have a *resumable session*, which keeps sent bytes until the
 //! peer acknowledges them, and sends them again on a new socket after a fault.
-//!
-//! Such a link is *down* while it has no working socket. It is *away* once the fault has lasted so
-//! long that nats-server would have closed it: the server then treats the link as closed, but keeps
-//! its messages in case the peer returns.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -287,8 +283,8 @@ pub struct Link {
     pub headers: bool,
     /// The shutdown state.
     pub closing: Closing,
-    /// Whether this is a route whose peer has not responded to PING. Unlike down and away, this
-    /// needs no resumable session, so it also applies to a nats-server.
+    /// Whether this is a route whose peer has not responded to PING. This needs no resumable
+    /// session, so it also applies to a nats-server.
     pub is_suspected: bool,
     /// Whether messages were queued in this turn.
     pub has_messages: bool,
@@ -406,11 +402,11 @@ impl Link {
     }
 
     /// Forgets the oldest [retained](Self::retained_bytes) bytes, until retained and pending bytes
-    /// together fit in `limit`. A link that is down or away forgets nothing, because it cannot
-    /// resume without those bytes. It overflows instead.
+    /// together fit in `limit`. A link that is [down](Self::is_down) forgets nothing, because it
+    /// cannot resume without those bytes.
     pub fn trim_retained(&mut self, pool: &mut Pool, limit: usize) {
         let room = limit.saturating_sub(self.pending_bytes());
-        if !self.needs_backlog()
+        if !self.is_down()
             && let Some(resumable) = &mut self.resumable
         {
             resumable.trim(pool, room);
@@ -423,23 +419,17 @@ impl Link {
         self.resumable.as_ref().is_some_and(|session| session.recovery.is_down())
     }
 
-    /// Whether the link is down or away, so that it can continue only with all of its output.
+    /// When the peer last acknowledged output; `None` without a resumable session.
     #[must_use]
-    pub fn needs_backlog(&self) -> bool {
-        self.is_down() || self.is_away()
+    pub fn acknowledged_at(&self) -> Option<Time> {
+        self.resumable.as_ref().map(|session| session.recovery.progress_at())
     }
 
-    /// How well a link to another server works. Only a resumable session can be away.
+    /// How well a link to another server works.
     #[must_use]
     pub fn health(&self) -> LinkHealth {
         let own = if self.is_suspected { LinkHealth::Suspected } else { LinkHealth::Connected };
         self.resumable.as_ref().map_or(own, |session| session.recovery.health().max(own))
-    }
-
-    /// Whether the link is [away](LinkHealth::Away).
-    #[must_use]
-    pub fn is_away(&self) -> bool {
-        self.health() == LinkHealth::Away
     }
 
     /// The number of pending segments. The batch in flight counts as one.

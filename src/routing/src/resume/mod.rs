@@ -15,9 +15,7 @@
 //! The accepting side issues a *ticket* for the session. To continue on a new connection, the
 //! dialling side presents a *claim*: that ticket, and the number of its attempt. The handshakes are
 //! described in [`ringmesh_proto::resume`]. A shard dials, authenticates and moves connections;
-//! this module does no I/O. [`Recovery`] decides what a fault means for the link. After a long
-//! fault the link is *away*: the server treats it as closed, but the session still waits for its
-//! peer. That wait is limited to the session's *window*.
+//! this module does no I/O. [`Recovery`] decides what a fault means for the link.
 //!
 //! A sender never waits for acknowledgements. They travel behind the peer's own data, so they are
 //! held up whenever this side stops reading, and waiting for them could stall both directions. When
@@ -168,12 +166,6 @@ impl Resumable {
             resumed_after: None,
             timer_at: None,
         }
-    }
-
-    /// How long the session waits for a peer that is away.
-    #[must_use]
-    pub const fn window(&self) -> Duration {
-        self.recovery.window
     }
 
     /// Whether the session would outlive its connection.
@@ -433,6 +425,7 @@ impl Resumable {
             return None;
         }
         self.attempt += 1;
+        self.recovery.is_claiming = true;
         Some(Claim { ticket: self.ticket, attempt: self.attempt })
     }
 

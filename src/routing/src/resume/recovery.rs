@@ -1,29 +1,23 @@
-//! Decides whether a session is connected, suspected or away, when it dials, and when it ends.
-//!
-//! A *session* is the byte stream of a route, gateway or leaf node connection (a *link*) between
-//! two Ringmesh servers. It can continue on a new TCP connection without losing a byte. The
-//! *window* is the option `resume_window`: how long the session waits for its peer. A side is
-//! *deaf* if it has waited in vain for a reply, and says so in its frames, in case only one
-//! direction has failed.
+//! Decides whether a session is connected or suspected, when it dials, and when it ends.
 //!
 //! No sign tells a dead peer from a faulty network, because proxies turn resets into orderly closes
-//! and accept connections for servers that are gone. So the session waits for its peer, unless the
-//! peer rejects it or another server answers in the peer's place. When nats-server would have
-//! closed the link, the link goes *away*: the rest of the server treats it as closed, so that
-//! nobody else waits. An *attempt* is one dial of the peer.
+//! and accept connections for servers that are gone. But while a session waits, all other servers
+//! go on sending to the subscribers behind it. So a failed connection gets only a second to resume.
 //!
 //! ```text
-//!               the socket fails,                  2 s after the failure, a refused dial,
-//!               or a reply is overdue              a timeout, or a window of silence
-//!   connected ───────────────────────▶ suspected ──────────────────────────────────────▶ away
-//!       ▲                                  │                                            │    │
-//!       └─────────── the fault ends ───────┴────────────────────────────────────────────┘    ▼
-//!                                                                  ends after another window
+//!               the socket fails,                  1 s after the failure, a refused dial,
+//!               or a reply is overdue              or another server takes the peer's place
+//!   connected ───────────────────────▶ suspected ─────────────────────────────────────────▶ closed
+//!       ▲                                  │
+//!       └─────────── the fault ends ───────┘
 //! ```
 //!
-//! For example, a connection is reset at second 0, and the window is 30 s. The link is suspected
-//! and dials at once, goes away at second 2, and ends at second 32 unless a dial succeeds. What
-//! ends a fault depends on its `Symptom`.
+//! Silence alone ends no session, because TCP may yet deliver everything. The shard's PING limit
+//! and write deadline bound it, as on any link. After a *window* of silence, the option
+//! `resume_window`, another server may take the peer's place.
+//!
+//! An *attempt* is one dial of the peer. A side is *deaf* if it has waited in vain for a reply, and
+//! says so in its frames, in case only one direction has failed.
 //!
 //! Silence counts only while the peer owes a reply: to data, or to a heartbeat. An idle link
 //! therefore needs few heartbeats, and its first message finds out within two seconds whether the
@@ -44,13 +38,14 @@ const PATIENCE: Duration = Duration::from_millis(1500);
 /// A server that only receives awaits no reply, so it could not otherwise tell a dead connection
 /// from a peer that has nothing more to send.
 const FIRST_HEARTBEAT: Duration = Duration::from_secs(2);
-/// How long a failed link may take to resume before it goes away: a connect timeout and a retry.
-const AWAY_AFTER: Duration = Duration::from_secs(2);
-/// How long the peer has left once another server has answered, besides the round trip.
-const HEAD_START: Duration = Duration::from_secs(1);
+/// How long the peer has left, besides a handshake, once the connection has failed or another
+/// server has answered.
+const GRACE: Duration = Duration::from_secs(1);
 /// The bounds of the interval between the starts of two attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// The upper bound during the `GRACE`, half of which `BACKOFF_MAX` could leave unused.
+const BACKOFF_MAX_IN_GRACE: Duration = Duration::from_millis(100);
 
 /// What one side of a session does about a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,15 +65,16 @@ pub enum Role {
 pub enum Due {
     /// Dial the peer, and [report](Recovery::on_attempt_ended) a failure.
     Attempt,
-    /// The link has gone away. nats-server would have closed it for this reason.
-    Away(CloseReason),
-    /// The link is no longer away.
+    /// The fault has lasted for a window: look for a server to take the peer's place.
+    Search,
+    /// The fault has ended, so no other server is needed any more.
     Back,
     /// The peer's time is up: close the link.
     Expiry(CloseReason),
 }
 
 /// The fault handling of one side of a session.
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Recovery {
     pub(super) role: Role,
     pub(super) window: Duration,
@@ -94,8 +90,10 @@ pub struct Recovery {
     /// The peer's latest frame says that it hears nothing.
     is_peer_deaf: bool,
     fault: Option<Fault>,
-    /// The shard has been told that the link is away.
-    is_away: bool,
+    /// The shard looks for another server, or has found one, and must be told when the fault ends.
+    is_searching: bool,
+    /// An attempt has reached the peer, and awaits the response to its claim.
+    pub(super) is_claiming: bool,
     /// The earliest start of the next attempt; `None` while one is in progress.
     attempt_at: Option<Time>,
     /// When the latest attempt started.
@@ -111,12 +109,12 @@ struct Fault {
     symptom: Symptom,
     /// The reason with which the link closes unless it recovers.
     reason: CloseReason,
-    /// When the link goes away.
-    away_at: Time,
-    /// When the session ends; `None` until the link has gone away.
+    /// When the session ends; `None` while it has a connection and no rival.
     ends_at: Option<Time>,
     /// Another server has answered a dial, and is ready to take the peer's place.
     has_rival: bool,
+    /// The search for another server has begun during this fault.
+    is_replaceable: bool,
 }
 
 /// What is wrong with the connection, which determines what ends the fault.
@@ -124,8 +122,6 @@ struct Fault {
 enum Symptom {
     /// One side hears nothing. Input ends the fault.
     Silent,
-    /// The peer sends frames, but has let a timeout pass without reading. Only progress helps.
-    Stalled,
     /// The socket has failed. Only a new connection helps.
     Failed,
     /// A new connection is in place. Its first frame ends the fault.
@@ -146,7 +142,8 @@ impl Recovery {
             has_had_data: false,
             is_peer_deaf: false,
             fault: None,
-            is_away: false,
+            is_searching: false,
+            is_claiming: false,
             attempt_at: Some(now),
             attempted_at: now,
             failures: 0,
@@ -154,14 +151,20 @@ impl Recovery {
         }
     }
 
-    /// The link's state. It changes to or from away only when `poll` returns the matching [`Due`].
+    /// The link's state.
     #[must_use]
     pub const fn health(&self) -> LinkHealth {
-        match (self.is_away, &self.fault) {
-            (true, _) => LinkHealth::Away,
-            (false, Some(_)) => LinkHealth::Suspected,
-            (false, None) => LinkHealth::Connected,
-        }
+        if self.fault.is_some() { LinkHealth::Suspected } else { LinkHealth::Connected }
+    }
+
+    /// When the last input arrived.
+    #[must_use]
+    pub const fn heard_at(&self) -> Time {
+        self.heard_at
+    }
+
+    pub(crate) const fn progress_at(&self) -> Time {
+        self.progress_at
     }
 
     /// When the current fault began.
@@ -188,14 +191,13 @@ impl Recovery {
 
     /// The current fault, which begins `now` with `symptom` if there is none.
     fn begin_fault(&mut self, now: Time, symptom: Symptom) -> &mut Fault {
-        let (reason, away_at) = (CloseReason::StaleConnection, now + self.window);
         self.fault.get_or_insert(Fault {
             since: now,
             symptom,
-            reason,
-            away_at,
+            reason: CloseReason::StaleConnection,
             ends_at: None,
             has_rival: false,
+            is_replaceable: false,
         })
     }
 
@@ -232,12 +234,11 @@ impl Recovery {
         match self.symptom() {
             None if frame.is_deaf => _ = self.begin_fault(self.heard_at, Symptom::Silent),
             Some(Symptom::Silent) if !frame.is_deaf => self.end_fault(),
-            Some(Symptom::Stalled) if frame.has_progress => self.end_fault(),
             Some(Symptom::Replaced) => {
                 resumed_after = self.fault_since().map(|since| self.heard_at.since(since));
                 self.end_fault();
             }
-            None | Some(Symptom::Silent | Symptom::Stalled | Symptom::Failed) => {}
+            None | Some(Symptom::Silent | Symptom::Failed) => {}
         }
         resumed_after
     }
@@ -248,33 +249,23 @@ impl Recovery {
     /// Returns whether this is the first connection to fail during the fault.
     pub fn on_loss(&mut self, now: Time, reason: CloseReason) -> bool {
         let is_first = !matches!(self.symptom(), Some(Symptom::Failed | Symptom::Replaced));
+        let ends_at = now + GRACE + self.round_trip;
         let fault = self.begin_fault(now, Symptom::Failed);
         fault.symptom = Symptom::Failed;
-        fault.away_at = fault.away_at.min(now + AWAY_AFTER);
+        fault.ends_at.get_or_insert(ends_at);
         if is_first {
             fault.reason = reason;
+            // An attempt from the silence before may hang for longer than the session has left.
+            self.attempt_at = (!self.is_claiming).then_some(now);
         }
         is_first
-    }
-
-    /// Records that the PING limit or the write deadline has passed. The link goes away, unless the
-    /// peer has acknowledged data in the last `interval`: a slow link is not a faulty link. Returns
-    /// whether this timeout is what makes the link go away.
-    pub fn on_timeout(&mut self, now: Time, interval: Duration, reason: CloseReason) -> bool {
-        if self.is_away || now.since(self.progress_at) < interval {
-            return false;
-        }
-        let fault = self.begin_fault(now, Symptom::Stalled);
-        fault.reason = reason;
-        fault.away_at = now;
-        true
     }
 
     /// Records that a dial was refused. That says nothing while the connection still exists,
     /// because the peer may only have closed its listener.
     pub fn on_refusal(&mut self, now: Time) {
         if let Some(fault) = self.fault.as_mut().filter(|fault| fault.symptom == Symptom::Failed) {
-            fault.away_at = fault.away_at.min(now);
+            fault.ends_at = Some(now);
         }
     }
 
@@ -282,12 +273,13 @@ impl Recovery {
     /// network may just have recovered, and only the peer can take the data that the session has
     /// kept for it. Returns whether the session ends unless the peer uses that chance.
     pub fn on_other_server(&mut self, now: Time) -> bool {
-        let is_replaceable = self.is_away || self.is_down();
+        let is_replaceable = self.is_searching || self.is_down();
         let Some(fault) = self.fault.as_mut().filter(|_| is_replaceable) else { return false };
         fault.has_rival = true;
-        let ends_at = now + HEAD_START + self.round_trip;
-        if fault.ends_at.is_none_or(|planned| ends_at < planned) {
-            fault.ends_at = Some(ends_at);
+        fault.is_replaceable = true;
+        self.is_searching = true;
+        if fault.ends_at.is_none() {
+            fault.ends_at = Some(now + GRACE + self.round_trip);
             // The attempt in progress may have been lost before the network recovered.
             self.attempt_at = Some(now);
         }
@@ -298,14 +290,18 @@ impl Recovery {
         self.heard_at = now;
         self.awaited_since = Some(now);
         self.is_peer_deaf = false;
-        self.begin_fault(now, Symptom::Replaced).symptom = Symptom::Replaced;
+        let fault = self.begin_fault(now, Symptom::Replaced);
+        fault.symptom = Symptom::Replaced;
+        fault.ends_at = None;
     }
 
     /// Records the end of an attempt, and delays the next one.
     pub fn on_attempt_ended(&mut self) {
+        self.is_claiming = false;
+        let max = if self.ends_at().is_some() { BACKOFF_MAX_IN_GRACE } else { BACKOFF_MAX };
         let doubled = BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(self.failures));
         self.failures = self.failures.saturating_add(1);
-        self.attempt_at = Some(self.attempted_at + doubled.min(BACKOFF_MAX).mul_f64(self.jitter));
+        self.attempt_at = Some(self.attempted_at + doubled.min(max).mul_f64(self.jitter));
     }
 
     /// When the peer's reply is overdue, and the link becomes suspected.
@@ -318,9 +314,8 @@ impl Recovery {
         Some(self.overdue_at()? + PATIENCE + self.round_trip)
     }
 
-    /// When an idle link sends a heartbeat. Half a window leaves the dialling side time to replace
-    /// a connection that only the peer knows to have failed. The accepting side waits a little
-    /// longer, so that one heartbeat and its reply serve both sides.
+    /// When an idle link sends a heartbeat. The accepting side waits a little longer, so that one
+    /// heartbeat and its reply serve both sides.
     pub(super) fn heartbeat_at(&self) -> Option<Time> {
         let idle = (self.window / 2).max(PATIENCE);
         let delay = match self.role {
@@ -347,22 +342,38 @@ impl Recovery {
         Some(self.needs_attempt_from()?.max(self.attempt_at?))
     }
 
+    /// When the session ends. A handshake that has reached the peer may finish first, within the
+    /// attempt's own timeout: the peer is alive, and closes the old connection when it admits the
+    /// claim, so one lost packet could otherwise end a session that TCP alone would have kept.
+    fn ends_at(&self) -> Option<Time> {
+        self.fault.as_ref()?.ends_at.filter(|_| !self.is_claiming)
+    }
+
+    /// When `is_searching` must change.
+    fn search_changes_at(&self) -> Option<Time> {
+        match (&self.fault, self.is_searching) {
+            (Some(fault), false) => Some(fault.since + self.window),
+            (None, true) => Some(Time::ZERO),
+            // The search was for an earlier fault, which has ended since the last poll.
+            (Some(fault), true) if !fault.is_replaceable => Some(Time::ZERO),
+            (Some(_), true) | (None, false) => None,
+        }
+    }
+
     /// Advances the fault, and returns one thing that is due.
     pub(super) fn poll(&mut self, now: Time) -> Option<Due> {
         if self.overdue_at().is_some_and(|at| at <= now) {
             self.begin_fault(self.awaited_since.unwrap_or(now), Symptom::Silent);
         }
-        if let Some(fault) = self.fault.as_mut().filter(|fault| fault.away_at <= now) {
-            fault.ends_at.get_or_insert(now + self.window);
+        if self.ends_at().is_some_and(|at| at <= now) {
+            return self.fault.as_ref().map(|fault| Due::Expiry(fault.reason));
         }
-        // The link is away exactly while its fault has an `ends_at`. Compare that with what the
-        // caller was last told, `is_away`, and report any change.
-        let end = self.fault.as_ref().and_then(|fault| Some((fault.ends_at?, fault.reason)));
-        match (std::mem::replace(&mut self.is_away, end.is_some()), end) {
-            (false, Some((_, reason))) => return Some(Due::Away(reason)),
-            (true, Some((at, reason))) if at <= now => return Some(Due::Expiry(reason)),
-            (true, None) => return Some(Due::Back),
-            (true, Some(_)) | (false, None) => {}
+        if self.search_changes_at().is_some_and(|at| at <= now) {
+            self.is_searching = !self.is_searching;
+            if let Some(fault) = &mut self.fault {
+                fault.is_replaceable = self.is_searching;
+            }
+            return Some(if self.is_searching { Due::Search } else { Due::Back });
         }
         self.next_attempt_at().filter(|at| *at <= now)?;
         self.attempt_at = None;
@@ -372,14 +383,9 @@ impl Recovery {
 
     /// When [`poll`](Self::poll) is next due.
     pub(super) fn deadline(&self) -> Option<Time> {
-        let ends_at = self.fault.as_ref().and_then(|fault| fault.ends_at);
-        let change_at = match &self.fault {
-            // `poll` has yet to report that the link has gone away or is back.
-            _ if self.is_away != ends_at.is_some() => Some(Time::ZERO),
-            Some(fault) => Some(ends_at.unwrap_or(fault.away_at)),
-            None => self.overdue_at(),
-        };
-        change_at.into_iter().chain(self.next_attempt_at()).min()
+        let overdue_at = self.overdue_at().filter(|_| self.fault.is_none());
+        let times = [overdue_at, self.ends_at(), self.search_changes_at(), self.next_attempt_at()];
+        times.into_iter().flatten().min()
     }
 }
 

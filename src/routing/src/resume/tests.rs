@@ -317,22 +317,45 @@ impl Timed {
 }
 
 #[test]
-fn a_failed_link_goes_away_and_ends_a_window_later() {
+fn a_failed_link_closes_after_a_second_or_at_a_refusal() {
     type Sign = fn(&mut Recovery);
-    let cases: [(Sign, u64, u64); 3] = [
-        (|_| {}, 2_000, 32_000),
-        (|recovery| recovery.on_refusal(at(0)), 0, 30_000),
-        (|recovery| assert!(recovery.on_other_server(at(0))), 0, 1_000),
+    let cases: [(Sign, u64); 3] = [
+        (|_| {}, 1_000),
+        (|recovery| recovery.on_refusal(at(0)), 0),
+        (|recovery| assert!(recovery.on_other_server(at(500))), 1_000),
     ];
-    for (sign, away, end) in cases {
+    for (sign, end) in cases {
         let mut timed = Timed { passes: [false; 2], ..Timed::new() };
         assert!(timed.recovery().on_loss(at(0), RESET) && !timed.recovery().on_loss(at(0), STALE));
         sign(timed.recovery());
         timed.run_until(60_000);
-        assert_eq!(timed.dues, [(away, Due::Away(RESET)), (end, Due::Expiry(RESET))]);
-        assert!(timed.attempts[0] <= 10 && timed.attempts.len() < 100);
-        assert!(timed.attempts.windows(2).all(|two| two[1] - two[0] <= 500));
+        assert_eq!(timed.dues, [(end, Due::Expiry(RESET))]);
+        assert!(timed.attempts.len() < 25);
+        assert!(timed.attempts.last().unwrap_or(&0) + 100 >= end);
     }
+}
+
+#[test]
+fn a_handshake_that_has_reached_the_peer_may_finish() {
+    let mut timed = Timed { passes: [false; 2], ..Timed::new() };
+    timed.pair.dials.write(1, false);
+    timed.run_until(4_000);
+    assert!(timed.pair.dials.session.claim(at(4_000)).is_some());
+    timed.recovery().on_loss(at(4_000), RESET);
+    timed.run_until(7_000);
+    timed.recovery().on_attempt_ended();
+    timed.run_until(8_000);
+    assert_eq!(timed.dues, [(7_000, Due::Expiry(RESET))]);
+}
+
+#[test]
+fn silence_ends_a_session_only_if_another_server_answers() {
+    let mut timed = Timed { passes: [false; 2], ..Timed::new() };
+    timed.pair.dials.write(1, false);
+    timed.run_until(300_000);
+    assert!(timed.recovery().on_other_server(at(300_000)));
+    timed.run_until(310_000);
+    assert_eq!(timed.dues, [(30_000, Due::Search), (301_000, Due::Expiry(STALE))]);
 }
 
 #[test]
@@ -355,7 +378,7 @@ fn silence_counts_from_the_first_message_that_gets_no_reply() {
     timed.run_until(11_500);
     assert_eq!(timed.health()[0], LinkHealth::Connected);
     timed.run_until(41_000);
-    assert_eq!((timed.attempts[0], &timed.dues[..]), (13_000, &[(40_000, Due::Away(STALE))][..]));
+    assert_eq!((timed.attempts[0], &timed.dues[..]), (13_000, &[(40_000, Due::Search)][..]));
     timed.passes = [true; 2];
     timed.run_until(42_000);
     assert_eq!((timed.dues[1].1, timed.health()), (Due::Back, [LinkHealth::Connected; 2]));
@@ -388,7 +411,7 @@ fn a_connection_that_works_in_one_direction_is_replaced() {
 }
 
 #[test]
-fn a_peer_that_does_not_read_is_connected_until_a_timeout_passes() {
+fn a_peer_that_does_not_read_is_connected_but_makes_no_progress() {
     let mut timed = Timed::new();
     timed.pair.dials.write(1, false);
     timed.run_until(100);
@@ -396,11 +419,9 @@ fn a_peer_that_does_not_read_is_connected_until_a_timeout_passes() {
     timed.pair.dials.write(1, false);
     timed.run_until(60_000);
     assert_eq!((timed.health(), timed.attempts.len()), ([LinkHealth::Connected; 2], 0));
-    assert!(timed.recovery().on_timeout(at(60_000), WINDOW, STALE));
-    timed.run_until(65_000);
-    assert_eq!(timed.health()[0], LinkHealth::Away);
+    assert!(timed.recovery().progress_at() < at(1_000) && timed.recovery().heard_at() > at(59_000));
     timed.is_reading = true;
     timed.run_until(66_000);
     assert_eq!(timed.health()[0], LinkHealth::Connected);
-    assert!(!timed.recovery().on_timeout(at(66_000), WINDOW, STALE), "it has made progress");
+    assert!(timed.recovery().progress_at() >= at(60_000));
 }

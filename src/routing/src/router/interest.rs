@@ -216,9 +216,6 @@ impl Router {
         let InterestKey { account, subject, .. } = subscription.key();
         let was_listed = self.sublists[account].remove(subject, subscription.membership(), id);
         debug_assert!(was_listed, "a subscription is in its account's sublist");
-        // `away` copies the interest behind failed connections, so that those subscribers do not
-        // count as present. Its copy of this owner's interest, if any, is now out of date.
-        self.away.on_removal(subscription.owner, id);
         if subscription.queue.is_some() {
             self.balancer.remove(MemberKey::Subscription(id));
         }
@@ -283,17 +280,13 @@ impl Router {
         if let Some(entry) = removed {
             self.balancer.remove(MemberKey::Shared(account, entry));
         }
-        if before == 0 && after > 0 {
-            self.report_new_interest(key);
-        }
-        (before, after)
-    }
-
-    /// Adds a key to what [`take_new_interest`](Self::take_new_interest) visits.
-    pub(super) fn report_new_interest(&mut self, key: impl AsKey) {
-        if let Some(added) = &mut self.new_interest {
+        if let Some(added) = &mut self.new_interest
+            && before == 0
+            && after > 0
+        {
             added.shared.push(key.share());
         }
+        (before, after)
     }
 
     fn update_subscription(
@@ -345,10 +338,7 @@ impl Router {
 
     fn set_weight(&mut self, id: SubscriptionId, weight: u32) {
         let subscription = &mut self.subscriptions[id.index()];
-        // As in `unsubscribe`, a loss of subscribers outdates the copy in `away`.
-        if weight < std::mem::replace(&mut subscription.weight, weight) {
-            self.away.on_removal(subscription.owner, id);
-        }
+        subscription.weight = weight;
         if let Some(queue) = &subscription.queue {
             let sublist = &mut self.sublists[subscription.account];
             sublist.set_weight(&subscription.subject, queue, id, weight);

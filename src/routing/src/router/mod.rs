@@ -18,8 +18,6 @@
 //! The exception is a *proxy*, which stands for the interest of another shard (see `interest`).
 
 mod adapter;
-mod away;
-mod away_notices;
 mod balanced;
 mod cached_publish;
 mod directory;
@@ -63,8 +61,6 @@ use crate::outbound::PendingWatermarks;
 use crate::sublist::{Chosen, Owner, Sublist, SublistStats, Subscription};
 
 pub use adapter::{Adapter, Outlet};
-pub use away::{AwayKey, AwayKeys, AwaySource};
-pub use away_notices::Notice;
 pub use cached_publish::{CachedPublish, Recipient};
 pub use directory::{Directory, Peer};
 pub use interest::{AsKey, InterestKey, WeightedInterest};
@@ -431,10 +427,6 @@ pub struct Router {
     hasher: FixedState,
     /// The subscriptions that stand for the interest of other shards.
     proxies: HashMap<(Owner, AccountId), interest::Proxy, FixedState>,
-    /// The part of the interest whose links are *away*: they count as closed, but may still resume.
-    away: away::AwayInterest,
-    /// What this shard has told other servers about that interest.
-    away_notices: away_notices::Notices,
     /// The subscriptions that stand, in an exporting account, for the subscribers of the accounts
     /// that import its streams.
     shadows: shadows::Shadows,
@@ -500,8 +492,6 @@ impl Router {
             remote_index: SlotIndex::default(),
             hasher: FixedState::with_seed(seed),
             proxies: HashMap::with_hasher(FixedState::with_seed(seed)),
-            away: away::AwayInterest::default(),
-            away_notices: away_notices::Notices::default(),
             shadows: shadows::Shadows::new(seed),
             marks,
             route_marks: marks,

@@ -14,8 +14,7 @@
 //! For a request, the [balancer](crate::balance) may replace the drawn member with another member
 //! of the same tier.
 //!
-//! The last tiers are the members behind *impaired* links. A link to another server is *suspected*
-//! when it has failed or is silent, and *away* once nats-server would have closed it.
+//! The last tier is the members behind [suspected](LinkHealth::Suspected) links.
 //!
 //! A message is *redirected* if it arrives for a member that has left, and is passed on to another
 //! shard or server for that queue group only.
@@ -39,7 +38,7 @@ use crate::sublist::{Chosen, Eligible, Groups, Importer, Member, Owner, QueueMat
 /// How many slow or unauthorized members are tried before a message is dropped. The draws are
 /// random, so even if only one member in 50 can take it, one message in a billion is dropped.
 const REFUSALS_MAX: usize = 1024;
-/// How many shards pass a message on because all their members are behind impaired links.
+/// How many shards pass a message on because all their members are behind suspected links.
 const DETOURS_MAX: u8 = 8;
 
 /// The members that are eligible, given the message's origin.
@@ -70,8 +69,8 @@ enum Rank {
     Leafs,
     /// The cluster behind this gateway, which may be on another shard.
     Gateway(Owner),
-    /// Members behind this shard's links that are suspected, and then those that are away.
-    Impaired(LinkHealth),
+    /// Members behind this shard's suspected links.
+    Suspected,
 }
 
 impl Rank {
@@ -82,9 +81,7 @@ impl Rank {
             _ => owner.link(),
         };
         match (owner, link.map(|slot| health(links, slot, group))) {
-            (_, Some(health @ (LinkHealth::Suspected | LinkHealth::Away))) => {
-                Self::Impaired(health)
-            }
+            (_, Some(LinkHealth::Suspected)) => Self::Suspected,
             (Owner::Gateway(_) | Owner::ShardGateway(..), _) => Self::Gateway(owner),
             (Owner::Import(Importer::Leaf(..)), _) => Self::Leafs,
             _ if owner.is_leaf() => Self::Leafs,
@@ -115,22 +112,15 @@ impl Router {
         subject: &[u8],
         except: InternalId,
     ) -> bool {
-        let away = self.away_weight(account, subject, Some(RESERVED_QUEUE.as_bytes()));
         let (matches, groups) = self.sublists[account].search(subject);
         let queues = matches.queues.iter().filter(|queue| *queue.name == *RESERVED_QUEUE);
-        let (mut weight, mut is_in_cluster) = (0, false);
-        for member in queues.flat_map(|queue| groups.others(queue)) {
-            is_in_cluster |= match self.subscriptions[member.id.index()].owner {
-                Owner::Internal(id) if id == except => continue,
+        queues.flat_map(|queue| groups.others(queue)).any(|member| {
+            match self.subscriptions[member.id.index()].owner {
+                Owner::Internal(id) => id != except,
                 Owner::Route(slot) => health(links, slot, RESERVED_QUEUE) == LinkHealth::Connected,
-                Owner::Internal(_) | Owner::Shard(_) | Owner::ShardRoutes(_) => true,
-                _ => false,
-            };
-            weight += u64::from(member.weight);
-        }
-        // This shard cannot see the health of another shard's routes. It knows only `away`, the
-        // weight behind the away links of all shards. Any weight beyond that is reachable.
-        is_in_cluster && weight > away
+                owner => matches!(owner, Owner::Shard(_) | Owner::ShardRoutes(_)),
+            }
+        })
     }
 }
 
@@ -215,13 +205,13 @@ impl Publication<'_> {
         }
     }
 
-    /// Finds a member if all the eligible members are behind links that are suspected or away.
+    /// Finds a member if all the eligible members are behind links that are suspected.
     ///
     /// Other shards and servers know only how many members this shard's links have, not that the
-    /// links are impaired, and so keep sending their share. Such a message goes to a client of this
-    /// shard instead. If there is no client, this returns `None`, so that the caller redirects the
-    /// message to a member that may be healthier. The links there may be impaired too, so the
-    /// number of such detours is limited. As a last resort, an impaired member gets the message.
+    /// links are suspected, and so keep sending their share. Such a message goes to a client of
+    /// this shard instead. If there is no client, this returns `None`, so that the caller redirects
+    /// the message to a member that may be healthier. The links there may be suspected too, so the
+    /// number of such detours is limited. As a last resort, a suspected member gets the message.
     #[cold]
     fn draw_last(
         &mut self,
@@ -231,17 +221,13 @@ impl Publication<'_> {
         allowed: Allowed,
         random: u64,
     ) -> Option<Selected> {
-        let tiers = [LinkHealth::Suspected, LinkHealth::Away];
-        let mut tiers =
-            tiers.into_iter().map(|health| Allowed { rank: Rank::Impaired(health), ..allowed });
-        let last = tiers.find(|tier| {
-            groups.choose(queue, &self.eligible(*tier, queue, message), random).is_some()
-        })?;
+        let last = Allowed { rank: Rank::Suspected, ..allowed };
+        groups.choose(queue, &self.eligible(last, queue, message), random)?;
         let origin = &message.origin;
         let may_detour = match *origin {
             Origin::Shard { hops, .. } => hops < DETOURS_MAX && origin.may_detour(),
             Origin::Route { .. } => origin.may_detour(),
-            // Messages of any other origin take no detour, and go to an impaired member.
+            // Messages of any other origin take no detour, and go to a suspected member.
             _ => return self.draw(groups, queue, message, last, random),
         };
         let here = Allowed { here: true, ..allowed };

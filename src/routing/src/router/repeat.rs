@@ -137,11 +137,6 @@ impl Router {
         let origin = template.origin;
         let skips_routes = !origin.may_leave() || self.skips_routes(template.subject);
         let crosses = |slot| crosses_gateway(links, slot, template.account, template.subject);
-        // All subscribers are behind links that have failed, but may still resume. Only the
-        // ordinary path can answer such a request with "no responders".
-        if template.reply.is_some() && self.is_only_away(template.account, template.subject) {
-            return false;
-        }
         let matches = self.sublists[template.account].matches(template.subject);
         // A client's message needs a member drawn for each queue group. A message from a route or
         // another shard goes only to the queue groups that it names, and here it names none. The

@@ -98,11 +98,6 @@ impl Sublists {
         assert!(previous.is_none(), "the sublist was used while it was taken out");
     }
 
-    /// An empty sublist without a cache, for use outside this table.
-    pub(super) fn uncached(&self) -> Sublist {
-        *uncached(self.seed, &self.empty)
-    }
-
     /// The sublist of each account, in the order of ids.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Sublist> {
         self.by_account.iter().map(|sublist| sublist.as_deref().unwrap_or(&self.empty))

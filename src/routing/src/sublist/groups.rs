@@ -139,16 +139,6 @@ impl Groups {
         self.name(hashing, name).is_some_and(|name| self.group(node, name).is_some())
     }
 
-    /// The total weight of the group with this name at a trie node. All its local clients together
-    /// count as 1. Every other member counts with its weight: the subscribers that it represents.
-    pub(super) fn weight_at(&self, hashing: &Hashing, node: u32, name: &[u8]) -> u64 {
-        let group = self.name(hashing, name).and_then(|name| self.group(node, name));
-        group.map_or(0, |group| {
-            let members = &self.groups[group as usize].members;
-            u64::from(members.has_clients()) + super::total_weight(members.others().iter().copied())
-        })
-    }
-
     pub(super) fn members_mut(
         &mut self,
         hashing: &Hashing,

@@ -47,10 +47,6 @@ pub struct Member {
     pub weight: u32,
 }
 
-fn total_weight(members: impl Iterator<Item = Member>) -> u64 {
-    members.map(|member| u64::from(member.weight)).sum()
-}
-
 /// A subscription's queue group membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QueueMembership<'a> {
@@ -389,7 +385,7 @@ impl Sublist {
 
     /// Invalidates the cached results that `filter` matches. A wildcard filter invalidates more:
     /// `orders.*` drops every result whose first token hashes like `orders`.
-    pub(crate) fn invalidate_matching(&mut self, filter: &[u8]) {
+    fn invalidate_matching(&mut self, filter: &[u8]) {
         self.generation += 1;
         match filter {
             [b'*' | b'>'] | [b'*', b'.', ..] => self.cache.invalidate_all(),
@@ -434,37 +430,11 @@ impl Sublist {
             || self.has_shared(filter, Some(name))
     }
 
-    /// The total weight of the subscriptions that match `subject` and for which `counts` holds.
-    ///
-    /// Local clients in queue groups are the exception. `counts` is not asked about them, and each
-    /// group that has such clients adds 1, whether it has one client or 100.
-    pub(crate) fn matching_weight(
-        &mut self,
-        subject: &[u8],
-        counts: impl Fn(SubscriptionId) -> bool,
-    ) -> u64 {
-        let (matches, groups) = self.search(subject);
-        let clients = matches.queues.iter().filter(|queue| groups.has_clients(queue)).count();
-        let others = matches.queues.iter().flat_map(|queue| groups.others(queue));
-        let members = matches.plain.iter().copied().chain(others);
-        clients as u64 + total_weight(members.filter(|member| counts(member.id)))
-    }
-
-    /// Like [`matching_weight`](Self::matching_weight), for exactly this filter and queue group.
-    pub(crate) fn exact_weight(&self, filter: &[u8], queue: Option<&[u8]>) -> u64 {
-        let here = self.trie.find(&self.hashing, filter).map_or(0, |node| match queue {
-            None => total_weight(self.trie.node(node).plain.as_slice().iter().copied()),
-            Some(name) => self.groups.weight_at(&self.hashing, node, name),
-        });
-        let shared = self.groups.shared.iter();
-        here + total_weight(shared.flat_map(|shared| shared.members(&self.hashing, filter, queue)))
-    }
-
     fn has_shared(&self, filter: &[u8], queue: Option<&[u8]>) -> bool {
         self.groups
             .shared
             .as_ref()
-            .is_some_and(|shared| shared.members(&self.hashing, filter, queue).next().is_some())
+            .is_some_and(|shared| shared.contains(&self.hashing, filter, queue))
     }
 
     /// How many members are in the table.

@@ -168,18 +168,10 @@ impl SharedInterest {
         lookups
     }
 
-    /// The members of the entries that have exactly this filter and queue group.
-    pub(super) fn members(
-        &self,
-        hashing: &Hashing,
-        filter: &[u8],
-        queue: Option<&[u8]>,
-    ) -> impl Iterator<Item = Member> {
-        let slots = self.list(self.place(hashing, filter).first.unwrap_or(NIL));
-        let entries = slots.map(|slot| self.entry(slot));
-        entries
-            .filter(move |entry| entry.key.queue.as_deref().map(Name::as_bytes) == queue)
-            .map(|entry| entry.member)
+    /// Whether an entry has exactly this filter and queue group.
+    pub(super) fn contains(&self, hashing: &Hashing, filter: &[u8], queue: Option<&[u8]>) -> bool {
+        let mut slots = self.list(self.place(hashing, filter).first.unwrap_or(NIL));
+        slots.any(|slot| self.entry(slot).key.queue.as_deref().map(Name::as_bytes) == queue)
     }
 
     /// All entries, in no order.

@@ -122,9 +122,6 @@ impl Reloader<'_> {
         // This shard's later messages may depend on the new options, so the other shards must apply
         // the options before they read those messages.
         self.post_options_barrier();
-        // We have told other servers that some subjects have no reachable subscriber here. A new
-        // mapping or import may give those subjects a responder.
-        self.subscriptions().withdraw_all_notices();
         self.routing.router.set_accounts(Arc::clone(&options.accounts));
         options.apply_to(&mut self.routing.router);
         let before = std::mem::replace(&mut self.cx.options, options);

@@ -4,8 +4,7 @@
 //! configuration, monitoring and cluster membership.
 //!
 //! Several commands concern a *resumable session*: a link to another Ringmesh server that survives
-//! the failure of its TCP connection. Such a link is *away* if the failure has lasted so long that
-//! the rest of the server treats the link as closed.
+//! the failure of its TCP connection.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -134,7 +133,7 @@ pub enum ShardCommand {
         address: SocketAddr,
         /// The remote's options.
         hub: Arc<Hub>,
-        /// The link that is away, if this dial looks for that link's peer at another URL, or for a
+        /// The silent link, if this dial looks for that link's peer at another URL, or for a
         /// server to replace the peer. `None` for an ordinary dial.
         resumes: Option<Token>,
     },
@@ -162,7 +161,7 @@ pub enum ShardCommand {
         address: SocketAddr,
         /// The remote gateway's options.
         cluster: Arc<RemoteCluster>,
-        /// The link that is away, if this dial looks for that link's peer at another URL, or for a
+        /// The silent link, if this dial looks for that link's peer at another URL, or for a
         /// server to replace the peer. `None` for an ordinary dial.
         resumes: Option<Token>,
     },

@@ -5,8 +5,7 @@
 //! failure.
 //!
 //! A *resumable session* is a link to another Ringmesh server that survives the failure of its TCP
-//! connection. Such a session dials by itself, and gets the failure of a dial directly. If it
-//! cannot reconnect soon, its link is *away*: the rest of the server treats it as closed.
+//! connection. Such a session dials by itself, and gets the failure of a dial directly.
 //!
 //! A `Token` names the owner of an I/O operation or a timer, normally by its connection slot. A
 //! dial has no slot yet, so its token has an index from `DIALS` upwards.
@@ -96,7 +95,7 @@ impl Dial {
 }
 
 impl Dialer<'_> {
-    /// Starts a dial. The control plane passes a `session` whose link is away when it looks for
+    /// Starts a dial. The control plane passes a `session` whose link is silent when it looks for
     /// that link's peer at another URL, or for a server to replace the peer.
     pub(crate) fn dial(&mut self, id: u64, destination: Destination, session: Option<Token>) {
         let Destination { address, tls_name, target } = destination;

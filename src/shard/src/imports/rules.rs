@@ -14,7 +14,6 @@ use ringmesh_routing::router::Message;
 
 use super::jetstream_import::{PREFIX, is_imported};
 use super::responses::ImportedRequest;
-use super::service_import::Hop;
 
 /// The prefix of JetStream advisories and metrics.
 const ADVISORIES: &[u8] = b"$JS.EVENT.";
@@ -78,32 +77,9 @@ impl<'a> ImportRules<'a> {
     }
 
     /// Whether a subject matches one of an account's service imports.
-    pub(crate) fn imports_service(self, account: AccountId, subject: &[u8]) -> bool {
+    pub(super) fn imports_service(self, account: AccountId, subject: &[u8]) -> bool {
         let mut services = self.options.accounts.get(account).services.iter();
         services.any(|service| subject::matches(service.local().as_bytes(), subject))
-    }
-
-    /// Whether the import that is being applied at `hop` is the only way for a request to reach a
-    /// service.
-    ///
-    /// Imports can form a chain: A imports from B, which imports from C. For the step from B to C,
-    /// `request` is the message as the client published it in A, `hop` is its account and subject
-    /// in B, and `next` is its copy in C.
-    pub(super) fn is_only_service(
-        self,
-        request: &Message<'_>,
-        hop: &Hop,
-        next: &Message<'_>,
-    ) -> bool {
-        let imports = |account, subject: &[u8]| {
-            let services = self.options.accounts.get(account).services.iter();
-            services.filter(|service| subject::matches(service.local().as_bytes(), subject)).count()
-        };
-        // No second import matches in the client's account or at `hop`, and the exporting account
-        // does not pass the request on through an import of its own.
-        imports(request.account, request.subject) <= 1
-            && imports(hop.account, &hop.subject) == 1
-            && imports(next.account, next.subject) == 0
     }
 
     /// The subject that `$JS.<own domain>.API.…` stands for; `None` for other subjects.

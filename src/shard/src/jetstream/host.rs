@@ -567,11 +567,7 @@ impl MessageBus for JetStreamDriver<'_> {
         queue: Option<&[u8]>,
     ) -> bool {
         Principal::Delivery.may_address(account, subject)
-            && self.routing.router.has_reachable_subscription(account, subject, queue)
-    }
-
-    fn is_only_away(&mut self, account: AccountId, subject: &[u8]) -> bool {
-        self.routing.router.is_only_away(account, subject)
+            && self.routing.router.has_subscription_to(account, subject, queue)
     }
 
     fn has_get_responder(

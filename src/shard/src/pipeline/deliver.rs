@@ -374,29 +374,6 @@ impl Pipeline<'_> {
         }
     }
 
-    /// Whether to refuse a client's `request` because only links that are *away* would take it.
-    /// `message` is the form in which the request would be published.
-    ///
-    /// A link that is away has lost its connection to another server, and keeps messages until that
-    /// server returns. The request could then run long after the client has given up and tried
-    /// again.
-    ///
-    /// The client must have asked for status 503. A request is refused only if that status will
-    /// reach the client, so it is kept if the client does not subscribe to the reply subject.
-    #[inline]
-    pub(crate) fn is_refused(
-        &mut self,
-        slot: ConnSlot,
-        request: &Message<'_>,
-        message: &Message<'_>,
-    ) -> bool {
-        let router = &mut self.routing.router;
-        router.is_only_away(message.account, message.subject)
-            && request
-                .reply
-                .is_some_and(|reply| router.own_sid(request.account, reply, slot).is_some())
-    }
-
     /// Copies a large body into a shared block.
     fn share(&mut self, body: &[u8]) -> Option<Arc<Block>> {
         let mut block =

@@ -49,7 +49,6 @@ use self::authorize::Denial;
 pub(crate) use self::stages::Stages;
 use super::imports::latency::is_tracked;
 use super::imports::request_info::RequestInfo;
-use super::imports::rules::ImportRules;
 use crate::drivers::Pipeline;
 use message_trace::{TraceDecision, TraceRequest};
 
@@ -291,25 +290,9 @@ impl Pipeline<'_> {
             is_imported = !imported.has_no_recipient();
             shards = imported.shards;
         }
-        let needs_responder = wants_responders && !is_imported;
-        // Subscribers are *away* if the connection to their server has failed, but may still
-        // resume. If all subscribers are away, report "no responders", because a queued request
-        // could run long after the client has given up.
-        let delivery = if needs_responder && self.is_refused(slot, message, message) {
-            Delivery::default()
-        } else {
-            self.deliver(stages.token, needs_responder, message)
-        };
+        let delivery = self.deliver(stages.token, wants_responders && !is_imported, message);
         if is_client && !is_imported && delivery.has_no_recipient() {
             self.on_no_subscriber(slot, wants_responders, message);
-        } else if !is_client
-            && !is_imported
-            && self.routing.router.is_away_request(message)
-            && !self.may_be_diverted(stages, message)
-        {
-            // A leaf node or hub has sent a request whose subscribers are all away. Tell that
-            // server, so that it can refuse further requests itself.
-            self.subscriptions().on_away_request(stages.token, message);
         }
         self.finish_ingest(sender, shards | delivery.shards);
     }
@@ -323,20 +306,7 @@ impl Pipeline<'_> {
             shards |= self.redirect_routed(stages.token, message, groups, &outcome);
         }
         self.routing.router.recycle(outcome);
-        if self.routing.router.is_away_request(message) {
-            self.subscriptions().on_away_request(stages.token, message);
-        }
         self.finish_ingest(stages.sender, shards);
-    }
-
-    /// Whether a leaf node's message may take another way than to the subscribers of its subject.
-    ///
-    /// The leaf node cannot tell the interest of a mapping or an import from the interest of a
-    /// subscriber. If it were told that the subscribers are away, it would refuse requests that the
-    /// mapping or the import could serve.
-    fn may_be_diverted(&self, stages: &Stages, message: &Message<'_>) -> bool {
-        stages.maps
-            || ImportRules::of(&self.cx.options).imports_service(message.account, message.subject)
     }
 
     /// Records the `shards` that a message was posted to, and pauses its publisher if a recipient

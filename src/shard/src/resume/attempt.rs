@@ -105,8 +105,7 @@ impl Resumer<'_> {
         }
         // Two URLs may lead to the peer, so let only one attempt at a time send a claim. If the
         // peer admitted two, its responses could arrive in the wrong order.
-        let mut attempts = self.conns.resumptions.attempts.values();
-        if attempts.any(|other| other.session == session && other.stage != Stage::AwaitingInfo) {
+        if self.conns.resumptions.is_claiming(session) {
             return None;
         }
         session_of(&mut self.conns.links, slot)?.claim(self.cx.now)
@@ -210,10 +209,12 @@ impl Connections {
         self.on_attempt_failed(session, now);
     }
 
-    /// Lets a session make its next attempt, unless it has ended meanwhile.
+    /// Lets a session make its next attempt, unless it has ended meanwhile, or another of its
+    /// attempts may still succeed.
     pub(crate) fn on_attempt_failed(&mut self, session: Token, now: Time) {
         let slot = ConnSlot::of(session);
         if self.links.is_live(session)
+            && !self.resumptions.is_claiming(session)
             && let Some(session) = session_of(&mut self.links, slot)
         {
             session.recovery.on_attempt_ended();

@@ -1,37 +1,21 @@
 //! The failure of a resumable session's connection, the session's timer, and its end.
 //!
-//! A *resumable session* lets a route, leaf node or gateway link between Ringmesh servers outlive
-//! its TCP connection. When the socket fails, the link stays, and new connections (*attempts*) are
-//! dialled to continue it. If that takes too long, the link goes *away*: the rest of the server
-//! treats it as closed, but it keeps its messages for a time, the *window*. If the peer is not back
-//! by then, the session is given up, and the link closes.
-//!
-//! The session's `recovery` state machine decides when each of these steps is due. This file
-//! reports failures and timeouts to it, and carries out its decisions.
-
-use std::time::Duration;
+//! The session's `recovery` state machine decides when to dial and when to give up. This file
+//! reports failures to it, and carries out its decisions.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
-use ringmesh_conn::{Disconnect, Timer};
+use ringmesh_conn::gateway::GatewayEvent;
+use ringmesh_conn::peer::FailoverEvent;
+use ringmesh_conn::{ConnectionKind, Disconnect, Timer};
 use ringmesh_ring::{Time, Token};
 use ringmesh_routing::resume::Due;
 
 use super::state::Stage;
 use super::{log, session_of};
+use crate::ShardEvent;
 use crate::drivers::{Closer, Resumer, SessionKeeper};
 use crate::owners::Connections;
-
-/// What a missed write deadline or PING limit means for a link.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Timeout {
-    /// The link has no session that can be resumed, so the caller must close it.
-    Closes,
-    /// The link goes away instead.
-    GoesAway,
-    /// The link is away already, or its peer is making progress.
-    Ignored,
-}
 
 impl SessionKeeper<'_> {
     /// Handles a socket that has failed or ended. Returns whether its link stays, to be resumed.
@@ -48,7 +32,7 @@ impl SessionKeeper<'_> {
 
 impl Resumer<'_> {
     /// Does what is due for a session: sends an acknowledgement or a heartbeat, dials an attempt,
-    /// marks the link as away or back, or gives the session up.
+    /// starts or ends the search for another server, or gives the session up.
     pub(crate) fn on_timer(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         // False while back-pressure pauses the link's input. The peer's silence then means nothing.
@@ -57,22 +41,16 @@ impl Resumer<'_> {
         // The link may be closing.
         let Some(session) = session_of(&mut self.conns.links, slot) else { return };
         let due = session.on_timer(self.cx.now, is_reading);
-        let (window, has_rival) = (session.window(), session.recovery.has_rival());
+        let has_rival = session.recovery.has_rival();
         if session.has_work() {
             self.conns.links.touch(slot);
         }
         match due {
             Some(Due::Attempt) => self.dial(token),
-            Some(Due::Away(reason)) => {
-                let text =
-                    format_args!("Peer is away: {reason}; keeping its messages for {window:?}");
-                log(self.cx, self.conns, slot, text);
-                self.closer().announce_away(slot, Some(reason));
+            Some(Due::Search) => {
+                self.closer().tell_dialler(slot, FailoverEvent::Silent { session: token });
             }
-            Some(Due::Back) => {
-                log(self.cx, self.conns, slot, format_args!("Peer is back"));
-                self.closer().announce_away(slot, None);
-            }
+            Some(Due::Back) => self.closer().tell_dialler(slot, FailoverEvent::Back),
             // A rival is a different server that has answered one of our attempts.
             Some(Due::Expiry(reason)) if has_rival => {
                 self.closer().give_up(slot, reason, "another server has taken the peer's place");
@@ -88,16 +66,39 @@ impl Resumer<'_> {
 
 impl Closer<'_> {
     /// Closes the link of a session that cannot be resumed.
-    pub(crate) fn give_up(&mut self, slot: ConnSlot, reason: CloseReason, why: &str) {
+    pub(super) fn give_up(&mut self, slot: ConnSlot, reason: CloseReason, why: &str) {
         if self.conns.links.is_open(slot) {
             log(self.cx, self.conns, slot, format_args!("Session cannot continue: {why}"));
             self.close(slot, Disconnect { reason, error: None });
         }
     }
 
+    /// Passes an event to the task that has dialled a hub or a gateway. Other links have none.
+    pub(super) fn tell_dialler(&self, slot: ConnSlot, event: FailoverEvent) {
+        if let Some(outbound) = self.peers.leafs.outbound(slot) {
+            let (index, event) = outbound.report(event);
+            self.cx.emit(ShardEvent::Hub { index, event });
+        } else if let Some(session) = self.conns.sessions.get(slot)
+            && session.kind == ConnectionKind::OutboundGateway
+            && let Some(gateway) = session.state.gateway()
+        {
+            let name = gateway.handshake.cluster().to_owned();
+            self.cx.emit(ShardEvent::Gateway(GatewayEvent::Failover { name, event }));
+        }
+    }
+
+    /// If a link closes during a fault, tells its dialler how long the fault has lasted. Call this
+    /// before the close is reported, because the dialler then chooses its reconnect delay.
+    pub(crate) fn report_outage(&mut self, slot: ConnSlot) {
+        let session = session_of(&mut self.conns.links, slot);
+        if let Some(since) = session.and_then(|session| session.recovery.fault_since()) {
+            self.tell_dialler(slot, FailoverEvent::Abandoned { outage: self.cx.now - since });
+        }
+    }
+
     /// Called for every connection that closes. If it is an attempt, forgets the attempt. If it is
     /// a link with a resumable session, ends the session and closes the session's attempts.
-    pub(crate) fn end_resumable(&mut self, slot: ConnSlot) {
+    pub(crate) fn end_resumable(&mut self, slot: ConnSlot, reason: CloseReason) {
         self.conns.resumptions.accepted.remove(&slot);
         self.conns.resumptions.destinations.remove(&slot);
         // An attempt that the peer has admitted closes too, but has succeeded: its socket moves to
@@ -107,13 +108,18 @@ impl Closer<'_> {
         {
             self.conns.on_attempt_failed(attempt.session, self.cx.now);
         }
-        self.subscriptions().set_link_away(slot, false);
         let token = self.conns.links.token(slot);
         let Some(link) = self.conns.links.known_mut(slot) else { return };
         let pending = link.pending_bytes();
         let Some(session) = &mut link.resumable else { return };
-        // The link closes while it waits for a new connection, so its messages may be lost.
-        let is_abandoned = session.can_resume() && session.recovery.fault_since().is_some();
+        // The link closes during a fault, so its messages may be lost. A short timeout can close
+        // the link before the session has noticed that fault.
+        let has_fault = session.recovery.fault_since().is_some()
+            || matches!(
+                reason,
+                CloseReason::StaleConnection | CloseReason::SlowConsumerWriteDeadline
+            );
+        let is_abandoned = session.can_resume() && has_fault;
         let bytes = pending + session.unacknowledged_bytes();
         session.end();
         if is_abandoned {
@@ -139,27 +145,6 @@ impl Closer<'_> {
 }
 
 impl Connections {
-    /// Whether a connection is a link that is away.
-    pub(crate) fn is_away(&self, slot: ConnSlot) -> bool {
-        self.links.at(slot).is_some_and(|link| link.is_away())
-    }
-
-    /// Handles a link that has missed its last write deadline or PING. `interval` is the length of
-    /// that deadline, or the time between two PINGs.
-    pub(crate) fn time_out(
-        &mut self,
-        slot: ConnSlot,
-        now: Time,
-        interval: Duration,
-        reason: CloseReason,
-    ) -> Timeout {
-        let session = session_of(&mut self.links, slot).filter(|session| session.can_resume());
-        let Some(session) = session else { return Timeout::Closes };
-        let goes_away = session.recovery.on_timeout(now, interval, reason);
-        self.set_session_timer(slot, now);
-        if goes_away { Timeout::GoesAway } else { Timeout::Ignored }
-    }
-
     /// Schedules the next timer of a link's session, if it has one.
     pub(crate) fn set_session_timer(&mut self, slot: ConnSlot, now: Time) {
         let session = session_of(&mut self.links, slot);

@@ -20,8 +20,7 @@
 //! ```
 //!
 //! The names in backticks are the submodules that perform each step. If resuming takes too long,
-//! the link goes `away`: the rest of the server treats it as closed, but it keeps its messages for
-//! a while, in case the peer returns.
+//! the link closes.
 //!
 //! On both sides the new connection begins as an ordinary connection, with its own slot and its own
 //! protocol state (a `Session`, which is unrelated to resumable sessions). So it passes the same
@@ -29,7 +28,6 @@
 //! `SessionResumed`, and the old link takes over its socket and transport.
 
 mod attempt;
-mod away;
 mod fault;
 mod handover;
 mod state;
@@ -41,7 +39,6 @@ use ringmesh_base::ids::ConnSlot;
 use ringmesh_routing::outbound::LinkTable;
 use ringmesh_routing::resume::Resumable;
 
-pub(crate) use fault::Timeout;
 pub(crate) use state::{Destination, Resumptions};
 
 use crate::owners::{Connections, Context};

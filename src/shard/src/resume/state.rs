@@ -43,6 +43,12 @@ impl Resumptions {
         self.attempts.contains_key(&slot)
     }
 
+    /// Whether an attempt of `session` has sent its claim.
+    pub(super) fn is_claiming(&self, session: Token) -> bool {
+        let mut attempts = self.attempts.values();
+        attempts.any(|attempt| attempt.session == session && attempt.stage != Stage::AwaitingInfo)
+    }
+
     /// Whether any socket is being moved to a session.
     pub(crate) fn has_handovers(&self) -> bool {
         !self.leaving.is_empty() || !self.detaching.is_empty() || !self.arriving.is_empty()

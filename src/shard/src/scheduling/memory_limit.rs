@@ -13,7 +13,7 @@
 //! - A client is closed.
 //! - A link to another server *sheds*: it drops new messages while the total is above the limit. It
 //!   is closed only if the total still reaches one and a half times the limit.
-//! - A resumable session that is waiting for its peer to return or reconnect is closed.
+//! - A resumable session that is waiting for a new connection is closed.
 //! - A resumable session whose backlog is mostly sent output, kept in case it must be sent again,
 //!   forgets that output.
 //!
@@ -117,12 +117,12 @@ impl MemoryLimit {
 /// Whether a link's peer reads all output but does not acknowledge it, so that the link retains
 /// more than it would for a well-behaved peer.
 ///
-/// A link whose socket is full (`refused`), or that waits to resume (`needs_backlog`), does not
+/// A link whose socket is full (`refused`), or that waits to resume (`is_down`), does not
 /// count. The cause may be a network fault, after which the link needs what it has retained.
 fn is_hoarding(link: &Link) -> bool {
     link.retained_bytes() > ACKNOWLEDGE_BYTES.max(link.pending_bytes())
         && !link.refused
-        && !link.needs_backlog()
+        && !link.is_down()
 }
 
 /// The backlog of each link that holds memory, and how that link would pay. Without `may_shed`, a
@@ -144,7 +144,7 @@ fn backlogs(links: &LinkTable, may_shed: bool) -> Vec<Backlog> {
             link.refused || link.is_sending() || link.held_bytes() > 0 || is_unreleased;
         let payment = match link.closing {
             // The session waits for its peer, and can continue only with all of its output.
-            Closing::No if link.needs_backlog() => Some(Payment::Close),
+            Closing::No if link.is_down() => Some(Payment::Close),
             Closing::No if link.retained_bytes() > link.pending_bytes() => Some(Payment::Trim),
             Closing::No if is_blocked && may_shed && link.leads_to_server() => Some(Payment::Shed),
             Closing::No | Closing::Draining | Closing::Lingering if is_blocked => {

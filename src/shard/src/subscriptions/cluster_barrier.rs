@@ -9,9 +9,9 @@
 //! shard, all the clients that begin to wait in one iteration of the event loop (a *turn*) form a
 //! *round*. A round costs one PING per route, however many clients wait.
 //!
-//! A round stops waiting for a route that closes, takes more than 2 s, or is *away*: its connection
-//! has failed, and has not been resumed in time. Timeouts are counted and logged. A route that has
-//! too many unanswered PINGs gets no more, and counts as timed out at once.
+//! A round stops waiting for a route that closes, or takes more than 2 s. Timeouts are counted and
+//! logged. A route that has too many unanswered PINGs gets no more, and counts as timed out at
+//! once.
 
 use std::time::Duration;
 
@@ -77,8 +77,7 @@ impl BarrierDriver<'_> {
         let is_responsive = |slot: &ConnSlot| {
             self.conns.sessions.route(*slot).is_some_and(|route| route.pings.len() < PINGS_MAX)
         };
-        let mut registered = self.peers.routes.registered().to_vec();
-        registered.retain(|slot| !self.conns.is_away(*slot));
+        let registered = self.peers.routes.registered();
         let routes_to_ping: Vec<ConnSlot> =
             registered.iter().copied().filter(is_responsive).collect();
         // A route at its limit of outstanding PINGs counts as timed out.

@@ -69,19 +69,14 @@ impl Subscriptions<'_> {
         }
         let shared = key.share();
         self.update_total_interest(&shared, change, InterestSource::Routes(None));
-        // Other shards need the number of interested routes even outside queue groups, to tell
-        // whether all of those routes are *away* (disconnected, and waiting to be resumed).
-        let (_, after) = self.routing.interest.routed.change(Part::Own, &shared, change);
-        self.post_interest(Side::Routes, &shared, after.own);
+        let (before, after) = self.routing.interest.routed.change(Part::Own, &shared, change);
+        if must_announce(&key, before.own, after.own) {
+            self.post_interest(Side::Routes, &shared, after.own);
+        }
     }
 
     /// Sends the other shards the new *weight* of an interest: this shard's total count for `key`.
-    ///
-    /// While a link is away, all shards have a copy of its interest, which they subtract from the
-    /// weights. `withdraw_outdated` first takes back the copies of interest that has ended or
-    /// shrunk. The shards would otherwise subtract such a copy from somebody else's interest.
     fn post_interest(&mut self, side: Side, key: &SharedKey, weight: u32) {
-        self.withdraw_outdated();
         self.flow.backpressure.note_interest();
         let message = || ShardMessage::Interest(side, key.share(), weight);
         self.cx.mail.post_all(self.cx.mail.others(), message);
@@ -89,7 +84,6 @@ impl Subscriptions<'_> {
 
     /// Sends an interest change of one of this shard's connections to the other shards.
     fn post_peer_interest(&mut self, side: &PeerSide, key: &SharedKey, change: i32) {
-        self.withdraw_outdated();
         self.flow.backpressure.note_interest();
         let message =
             || ShardMessage::PeerInterest { side: side.clone(), key: key.share(), change };
@@ -108,9 +102,9 @@ impl Subscriptions<'_> {
             Side::Clients => (Owner::Shard(from), InterestSource::Clients),
             Side::Routes => (Owner::ShardRoutes(from), InterestSource::Routes(None)),
         };
-        // Outside queue groups, a shard reports only its first and its last subscribed client, so
-        // the weight means just yes or no. Queue groups and routes are counted exactly.
-        let now = if key.queue.is_some() || side == Side::Routes { weight } else { weight.min(1) };
+        // Outside queue groups, a shard reports only its first and its last subscriber, so the
+        // weight means just yes or no.
+        let now = if key.queue.is_some() { weight } else { weight.min(1) };
         let (before, _) = self.routing.router.update_interest(owner, key, |_| now);
         let change = now.cast_signed().wrapping_sub(before.cast_signed());
         self.update_total_interest(key, change, source);

@@ -10,7 +10,6 @@
 //! Invariant: after PONG, a client's earlier SUBs are active on every shard, and its earlier PUBs
 //! are queued for every local recipient.
 
-mod away;
 pub(super) mod cluster_barrier;
 pub(super) mod fences;
 pub(super) mod interest;

@@ -3,16 +3,10 @@
 //! The control plane builds `/varz`, `/connz` and the other monitoring responses from one report
 //! per shard. A request selects the sections that it needs. Long tables are read in pages, each a
 //! range of *slots* (indexes into the table), so that one report does not stall the shard.
-//!
-//! A link to another server is *impaired* if its peer has fallen silent, or if it is *away*: its
-//! connection has failed, and it keeps messages in case the peer returns. A link that is away does
-//! not count as open.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot};
-use ringmesh_base::report::{
-    LinkHealth, LinkProtocol, ReportRequest, ShardReport, Slots, SublistStats, SubscriptionReport,
-};
+use ringmesh_base::report::{ReportRequest, ShardReport, Slots, SublistStats, SubscriptionReport};
 use ringmesh_base::stats::Counters;
 use ringmesh_conn::{ConnectionKind, Disconnect};
 use ringmesh_proto::client::ParseError;
@@ -228,13 +222,8 @@ impl Monitor<'_> {
         let clients = self.telemetry.accounts.sum();
         let registered = self.conns.links.pool.registered.counters;
         let reporter = Reporter::new(self.cx, self.conns, self.routing);
-        let impaired: Vec<_> =
-            self.conns.links.iter().filter_map(|(slot, _)| reporter.impairment(slot)).collect();
-        // The number of links of one protocol, without those that are away.
-        let present = |all: usize, protocol| {
-            let away = impaired.iter().filter(|link| link.health == LinkHealth::Away);
-            (all - away.filter(|link| link.protocol == protocol).count()) as u64
-        };
+        let suspected: Vec<_> =
+            self.conns.links.iter().filter_map(|(slot, _)| reporter.suspected_link(slot)).collect();
         let gateways =
             self.conns.sessions.iter().filter_map(|(_, session)| session.state.gateway());
         let gateways = gateways.filter(|gateway| gateway.handshake.is_registered()).count();
@@ -257,10 +246,10 @@ impl Monitor<'_> {
                 .count()
                 - crate::protocols::gateway::slots(self.cx, self.conns).len())
                 as u64,
-            routes_open: present(self.peers.routes.registered().len(), LinkProtocol::Route),
-            gateways_open: present(gateways, LinkProtocol::Gateway),
-            leafs_open: present(self.peers.leafs.len(), LinkProtocol::Leaf),
-            impaired,
+            routes_open: self.peers.routes.registered().len() as u64,
+            gateways_open: gateways as u64,
+            leafs_open: self.peers.leafs.len() as u64,
+            suspected,
             subscriptions_open: own,
             subscriptions_routed: routed + reporter.leaf_subscriptions(),
             pending_bytes: self

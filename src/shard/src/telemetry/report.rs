@@ -1,13 +1,11 @@
 //! Describes a shard's connections and subscriptions for monitoring, as in `/connz` and `/subsz`.
 //!
 //! A connection's figures come from its *session*, the protocol state, and from its *link*, the
-//! socket and outbound queue. A link to another server is *suspected* if its peer has fallen
-//! silent. It is *away* if the fault has lasted so long that the server treats the link as closed,
-//! while keeping its messages in case the peer returns. `/connz` omits links that are away.
+//! socket and outbound queue.
 
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_base::report::{
-    ConnectionReport, ImpairedLink, LinkHealth, LinkProtocol, SublistStats, SubscriptionReport,
+    ConnectionReport, LinkHealth, LinkProtocol, SublistStats, SubscriptionReport, SuspectedLink,
 };
 use ringmesh_base::subject::Name;
 use ringmesh_conn::{EngineOptions, Session, SessionTable};
@@ -144,47 +142,21 @@ impl<'a> Reporter<'a> {
         if client.kind.is_leaf() && !client.state.leaf().is_some_and(|leaf| leaf.has_joined) {
             return None;
         }
-        let link = self.links.known(slot).filter(|link| !link.is_away())?;
+        let link = self.links.known(slot)?;
         Some(self.connection(client, link))
     }
 
-    /// Describes a link to another server, if it is suspected or away.
-    pub(crate) fn impairment(&self, slot: ConnSlot) -> Option<ImpairedLink> {
-        let link = self.links.at(slot).filter(|link| link.health() != LinkHealth::Connected)?;
-        let route = self.sessions.route(slot);
-        let (id, protocol, name, account, peer) = if let Some(route) = route {
-            let name = &*route.registration.as_ref()?.remote_name;
-            (route.rid, LinkProtocol::Route, name, route.account, route.peer)
-        } else {
-            let session = self.sessions.get(slot)?;
-            let (protocol, name, account) = match session.state.gateway() {
-                Some(gateway) => (LinkProtocol::Gateway, gateway.handshake.cluster(), None),
-                None => (
-                    LinkProtocol::Leaf,
-                    &*session.state.leaf()?.connect.name,
-                    Some(session.account),
-                ),
-            };
-            (session.cid, protocol, name, account, session.peer)
-        };
-        // From here on, `session` is the byte stream that can resume on a new TCP connection.
-        let session = link.resumable.as_deref();
-        let faults = [
-            session.and_then(|session| session.recovery.fault_since()),
-            route.and_then(|route| route.heartbeat.suspected_since()),
-        ];
-        let unacknowledged = session.map_or(0, |session| session.unacknowledged_bytes());
-        Some(ImpairedLink {
-            id,
-            protocol,
-            name: name.to_owned(),
-            account: account.map_or("", |id| self.options.accounts.name(id)).to_owned(),
-            peer,
-            health: link.health(),
-            // The fault may have ended in this turn, before the link has been announced as back.
-            since: faults.into_iter().flatten().min().unwrap_or(self.router.now),
-            backlog_bytes: (link.pending_bytes() + unacknowledged) as u64,
-        })
+    /// Identifies a link to another server, if it is suspected.
+    pub(super) fn suspected_link(&self, slot: ConnSlot) -> Option<SuspectedLink> {
+        self.links.at(slot).filter(|link| link.health() == LinkHealth::Suspected)?;
+        if let Some(route) = self.sessions.route(slot) {
+            return Some(SuspectedLink { id: route.rid, protocol: LinkProtocol::Route });
+        }
+        // A link that is closing has no session.
+        let session = self.sessions.get(slot)?;
+        let protocol =
+            if session.kind.is_gateway() { LinkProtocol::Gateway } else { LinkProtocol::Leaf };
+        Some(SuspectedLink { id: session.cid, protocol })
     }
 
     /// The report of the router's subscription `id`, if it belongs to a client, a leaf node or a

@@ -183,11 +183,8 @@ impl Pipeline<'_> {
             let client = request.client();
             let message = request.message();
             // The request is finished if its client has closed, or if it reaches a recipient now.
-            // `is_refused` is true if the only recipients are behind links that have lost their
-            // connections. We then do not deliver, and go on as if there were no recipient.
             if !self.conns.links.is_live(client)
-                || !(self.is_refused(ConnSlot::of(client), &message, &message)
-                    || self.deliver(client, false, &message).has_no_recipient())
+                || !self.deliver(client, false, &message).has_no_recipient()
             {
                 continue;
             }
@@ -368,18 +365,7 @@ impl Pipeline<'_> {
             traced,
         };
         let publisher = slot.map_or(NO_PUBLISHER, |slot| self.conns.links.token(slot));
-        // Do not send the request if only links that are *away* would take it. Such a link has lost
-        // its connection and keeps messages until its peer returns, so the request could run long
-        // after the client has given up. We refuse only if the client will get "no responders"
-        // instead, so no other import may lead to a service.
-        let is_refused = needs_responder
-            && slot.is_some_and(|slot| self.is_refused(slot, message, &forwarded))
-            && ImportRules::of(&self.cx.options).is_only_service(message, hop, &forwarded);
-        let delivery = if is_refused {
-            Delivery::default()
-        } else {
-            self.deliver(publisher, needs_responder, &forwarded)
-        };
+        let delivery = self.deliver(publisher, needs_responder, &forwarded);
         // If this is an MQTT message with QoS 1 or 2, the exporter's MQTT stream needs it too.
         // A republished message may only have inherited the header that states the QoS.
         if slot.is_some() {

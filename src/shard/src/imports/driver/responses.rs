@@ -256,13 +256,11 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Ends each of these pulls that is no longer pending, or whose inbox has no reachable
-    /// subscriber. A subscriber behind an interrupted link (`is_only_away`) is not reachable.
+    /// Ends each of these pulls that is no longer pending, or whose inbox has no subscriber.
     fn check_pulls(&mut self, keys: Vec<pulls::Key>) {
         for pulls::Key { account, reply, name } in keys {
             if !self.routing.imports.responses.is_pending(name, self.cx.now)
                 || !self.routing.router.has_interest(account, &reply)
-                || self.routing.router.is_only_away(account, &reply)
             {
                 self.routing.imports.responses.end(name);
                 self.unsubscribe_ended_pulls();

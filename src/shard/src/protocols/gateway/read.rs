@@ -1,9 +1,8 @@
 //! Parsing and dispatch of a gateway's protocol operations, such as `RMSG`, `RS+` and `PING`.
 //!
-//! Gateways use the wire format of routes, so their operations are `RouteOp`s. Three are extensions
+//! Gateways use the wire format of routes, so their operations are `RouteOp`s. Two are extensions
 //! between Ringmesh servers. `Session` starts a session that survives the failure of its TCP
-//! connection. `Backlog` tells the sender how well the recipients of its messages keep up. `Away`
-//! says that the peer's subscribers to a subject are behind an interrupted link, or are back.
+//! connection. `Backlog` tells the sender how well the recipients of its messages keep up.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
@@ -88,7 +87,6 @@ impl GatewayDriver<'_> {
             RouteOp::Connect(_) | RouteOp::Message(_) => {
                 return Err(CloseReason::ProtocolViolation.into());
             }
-            RouteOp::Away(notice) => self.subscriptions().on_away_notice(slot, notice),
             RouteOp::Backlog(fill) => self.flow_control().on_peer_backlog(slot, fill),
             RouteOp::Ok | RouteOp::Ignored | RouteOp::Session(_) => {}
         }

@@ -1,7 +1,4 @@
 //! Monitoring reports of gateways.
-//!
-//! A gateway is *registered* once its handshake is complete. It is left out of the reports while it
-//! is *away*: its connection has failed, and its messages are kept in case the peer returns.
 
 use ringmesh_base::report::{AccountInterest, ConnectionReport, GatewayReport};
 use ringmesh_conn::{ConnectionKind, Session};
@@ -23,8 +20,7 @@ pub(crate) fn reports(
             subscriptions: plain + queues,
             queue_subscriptions: queues,
         };
-        let connection =
-            report(session, monitor.conns.links.known(slot).filter(|link| !link.is_away())?);
+        let connection = report(session, monitor.conns.links.known(slot)?);
         Some(GatewayReport {
             cluster: handshake.cluster().to_owned(),
             is_outbound: session.kind == ConnectionKind::OutboundGateway,

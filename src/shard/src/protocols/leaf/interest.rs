@@ -138,8 +138,7 @@ pub(crate) fn unregister(
         // A connection that never registered has no subscriptions to search for.
         return Vec::new();
     }
-    // A link that is away, waiting for its peer to reconnect, was already subtracted.
-    closer.telemetry.accounts.of(account).leafs -= u64::from(!closer.conns.is_away(slot));
+    closer.telemetry.accounts.of(account).leafs -= 1;
     closer.routing.router.detach_interest(|owner| owner == Owner::Leaf(slot))
 }
 

@@ -3,10 +3,9 @@
 //! Until the login is complete, every operation goes to the handshake's state machine. After that,
 //! only INFO, CONNECT and `-ERR` do.
 //!
-//! Leaf nodes share their parser with routes, so their operations are `RouteOp`s. Three are
+//! Leaf nodes share their parser with routes, so their operations are `RouteOp`s. Two are
 //! extensions between Ringmesh servers. `Session` lets the link survive the failure of its TCP
-//! connection. `Backlog` tells the sender how well the recipients of its messages keep up. `Away`
-//! says that the subscribers of a subject are behind a link that has failed, or are back.
+//! connection. `Backlog` tells the sender how well the recipients of its messages keep up.
 //!
 //! In the code, `session` is the protocol state of any connection, unrelated to that extension.
 
@@ -103,7 +102,6 @@ impl LeafDriver<'_> {
             RouteOp::Info(_) | RouteOp::Connect(_) | RouteOp::Err(_) => {
                 return self.feed_handshake(slot, Some(op));
             }
-            RouteOp::Away(notice) => self.subscriptions().on_away_notice(slot, *notice),
             RouteOp::Backlog(fill) => self.flow_control().on_peer_backlog(slot, *fill),
             // `read_operation` handles `Message` and `Session` itself.
             RouteOp::Ok | RouteOp::Ignored | RouteOp::Message(_) | RouteOp::Session(_) => {}

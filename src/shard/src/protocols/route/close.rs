@@ -1,14 +1,9 @@
 //! Shutdown of routes.
 //!
-//! A route to another Ringmesh server need not close when its connection fails. It can go *away*
-//! instead: the route keeps the peer's subscriptions and the messages for the peer, in case the
-//! peer returns, but nobody waits for it. Both a close and going away are reported to the *control
-//! plane*, the thread that manages cluster membership.
-//!
 //! A client that subscribes and then sends a PING expects the subscription to be in effect once it
 //! gets the PONG. With `sub_barrier: cluster`, that PONG waits until every route has answered a
 //! PING of ours. The clients that wait for the same PINGs form a *barrier round*. A route that
-//! closes or goes away will not answer, so its rounds must stop waiting for it.
+//! closes will not answer, so its rounds must stop waiting for it.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
@@ -23,19 +18,6 @@ pub(crate) fn on_closing(closer: &Closer<'_>, slot: ConnSlot, reason: CloseReaso
     if closer.conns.sessions.is_route(slot) {
         let event = RouteEvent::Closed { conn: closer.conns.conn_id(closer.cx, slot), reason };
         emit(closer.cx, event);
-    }
-}
-
-/// Tells the control plane that a route has gone away or is back. No barrier waits for a route that
-/// is away.
-pub(crate) fn on_away(closer: &mut Closer<'_>, slot: ConnSlot, is_away: bool) {
-    emit(closer.cx, RouteEvent::Away { conn: closer.conns.conn_id(closer.cx, slot), is_away });
-    let Some(route) = closer.conns.sessions.known_route_mut(slot).filter(|_| is_away) else {
-        return;
-    };
-    let rounds: Vec<_> = route.pings.iter_mut().filter_map(|ping| ping.round.take()).collect();
-    for round in rounds {
-        closer.barriers().leave_barrier_round(round);
     }
 }
 

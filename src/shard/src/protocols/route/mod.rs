@@ -21,7 +21,7 @@ mod tests;
 
 use ringmesh_conn::route::RouteEvent;
 
-pub(crate) use close::{on_away, on_closing, unregister};
+pub(crate) use close::{on_closing, unregister};
 pub(crate) use handshake::RouteDial;
 pub(crate) use interest::send_interest;
 pub(crate) use ping::{ping_for_barrier, ping_for_fences};

@@ -27,7 +27,6 @@ use ringmesh_ring::Token;
 use super::emit;
 use crate::drivers::RouteDriver;
 use crate::owners::{Connections, Context};
-use crate::resume::Timeout;
 
 /// The maximum number of unsent PONGs. At 6 bytes each they fill 64 MiB, a client's default
 /// `max_pending`.
@@ -201,14 +200,9 @@ impl RouteDriver<'_> {
         if outstanding == 0 || !(is_receiving || drains) {
             if outstanding < max as usize {
                 send_ping(self.cx, self.conns, slot, None);
-            } else {
-                let reason = CloseReason::StaleConnection;
-                // A route that can resume on a new connection is not closed, but waits for that.
-                let timeout = self.conns.time_out(slot, now, interval, reason);
-                self.telemetry.counters.stale_routes += u64::from(timeout != Timeout::Ignored);
-                if timeout == Timeout::Closes {
-                    return Err(reason.into());
-                }
+            } else if !self.conns.is_acknowledging(slot, now, interval) {
+                self.telemetry.counters.stale_routes += 1;
+                return Err(CloseReason::StaleConnection.into());
             }
         }
         self.conns.timers.schedule(now + interval, token, Timer::RoutePing);

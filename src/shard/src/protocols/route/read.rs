@@ -3,10 +3,9 @@
 //! An inbound route is `Greeted` until it has sent CONNECT, and a route is `Registered` once its
 //! handshake is complete.
 //!
-//! Three operations are extensions between Ringmesh servers. `Session` starts a session that
+//! Two operations are extensions between Ringmesh servers. `Session` starts a session that
 //! survives the failure of its TCP connection. `Backlog` tells the sender how well the recipients
-//! of its messages keep up, and `Away` that the responder to its request is behind a link that is
-//! out of order.
+//! of its messages keep up.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
@@ -84,7 +83,6 @@ impl RouteDriver<'_> {
                 // Count the change against the work allowed in this iteration of the event loop.
                 self.flow.budget.spend_change();
             }
-            RouteOp::Away(notice) => self.subscriptions().on_away_notice(slot, notice),
             RouteOp::Backlog(fill) => self.flow_control().on_peer_backlog(slot, fill),
             RouteOp::Session(line) => return self.keeper().on_line(slot, line),
             RouteOp::Ok | RouteOp::Ignored | RouteOp::Message(_) => {}

@@ -1,8 +1,4 @@
 //! Route reports for monitoring.
-//!
-//! A route is *registered* once its handshake is complete. It is *suspected* if its peer has fallen
-//! silent, and *away* if the failure has lasted so long that the rest of the server treats the
-//! route as closed, while its messages are kept in case the peer returns.
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::report::{RouteReport, SubscriptionReport, WireCounts};
@@ -14,7 +10,7 @@ use ringmesh_transport::{Level, Mode};
 use crate::drivers::Monitor;
 use crate::telemetry::report::Reporter;
 
-/// All registered routes that are not away.
+/// All registered routes.
 pub(crate) fn reports(monitor: &Monitor<'_>) -> Vec<RouteReport> {
     monitor
         .peers
@@ -56,13 +52,14 @@ pub(crate) fn subscription_report(monitor: &Monitor<'_>, id: usize) -> Option<Su
 
 fn route_report(monitor: &Monitor<'_>, slot: ConnSlot) -> Option<RouteReport> {
     let route = monitor.conns.sessions.known_route(slot)?;
-    let link = monitor.conns.links.known(slot).filter(|link| !link.is_away())?;
+    let link = monitor.conns.links.known(slot)?;
     let registration = route.registration.as_deref()?;
     let (pool_index, account) = match &registration.lane {
         RouteLane::Pool(slot) => (Some(*slot), None),
         RouteLane::Account(name) => (None, Some(name.clone())),
         RouteLane::Unpooled => (None, None),
     };
+    let fault_since = link.resumable.as_ref().and_then(|session| session.recovery.fault_since());
     let transport = link.wire.transport();
     let level = transport.and_then(|transport| transport.level());
     Some(RouteReport {
@@ -77,9 +74,7 @@ fn route_report(monitor: &Monitor<'_>, slot: ConnSlot) -> Option<RouteReport> {
         last_activity: route.publisher.active_at.max(link.active_at),
         rtt: route.rtt,
         silence: route.silence(monitor.cx.now),
-        suspected_since: Reporter::new(monitor.cx, monitor.conns, monitor.routing)
-            .impairment(slot)
-            .map(|link| link.since),
+        suspected_since: fault_since.into_iter().chain(route.heartbeat.suspected_since()).min(),
         pending_bytes: link.pending_bytes() as u64,
         in_msgs: route.publisher.in_msgs,
         out_msgs: link.out_msgs,

@@ -303,15 +303,9 @@ impl Reader<'_> {
 
 impl Closer<'_> {
     /// Closes the clients above `max_pending`.
-    ///
-    /// Also gives up on a link to another server whose backlog has reached the limit while the link
-    /// is *away*: its connection has failed, and it keeps messages in case the peer returns.
     pub(crate) fn close_overflowed(&mut self) {
         while let Some(slot) = self.routing.router.overflowed.pop() {
-            if self.conns.is_away(slot) {
-                let reason = CloseReason::SlowConsumerPendingBytes;
-                self.give_up(slot, reason, "its backlog has reached the limit");
-            } else if let Some(client) = self.conns.sessions.get(slot)
+            if let Some(client) = self.conns.sessions.get(slot)
                 && self.conns.links.is_open(slot)
             {
                 let label = self.conns.log(self.cx).label(client);

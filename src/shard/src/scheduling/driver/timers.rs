@@ -1,24 +1,20 @@
 //! The timers that watch over a connection: keep-alive PINGs, the write deadline for a peer that
 //! does not read, and the linger timeout of a closing connection.
-//!
-//! A link between Ringmesh servers can have a *resumable session*, which outlives its TCP
-//! connection. A timeout does not close such a link. The link goes *away* instead: the rest of the
-//! server treats it as closed, but it keeps its messages in case the peer returns.
 
 use std::time::Duration;
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
-use ringmesh_base::report::LinkHealth;
-use ringmesh_conn::{PauseReason, Timer};
+use ringmesh_conn::watermarks::WritePolicy;
+use ringmesh_conn::{ConnectionKind, PauseReason, Timer};
 use ringmesh_proto::encode;
-use ringmesh_ring::Token;
+use ringmesh_ring::{Time, Token};
+use ringmesh_routing::outbound::Link;
 
+use crate::SampleSocket;
 use crate::drivers::Watchdog;
 use crate::owners::{Connections, Context};
-use crate::resume::Timeout;
 use crate::scheduling::keep_alive::{self, KeepAlive, Liveness};
-use crate::scheduling::queues::Queues;
 use crate::scheduling::timers::MissedDeadline;
 
 impl Watchdog<'_> {
@@ -41,8 +37,15 @@ impl Watchdog<'_> {
         {
             return self.conns.schedule_first_ping(self.cx, token, interval);
         }
+        let mut is_active = self.cx.now - client.publisher.last_read_at < interval;
+        // As with nats-server, a gateway or hub gets its PING even while it is active. If the PINGs
+        // began only after a silent interval, we would leave a dead peer one interval later.
+        if is_active && (client.kind.is_gateway() || client.kind == ConnectionKind::OutboundLeaf) {
+            client.pings.outstanding = 0;
+            is_active = false;
+        }
         let peer = Liveness {
-            is_active: self.cx.now - client.publisher.last_read_at < interval,
+            is_active,
             is_draining: self
                 .conns
                 .links
@@ -62,38 +65,32 @@ impl Watchdog<'_> {
                 self.conns.note_keepalive(slot);
                 self.conns.schedule_ping(self.cx, token, interval);
             }
+            KeepAlive::Close if self.conns.is_acknowledging(slot, now, interval) => {
+                self.conns.schedule_ping(self.cx, token, interval);
+            }
             KeepAlive::Close => {
-                let reason = CloseReason::StaleConnection;
-                // A link with a resumable session goes away instead of closing. Its timeout is
-                // `Ignored` if it is away already, or if its peer is making progress after all.
-                let timeout = self.conns.time_out(slot, now, interval, reason);
-                if timeout != Timeout::Ignored {
-                    self.count_stale(slot);
-                }
-                if timeout == Timeout::Closes {
-                    self.closer().close(slot, reason.into());
-                } else {
-                    self.conns.schedule_ping(self.cx, token, interval);
-                }
+                self.count_stale(slot);
+                self.closer().close(slot, CloseReason::StaleConnection.into());
             }
         }
     }
 
-    /// Counts and logs a missed write deadline as nats-server does. A link may be allowed to miss
-    /// several deadlines in a row. At the last of them it closes, or goes away if it has a
-    /// resumable session.
-    pub(crate) fn on_write_deadline(&mut self, token: Token) {
+    /// Counts and logs a missed write deadline as nats-server does, and closes the connection
+    /// unless it may miss another.
+    pub(crate) fn on_write_deadline(&mut self, token: Token, sample: SampleSocket<'_>) {
         let (slot, now) = (ConnSlot::of(token), self.cx.now);
         let Some(link) = self.conns.links.known_mut(slot) else { return };
+        // A send completes only once a third of the socket's buffer is free. With 4 MB and a peer
+        // that reads 100 KB/s, that takes longer than a deadline, so ask the kernel for progress.
+        if link.leads_to_server()
+            && link.is_sending()
+            && let Some(idle) = sample(link.socket).and_then(|stats| stats.since_delivery)
+        {
+            link.progress_at = link.progress_at + (now - link.progress_at).saturating_sub(idle);
+        }
         let missed = self.conns.timers.check_progress(token, link, &self.cx.options, now);
         let Some(MissedDeadline { deadline, is_first, is_last }) = missed else { return };
-        // A link with a resumable session may outlive its last deadline, so restart the timer.
-        if is_last && link.resumable.is_some() {
-            self.conns.timers.watch_progress(token, link, &self.cx.options, now);
-        }
-        if link.is_away() {
-            return;
-        }
+        let retries = self.cx.options.write_policy_of(link) == WritePolicy::Retry;
         let text = format!(
             "Slow Consumer {}: WriteDeadline of {deadline:?} exceeded with {} chunks of {} total \
              bytes.",
@@ -101,23 +98,11 @@ impl Watchdog<'_> {
             link.chunks(),
             link.pending_bytes()
         );
-        // nats-server would go on buffering until the last deadline. Here, a link whose queue is at
-        // its limit stops its publishers, which also starves their healthy subscribers. So if the
-        // peer of such a link is silent, and the link can be resumed later, it times out at the
-        // first deadline.
-        let is_in_the_way = link.resumable.as_ref().is_some_and(|session| session.can_resume())
-            && link.health() == LinkHealth::Suspected
-            && Queues::new(self.cx, self.conns).is_at_limit(token);
-        let reason = CloseReason::SlowConsumerWriteDeadline;
-        let timeout =
-            (is_last || is_in_the_way).then(|| self.conns.time_out(slot, now, deadline, reason));
-        // The link is away already, or its peer is making progress after all.
-        if timeout == Some(Timeout::Ignored) {
-            return;
-        }
         self.conns.log(self.cx).notice(slot, &text);
-        if timeout == Some(Timeout::Closes) {
-            self.closer().close_slow(slot, reason);
+        // A full link stops its publishers, which also starves their healthy subscribers. So only a
+        // peer that shows signs of life gets further deadlines, unless the operator asks for them.
+        if is_last || (!retries && self.conns.is_silent(slot, now, deadline)) {
+            self.closer().close_slow(slot, CloseReason::SlowConsumerWriteDeadline);
         } else {
             self.closer().count_slow_consumer(slot);
         }
@@ -132,6 +117,22 @@ impl Watchdog<'_> {
 }
 
 impl Connections {
+    /// Whether the peer of a resumable session has acknowledged output in the last `span`. Our
+    /// PINGs may then be on their way behind that output, for example in a proxy's buffer.
+    pub(crate) fn is_acknowledging(&self, slot: ConnSlot, now: Time, span: Duration) -> bool {
+        self.links.known(slot).and_then(Link::acknowledged_at).is_some_and(|at| now - at < span)
+    }
+
+    /// Whether the peer of an open connection has sent nothing in the last `span`. False while we
+    /// do not read its input, because we cannot tell.
+    fn is_silent(&self, slot: ConnSlot, now: Time, span: Duration) -> bool {
+        // `last_read_at` leaves out the frames of a session that carry no data.
+        let session = self.links.known(slot).and_then(|link| link.resumable.as_deref());
+        let heard_at = session.map(|session| session.recovery.heard_at());
+        let read_at = self.sessions.publisher(slot).map(|publisher| publisher.last_read_at);
+        !self.sessions.is_behind(slot) && heard_at.or(read_at).is_none_or(|at| now - at >= span)
+    }
+
     pub(crate) fn schedule_ping(&mut self, cx: &Context, token: Token, after: Duration) {
         self.timers.schedule(cx.now + after, token, Timer::Ping);
     }
