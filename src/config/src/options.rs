@@ -508,12 +508,13 @@ impl fmt::Debug for User {
 /// The policy when a write makes no progress for `write_deadline`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WriteTimeout {
-    /// Like `Retry`, but a server that is also silent gets no further deadline.
+    /// Like `Retry`, but a server that has also sent nothing is closed at the first deadline.
     #[default]
     Default,
     /// Close the connection.
     Close,
-    /// Keep the connection if any bytes were written.
+    /// Keep the connection if any bytes were written. Otherwise close a client at the first
+    /// deadline, and a server at the third.
     Retry,
 }
 

@@ -374,7 +374,7 @@ impl Engine {
             && self.conns.woken.is_empty()
             && self.routing.incoming.is_idle()
             // `check_drains`
-&& self.conns.drains.is_idle()
+            && self.conns.drains.is_idle()
             // `continue_input`
             && self.flow.churn.is_empty()
             && self.flow.budget.is_empty()

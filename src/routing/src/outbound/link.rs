@@ -419,7 +419,8 @@ impl Link {
         self.resumable.as_ref().is_some_and(|session| session.recovery.is_down())
     }
 
-    /// When the peer last acknowledged output; `None` without a resumable session.
+    /// When the peer last acknowledged output, or sent data with nothing left to acknowledge.
+    /// `None` without a resumable session.
     #[must_use]
     pub fn acknowledged_at(&self) -> Option<Time> {
         self.resumable.as_ref().map(|session| session.recovery.progress_at())

@@ -81,7 +81,7 @@ pub struct Recovery {
     /// The duration of the session's handshake, which is at least one round trip.
     round_trip: Duration,
     heard_at: Time,
-    /// When the peer last acknowledged new data.
+    /// When the peer last showed [progress](Evidence::has_progress).
     progress_at: Time,
     /// Since when the peer has owed a reply, and has sent nothing.
     awaited_since: Option<Time>,

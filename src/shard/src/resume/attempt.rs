@@ -29,7 +29,7 @@ use crate::handshake::dial::Target;
 use crate::owners::{Connections, Context};
 
 /// The time for the handshake of an attempt. If an attempt gets no answer, the next attempt waits
-/// for this long.
+/// for this long. So does the end of the session, once the attempt has sent its claim.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Ends an attempt, and leaves its session as it is.

@@ -3,7 +3,8 @@
 //! Each connection has a timer that fires once per `ping_interval`. If the peer was silent for that
 //! interval, it gets a PING. With `ping_max` PINGs unanswered, the connection is closed as *stale*,
 //! unless the silence may be our doing: we have paused the connection, or the PING is still queued
-//! behind other output.
+//! behind other output. The caller reports a gateway or hub as silent even while it is active, so
+//! that it gets a PING in every interval.
 
 use std::time::Duration;
 

@@ -83,7 +83,7 @@ impl Timers {
         now: Time,
     ) -> Option<MissedDeadline> {
         link.timed = false;
-        // A closing connection is bounded by the linger timeout instead.
+        // A closing connection is bounded by the deadline of its `Drain` instead.
         let is_open = link.closing == Closing::No;
         // The deadline applies only while output waits for the socket. `refused` means that the
         // socket is the bottleneck, as when it took only part of the last send.
@@ -112,6 +112,6 @@ pub(super) struct MissedDeadline {
     pub(super) deadline: Duration,
     /// This is the first of the deadlines that the link has missed in a row.
     pub(super) is_first: bool,
-    /// The link is to be closed.
+    /// The link may miss no further deadline, even if its peer still sends.
     pub(super) is_last: bool,
 }
