@@ -78,7 +78,7 @@ struct Remote {
     reports: mpsc::UnboundedSender<GatewayEvent>,
     outbound: Outbound,
     /// The last report. It outlasts the connection, or an outage of one JetStream would send its
-    /// requests to another.
+    /// requests to another. It is forgotten only when this server gives up an implicit gateway.
     stream_host: Option<StreamHost>,
 }
 

@@ -167,6 +167,25 @@ fn a_cluster_without_jetstream_uses_the_streams_of_nats_server() {
 
 #[test]
 #[ignore = "slow"]
+fn a_tenant_cannot_pose_as_the_jetstream_of_nats_server() {
+    let east = cluster("east", 2, &[], "");
+    let north = use_bucket_from(Kind::NatsServer, &east);
+    let mut client = north.client();
+    client.subscribe("$NRG.AE._meta_");
+    client.subscribe("mark");
+    client.flush();
+    for site in &east.0 {
+        let mut other = site.client();
+        eventually("the interest has crossed", || !other.has_no_responders("mark"));
+    }
+    // A new cluster is opened only while the supercluster has a single JetStream.
+    let south = Site::start(Kind::NatsServer, "south", &[&east.0[0]], "");
+    east.0.iter().for_each(|site| await_gateways(site, &south));
+    assert_eq!(request(&mut south.client(), "$KV.B.key", "value").json()["stream"], "KV_B");
+}
+
+#[test]
+#[ignore = "slow"]
 fn nats_servers_use_our_streams_until_they_have_jetstream_themselves() {
     let east = cluster("east", 2, &[], "");
     let north = use_bucket_from(Kind::NatsServer, &east);

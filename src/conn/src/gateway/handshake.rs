@@ -17,18 +17,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmesh_base::close::{CloseReason, ErrorText};
-use ringmesh_base::ids::ConnId;
+use ringmesh_base::ids::{AccountId, ConnId};
 use ringmesh_proto::client::ParseError;
 use ringmesh_proto::connect::Connect;
 use ringmesh_proto::encode;
 use ringmesh_proto::gateway_handshake::JetStreamRole;
 use ringmesh_proto::resume::Request;
+use ringmesh_proto::route::Interest;
 use ringmesh_proto::route_info::{MESSAGE_TRACES, RouteConnect, RouteInfo};
 use ringmesh_routing::router::{Peer, Sharing};
 
 use super::event::{GatewayEvent, GatewayUrls};
 use super::options::RemoteCluster;
-use super::stream_host::{METADATA_GROUP, StreamHost};
+use super::stream_host::{StreamHost, is_metadata_group};
 use crate::Disconnect;
 use crate::peer::name_hash;
 
@@ -354,9 +355,13 @@ impl Handshake {
         self.is_registered() && self.role.is_none()
     }
 
-    /// Notes a subject of the peer's interest. Returns a report if it reveals the [`StreamHost`].
-    pub fn on_interest(&mut self, subject: &[u8]) -> Option<GatewayEvent> {
-        (subject == METADATA_GROUP && self.stream_host != Some(StreamHost::NatsServer))
+    /// Notes the peer's interest in `account`. Returns a report if it reveals the [`StreamHost`].
+    pub fn on_interest(
+        &mut self,
+        interest: &Interest<'_>,
+        account: Option<AccountId>,
+    ) -> Option<GatewayEvent> {
+        (is_metadata_group(interest, account) && self.stream_host != Some(StreamHost::NatsServer))
             .then(|| self.report_host(StreamHost::NatsServer))
     }
 

@@ -11,8 +11,17 @@
 
 use std::collections::BTreeSet;
 
-/// A subject of nats-server's metadata group.
-pub(super) const METADATA_GROUP: &[u8] = b"$NRG.AE._meta_";
+use ringmesh_base::ids::AccountId;
+use ringmesh_proto::route::Interest;
+
+/// Whether `interest` comes from nats-server's metadata group. `account` is the id of its account.
+///
+/// Only a system account counts, under our name for it or the default name. Any tenant can
+/// subscribe to the same subject, and would otherwise cut all accounts off from their streams.
+pub(super) fn is_metadata_group(interest: &Interest<'_>, account: Option<AccountId>) -> bool {
+    interest.subject == b"$NRG.AE._meta_"
+        && (account == Some(AccountId::SYSTEM) || matches!(interest.account, Some(b"$SYS")))
+}
 
 /// Which product runs JetStream in a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -40,10 +40,10 @@ impl GatewayDriver<'_> {
                 .error(slot, "Unexpected interest update on this gateway connection");
             return Err(CloseReason::ProtocolViolation.into());
         }
-        if let Some(event) = gateway.handshake.on_interest(interest.subject) {
+        let account = interest.account.and_then(|name| self.cx.options.accounts.find(name));
+        if let Some(event) = gateway.handshake.on_interest(interest, account) {
             self.cx.emit(ShardEvent::Gateway(event));
         }
-        let account = interest.account.and_then(|name| self.cx.options.accounts.find(name));
         match gateway.interest.on_remote(interest, account) {
             Received::Ignored => {}
             Received::Invalid => self.responder().refuse(slot, ErrorText::InvalidSubscription),
