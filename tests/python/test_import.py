@@ -290,6 +290,25 @@ class Procedures(Stores):
             self.assertEqual((await call(server.a, "CONSUMER.NAMES.S"))["consumers"], ["kept"])
             await self.stop(server)
 
+    async def test_every_start_names_a_skipped_stream_until_the_originals_are_removed(self):
+        store = self.home / "store"
+        await self.write(store)
+        (store / "jetstream/A/streams/T/meta.sum").write_text("damaged")
+        for _ in range(2):
+            server = await self.start(COMMAND, store)
+            self.assertEqual(re.findall(rb'streams/(\w+)" was not imported', server.log), [b"T"])
+            await self.stop(server)
+        shutil.rmtree(store / "jetstream/A/streams")
+        self.assertNotIn(b"was not imported", (await self.start(COMMAND, store)).log)
+
+    async def test_raft_groups_that_outlast_the_original_streams_do_not_stop_a_start(self):
+        store = self.home / "store"
+        await self.write(store)
+        await self.ringmesh("store", "import", store)
+        (store / "jetstream/$SYS/_js_/_meta_").mkdir(parents=True)
+        shutil.rmtree(store / "jetstream/A/streams")
+        self.assertEqual(await self.counts(store), {"S": 3, "T": 3})
+
     async def test_copies_keep_a_lasting_message_without_allowing_ttls(self):
         store, server = self.home / "store", await self.start(PEER, self.home / "store")
         await create(server.a, "S", allow_msg_ttl=True)

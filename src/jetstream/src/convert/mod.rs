@@ -214,6 +214,7 @@ impl Conversion<'_> {
             report(describe_memory_stream(stream));
         }
         writer.close()?;
+        staging.record_skipped(&layouts, &source.streams)?;
         Ok(source.streams.len() + source.memory_streams.len())
     }
 }
@@ -340,12 +341,20 @@ fn warn_of_originals(directory: &Path, encryption: Option<&Encryption>) {
     let has_plaintext = layout.streams.iter().any(|(_, _, path)| !path.join(META_KEY).exists());
     tracing::warn!(
         "The files of nats-server in \"{}\" still hold the imported messages{}, even those that are \
-         deleted later. When you no longer need to roll back, remove `streams` from the directory \
-         of each account. Keep '{}', which is Ringmesh's store",
+         deleted later. When you no longer need to roll back, remove `streams` and any `_js_` from \
+         the directories of all accounts. Keep '{}', which is Ringmesh's store",
         directory.display(),
         if encryption.is_some() && has_plaintext { " unencrypted, in plaintext" } else { "" },
         home.display(),
     );
+    // The import's own warning may be months old when the operator follows the advice above.
+    for path in target::find_skipped(&home, &layout) {
+        tracing::warn!(
+            "The stream in \"{}\" was not imported, so Ringmesh has no copy of its messages. \
+             Save that directory before you remove the files of nats-server",
+            path.display()
+        );
+    }
 }
 
 /// Runs `process` for each file stream. `process` reports the bytes read within its stream, which
@@ -443,12 +452,12 @@ impl fmt::Display for Error {
             ),
             Self::Stale { source, home } => write!(
                 f,
-                "the nats-server store in {} has changed since the import. To import it again and \
-                 lose what Ringmesh has stored, remove '{}'. To keep Ringmesh's streams and \
-                 ignore those changes, remove '{}'",
+                "the nats-server store in {} has changed since the import. If you have only \
+                 deleted a part of it, or want to ignore the changes, remove '{}'. To import it \
+                 again and lose all that Ringmesh has stored, remove '{}'",
                 source.display(),
-                home.display(),
                 home.join(SOURCES).display(),
+                home.display(),
             ),
             Self::Unsupported(path, reason) => write!(
                 f,

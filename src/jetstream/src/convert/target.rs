@@ -8,6 +8,7 @@
 //! *fingerprint*, a digest of the files, for each nats-server directory that was read. It shows
 //! whether an interrupted conversion can continue, and whether nats-server has run since.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -16,10 +17,14 @@ use ringmesh_base::store_dir::{CONVERTED, SOURCES, STORE, disk_usage, home};
 use rustix::fs::{FlockOperation, flock, statvfs};
 
 use super::layout::{Layout, is_absence};
+use super::source::SourceStream;
 use super::{Error, Result};
 
 /// The space that an empty store needs for its WAL, its index and its reserve.
 const OVERHEAD_BYTES: u64 = 4 << 20;
+
+/// A file in the converted store, with a line `account > stream` for each stream that was left out.
+const SKIPPED: &str = "not-imported";
 
 const DONE: &str = "an import has been done here. To repeat it and lose the present streams, \
     remove this directory";
@@ -59,11 +64,24 @@ impl Staging {
         }
         self.discard();
         fs::create_dir_all(&self.path).map_err(Error::io(&self.path))?;
-        let written = File::create(&marker).and_then(|mut file| {
-            file.write_all(fingerprint.as_bytes())?;
-            file.sync_all()
-        });
-        written.map_err(Error::io(&marker))
+        write_durably(&marker, fingerprint)
+    }
+
+    /// Records the streams that have files in `layouts` but are not `imported`, for
+    /// [`find_skipped`].
+    pub(super) fn record_skipped(
+        &self,
+        layouts: &[Layout],
+        imported: &[SourceStream],
+    ) -> Result<()> {
+        let found = layouts.iter().flat_map(|layout| &layout.streams);
+        let mut skipped: BTreeSet<_> =
+            found.map(|(account, name, _)| label(account, name)).collect();
+        for stream in imported {
+            skipped.remove(&label(&stream.account, &stream.config.name));
+        }
+        let lines: String = skipped.into_iter().map(|label| label + "\n").collect();
+        write_durably(&self.path.join(SKIPPED), &lines)
     }
 
     pub(super) fn store(&self) -> PathBuf {
@@ -85,6 +103,28 @@ impl Staging {
         let _ = fs::remove_file(self.path.join(SOURCES));
         let _ = fs::remove_dir_all(&self.path);
     }
+}
+
+fn write_durably(path: &Path, text: &str) -> Result<()> {
+    let written = File::create(path).and_then(|mut file| {
+        file.write_all(text.as_bytes())?;
+        file.sync_all()
+    });
+    written.map_err(Error::io(path))
+}
+
+fn label(account: &str, stream: &str) -> String {
+    format!("{account} > {stream}")
+}
+
+/// The directories of the streams in `layout` that the conversion into `home` has left out.
+pub(super) fn find_skipped<'a>(home: &Path, layout: &'a Layout) -> Vec<&'a Path> {
+    // A store that an earlier build has converted has no such file.
+    let lines = fs::read_to_string(home.join(SKIPPED)).unwrap_or_default();
+    let skipped: BTreeSet<_> = lines.lines().collect();
+    let streams = layout.streams.iter();
+    let streams = streams.filter(|(account, name, _)| skipped.contains(&*label(account, name)));
+    streams.map(|(.., path)| path.as_path()).collect()
 }
 
 /// The directory of an unfinished conversion.
@@ -138,8 +178,9 @@ pub(super) fn fingerprint(layouts: &[Layout], target: &Path) -> Result<String> {
     Ok(lines)
 }
 
-/// Finds a source directory in which nats-server has written since the conversion. A directory that
-/// is gone does not count. The operator can turn the check off by removing [`SOURCES`].
+/// Finds a source directory in which nats-server has written since the conversion. A directory
+/// whose streams the operator has deleted does not count, even if its Raft groups remain. The
+/// operator can turn the check off by removing [`SOURCES`].
 pub(super) fn find_changed_source(target: &Path) -> Result<Option<PathBuf>> {
     let marker = home(target).join(SOURCES);
     let lines = match fs::read_to_string(&marker) {
@@ -151,7 +192,7 @@ pub(super) fn find_changed_source(target: &Path) -> Result<Option<PathBuf>> {
     let elsewhere = paths.into_iter().filter(|path| !path.is_empty()).map(Path::new);
     for directory in elsewhere.chain([target]) {
         let layout = Layout::read(directory)?;
-        if !layout.is_empty() && !fingerprints.contains(&layout.fingerprint()?.as_str()) {
+        if !layout.streams.is_empty() && !fingerprints.contains(&layout.fingerprint()?.as_str()) {
             return Ok(Some(directory.into()));
         }
     }
