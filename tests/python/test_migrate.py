@@ -581,6 +581,27 @@ class Migrate(Fixture):
             await self.tool(line, old, new)
         self.assertEqual(*[await self.describe(side.client, ["JOBS", "LOG"], {}) for side in (old, new)])
 
+    async def test_a_lasting_message_moves_in_a_stream_that_does_not_allow_ttls(self):
+        # The cutover alone restores a backup. After a live copy, it sets `max_age` by an update.
+        for name, lines in ("whole", [CUTOVER]), ("live", [COPY, CUTOVER]):
+            old, new = await self.serve(PEER, f"old{name}"), await self.serve(COMMAND, f"new{name}")
+            await eventually(lambda: asyncio.wait_for(create(old.client, "IN", allow_msg_ttl=True), 5))
+            await create(old.client, "ALL", sources=[{"name": "IN"}], max_age=SECOND // 10)
+            await old.client.request("IN.a", b"", LIMIT, headers={"Nats-TTL": "never"})
+
+            async def check_only_the_first_remains(side, last_seq):
+                state = (await ask(side.client, "STREAM.INFO.ALL"))["state"]
+                self.assertEqual((state["messages"], state["first_seq"]), (1, 1))
+                self.assertGreaterEqual(state["last_seq"], last_seq)
+
+            await eventually(lambda: check_only_the_first_remains(old, 1))
+            await old.client.request("ALL.a", b"", LIMIT)
+            await eventually(lambda: check_only_the_first_remains(old, 2))
+            for line in lines:
+                await self.tool(line, old, new)
+            await new.client.request("ALL.a", b"", LIMIT)
+            await eventually(lambda: check_only_the_first_remains(new, 3))
+
     async def test_the_dry_run_tries_the_permissions_of_the_cutover(self):
         old = await self.serve(PEER, "old")
         await eventually(lambda: asyncio.wait_for(create(old.client, "LOG"), 5))
