@@ -16,7 +16,9 @@
 //! | a client | [`LINGER`], or not at all in a shutdown | until it is silent for [`LINGER`] |
 //! | a server | until it is silent for [`LINGER`] | until the deadline |
 //!
-//! One write deadline, counted from the close, bounds all of this.
+//! One write deadline, counted from the close, bounds all of this. Once the socket has taken all
+//! output, the time for which the peer was already stuck before the close counts too. Otherwise one
+//! device that lost power a minute ago, and lacks only a PING, would prolong a restart by 10 s.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -89,6 +91,8 @@ pub(super) struct Drain {
     /// The connection's prefix in the log; `None` if a loss is not worth a line.
     label: Option<String>,
     closed_at: Time,
+    /// How long the connection may keep its socket.
+    limit: Duration,
     deadline: Time,
     /// When a check first found all output acknowledged.
     delivered_at: Option<Time>,
@@ -106,6 +110,7 @@ impl Drain {
             token,
             label,
             closed_at: now,
+            limit,
             deadline: now + limit,
             delivered_at: None,
             heard_at: now,
@@ -137,6 +142,9 @@ impl Drain {
         self.was_behind |= link.refused || socket.unsent_bytes > fin;
         if link.pending_bytes() + self.socket_bytes == 0 {
             self.delivered_at = Some(now);
+        } else if link.closing == Closing::Lingering && is_stuck_for(&socket, self.limit) {
+            // The kernel goes on trying after the close.
+            self.deadline = now;
         }
     }
 
@@ -167,6 +175,14 @@ impl Drain {
             );
         }
     }
+}
+
+/// Whether a socket that holds output has delivered nothing for `span`, because its peer is
+/// unreachable or has closed its window. The time alone would also match a healthy connection that
+/// was idle, and whose first new segment is still on its way.
+fn is_stuck_for(socket: &TcpStats, span: Duration) -> bool {
+    let is_on_its_way = socket.unacked_bytes > 0 && !socket.is_timing_out;
+    !is_on_its_way && socket.since_delivery.is_some_and(|idle| idle >= span)
 }
 
 #[cfg(test)]
@@ -212,6 +228,28 @@ mod tests {
     fn a_client_that_is_behind_has_until_it_is_silent_or_until_the_deadline() {
         for (reads_at, talks_until, expected) in [(3, 0, 4), (3, 6, 7), (3, 99, 10), (99, 0, 10)] {
             assert_eq!(closes_at(LinkKind::Client, true, reads_at, talks_until), expected);
+        }
+    }
+
+    #[test]
+    fn a_peer_that_has_been_stuck_for_a_deadline_gets_no_second_deadline() {
+        let waits = |closing, socket, idle| {
+            let socket = TcpStats { since_delivery: Some(Duration::from_secs(idle)), ..socket };
+            let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+            link.closing = closing;
+            link.receive = ReceiveState::Continuous;
+            let mut drain = Drain::new(Token::new(0, 0), None, Time::ZERO, Duration::from_secs(10));
+            drain.observe(&link, || Some(socket), Time::ZERO);
+            drain.next_check(&link, true, Time::ZERO).is_some()
+        };
+        let distant = TcpStats { unacked_bytes: 7, ..TcpStats::default() };
+        let unreachable = TcpStats { is_timing_out: true, ..distant };
+        let asleep = TcpStats { unsent_bytes: 5000, ..TcpStats::default() };
+        assert!(waits(Closing::Lingering, distant, 60));
+        for socket in [unreachable, asleep] {
+            assert!(!waits(Closing::Lingering, socket, 10));
+            assert!(waits(Closing::Lingering, socket, 9));
+            assert!(waits(Closing::Draining, socket, 60), "the queue would be discarded");
         }
     }
 
