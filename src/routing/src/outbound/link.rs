@@ -430,7 +430,7 @@ impl Link {
     #[must_use]
     pub fn health(&self) -> LinkHealth {
         let own = if self.is_suspected { LinkHealth::Suspected } else { LinkHealth::Connected };
-        self.resumable.as_ref().map_or(own, |session| session.recovery.health().max(own))
+        self.resumable.as_ref().map_or(own, |session| session.health().max(own))
     }
 
     /// The number of pending segments. The batch in flight counts as one.

@@ -38,6 +38,7 @@ use std::time::Duration;
 
 use ringmesh_auth::permissions::Permissions;
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::report::LinkHealth;
 use ringmesh_proto::resume::{Claim, SessionLine, Ticket};
 use ringmesh_ring::{OwnedSocket, Segment, Time};
 
@@ -172,6 +173,12 @@ impl Resumable {
     #[must_use]
     pub const fn can_resume(&self) -> bool {
         self.has_framed_input() && !self.is_ending
+    }
+
+    /// The link's state. A peer that is closing may send its backlog for a whole write deadline,
+    /// but discards its input meanwhile, so queue groups must prefer their other members.
+    pub(crate) const fn health(&self) -> LinkHealth {
+        if self.is_ending { LinkHealth::Suspected } else { self.recovery.health() }
     }
 
     /// Marks the session as ending. Every further frame tells the peer.

@@ -253,6 +253,19 @@ fn a_side_that_closes_ends_the_session_on_both() {
     assert!(!pair.accepts.session.can_resume() && !pair.dials.session.can_resume());
 }
 
+#[test]
+fn a_closing_peer_is_suspected_while_its_backlog_arrives() {
+    let Pair { mut dials, mut accepts } = Pair::new();
+    (0..2).for_each(|_| dials.write(1000, false));
+    dials.session.end();
+    assert_eq!(accepts.session.health(), LinkHealth::Connected);
+    while dials.send(1) {
+        accepts.receive(&mut dials, usize::MAX).unwrap();
+        assert_eq!(accepts.session.health(), LinkHealth::Suspected);
+    }
+    assert_eq!(accepts.read.len(), 2000);
+}
+
 /// A pair whose clocks run. Every attempt fails at once.
 struct Timed {
     pair: Pair,
