@@ -13,6 +13,7 @@
 //! | [`api`] | the table of JetStream and system request subjects |
 //! | [`limits`], [`close`] | protocol size limits; close reasons and `-ERR` texts |
 //! | [`memory`] | the limits and cache sizes that follow the process's memory |
+//! | [`pool`] | how shards and connections share an account's limit |
 //! | [`work`] | the cost model that divides a turn of the event loop among connections |
 //! | [`timer`], [`calendar`] | timers for intervals, and for dates |
 //! | [`slot_index`] | a hash index that never rehashes much at once |
@@ -48,6 +49,7 @@ pub mod limits;
 pub mod memory;
 pub mod mqtt;
 pub mod percent;
+pub mod pool;
 pub mod report;
 pub mod secrets;
 pub mod slot_index;

@@ -24,7 +24,11 @@ impl ProcessMemory {
     #[must_use]
     pub fn limit(self, bound: Bound) -> usize {
         let divisor = match bound {
-            Bound::ControlBacklog | Bound::ClientEvents | Bound::ServiceRequests => 16,
+            Bound::ControlBacklog
+            | Bound::ClientEvents
+            | Bound::ServiceRequests
+            | Bound::ResponsePermissions
+            | Bound::LatencySamples => 16,
             Bound::Queries | Bound::Relays => 32,
         };
         usize::try_from(self.0 / divisor).unwrap_or(usize::MAX)
@@ -46,6 +50,10 @@ pub enum Bound {
     ClientEvents,
     /// One account's requests to imported services that await a response.
     ServiceRequests,
+    /// The unanswered requests that one account's connections remember for `allow_responses`.
+    ResponsePermissions,
+    /// One account's requests to imported services whose latency is being measured.
+    LatencySamples,
     /// The system requests that wait for this server to collect their data.
     Queries,
     /// The system requests that this server passes on to all servers.
@@ -60,6 +68,8 @@ impl Bound {
             Self::ControlBacklog => "control backlog",
             Self::ClientEvents => "client events",
             Self::ServiceRequests => "pending service requests",
+            Self::ResponsePermissions => "response permissions",
+            Self::LatencySamples => "latency samples",
             Self::Queries => "waiting system requests",
             Self::Relays => "relayed system requests",
         }

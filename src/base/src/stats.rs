@@ -89,9 +89,9 @@ counters! {
     routed_msgs,
     /// Messages that reached no subscription.
     unrouted_msgs,
-    /// Requests to imported services that were given up at the limit of pending requests.
+    /// Requests given up at the limit on pending service requests or response permissions.
     evicted_requests,
-    /// System requests, traces and client events dropped or refused because their queue was full.
+    /// System requests, traces, latency samples and client events for which there was no room.
     unheard,
     /// WebSocket upgrade requests refused for their size.
     oversized_upgrades,

@@ -65,3 +65,54 @@ fn a_deep_backlog_of_service_requests_loses_none() {
     client.flush();
     assert_eq!(client.take_all().len(), 0, "requests got status 503");
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_service_may_respond_to_the_oldest_request_of_a_deep_backlog() {
+    let rules = "user: b, permissions: { allow_responses: true }";
+    let broker = Broker::new(&CONFIG.replace("user: b", rules));
+    let mut service = broker.login("b", "p");
+    service.subscribe("work");
+    service.flush();
+    let mut client = broker.login("a", "p");
+    client.subscribe("back");
+    client.send("PUB work back 0\r\n\r\n".repeat(70_000));
+    let reply = service.messages(70_000).remove(0).reply.unwrap();
+    service.send(format!("PUB {reply} 2\r\nok\r\n"));
+    assert_eq!(client.messages(1)[0].text(), "ok");
+}
+
+#[test]
+#[ignore = "slow"]
+fn every_request_of_a_burst_has_a_latency_metric() {
+    const COUNT: usize = 2500;
+    let export = "service: work, latency: { sampling: 100, subject: metrics }";
+    let broker = Broker::new(&CONFIG.replace("service: work", export));
+    let [mut service, mut watcher] = ["work", "metrics"].map(|subject| {
+        let mut client = broker.login("b", "p");
+        client.subscribe(subject);
+        client.flush();
+        client
+    });
+    let mut client = broker.login("a", "p");
+    client.subscribe("back");
+    client.send("PUB work back 0\r\n\r\n".repeat(COUNT));
+    service.messages(COUNT);
+    drop(client);
+    assert!(watcher.messages(COUNT).iter().all(|metric| metric.json()["status"] == 408));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_trace_lists_every_subscriber() {
+    const COUNT: usize = 5000;
+    let broker = Broker::new("");
+    let mut client = broker.client();
+    client.subscribe("trace");
+    for sid in 0..COUNT {
+        client.send(format!("SUB wide s{sid}\r\n"));
+    }
+    let headers = "NATS/1.0\r\nNats-Trace-Dest: trace\r\nNats-Trace-Only: true\r\n\r\n";
+    client.send(format!("HPUB wide {0} {0}\r\n{headers}\r\n", headers.len()));
+    assert_eq!(client.messages(1)[0].json()["events"].as_array().unwrap().len(), 1 + COUNT);
+}

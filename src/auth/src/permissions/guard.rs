@@ -16,6 +16,7 @@
 
 use std::sync::Arc;
 
+use ringmesh_base::pool::Holding;
 use ringmesh_base::subject;
 use ringmesh_ring::Time;
 
@@ -45,11 +46,16 @@ pub enum Publishing {
 }
 
 impl Guard {
-    /// The guard of a connection that has just logged in; `seed` seeds the hash table of reply
-    /// subjects, and so keeps a peer from choosing reply subjects that collide.
+    /// The guard of a connection that has just logged in. With `allow_responses`, `memory` gives the
+    /// holding that is charged for unanswered requests.
     #[must_use]
-    pub fn new(permissions: Arc<Permissions>, enforcement: Enforcement, seed: u64) -> Self {
-        let replies = permissions.rules().responses.map(|responses| Replies::new(responses, seed));
+    pub fn new(
+        permissions: Arc<Permissions>,
+        enforcement: Enforcement,
+        memory: impl FnOnce() -> Holding,
+    ) -> Self {
+        let replies =
+            permissions.rules().responses.map(|responses| Replies::new(responses, memory()));
         Self { permissions, enforcement, is_filtered: false, replies }
     }
 
@@ -67,6 +73,12 @@ impl Guard {
         }
         let is_response = self.replies.as_mut().is_some_and(|replies| replies.take(subject, now));
         if is_response { Publishing::Response } else { Publishing::Denied }
+    }
+
+    /// Whether a denied publish may be the response to a request that was forgotten for lack of
+    /// memory. It returns true once for each such request.
+    pub fn take_eviction(&mut self) -> bool {
+        self.replies.as_mut().is_some_and(Replies::take_eviction)
     }
 
     /// Returns whether a subscription is allowed. If part of an allowed subscription is denied,

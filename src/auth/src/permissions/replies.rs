@@ -3,36 +3,39 @@
 //! A service may have no right to publish at all. When it receives a request with the reply subject
 //! `_INBOX.x`, it may publish to that subject, by default once and within two minutes.
 //!
-//! A map holds what is left for each reply subject. A queue holds the requests in order of arrival,
-//! so that those which are never answered can be expired. An answered request is removed only from
-//! the map, and leaves a *stale* entry in the queue.
+//! An account's unanswered requests have a limit in bytes. At that limit, the connections that hold
+//! the most *evict* their oldest requests, and can no longer respond to them.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use foldhash::quality::FixedState;
-use hashbrown::HashMap;
+use ringmesh_base::pool::Holding;
 use ringmesh_ring::Time;
 
 use super::Responses;
 
-/// Maximum pending requests. The oldest is evicted first. The number does not grow with the memory,
-/// because it applies to each connection, and a subscriber that never responds fills it.
-const PENDING_MAX: usize = 1 << 16;
-/// The queue is compacted when its stale entries outnumber its live entries by this much.
-const STALE_MAX: usize = 1024;
+/// The estimated size of a request, excluding its reply subject.
+const REQUEST_BYTES: usize = 160;
+/// How many old requests a new request removes. Removing a million at once would stall the shard.
+const REMOVAL_STEP: usize = 64;
 
 /// The reply subjects that a connection may publish to.
 pub(super) struct Replies {
     responses: Responses,
-    by_subject: HashMap<Box<[u8]>, Allowance, FixedState>,
-    /// Requests in arrival order, with their sequence numbers.
-    queue: VecDeque<(u64, Box<[u8]>)>,
-    next: u64,
+    /// A tree, because a hash table with millions of entries would stall the shard when it grows.
+    by_subject: BTreeMap<Arc<[u8]>, Allowance>,
+    /// The same subjects by the number of their latest request, so the oldest is first.
+    by_age: BTreeMap<u64, Arc<[u8]>>,
+    /// The number of the latest request.
+    last: u64,
+    memory: Holding,
+    /// The evictions to which no denied publish has been attributed.
+    evictions: u64,
 }
 
 /// The remaining responses for a reply subject.
 struct Allowance {
-    /// The sequence number of the latest request. Queue entries with another number are stale.
+    /// The key in `by_age`.
     number: u64,
     /// The number of responses left; negative is unlimited.
     left: i64,
@@ -40,29 +43,28 @@ struct Allowance {
 }
 
 impl Replies {
-    pub(super) fn new(responses: Responses, seed: u64) -> Self {
-        let by_subject = HashMap::with_hasher(FixedState::with_seed(seed));
-        Self { responses, by_subject, queue: VecDeque::new(), next: 0 }
+    pub(super) const fn new(responses: Responses, memory: Holding) -> Self {
+        Self {
+            responses,
+            by_subject: BTreeMap::new(),
+            by_age: BTreeMap::new(),
+            last: 0,
+            memory,
+            evictions: 0,
+        }
     }
 
     /// Records a delivered request. Allowances for the same reply subject accumulate.
     pub(super) fn expect(&mut self, reply: &[u8], now: Time) {
-        self.next += 1;
-        let number = self.next;
+        let earlier = self.remove(reply).map_or(0, |allowance| allowance.left);
+        self.make_room(now);
         let max = self.responses.max;
-        match self.by_subject.get_mut(reply) {
-            Some(allowance) => {
-                allowance.left = if max < 0 { -1 } else { allowance.left.saturating_add(max) };
-                allowance.number = number;
-                allowance.arrived_at = now;
-            }
-            None => {
-                let allowance = Allowance { number, left: max, arrived_at: now };
-                self.by_subject.insert(reply.into(), allowance);
-            }
-        }
-        self.queue.push_back((number, reply.into()));
-        self.evict(now);
+        let left = if max < 0 { -1 } else { earlier.saturating_add(max) };
+        self.last += 1;
+        self.memory.add(REQUEST_BYTES + reply.len());
+        let reply: Arc<[u8]> = reply.into();
+        self.by_age.insert(self.last, Arc::clone(&reply));
+        self.by_subject.insert(reply, Allowance { number: self.last, left, arrived_at: now });
     }
 
     /// Consumes one response. Returns whether it is allowed.
@@ -76,37 +78,37 @@ impl Replies {
         allowance.left -= 1;
         let may = !is_late && allowance.left >= 0;
         if !may || allowance.left == 0 {
-            self.by_subject.remove(reply);
+            self.remove(reply);
         }
         may
     }
 
-    /// Drops stale and expired requests from the front of the queue, and live requests too while
-    /// there are more than `PENDING_MAX`.
-    fn evict(&mut self, now: Time) {
-        while let Some((number, reply)) = self.queue.front() {
-            let waiting = self.by_subject.get(reply).filter(|own| own.number == *number);
-            let is_full = self.by_subject.len() > PENDING_MAX;
-            match waiting {
-                Some(own) if !is_full && !is_expired(self.responses, own.arrived_at, now) => break,
-                Some(_) => drop(self.by_subject.remove(&**reply)),
-                None => {}
+    /// Returns true once for each evicted request.
+    pub(super) const fn take_eviction(&mut self) -> bool {
+        let has_evicted = self.evictions > 0;
+        self.evictions = self.evictions.saturating_sub(1);
+        has_evicted
+    }
+
+    /// Removes the oldest requests while they have expired or the memory is full.
+    fn make_room(&mut self, now: Time) {
+        for _ in 0..REMOVAL_STEP {
+            let Some((_, oldest)) = self.by_age.first_key_value() else { break };
+            let is_live = !is_expired(self.responses, self.by_subject[oldest].arrived_at, now);
+            if is_live && !self.memory.is_full() {
+                break;
             }
-            self.queue.pop_front();
-        }
-        // One unanswered request at the front stops the loop above, and stale entries pile up
-        // behind it.
-        if self.queue.len() > 2 * self.by_subject.len() + STALE_MAX {
-            let waits = |(number, reply): &(u64, Box<[u8]>)| {
-                self.by_subject.get(reply).is_some_and(|own| own.number == *number)
-            };
-            self.queue.retain(waits);
+            self.evictions += u64::from(is_live);
+            let oldest = Arc::clone(oldest);
+            self.remove(&oldest);
         }
     }
 
-    #[cfg(test)]
-    pub(super) fn sizes(&self) -> (usize, usize) {
-        (self.by_subject.len(), self.queue.len())
+    fn remove(&mut self, reply: &[u8]) -> Option<Allowance> {
+        let allowance = self.by_subject.remove(reply)?;
+        self.by_age.remove(&allowance.number);
+        self.memory.release(REQUEST_BYTES + reply.len());
+        Some(allowance)
     }
 }
 

@@ -1,6 +1,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringmesh_base::pool::Holding;
 use ringmesh_base::{subject, work};
 use ringmesh_ring::Time;
 
@@ -45,13 +46,13 @@ fn a_strict_subscription_needs_an_entry_that_covers_all_of_it() {
 #[test]
 fn by_default_a_final_star_allows_every_depth_but_no_denied_subject() {
     let permissions = Arc::new(subscribing(&["a.*", "b.*.c"], &["a.x.y"]));
-    let mut guard = Guard::new(Arc::clone(&permissions), Enforcement::Compatible, 1);
+    let mut guard = Guard::new(Arc::clone(&permissions), Enforcement::Compatible, Holding::default);
     assert!(guard.subscribe(b"a.>", None) && !guard.subscribe(b"b.>", None));
     assert!(guard.may_receive(b"a.b") && guard.may_receive(b"a.b.c"));
     for subject in [&b"a"[..], b"a.x.y", b"b.b", b"b.b.c.d"] {
         assert!(!guard.may_receive(subject), "{}", subject.escape_ascii());
     }
-    assert!(!Guard::new(permissions, Enforcement::Strict, 1).may_receive(b"a.b.c"));
+    assert!(!Guard::new(permissions, Enforcement::Strict, Holding::default).may_receive(b"a.b.c"));
 }
 
 #[test]
@@ -69,7 +70,7 @@ fn deny_rejects_covered_filters_and_filters_overlapping_ones() {
     ] {
         assert_eq!(may_subscribe(&permissions, requested), may, "{requested}");
     }
-    let mut guard = Guard::new(Arc::new(permissions), Enforcement::Compatible, 7);
+    let mut guard = Guard::new(Arc::new(permissions), Enforcement::Compatible, Holding::default);
     assert!(guard.subscribe(b"free", None) && !guard.withholds(b"x", None), "nothing overlaps");
     assert!(guard.subscribe(b">", Some(b"grp")));
     for (subject, queue, withheld) in [
@@ -110,7 +111,7 @@ fn responder(max: i64, expires: i64) -> Guard {
     Guard::new(
         Arc::new(Permissions::new(Rules { responses, ..Rules::default() })),
         Enforcement::Compatible,
-        1,
+        Holding::default,
     )
 }
 
@@ -145,22 +146,22 @@ fn response_allowances_accumulate() {
 }
 
 #[test]
-fn pending_requests_are_bounded() {
-    let mut replies = replies::Replies::new(Responses { max: 1, expires_nanos: -1 }, 3);
+fn pending_requests_are_bounded_in_bytes() {
     let now = Time::ZERO;
-    replies.expect(b"first", now);
-    for number in 0..200_000 {
-        replies.expect(format!("r.{number}").as_bytes(), now);
+    for (width, fits) in [(10, true), (4000, false)] {
+        let responses = Responses { max: 1, expires_nanos: -1 };
+        let mut replies = replies::Replies::new(responses, Holding::alone(256 << 10));
+        let subjects: Vec<_> = (0..1000).map(|number| format!("{number:0width$}")).collect();
+        // The second round fits only if responses release their memory.
+        for _ in 0..2 {
+            for subject in &subjects {
+                replies.expect(subject.as_bytes(), now);
+            }
+            let allowed: Vec<_> =
+                subjects.iter().map(|subject| replies.take(subject.as_bytes(), now)).collect();
+            assert_eq!((allowed[0], allowed[999], replies.take_eviction()), (fits, true, !fits));
+        }
     }
-    let (waiting, line) = replies.sizes();
-    assert!(waiting <= 1 << 16 && line <= 3 << 16, "{waiting} wait, {line} stand in line");
-    assert!(!replies.take(b"first", now) && replies.take(b"r.199999", now));
-    for number in 0..100_000 {
-        let reply = format!("a.{number}");
-        replies.expect(reply.as_bytes(), now);
-        assert!(replies.take(reply.as_bytes(), now));
-    }
-    assert!(replies.sizes().1 <= 3 << 16, "answered ones leave the line");
 }
 
 /// A random filter of a few short tokens.
@@ -258,7 +259,7 @@ fn trie_matches_the_reference_model() {
         assert_eq!(found, naive_find(&rules.deny, &subject, queue), "seed {seed}: {subject}");
 
         let permissions = Permissions::new(Rules { subscribe: rules.clone(), ..Rules::default() });
-        let mut guard = Guard::new(Arc::new(permissions), Enforcement::Strict, seed);
+        let mut guard = Guard::new(Arc::new(permissions), Enforcement::Strict, Holding::default);
         let requested = filter(random);
         let may = guard.subscribe(requested.as_bytes(), bytes);
         if may && subject::matches(requested.as_bytes(), subject.as_bytes()) {

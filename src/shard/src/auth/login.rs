@@ -290,7 +290,7 @@ impl LoginDriver<'_> {
         // unchanged. The guard remembers that an existing subscription needs its deliveries
         // filtered, and a new guard would not.
         if !self.conns.sessions.known(slot).is_some_and(|client| client.has_rights_of(&identity)) {
-            self.set_permissions(slot, identity.permissions.clone());
+            self.set_permissions(slot, identity.account, identity.permissions.clone());
         }
         let Some(client) = self.conns.sessions.known_mut(slot) else { return };
         client.open(identity);

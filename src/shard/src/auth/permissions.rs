@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use ringmesh_auth::permissions::{Guard, Permissions, Publishing};
 use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::memory::Bound;
 use ringmesh_base::subject::Name;
 use ringmesh_proto::encode::Violation;
 use ringmesh_routing::sublist::Subscription;
@@ -55,6 +56,14 @@ impl Authorizer<'_> {
         {
             publisher.invalidate_publish_cache();
         }
+        // An eviction is reported only now, because it does no harm to a subscriber that never
+        // responds.
+        if verdict == Publishing::Denied
+            && let Some(guard) = self.conns.links.at_mut(slot).and_then(|link| link.guard.as_mut())
+            && guard.take_eviction()
+        {
+            self.telemetry.note_overflow(self.cx, Bound::ResponsePermissions, account);
+        }
         verdict != Publishing::Denied
     }
 }
@@ -64,6 +73,7 @@ impl LoginDriver<'_> {
     pub(crate) fn set_permissions(
         &mut self,
         slot: ConnSlot,
+        account: AccountId,
         permissions: Option<Arc<Permissions>>,
     ) {
         if let Some(client) = self.conns.sessions.known_mut(slot) {
@@ -72,7 +82,10 @@ impl LoginDriver<'_> {
             client.publisher.invalidate_publish_cache();
         }
         let guard = |permissions| {
-            Box::new(Guard::new(permissions, self.cx.options.enforcement, self.cx.seed))
+            let options = &self.cx.options;
+            let memory =
+                || self.cx.shared.pools.join(account, Bound::ResponsePermissions, options.memory);
+            Box::new(Guard::new(permissions, options.enforcement, memory))
         };
         if let Some(link) = self.conns.links.known_mut(slot) {
             link.guard = permissions.map(guard);

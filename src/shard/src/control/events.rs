@@ -298,7 +298,7 @@ impl Context {
     }
 
     /// The limit of the backlog that `new_batch` charges. A tenant has a backlog on each shard.
-    fn backlog_bytes_max(&self, account: AccountId) -> usize {
+    pub(crate) fn backlog_bytes_max(&self, account: AccountId) -> usize {
         let limit = self.options.memory.limit(Bound::ControlBacklog);
         if account == AccountId::SYSTEM {
             limit

@@ -15,6 +15,7 @@ use ringmesh_auth::HashJob;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ShardId};
 use ringmesh_base::jetstream::Peers;
+use ringmesh_base::pool::Pools;
 use ringmesh_base::report::{ReportRequest, ShardReport};
 use ringmesh_base::system::ClientCommand;
 use ringmesh_conn::gateway::RemoteCluster;
@@ -49,6 +50,8 @@ pub struct Shared {
     pub inbound_bytes: Arc<AtomicUsize>,
     /// Likewise for client events. With one backlog, a mass disconnect would displace requests.
     pub(crate) client_event_bytes: Arc<AtomicUsize>,
+    /// The memory of each account's pending requests.
+    pub(crate) pools: Pools,
     /// The file descriptors that inbound routes and gateways have borrowed from the reserve which
     /// the server keeps for its own use.
     pub(crate) lent_descriptors: LentDescriptors,

@@ -12,8 +12,8 @@
 //! Nobody reports for some responders, such as a stream. The metric is then finished one second
 //! after the response, without the responder's part.
 //!
-//! Bounds: a shard measures at most [`MEASUREMENTS_MAX`] requests at once, and each importer gets
-//! only a share of those. Further requests are not sampled.
+//! Bounds: an importer's measurements have a limit in bytes, which its exporters share. Further
+//! requests are served, but not measured.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,6 +24,8 @@ use hashlink::LinkedHashMap;
 use ringmesh_auth::account::imports::LatencyTracking;
 use ringmesh_auth::permissions::namespace;
 use ringmesh_base::ids::{AccountId, ShardId};
+use ringmesh_base::memory::{Bound, ProcessMemory};
+use ringmesh_base::pool::Holding;
 use ringmesh_base::subject::SubjectBuf;
 use ringmesh_proto::route::node_hash;
 use ringmesh_ring::Time;
@@ -33,12 +35,11 @@ use super::latency_metric::{Metric, Status, TracingHeaders, sampled_headers};
 use super::responses::{Name, name_of};
 
 const REPORT_PREFIX: &str = "$SYS.LATENCY.M2.";
-/// The most requests that a shard measures at once. The same limit applies separately to the
-/// deliveries that it notes for other shards' measurements.
-const MEASUREMENTS_MAX: usize = 4096;
-/// Requests from one importer to one exporter that a shard measures at once. Further requests are
-/// served, but not sampled. The sweep visits every measurement, so their number must stay small.
-const SHARE_MAX: usize = 512;
+/// The estimated size of a measurement with its report, excluding the strings of its requester.
+const MEASUREMENT_BYTES: usize = 3 << 10;
+/// A sweep visits this many measurements, and then lets the shard work for `SWEEP_PAUSE`.
+const SWEEP_STEP: usize = 1024;
+const SWEEP_PAUSE: Duration = Duration::from_millis(10);
 /// How often a *sweep* looks for requests that have timed out, or whose requester has unsubscribed
 /// from its inbox.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
@@ -61,11 +62,13 @@ pub(super) struct ServiceLatency {
     /// This shard's token in reply subjects; empty until first use.
     hash: String,
     requests: BTreeMap<Key, Measurement>,
-    /// The number of `requests` by importer and exporter.
-    shares: BTreeMap<(AccountId, AccountId), usize>,
+    /// The memory of `requests` by importer and exporter.
+    shares: BTreeMap<(AccountId, AccountId), Holding>,
     /// When tracked requests were delivered, by account and reply subject, oldest first.
     deliveries: LinkedHashMap<(AccountId, Box<[u8]>), Time>,
     is_sweep_scheduled: bool,
+    /// Where a sweep that has paused continues.
+    sweep_from: Option<Key>,
 }
 
 /// A request that is measured.
@@ -92,6 +95,8 @@ pub(super) struct Sampled {
     /// The requester's reply subject, if the requester has a subscription for it.
     pub(super) inbox: Option<SubjectBuf>,
     pub(super) timeout: Duration,
+    /// The size of the strings that the requester has chosen.
+    pub(super) text_bytes: usize,
 }
 
 /// A metric to publish in the exporting account.
@@ -123,16 +128,11 @@ pub(super) fn measurable_name(reply: &[u8]) -> Option<Name> {
 impl ServiceLatency {
     /// The tracing headers for the metric, if the request is to be measured.
     pub(super) fn sample(
-        &self,
         tracking: &LatencyTracking,
         request: &Message<'_>,
-        exporter: AccountId,
         random: &mut Rng,
     ) -> Option<TracingHeaders> {
-        let Self { requests, shares, .. } = self;
-        let share = shares.get(&(request.account, exporter)).copied().unwrap_or(0);
-        let is_trace_only = request.traced.is_some_and(|traced| traced.is_trace_only);
-        if requests.len() >= MEASUREMENTS_MAX || share >= SHARE_MAX || is_trace_only {
+        if request.traced.is_some_and(|traced| traced.is_trace_only) {
             return None;
         }
         // An export samples a percentage of its requests. A request that is not drawn is still
@@ -141,15 +141,28 @@ impl ServiceLatency {
         is_drawn.then(TracingHeaders::new).or_else(|| sampled_headers(request.headers()))
     }
 
+    /// Whether there is no memory to measure another request between two accounts.
+    pub(super) fn is_full(&self, importer: AccountId, exporter: AccountId) -> bool {
+        self.shares.get(&(importer, exporter)).is_some_and(Holding::is_full)
+    }
+
     /// Starts a measurement. Returns the time of a sweep to schedule, unless one is scheduled.
-    pub(super) fn start(&mut self, key: Key, request: Sampled, now: Time) -> Option<Time> {
-        let importer = request.importer;
+    /// `memory` gives the holding for a new pair of importer and exporter.
+    pub(super) fn start(
+        &mut self,
+        key: Key,
+        request: Sampled,
+        now: Time,
+        memory: impl FnOnce() -> Holding,
+    ) -> Option<Time> {
+        // A measurement outlives an evicted request, whose random name can be drawn again.
+        self.finish(key, Status::TimedOut);
+        let share = self.shares.entry((request.importer, key.exporter)).or_insert_with(memory);
+        share.add(MEASUREMENT_BYTES + request.text_bytes);
         let due = now + request.timeout;
         let measurement =
             Measurement { request, sent_at: now, due, responded_at: None, responder: None };
-        if self.requests.insert(key, measurement).is_none() {
-            *self.shares.entry((importer, key.exporter)).or_default() += 1;
-        }
+        self.requests.insert(key, measurement);
         self.next_sweep(now)
     }
 
@@ -168,11 +181,19 @@ impl ServiceLatency {
             .unwrap_or(reply)
     }
 
-    /// Notes that a tracked request was delivered to a connection of this shard.
-    pub(super) fn note_delivery(&mut self, account: AccountId, reply: &[u8], now: Time) {
+    /// Notes that a tracked request was delivered to a connection of this shard. The shard keeps
+    /// as many notes as an importer can have measurements. Without its note, a metric only lacks
+    /// the responder's part.
+    pub(super) fn note_delivery(
+        &mut self,
+        account: AccountId,
+        reply: &[u8],
+        now: Time,
+        memory: ProcessMemory,
+    ) {
         let reply = namespace::strip_gateway_prefix(reply);
         if reply.len() <= REPLY_BYTES_MAX {
-            if self.deliveries.len() >= MEASUREMENTS_MAX {
+            if self.deliveries.len() >= memory.limit(Bound::LatencySamples) / MEASUREMENT_BYTES {
                 self.deliveries.pop_front();
             }
             self.deliveries.insert((account, reply.into()), now);
@@ -215,8 +236,9 @@ impl ServiceLatency {
     /// Ends the measurement of a request, if there is one.
     pub(super) fn finish(&mut self, key: Key, status: Status) -> Option<Finished> {
         let measurement = self.requests.remove(&key)?;
-        let Sampled { tracking, mut metric, importer, .. } = measurement.request;
-        self.shares.entry((importer, key.exporter)).and_modify(|share| *share -= 1);
+        let Sampled { tracking, mut metric, importer, text_bytes, .. } = measurement.request;
+        let share = self.shares.get_mut(&(importer, key.exporter)).expect("it was charged");
+        share.release(MEASUREMENT_BYTES + text_bytes);
         if let Some(at) = measurement.responded_at {
             metric.add_response(at.since(measurement.sent_at), measurement.responder);
         }
@@ -231,7 +253,11 @@ impl ServiceLatency {
     ) -> Vec<Finished> {
         self.is_sweep_scheduled = false;
         let mut ended = Vec::new();
-        for (key, Measurement { request, responded_at, due, .. }) in &self.requests {
+        let mut rest = self
+            .sweep_from
+            .map_or_else(|| self.requests.range::<Key, _>(..), |from| self.requests.range(from..));
+        for (key, Measurement { request, responded_at, due, .. }) in rest.by_ref().take(SWEEP_STEP)
+        {
             let is_abandoned = |inbox: &SubjectBuf| !has_interest(request.importer, inbox);
             let status = match (responded_at, *due <= now) {
                 (Some(_), is_due) => is_due.then_some(Status::Responded),
@@ -244,9 +270,10 @@ impl ServiceLatency {
             };
             ended.extend(status.map(|status| (*key, status)));
         }
+        self.sweep_from = rest.next().map(|(key, _)| *key);
         let finished =
             ended.into_iter().filter_map(|(key, status)| self.finish(key, status)).collect();
-        self.shares.retain(|_, share| *share > 0);
+        self.shares.retain(|_, share| !share.is_empty());
         finished
     }
 
@@ -256,7 +283,7 @@ impl ServiceLatency {
             return None;
         }
         self.is_sweep_scheduled = true;
-        Some(now + SWEEP_INTERVAL)
+        Some(now + if self.sweep_from.is_some() { SWEEP_PAUSE } else { SWEEP_INTERVAL })
     }
 }
 
@@ -275,9 +302,10 @@ mod tests {
             importer: AccountId::GLOBAL,
             inbox: Some(subject()),
             timeout: TIMEOUT,
+            text_bytes: 0,
         };
         let mut latency = ServiceLatency::default();
-        assert!(latency.start(KEY, request, Time::ZERO).is_some());
+        assert!(latency.start(KEY, request, Time::ZERO, Holding::default).is_some());
         latency
     }
 

@@ -20,6 +20,7 @@ mod service_import;
 mod stream_import;
 
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::memory::ProcessMemory;
 use ringmesh_ring::Time;
 
 /// The requests of a shard's connections that have left their account or wait to be retried.
@@ -34,8 +35,14 @@ impl Imports {
     /// Notes that a request with a [tracked](latency::is_tracked) reply subject was delivered to a
     /// connection of this shard.
     #[cold]
-    pub(crate) fn note_tracked_delivery(&mut self, account: AccountId, reply: &[u8], now: Time) {
-        self.latency.note_delivery(account, reply, now);
+    pub(crate) fn note_tracked_delivery(
+        &mut self,
+        account: AccountId,
+        reply: &[u8],
+        now: Time,
+        memory: ProcessMemory,
+    ) {
+        self.latency.note_delivery(account, reply, now, memory);
     }
 }
 

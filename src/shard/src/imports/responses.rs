@@ -21,6 +21,7 @@ use ringmesh_auth::account::imports::ResponsePolicy;
 use ringmesh_auth::permissions::Principal;
 use ringmesh_auth::permissions::namespace::Namespace;
 use ringmesh_base::ids::{AccountId, ConnSlot, SubscriptionId};
+use ringmesh_base::pool::Holding;
 use ringmesh_base::secrets::Secrets;
 use ringmesh_base::subject::{Subject, SubjectBuf};
 use ringmesh_ring::{Time, Token};
@@ -30,9 +31,8 @@ use super::pulls::ImportedPulls;
 
 /// The estimated size of a pending request, excluding its subject and reply subject.
 const PENDING_BYTES: usize = 256;
-/// How many requests that have timed out a new request removes. Removing a million at once would
-/// stall the shard.
-const EXPIRY_STEP: usize = 64;
+/// How many old requests a new request removes. Removing a million at once would stall the shard.
+const REMOVAL_STEP: usize = 64;
 /// How deeply the forwarding of a response may nest. A request can use the generated reply subject
 /// of another pending request as its own reply subject. Forwarding the response then triggers
 /// another forwarding, and a long chain would overflow the stack.
@@ -64,9 +64,8 @@ pub(super) struct PendingResponses {
 }
 
 /// The pending requests of one importer.
-#[derive(Default)]
 struct Usage {
-    bytes: usize,
+    memory: Holding,
     exporters: BTreeMap<AccountId, Backlog>,
 }
 
@@ -164,26 +163,23 @@ impl PendingResponses {
         left.iter().filter_map(|account| self.subscriptions.remove(account)).collect()
     }
 
-    /// Removes requests until an importer has less than `bytes_max`. Returns the requests that had
+    /// Removes requests while an importer's memory is full. Returns the requests that had
     /// not timed out, each with the client that must get status 503, if any.
     pub(super) fn make_room(
         &mut self,
         importer: AccountId,
-        bytes_max: usize,
         now: Time,
     ) -> Vec<(Option<Token>, ImportedRequest)> {
         let mut evicted = Vec::new();
-        while let Some(usage) =
-            self.importers.get(&importer).filter(|usage| usage.bytes >= bytes_max)
-        {
+        for _ in 0..REMOVAL_STEP {
+            let full = self.importers.get(&importer).filter(|usage| usage.memory.is_full());
+            let Some(usage) = full else { break };
             // A backlog that has timed out goes first, because nothing else removes it while its
             // exporter gets no new request.
             let backlogs = usage.exporters.values().filter(|backlog| backlog.bytes > 0);
             let chosen = backlogs.max_by_key(|backlog| (backlog.due <= now, backlog.bytes));
-            // Only with a limit of 0 is there no request.
-            let Some(&name) = chosen.and_then(|backlog| backlog.order.values().next()) else {
-                break;
-            };
+            let name = chosen.and_then(|backlog| backlog.order.values().next());
+            let name = *name.expect("a full importer has a request");
             let oldest = self.remove(name).expect("a backlog lists pending requests");
             if oldest.due > now {
                 evicted.push((oldest.requester, oldest.request));
@@ -193,7 +189,7 @@ impl PendingResponses {
     }
 
     /// Adds a request that expects responses from an account, and returns its name. Call
-    /// [`make_room`](Self::make_room) first.
+    /// [`make_room`](Self::make_room) first. `memory` gives the holding for a new importer.
     pub(super) fn register(
         &mut self,
         (from, responses): (AccountId, ResponsePolicy),
@@ -201,6 +197,7 @@ impl PendingResponses {
         requester: Option<Token>,
         now: Time,
         secrets: &mut Secrets,
+        memory: impl FnOnce() -> Holding,
     ) -> Name {
         self.expire(request.account, from, now);
         // Among a million pending requests, one name in 57,000 is taken.
@@ -211,12 +208,15 @@ impl PendingResponses {
         self.last += 1;
         let due = now + responses.threshold;
         let pending = Pending { number: self.last, from, request, responses, due, requester };
-        let usage = self.importers.entry(pending.request.account).or_default();
+        let usage = self
+            .importers
+            .entry(pending.request.account)
+            .or_insert_with(|| Usage { memory: memory(), exporters: BTreeMap::new() });
         let backlog = usage.exporters.entry(from).or_default();
         backlog.order.insert(pending.number, name);
         backlog.due = backlog.due.max(due);
         backlog.bytes += pending.bytes();
-        usage.bytes += pending.bytes();
+        usage.memory.add(pending.bytes());
         self.waiting.insert(name, pending);
         name
     }
@@ -293,7 +293,7 @@ impl PendingResponses {
 
     /// Removes the oldest requests between two accounts, if they have timed out.
     fn expire(&mut self, importer: AccountId, exporter: AccountId, now: Time) {
-        for _ in 0..EXPIRY_STEP {
+        for _ in 0..REMOVAL_STEP {
             let backlog =
                 self.importers.get(&importer).and_then(|usage| usage.exporters.get(&exporter));
             let oldest = backlog.and_then(|backlog| backlog.order.values().next().copied());
@@ -323,7 +323,7 @@ impl PendingResponses {
         let backlog = usage.exporters.get_mut(&waiting.from).expect("it was charged");
         backlog.order.remove(&waiting.number);
         backlog.bytes -= waiting.bytes();
-        usage.bytes -= waiting.bytes();
+        usage.memory.release(waiting.bytes());
         Some(waiting)
     }
 
@@ -408,9 +408,10 @@ mod tests {
         for _ in 0..count {
             let request =
                 ImportedRequest { account, subject: subject(), reply: subject(), client: None };
-            evicted += responses.make_room(account, 100 * (PENDING_BYTES + 2), now).len();
+            evicted += responses.make_room(account, now).len();
+            let memory = || Holding::alone(100 * (PENDING_BYTES + 2));
             let from = (AccountId(exporter), ResponsePolicy::default());
-            names.push(responses.register(from, request, None, now, secrets));
+            names.push(responses.register(from, request, None, now, secrets, memory));
         }
         (names, evicted)
     }
@@ -421,7 +422,7 @@ mod tests {
         let (few, _) = send(&mut responses, 5, 10, Time::ZERO);
         let (many, evicted) = send(&mut responses, 6, 100, Time::ZERO);
         assert_eq!((evicted, responses.waiting.len()), (10, 100));
-        assert!(responses.make_room(AccountId(9), 1, Time::ZERO).is_empty(), "another importer");
+        assert!(responses.make_room(AccountId(9), Time::ZERO).is_empty(), "another importer");
         assert!(few.iter().chain(&many[10..]).all(|name| responses.is_pending(*name, Time::ZERO)));
     }
 
@@ -481,7 +482,14 @@ mod tests {
             assert!(responses.first_subscription(EXPORTER, secrets).is_none());
             let message = crate::imports::test_request("a");
             let request = ImportedRequest::of(&message, message.reply.unwrap());
-            let name = responses.register((EXPORTER, policy), request, None, early, secrets);
+            let name = responses.register(
+                (EXPORTER, policy),
+                request,
+                None,
+                early,
+                secrets,
+                Holding::default,
+            );
             let subject = responses.reply_subject(name);
             let sent = responses.on_response((from, &subject), is_empty, at, |_| is_imported);
             assert_eq!(

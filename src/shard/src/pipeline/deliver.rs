@@ -330,7 +330,12 @@ impl Pipeline<'_> {
         }
         if let Some(reply) = message.reply.filter(|reply| delivery.local > 0 && is_tracked(reply)) {
             // The reply subject shows that the latency of this service request is being measured.
-            self.routing.imports.note_tracked_delivery(message.account, reply, self.cx.now);
+            self.routing.imports.note_tracked_delivery(
+                message.account,
+                reply,
+                self.cx.now,
+                self.cx.options.memory,
+            );
         }
         let size = (message.body.len() - CRLF.len()) as u64;
         self.recorder().count_out(message.account, delivery.local.into(), delivery.local_bytes);

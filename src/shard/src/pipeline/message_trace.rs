@@ -19,6 +19,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
+use ringmesh_base::memory::Bound;
 use ringmesh_base::report::{MessageTrace, Peer, Step};
 use ringmesh_base::subject::{self, Name, Subject};
 use ringmesh_base::work;
@@ -36,8 +37,6 @@ use crate::{ShardEvent, dispatch};
 
 /// Open traces per account. Beyond that, the oldest is published with the events that it has.
 const OPEN_MAX: usize = 16_384;
-/// Client egress events per trace and shard. Each takes a few hundred bytes.
-const CLIENTS_MAX: usize = 4096;
 /// The id of a trace that is never opened or published, because its destination is invalid.
 const UNREPORTED: u32 = 0;
 /// The estimated fixed sizes of a trace and of an event.
@@ -213,7 +212,8 @@ impl TraceRecorder<'_> {
         let streams = outcome.internal.iter().filter(|one| one.traced.is_some()).count();
         open.missing += outcome.delivery.shards.len();
         open.missing += u32::try_from(streams).unwrap_or(0);
-        let mut steps = self.steps_to_clients(&outcome.offers);
+        let account = open.account;
+        let mut steps = self.steps_to_clients(account, &outcome.offers);
         // Only the ingress shard adds this event, or the trace would list it once per shard.
         if !matches!(message.origin, Origin::Shard { .. }) {
             steps.extend(self.cx.own_service(message));
@@ -234,10 +234,17 @@ impl TraceRecorder<'_> {
         self.note_steps(traced.number, steps);
     }
 
-    /// The egress events for clients.
-    fn steps_to_clients(&self, offers: &[Offer]) -> Vec<Step> {
+    /// The egress events for clients, as far as they fit into the control backlog of `account`.
+    fn steps_to_clients(&mut self, account: AccountId, offers: &[Offer]) -> Vec<Step> {
         let mut steps = Vec::new();
-        for offer in offers.iter().take(CLIENTS_MAX) {
+        let (mut bytes, mut counted) = (0, 0);
+        for offer in offers {
+            bytes += size_of_steps(&steps[counted..]);
+            counted = steps.len();
+            if bytes >= self.cx.backlog_bytes_max(account) {
+                self.telemetry.note_overflow(self.cx, Bound::ControlBacklog, account);
+                break;
+            }
             let subscription = self.routing.router.subscriptions.get(offer.subscription.index());
             let Some(subscription) = subscription else { continue };
             let (Owner::Client(slot) | Owner::Import(Importer::Client(slot))) = subscription.owner
@@ -305,8 +312,7 @@ impl TraceRecorder<'_> {
                         acc.clear();
                     }
                 }
-                let events: usize = steps.iter().map(|step| STEP_BYTES + step.text_len()).sum();
-                let bytes = TRACE_BYTES + headers.len() + events;
+                let bytes = TRACE_BYTES + headers.len() + size_of_steps(&steps);
                 let trace = MessageTrace { account, dest, headers, size, steps };
                 if let Some(batch) = self.notifier().batch_of(account, trace, bytes) {
                     self.cx.pass_traces(batch);
@@ -455,6 +461,10 @@ const TRACING_UNSUPPORTED: &str = "Not delivered because remote does not support
 /// its delivery, even though no trace can be published.
 fn unreported(headers: &[u8]) -> Option<Traced> {
     headers::is_trace_only(headers).then_some(Traced { number: UNREPORTED, is_trace_only: true })
+}
+
+fn size_of_steps(steps: &[Step]) -> usize {
+    steps.iter().map(|step| STEP_BYTES + step.text_len()).sum()
 }
 
 fn text(bytes: &[u8]) -> String {

@@ -82,6 +82,10 @@ impl Telemetry {
         let Self { counters, log_throttle, .. } = self;
         let (counter, effect) = match bound {
             Bound::ServiceRequests => (&mut counters.evicted_requests, "the oldest fail"),
+            Bound::ResponsePermissions => {
+                (&mut counters.evicted_requests, "responses to the oldest requests are denied")
+            }
+            Bound::LatencySamples => (&mut counters.unheard, "requests are not measured"),
             Bound::ControlBacklog => (&mut counters.unheard, "requests and traces are dropped"),
             Bound::ClientEvents => (&mut counters.unheard, "events are dropped"),
             Bound::Queries | Bound::Relays => (&mut counters.unheard, "requests are refused"),

@@ -10,6 +10,7 @@ use ringmesh_auth::permissions::{
     Enforcement, Guard, Lists, Permissions, Publishing, Responses, Rules,
 };
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
+use ringmesh_base::pool::Holding;
 use ringmesh_base::subject::valid;
 use ringmesh_ring::{OwnedSocket, Time, Token};
 
@@ -326,7 +327,7 @@ fn redirect_prefers_servers_that_do_not_repeat_it_and_then_this_cluster() {
 fn denied(subject: &str) -> Link {
     let subscribe = Lists { deny: vec![subject.to_owned()], ..Lists::default() };
     let permissions = Permissions::new(Rules { subscribe, ..Rules::default() });
-    let mut guard = Guard::new(permissions.into(), Enforcement::Strict, 1);
+    let mut guard = Guard::new(permissions.into(), Enforcement::Strict, Holding::default);
     assert!(guard.subscribe(b">", None));
     let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
     link.guard = Some(Box::new(guard));
@@ -372,7 +373,11 @@ fn denied_queue_message_is_redirected_to_one_server_at_most() {
 fn leaf(rules: Rules) -> Link {
     let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
     link.kind = LinkKind::Leaf(Box::default());
-    link.guard = Some(Box::new(Guard::new(Permissions::new(rules).into(), Enforcement::Strict, 1)));
+    link.guard = Some(Box::new(Guard::new(
+        Permissions::new(rules).into(),
+        Enforcement::Strict,
+        Holding::default,
+    )));
     link
 }
 

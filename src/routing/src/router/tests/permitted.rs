@@ -70,7 +70,7 @@ impl Model {
         let subscribe = lists(random, true);
         self.rules[user] = Rules { publish, subscribe, responses: None };
         let permissions = Permissions::new(self.rules[user].clone());
-        let mut guard = Guard::new(permissions.into(), Enforcement::Strict, 1);
+        let mut guard = Guard::new(permissions.into(), Enforcement::Strict, Holding::default);
         self.subscriptions.retain(|(id, owner, filter, queue)| {
             let stays =
                 *owner != user || guard.subscribe(filter.as_bytes(), queue.map(str::as_bytes));

@@ -11,6 +11,7 @@ use ringmesh_auth::account::crossing::Disclosure;
 use ringmesh_auth::account::imports::ServiceImport;
 use ringmesh_auth::permissions::{Principal, namespace};
 use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::memory::Bound;
 use ringmesh_base::subject::{Subject, SubjectBuf};
 use ringmesh_conn::Timer;
 use ringmesh_proto::encode::CRLF;
@@ -19,7 +20,7 @@ use ringmesh_routing::router::{Delivered, InterestKey, InternalId, Message, Orig
 
 use crate::NO_CONNECTION;
 use crate::drivers::Pipeline;
-use crate::imports::latency::{Answered, Finished, Key, Sampled, measurable_name};
+use crate::imports::latency::{Answered, Finished, Key, Sampled, ServiceLatency, measurable_name};
 use crate::imports::latency_metric::{Metric, ResponderReport, Status};
 use crate::imports::request_info::RequestInfo;
 use crate::imports::responses::name_of;
@@ -35,14 +36,20 @@ impl Pipeline<'_> {
         reply: Option<SubjectBuf>,
     ) -> Option<SubjectBuf> {
         let Some(tracking) = service.latency.clone() else { return reply };
-        let header =
-            self.routing.imports.latency.sample(&tracking, request, exporter, &mut self.cx.random);
+        let header = ServiceLatency::sample(&tracking, request, &mut self.cx.random);
         let Some(header) = header else { return reply };
         let importer = request.account;
+        if self.routing.imports.latency.is_full(importer, exporter) {
+            self.telemetry.note_overflow(self.cx, Bound::LatencySamples, importer);
+            return reply;
+        }
         let by = Disclosure::Account { by: importer };
         let disclosure = if service.shares_client_info { Disclosure::Client } else { by };
         let requester = RequestInfo::new(&self.conns.sessions, &self.cx.options, self.cx.clocks())
             .json(slot, disclosure);
+        let text_bytes = requester.to_string().len()
+            + request.headers().len()
+            + request.reply.map_or(0, |inbox| inbox.len());
         let metric = Metric::of_request(requester, header, self.cx.wall);
         let Some(reply) = reply else {
             self.publish_metric(Finished {
@@ -59,9 +66,18 @@ impl Pipeline<'_> {
         // shows that the requester has given up.
         let inbox = request.reply.filter(|inbox| self.routing.router.has_interest(importer, inbox));
         let timeout = service.responses.threshold;
-        let sampled = Sampled { tracking, metric, importer, inbox: inbox.map(Into::into), timeout };
+        let sampled = Sampled {
+            tracking,
+            metric,
+            importer,
+            inbox: inbox.map(Into::into),
+            timeout,
+            text_bytes,
+        };
+        let memory =
+            || self.cx.shared.pools.join(importer, Bound::LatencySamples, self.cx.options.memory);
         let latency = &mut self.routing.imports.latency;
-        if let Some(at) = latency.start(Key { exporter, name }, sampled, self.cx.now) {
+        if let Some(at) = latency.start(Key { exporter, name }, sampled, self.cx.now, memory) {
             self.conns.timers.schedule(at, NO_CONNECTION, Timer::ServiceLatency);
         }
         // At its first measurement, the shard subscribes to the responders' reports.

@@ -133,11 +133,18 @@ impl Pipeline<'_> {
         let requester = request.client.filter(|slot| self.conns.wants_no_responders(*slot));
         let requester = requester.map(|slot| self.conns.links.token(slot));
         let pending = &mut self.routing.imports.responses;
-        let bytes_max =
-            self.cx.options.memory.limit(Bound::ServiceRequests) / self.cx.mail.shards();
-        let evicted = pending.make_room(request.account, bytes_max, self.cx.now);
-        let name =
-            pending.register((from, policy), request, requester, self.cx.now, &mut self.cx.secrets);
+        let importer = request.account;
+        let memory =
+            || self.cx.shared.pools.join(importer, Bound::ServiceRequests, self.cx.options.memory);
+        let evicted = pending.make_room(importer, self.cx.now);
+        let name = pending.register(
+            (from, policy),
+            request,
+            requester,
+            self.cx.now,
+            &mut self.cx.secrets,
+            memory,
+        );
         for (client, ImportedRequest { account, subject, reply, .. }) in evicted {
             self.telemetry.note_overflow(self.cx, Bound::ServiceRequests, account);
             if let Some(client) = client.filter(|client| self.conns.links.is_live(*client)) {
