@@ -5,14 +5,11 @@
 //! delivers first. If the stream then ended at 9, and the last messages of its two subjects were 4
 //! and 9, the list is 4 and 9, and `next` is 10.
 
-use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use super::start_list::StartList;
 use crate::quotas::{Permit, Resource};
 use crate::stream::bodies::Evicted;
-
-/// The memory of an entry of a start list, in bytes.
-const LISTED_BYTES: usize = 16;
 
 /// The undelivered messages are the messages in the start list, and the matching messages from
 /// `next` on. A consumer that orders by [key](super::keys) can have further undelivered messages
@@ -25,7 +22,7 @@ pub(crate) struct Cursor {
     /// match.
     pub(super) skipped_from: Option<u64>,
     /// For `last_per_subject`: sequences below `next` that are delivered first.
-    listed: BTreeSet<u64>,
+    listed: StartList,
     /// Charges the memory of `listed` to the account.
     permit: Permit,
     /// The number of undelivered messages.
@@ -46,7 +43,7 @@ impl Cursor {
         Self {
             next: 1,
             skipped_from: None,
-            listed: BTreeSet::new(),
+            listed: StartList::default(),
             permit: account.sibling(Resource::StartListBytes),
             num_pending: 0,
             is_counted: false,
@@ -62,25 +59,25 @@ impl Cursor {
     }
 
     /// The start list.
-    pub(super) const fn listed(&self) -> &BTreeSet<u64> {
+    pub(super) const fn listed(&self) -> &StartList {
         &self.listed
     }
 
     /// Changes the start list, and keeps the quota in step.
-    pub(super) fn edit_list<T>(&mut self, edit: impl FnOnce(&mut BTreeSet<u64>) -> T) -> T {
+    pub(super) fn edit_list<T>(&mut self, edit: impl FnOnce(&mut StartList) -> T) -> T {
         let result = edit(&mut self.listed);
-        self.permit.resize(self.listed.len() * LISTED_BYTES);
+        self.permit.resize(self.listed.memory_size());
         result
     }
 
     /// Removes a message from the start list. Returns whether it was there.
     pub(super) fn unlist(&mut self, seq: u64) -> bool {
-        !self.listed.is_empty() && self.edit_list(|listed| listed.remove(&seq))
+        !self.listed.is_empty() && self.edit_list(|listed| listed.remove(seq))
     }
 
     /// The first sequence in the start list, or `next` if the list is empty.
     pub(super) fn start(&self) -> u64 {
-        self.listed.first().copied().unwrap_or(self.next)
+        self.listed.first().unwrap_or(self.next)
     }
 
     /// Moves past `seq`, and drops every listed sequence up to `seq`.
@@ -88,8 +85,8 @@ impl Cursor {
     /// Dropping only `seq` would not do. A start list that is replayed from the log still contains
     /// messages that have since been deleted, and no delivery would ever remove those.
     pub(super) fn advance_past(&mut self, seq: u64) {
-        while self.listed.first().is_some_and(|listed| *listed <= seq) {
-            self.edit_list(BTreeSet::pop_first);
+        while let Some(first) = self.listed.first().filter(|first| *first <= seq) {
+            self.unlist(first);
         }
         self.next = self.next.max(seq.saturating_add(1));
         self.skipped_from = None;
@@ -115,7 +112,7 @@ impl Cursor {
 
     /// Handles a purge of the whole stream.
     pub(super) fn on_purged(&mut self) {
-        self.edit_list(BTreeSet::clear);
+        self.edit_list(StartList::clear);
         self.has_passed_removal |= self.num_pending > 0;
         self.num_pending = 0;
         self.evicted = None;

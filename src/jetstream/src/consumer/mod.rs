@@ -39,6 +39,7 @@ pub(super) mod redrive;
 mod relay;
 pub(super) mod seek;
 pub(super) mod sourcing;
+mod start_list;
 pub(super) mod state;
 pub(super) mod table;
 
@@ -328,7 +329,7 @@ impl Consumer {
             return self.pick_by_key(core, messages);
         }
         // A `last_per_subject` consumer first delivers the messages that were listed at its start.
-        if let Some(seq) = self.state.cursor.listed().first().copied() {
+        if let Some(seq) = self.state.cursor.listed().first() {
             let Some(stored) = messages.get(seq)? else {
                 // The stream has removed the message. After a filter update, the consumer is not
                 // notified of every removal, so catch up on this removal now.

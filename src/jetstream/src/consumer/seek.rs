@@ -11,12 +11,12 @@
 //! list then only saves searching, so the consumer drops it if matches are frequent or memory is
 //! short. A watcher of a whole bucket of a million keys thus needs no list.
 
-use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use ringmesh_storage::Pending;
 
 use super::config::DeliverPolicy;
+use super::start_list::StartList;
 use super::{Consumer, SequencePair};
 use crate::core::Core;
 use crate::stream::log::MessageLog;
@@ -130,13 +130,13 @@ impl Seek {
     /// Continues without the start list, unless it is short and fits the account's quota.
     fn drop_costly_list(&mut self, consumer: &mut Consumer, messages: &Messages) {
         let cursor = &mut consumer.state.cursor;
-        let (Goal::LastPerSubject, Some(&first)) = (self.goal, cursor.listed().first()) else {
+        let (Goal::LastPerSubject, Some(first)) = (self.goal, cursor.listed().first()) else {
             return;
         };
         let count = cursor.listed().len() as u64;
         let is_overdrawn = cursor.permit().account_total() > cursor.permit().limit();
         if is_overdrawn || count * MESSAGES_PER_MATCH >= messages.len() {
-            cursor.edit_list(BTreeSet::clear);
+            cursor.edit_list(StartList::clear);
             cursor.next = first;
             self.goal = Goal::AllMatches(count);
         }

@@ -63,7 +63,7 @@ impl AckState {
         let pending = self.pending.iter();
         let mut progress = Progress {
             next: self.cursor.next,
-            listed: self.cursor.listed().iter().copied().collect(),
+            listed: self.cursor.listed().iter_from(0).collect(),
             delivered: self.delivered,
             ack_floor: self.ack_floor,
             pending: pending

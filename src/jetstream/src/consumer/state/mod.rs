@@ -606,7 +606,7 @@ impl AckState {
     pub(crate) fn needs(&self, seq: u64, subject: &[u8]) -> bool {
         seq >= self.undelivered_from(subject)
             || self.is_unacked(seq)
-            || self.cursor.listed().contains(&seq)
+            || self.cursor.listed().contains(seq)
     }
 
     /// The sequence from which the matching messages on `subject` are undelivered.
@@ -624,8 +624,8 @@ impl AckState {
     /// consumer has selected at its start and has yet to deliver.
     pub(super) fn first_tracked(&self, from: u64) -> Option<u64> {
         let pending = self.pending.range(from..).next().map(|(seq, _)| seq);
-        let others = [&self.exhausted, self.cursor.listed()].map(|seqs| seqs.range(from..).next());
-        others.into_iter().flatten().chain(pending).min().copied()
+        let unacked = self.exhausted.range(from..).take(1).chain(pending).copied();
+        unacked.chain(self.cursor.listed().iter_from(from).next()).min()
     }
 
     /// The unacknowledged messages that a cumulative acknowledgement of `seq` covers.
