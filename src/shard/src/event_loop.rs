@@ -173,7 +173,7 @@ impl<R: Ring> Shard<R> {
         self.done = done;
         let ring = &self.ring;
         self.engine.writer().sample_round_trips(|socket| ring.tcp_stats(socket));
-        self.engine.closer().check_drains(|socket| ring.tcp_stats(socket));
+        self.engine.closer().check_drains(&|socket| ring.tcp_stats(socket));
         self.engine.end_turn(&|| ring.clock(), &|socket| ring.tcp_stats(socket));
         self.engine.telemetry.incidents.sample_sockets(|socket| self.ring.tcp_stats(socket));
         let ops = self.engine.take_ops();

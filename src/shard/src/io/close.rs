@@ -23,10 +23,9 @@ use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::report::{ConnectionReport, End as ReportedEnd};
 use ringmesh_conn::{Disconnect, Input, Phase, Session, Timer};
-use ringmesh_ring::{Direction, Op, Socket, TcpStats};
+use ringmesh_ring::{Direction, Op};
 use ringmesh_routing::outbound::{Closing, Link};
 
-use crate::ShardEvent;
 use crate::drivers::Closer;
 use crate::handshake::websocket;
 use crate::io::drain::Drain;
@@ -36,6 +35,7 @@ use crate::scheduling::timers::LINGER;
 use crate::subscriptions::teardown::EndedSession;
 use crate::telemetry::incidents::Recipient;
 use crate::telemetry::report::Reporter;
+use crate::{SampleSocket, ShardEvent};
 
 /// The linger timeout for a peer that has missed its PINGs. Such a peer has no input in flight and
 /// will not send EOF, so we wait only long enough to send the `-ERR`.
@@ -141,7 +141,7 @@ impl Closer<'_> {
     }
 
     /// Checks the closing connections that are due, and ends those whose wait is over.
-    pub(crate) fn check_drains(&mut self, sample: impl Fn(Socket) -> Option<TcpStats>) {
+    pub(crate) fn check_drains(&mut self, sample: SampleSocket<'_>) {
         let (now, is_shutdown) = (self.cx.now, self.conns.accepting.is_shutting_down());
         while let Some(drain) = self.conns.drains.next_due() {
             let slot = ConnSlot::of(drain.token);

@@ -60,6 +60,9 @@ impl Reader<'_> {
                 // Discard further input.
                 link.receive_mode = ReceiveMode::Light;
                 self.conns.arm(slot);
+            } else if matches!(reason, EndReason::Error(_)) && link.closing == Closing::Lingering {
+                // The kernel has purged the socket's output, and no send is left to report that.
+                self.conns.end_drain(slot, "the connection has failed");
             }
             return self.closer().advance_closing(slot, is_over);
         }
