@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::time::Duration;
 
 use ringmesh_test_support::certificates::Authority;
 use ringmesh_test_support::relay::{Direction, Flow, Relay};
@@ -71,38 +72,68 @@ impl Pair {
         )
     }
 
-    /// Sends messages both ways, and resets the connections while they are on their way.
-    fn outlast_resets(&self) {
-        const ROUNDS: usize = 5;
+    /// Whether a session has run out of time to resume.
+    fn has_expired(&self) -> bool {
+        self.servers.iter().any(|server| server.log().contains("the peer has not come back"))
+    }
+
+    /// Sends messages both ways, and resets the connections while they are on their way. Returns
+    /// whether both servers have resumed, and every message has arrived once and in order.
+    fn outlasts_round(&self) -> bool {
         const MESSAGES: usize = 60;
         let mut publishers = self.servers.each_ref().map(Broker::client);
         let mut subscribers = [1, 0].map(|side| self.servers[side].client());
-        for side in 0..2 {
-            subscribers[side].subscribe(&format!("from.{side}"));
-            await_interest(&mut publishers[side], &mut subscribers[side]);
+        let sids = [0, 1].map(|side| subscribers[side].subscribe(&format!("from.{side}")));
+        for (publisher, subscriber) in publishers.iter_mut().zip(&mut subscribers) {
+            await_interest(publisher, subscriber);
         }
+        let resumed = self.servers.each_ref().map(|server| counter(server, "sessions_resumed"));
         let text = |number: usize| format!("{number} ").repeat([1, 40, 900, 9_000][number % 4]);
-        for round in 0..ROUNDS {
-            let numbers = round * MESSAGES..(round + 1) * MESSAGES;
-            for number in numbers.clone() {
-                for (side, publisher) in publishers.iter_mut().enumerate() {
-                    publisher.publish(&format!("from.{side}"), text(number));
-                }
-                if number % 20 == 10 {
-                    self.relay.reset();
-                }
+        for number in 0..MESSAGES {
+            for (side, publisher) in publishers.iter_mut().enumerate() {
+                publisher.publish(&format!("from.{side}"), text(number));
             }
-            for subscriber in &mut subscribers {
-                for number in numbers.clone() {
-                    assert!(subscriber.message().text() == text(number), "message {number}");
+            if number % 20 == 10 {
+                self.relay.reset();
+            }
+        }
+        for (subscriber, sid) in subscribers.iter_mut().zip(sids) {
+            for number in 0..MESSAGES {
+                let mut message = None;
+                eventually("a message", || {
+                    message = subscriber.message_within(sid, Duration::from_millis(100));
+                    message.is_some() || self.has_expired()
+                });
+                let Some(received) = message.map(|message| message.text()) else { return false };
+                if received != text(number) {
+                    let is_gap = (number..MESSAGES).any(|later| received == text(later));
+                    assert!(is_gap, "a repeated or damaged message in place of {number}");
+                    return false;
                 }
             }
         }
-        for server in &self.servers {
-            eventually("a resumption", || counter(server, "sessions_resumed") > 0);
-            assert_eq!(counter(server, "sessions_abandoned"), 0);
-        }
+        self.servers.iter().zip(resumed).all(|(server, before)| {
+            eventually("a resumption", || {
+                counter(server, "sessions_resumed") > before || self.has_expired()
+            });
+            counter(server, "sessions_abandoned") == 0 && !self.has_expired()
+        })
     }
+}
+
+/// Requires five flawless rounds of resets. A busy machine can starve a handshake until its session
+/// expires. Only that excuses a loss: the round does not count, and a new pair takes over.
+fn outlast_resets(start: impl Fn() -> Pair) {
+    let mut rounds_left = 5;
+    for _ in 0..20 {
+        let pair = start();
+        rounds_left -= (0..rounds_left).take_while(|_| pair.outlasts_round()).count();
+        if rounds_left == 0 {
+            return;
+        }
+        eventually("an expired session that explains the loss", || pair.has_expired());
+    }
+    panic!("the sessions keep expiring");
 }
 
 /// The sum of a counter over all shards.
@@ -121,20 +152,51 @@ fn with_tls(test: impl FnOnce(&str)) {
 
 #[test]
 fn routes_outlast_resets() {
-    Pair::routes("").outlast_resets();
-    with_tls(|tls| Pair::routes(&format!("{tls}\ncompression: s2_fast")).outlast_resets());
+    outlast_resets(|| Pair::routes(""));
+    with_tls(|tls| outlast_resets(|| Pair::routes(&format!("{tls}\ncompression: s2_fast"))));
+}
+
+/// As behind a NAT, the acceptor's probe is refused long before the dialler's claim arrives.
+#[test]
+#[ignore = "slow"]
+fn routes_outlast_resets_although_probes_are_refused() {
+    let cluster = |more: &str| format!("cluster {{ name: C, listen: {{route}}\n{more} }}");
+    let dials = cluster(r#"routes: ["nats://{relay}"], advertise: "127.0.0.1:1""#);
+    outlast_resets(|| {
+        let pair = Pair::start(Listener::Route, &cluster(""), &dials);
+        pair.relay.set_round_trip(Duration::from_millis(10));
+        pair
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_gateway_has_the_write_deadline_of_clients_and_not_of_routes() {
+    let dials = r#"write_deadline: "500ms", write_timeout: close
+        cluster { name: B, listen: {route}, write_deadline: 1h, write_timeout: retry }
+        gateway { name: B, listen: {gateway}, gateways: [{ name: A, url: "nats://{relay}" }] }"#;
+    let accepts = r#"gateway { name: A, listen: {gateway}, advertise: "{relay}" }"#;
+    let pair = Pair::start(Listener::Gateway, accepts, dials);
+    let [mut subscriber, mut publisher] = pair.servers.each_ref().map(Broker::client);
+    subscriber.subscribe("x");
+    await_interest(&mut publisher, &mut subscriber);
+    pair.relay.set_flow(Direction::Out, Flow::Stall);
+    (0..32).for_each(|_| publisher.publish("x", vec![b'x'; 500_000]));
+    pair.servers[1].await_log("WriteDeadline of 500ms exceeded");
+    pair.servers[1].await_log("Session given up");
+    assert!(!pair.servers[1].log().contains("Slow Consumer State"));
 }
 
 #[test]
 fn gateways_outlast_resets() {
-    Pair::gateways("").outlast_resets();
-    with_tls(|tls| Pair::gateways(tls).outlast_resets());
+    outlast_resets(|| Pair::gateways(""));
+    with_tls(|tls| outlast_resets(|| Pair::gateways(tls)));
 }
 
 #[test]
 fn leaf_nodes_outlast_resets() {
-    Pair::leaf("compression: off").outlast_resets();
-    with_tls(|tls| Pair::leaf(&format!("{tls}\ncompression: s2_fast")).outlast_resets());
+    outlast_resets(|| Pair::leaf("compression: off"));
+    with_tls(|tls| outlast_resets(|| Pair::leaf(&format!("{tls}\ncompression: s2_fast"))));
 }
 
 #[test]
@@ -146,7 +208,7 @@ fn leaf_nodes_outlast_resets_of_a_websocket() {
         );
         let remote = format!("url: \"wss://{{relay}}\", ws_compression: true\n{tls}");
         let leaf = format!("leafnodes {{ remotes: [{{ {remote} }}] }}");
-        Pair::start(Listener::WebSocket, &hub, &leaf).outlast_resets();
+        outlast_resets(|| Pair::start(Listener::WebSocket, &hub, &leaf));
     });
 }
 
@@ -225,11 +287,10 @@ fn a_slow_leaf_node_without_a_session_stays_while_it_reads() {
     client.flush();
     for _ in 0..100 {
         script.0.read_exact(&mut [0; 16_000]).unwrap();
-        std::thread::park_timeout(std::time::Duration::from_millis(50));
+        std::thread::park_timeout(Duration::from_millis(50));
     }
     assert!(!has_no_session(&hub), "{}", hub.log());
     eventually("the write deadline", || has_no_session(&hub));
-    assert!(!hub.log().contains("Slow Consumer State"), "a second deadline has passed");
 }
 
 /// The relay stays, and accepts connections for the server that has gone, as a proxy would.

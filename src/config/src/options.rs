@@ -508,7 +508,8 @@ impl fmt::Debug for User {
 /// The policy when a write makes no progress for `write_deadline`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WriteTimeout {
-    /// Like `Retry`, but a server that has also sent nothing is closed at the first deadline.
+    /// Like `Retry`, but a server that has also sent nothing is closed at the second deadline, or
+    /// at the first if its link stops publishers.
     #[default]
     Default,
     /// Close the connection.

@@ -11,8 +11,7 @@
 //! | `drop` | 48 MiB | `no_fast_producer_stall` drops messages |
 //! | `max` | 64 MiB | the client is closed |
 //!
-//! A `Link` is the socket and the outbound queue of any connection. It is *multiplexed* if accounts
-//! share it, as they do a route or an outbound gateway.
+//! A `Link` is the socket and the outbound queue of any connection.
 
 use std::time::Duration;
 
@@ -42,7 +41,8 @@ const SERVER_DEADLINES_MAX: u32 = 3;
 /// The option `write_timeout`: which missed write deadline closes a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WritePolicy {
-    /// The first without progress. A server that still sends may miss three.
+    /// The first without progress. A server may miss three if it still sends, and otherwise two
+    /// unless its link stops publishers.
     Default,
     /// The first that one batch exceeds, even if the socket keeps accepting parts of the batch.
     Close,
@@ -65,12 +65,17 @@ pub fn marks(limits: &OutboundLimits) -> PendingWatermarks {
     }
 }
 
+/// Whether the `cluster` block applies to a link. A route has no `LinkKind` during its handshake.
+const fn is_route(link: &Link) -> bool {
+    link.is_multiplexed() && !link.kind.is_outbound_gateway()
+}
+
 impl EngineOptions {
     /// The `write_deadline` of a link.
     pub fn write_deadline_of(&self, link: &Link) -> Duration {
         match self.leaf_write_limit {
             Some(own) if link.kind.leaf().is_some() => own.deadline,
-            _ if link.is_multiplexed() => self.routes.outbound.write_deadline,
+            _ if is_route(link) => self.routes.outbound.write_deadline,
             _ => self.outbound.write_deadline,
         }
     }
@@ -79,7 +84,7 @@ impl EngineOptions {
     pub fn write_policy_of(&self, link: &Link) -> WritePolicy {
         match self.leaf_write_limit {
             Some(own) if link.kind.leaf().is_some() => own.policy,
-            _ if link.is_multiplexed() => self.routes.write_policy,
+            _ if is_route(link) => self.routes.write_policy,
             _ => self.write_policy,
         }
     }

@@ -274,11 +274,12 @@ fn many_more_seeds() {
 }
 
 #[test]
-fn a_killed_peer_is_given_up_as_soon_as_its_port_refuses() {
-    for (killed, other) in [(0, 1), (1, 0)] {
+fn a_killed_peer_is_given_up_soon_after_its_port_refuses() {
+    // Server 0 has accepted the route, so it leaves its peer the time for a handshake.
+    for (killed, other, slices) in [(0, 1, 1), (1, 0, 3)] {
         let mut world = World::pair([30, 30]);
         world.cluster.kill(killed, false);
-        world.run_for(SLICE);
+        world.run_for(SLICE * slices);
         assert_eq!(world.routes(other), BTreeSet::new(), "{killed}");
         assert_eq!(world.counters(other).sessions_abandoned, 1);
     }

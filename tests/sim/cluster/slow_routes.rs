@@ -135,6 +135,10 @@ fn stalled_route_is_closed_at_the_write_deadline_and_redialled() {
         pair.cluster.partition(0, 1);
         pair.flood();
         pair.advance(LONGER_THAN_THE_DEADLINE);
+        if write_policy == WritePolicy::Default {
+            assert_eq!(pair.ended(), [], "the route stops no publisher");
+            pair.advance(LONGER_THAN_THE_DEADLINE);
+        }
         assert_eq!(pair.ended(), [CloseReason::SlowConsumerWriteDeadline]);
         pair.cluster.heal(0, 1);
         pair.advance_until("a mesh", |pair| pair.cluster.defect().is_none());

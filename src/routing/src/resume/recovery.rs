@@ -41,6 +41,9 @@ const FIRST_HEARTBEAT: Duration = Duration::from_secs(2);
 /// How long the peer has left, besides a handshake, once the connection has failed or another
 /// server has answered.
 const GRACE: Duration = Duration::from_secs(1);
+/// How long the dialling side may take to react to a failure, besides its round trips, once a probe
+/// has been refused. The failover of a killed server's streams can wait this long.
+const REDIAL_TIME: Duration = Duration::from_millis(50);
 /// The bounds of the interval between the starts of two attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
@@ -53,8 +56,8 @@ pub enum Role {
     /// This side has dialled the connection, and dials again.
     Dials,
     /// This side waits for the peer. Meanwhile it connects to the peer's listener, only to learn of
-    /// a refusal or of a new process there. JetStream's streams fail over as soon as this side
-    /// learns of either.
+    /// a refusal or of a new process there. Either [shortens](Recovery::on_refusal) the wait, so
+    /// that JetStream's streams fail over sooner.
     Probes,
     /// This side waits, and has no address at which to look for the peer.
     Waits,
@@ -149,6 +152,12 @@ impl Recovery {
             failures: 0,
             jitter: 0.5 + random / 2.0,
         }
+    }
+
+    /// What this side does about a fault.
+    #[must_use]
+    pub const fn role(&self) -> Role {
+        self.role
     }
 
     /// The link's state.
@@ -263,9 +272,16 @@ impl Recovery {
 
     /// Records that a dial was refused. That says nothing while the connection still exists,
     /// because the peer may only have closed its listener.
+    ///
+    /// A probe may have been refused by a proxy, a NAT or a firewall in front of a healthy peer. So
+    /// the peer gets three round trips: to learn of the failure, to connect, and to send its claim.
     pub fn on_refusal(&mut self, now: Time) {
+        let ends_at = match self.role {
+            Role::Dials => now,
+            Role::Probes | Role::Waits => now + REDIAL_TIME + self.round_trip * 3,
+        };
         if let Some(fault) = self.fault.as_mut().filter(|fault| fault.symptom == Symptom::Failed) {
-            fault.ends_at = Some(now);
+            fault.ends_at = fault.ends_at.map(|at| at.min(ends_at));
         }
     }
 

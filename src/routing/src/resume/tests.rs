@@ -362,6 +362,19 @@ fn a_handshake_that_has_reached_the_peer_may_finish() {
 }
 
 #[test]
+fn a_refused_probe_leaves_the_peer_time_for_a_handshake() {
+    for (round_trip, end) in [(0, 50), (40, 170), (600, 1_600)] {
+        let [window, round_trip] = [30_000, round_trip].map(Duration::from_millis);
+        let mut recovery = Recovery::new(Role::Probes, window, round_trip, 0.0, at(0));
+        recovery.on_loss(at(0), RESET);
+        recovery.on_refusal(at(0));
+        recovery.on_refusal(at(20));
+        assert_eq!(recovery.poll(at(end - 1)), Some(Due::Attempt));
+        assert_eq!(recovery.poll(at(end)), Some(Due::Expiry(RESET)));
+    }
+}
+
+#[test]
 fn silence_ends_a_session_only_if_another_server_answers() {
     let mut timed = Timed { passes: [false; 2], ..Timed::new() };
     timed.pair.dials.write(1, false);

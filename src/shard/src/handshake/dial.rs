@@ -198,7 +198,7 @@ impl Handshaker<'_> {
             Err(_) if dial.timed_out => {}
             Err(error) => match session {
                 Some(session) if error == Errno::REFUSED => {
-                    self.conns.on_attempt_refused(session, self.cx.now);
+                    self.conns.on_attempt_refused(session, dial.address, self.cx.now);
                 }
                 Some(session) => self.conns.on_attempt_failed(session, self.cx.now),
                 None => self.cx.emit(dial.failed(&format!("connect: {error}"))),

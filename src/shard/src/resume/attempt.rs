@@ -9,6 +9,7 @@
 //! the attempt's socket is handed to the session. The side that accepted a route only *probes*: it
 //! dials to learn whether its peer is gone, and sends no claim.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use ringmesh_base::close::{CloseReason, ErrorText};
@@ -21,6 +22,7 @@ use ringmesh_proto::route::{self, RouteOp, Step};
 use ringmesh_proto::route_info::RouteConnect;
 use ringmesh_ring::socket::UNIX_PEER;
 use ringmesh_ring::{Time, Token};
+use ringmesh_routing::resume::Role;
 
 use super::session_of;
 use super::state::{Attempt, Destination, Stage};
@@ -116,6 +118,11 @@ impl Resumer<'_> {
         let session = session_of(&mut self.conns.links, slot);
         debug_assert!(session.is_some(), "an attempt has outlived its session");
         let Some(session) = session else { return };
+        // Behind a proxy, a probe goes to the proxy's host, where another member may listen. With a
+        // sidecar, that member is this server. So the answer proves no more than a refusal does.
+        if session.recovery.role() == Role::Probes {
+            return session.recovery.on_refusal(self.cx.now);
+        }
         // While the link's own connection may still work, another server's answer proves nothing.
         if !session.recovery.on_other_server(self.cx.now) {
             return;
@@ -199,9 +206,12 @@ impl Connections {
         true
     }
 
-    /// Ends an attempt whose dial was refused.
-    pub(crate) fn on_attempt_refused(&mut self, session: Token, now: Time) {
+    /// Ends an attempt whose dial of `address` was refused. A search also dials the addresses of
+    /// other servers, whose refusals say nothing about the session's peer.
+    pub(crate) fn on_attempt_refused(&mut self, session: Token, address: SocketAddr, now: Time) {
+        let destination = self.resumptions.destinations.get(&ConnSlot::of(session));
         if self.links.is_live(session)
+            && destination.is_some_and(|own| own.address == address)
             && let Some(session) = session_of(&mut self.links, ConnSlot::of(session))
         {
             session.recovery.on_refusal(now);

@@ -43,10 +43,19 @@ impl Resumptions {
         self.attempts.contains_key(&slot)
     }
 
-    /// Whether an attempt of `session` has sent its claim.
+    /// Whether an attempt of `session` has sent its claim, and has neither failed nor become the
+    /// session's connection yet.
     pub(super) fn is_claiming(&self, session: Token) -> bool {
         let mut attempts = self.attempts.values();
+        let detaching = self.detaching.values().map(|(leaving, _)| leaving);
+        let is_admitted = |leaving: &Leaving| match leaving.purpose {
+            Purpose::Dialled { session: owner, .. } => owner == session,
+            Purpose::Accepted { .. } => false,
+        };
+        let arriving = self.arriving.get(&ConnSlot::of(session));
         attempts.any(|attempt| attempt.session == session && attempt.stage != Stage::AwaitingInfo)
+            || self.leaving.iter().chain(detaching).any(is_admitted)
+            || arriving.is_some_and(|arriving| arriving.offset.is_some())
     }
 
     /// Whether any socket is being moved to a session.

@@ -3,8 +3,7 @@
 //! Each connection has a timer that fires once per `ping_interval`. If the peer was silent for that
 //! interval, it gets a PING. With `ping_max` PINGs unanswered, the connection is closed as *stale*,
 //! unless the silence may be our doing: we have paused the connection, or the PING is still queued
-//! behind other output. The caller reports a gateway or hub as silent even while it is active, so
-//! that it gets a PING in every interval.
+//! behind other output.
 
 use std::time::Duration;
 
@@ -16,7 +15,11 @@ const FIRST_PING: Duration = Duration::from_secs(2);
 
 /// What is known about a peer when its PING timer fires.
 #[derive(Clone, Copy, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct Liveness {
+    /// The peer gets its PING even while it is active, as gateways and hubs do from nats-server. If
+    /// the PINGs began only after a silent interval, we would leave a dead peer one interval later.
+    pub(super) is_always_pinged: bool,
     /// The peer has sent something within the PING interval.
     pub(super) is_active: bool,
     /// The peer is still reading data that was queued for it.
@@ -63,7 +66,9 @@ pub(super) fn on_timer(
     // An active client needs no PING, except the first, which measures the RTT.
     if !is_first && peer.is_active {
         pings.outstanding = 0;
-        return KeepAlive::Wait;
+        if !peer.is_always_pinged {
+            return KeepAlive::Wait;
+        }
     }
     // The outstanding PING may be queued behind data that the client is still reading.
     if peer.is_draining && pings.outstanding > 0 {
@@ -94,6 +99,7 @@ mod tests {
             (now, 1, false, silent, (KeepAlive::Ping, 2)),
             (now, 2, false, silent, (KeepAlive::Close, 2)),
             (now, 2, false, active, (KeepAlive::Wait, 0)),
+            (now, 2, false, Liveness { is_always_pinged: true, ..active }, (KeepAlive::Ping, 1)),
             (now, 2, false, Liveness { is_draining: true, ..silent }, (KeepAlive::Wait, 2)),
             (now, 2, false, Liveness { is_paused: true, ..silent }, (KeepAlive::Ping, 3)),
         ] {

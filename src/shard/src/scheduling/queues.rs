@@ -105,8 +105,7 @@ impl<'a> Queues<'a> {
         // the size at which connections are stopped, and the messages of connections alone cannot
         // make it wait.
         let discounted = |bytes| if source == Source::Internal { bytes / 5 * 4 } else { bytes };
-        let is_at_limit = discounted(link.pending_bytes()) >= marks.max
-            || is_near(discounted(self.memory_used()), self.options.max_pending_total);
+        let is_at_limit = self.has_no_room(link, discounted);
         // The peer can ask us to pause an account's publishers, because it passes their messages on
         // to a connection that is at its limit. JetStream ignores that too, since the messages of
         // connections alone can cause it.
@@ -123,6 +122,21 @@ impl<'a> Queues<'a> {
             // alternative is to lose messages.
             Pressure::Low
         }
+    }
+
+    /// Whether a link to a server stops the connections that feed it.
+    pub(super) fn is_at_limit(&self, token: Token) -> bool {
+        self.open_link(token).is_some_and(|link| {
+            link.pending_bytes() > self.options.marks_of(link).high_water
+                && self.has_no_room(link, std::convert::identity)
+        })
+    }
+
+    /// Whether a link has reached its own limit, or the server is near its limit on all queued
+    /// output. `discounted` is applied to both byte counts first.
+    fn has_no_room(&self, link: &Link, discounted: impl Fn(usize) -> usize) -> bool {
+        discounted(link.pending_bytes()) >= self.options.marks_of(link).max
+            || is_near(discounted(self.memory_used()), self.options.max_pending_total)
     }
 
     /// The pressure of a lagging recipient on a publisher whose other recipients also lag.

@@ -15,6 +15,7 @@ use crate::SampleSocket;
 use crate::drivers::Watchdog;
 use crate::owners::{Connections, Context};
 use crate::scheduling::keep_alive::{self, KeepAlive, Liveness};
+use crate::scheduling::queues::Queues;
 use crate::scheduling::timers::MissedDeadline;
 
 impl Watchdog<'_> {
@@ -37,15 +38,10 @@ impl Watchdog<'_> {
         {
             return self.conns.schedule_first_ping(self.cx, token, interval);
         }
-        let mut is_active = self.cx.now - client.publisher.last_read_at < interval;
-        // As with nats-server, a gateway or hub gets its PING even while it is active. If the PINGs
-        // began only after a silent interval, we would leave a dead peer one interval later.
-        if is_active && (client.kind.is_gateway() || client.kind == ConnectionKind::OutboundLeaf) {
-            client.pings.outstanding = 0;
-            is_active = false;
-        }
         let peer = Liveness {
-            is_active,
+            is_always_pinged: client.kind.is_gateway()
+                || client.kind == ConnectionKind::OutboundLeaf,
+            is_active: self.cx.now - client.publisher.last_read_at < interval,
             is_draining: self
                 .conns
                 .links
@@ -99,9 +95,12 @@ impl Watchdog<'_> {
             link.pending_bytes()
         );
         self.conns.log(self.cx).notice(slot, &text);
-        // A full link stops its publishers, which also starves their healthy subscribers. So only a
-        // peer that shows signs of life gets further deadlines, unless the operator asks for them.
-        if is_last || (!retries && self.conns.is_silent(slot, now, deadline)) {
+        // A silent peer may only be paused. nats-server gives it a second deadline, because the
+        // first blocked write has usually moved some bytes. We do too, unless the link is at its
+        // limit: it then stops its publishers, which also starves their healthy subscribers.
+        let may_wait =
+            retries || (is_first && !Queues::new(self.cx, self.conns).is_at_limit(token));
+        if is_last || (!may_wait && self.conns.is_silent(slot, now, deadline)) {
             self.closer().close_slow(slot, CloseReason::SlowConsumerWriteDeadline);
         } else {
             self.closer().count_slow_consumer(slot);
