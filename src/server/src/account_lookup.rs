@@ -325,7 +325,8 @@ async fn get(
     // programs, and could not reach an account server on the internal network.
     let client = Client { tls: tls.cloned(), ..Client::default() };
     let request = async {
-        let jwt = client.get(location(url, account)?, JWT_BYTES_MAX).await?;
+        let jwt =
+            client.get(location(url, account).map_err(io::Error::other)?, JWT_BYTES_MAX).await?;
         Ok(String::from_utf8_lossy(&jwt).into_owned())
     };
     let response: Result<io::Result<_>, _> = timeout(resolver.timeout(), request).await;
@@ -334,20 +335,13 @@ async fn get(
 }
 
 /// The URL of an account's JWT, with the credentials of the account server.
-fn location(server: &RouteUrl, account: &str) -> io::Result<Url> {
+fn location(server: &RouteUrl, account: &str) -> Result<Url, url::ParseError> {
     let encode = |part: &Option<String>| {
         utf8_percent_encode(part.as_deref().unwrap_or_default(), NON_ALPHANUMERIC).to_string()
     };
     // Empty credentials count as none.
     let login = format!("{}:{}@", encode(&server.user), encode(&server.password));
-    let text = format!("{}://{login}{}{}{account}", server.scheme, server.address(), server.path);
-    Url::parse(&text).map_err(|error| match error {
-        // `url` is built without the Unicode tables that it would need to convert such a name.
-        url::ParseError::IdnaError => {
-            io::Error::other(format!("{error}: write it in its ASCII form (xn--...)"))
-        }
-        _ => io::Error::other(error),
-    })
+    Url::parse(&format!("{}://{login}{}{}{account}", server.scheme, server.address(), server.path))
 }
 
 /// Checks that the account server, if there is one, responds. Otherwise nobody could log in.
@@ -355,5 +349,24 @@ pub(super) async fn probe(options: &Options, tls: Option<&TlsConnector>) -> Resu
     match options.operator.as_ref().map(|operator| &operator.resolver) {
         Some(resolver @ Resolver::Url(url)) => get(resolver, url, "", tls).await.map(drop),
         Some(Resolver::Memory | Resolver::Full(_) | Resolver::Cache(_)) | None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_host_of_a_resolver_may_be_international() {
+        let server = RouteUrl {
+            scheme: "http".into(),
+            host: "bücher.example".into(),
+            port: 9090,
+            user: None,
+            password: None,
+            path: "/jwt/".into(),
+        };
+        let url = location(&server, "A").unwrap();
+        assert_eq!(url.as_str(), "http://xn--bcher-kva.example:9090/jwt/A");
     }
 }
