@@ -19,7 +19,7 @@ jobs:
       matrix:
         step:
           [full, epoll, older, features, simulations, mutants, differential, fuzz, soak, package,
-           image, kernels, asan, loom, msrv, deny]
+           image, kernels, crates, asan, loom, msrv, deny]
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:
