@@ -368,10 +368,11 @@ impl Signals {
 /// Logs the startup banner, which tools parse.
 fn announce(loaded: &Loaded, identity: &Identity) {
     let details = &identity.info;
+    let version = ringmesh_proto::info::OWN_VERSION;
+    tracing::info!("Ringmesh {version}, which presents itself to tools as nats-server");
     tracing::info!("Starting nats-server");
     tracing::info!("  Version:  {}", ringmesh_proto::info::COMPATIBLE_VERSION);
     tracing::info!("  Git:      [{}]", details.git_commit);
-    tracing::info!("  Ringmesh: {}", ringmesh_proto::info::OWN_VERSION);
     // A generated name is logged once the cluster agrees on it.
     if let Some(cluster) = loaded.options.cluster.as_ref().and_then(|cluster| cluster.name.as_ref())
     {
