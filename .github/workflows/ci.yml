@@ -13,7 +13,6 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 env:
-  CARGO_PROFILE_DEV_DEBUG: 0
   PROPTEST_RNG_SEED: 1
 
 jobs:
@@ -45,12 +44,15 @@ jobs:
       - uses: actions/checkout@v5
       - uses: Swatinem/rust-cache@v2
       - uses: ./.github/actions/tools
-      - run: cargo nextest run --locked --profile ci --lib --bins --test '*'
+      - run: >
+          cargo nextest run --locked --profile ci --lib --bins --test '*'
+          -- --include-ignored --skip nightly_
       - run: cargo test --locked --doc
       - name: Repeat some of the tests on epoll
         run: >
           cargo nextest run --locked --profile ci --test integration
           cluster::messages:: cluster::membership:: process::reload::
+          -- --include-ignored --skip nightly_
         env:
           RINGMESH_IO: epoll
           CLUSTER_MIXES: ringmesh

@@ -41,7 +41,7 @@ jobs:
       - name: Try the amd64 package
         run: |
           sudo apt-get install -y ./target/package/ringmesh_*_amd64.deb
-          RINGMESH_BIN=/usr/bin/ringmesh cargo test --locked --test integration -- \
+          RINGMESH_BIN=/usr/bin/ringmesh cargo test --locked --test integration -- --include-ignored \
             protocol::transcripts:: upgrades::the_stores process::packaging::a_stream_survives_a_kill
       - name: Try the amd64 package as a service, on another distribution
         run: sudo scripts/check-deb target/package/ringmesh_*_amd64.deb "$(scripts/tools server)"

@@ -1,6 +1,6 @@
 //! Cluster simulation: after any faults the mesh recovers and all clients share one subject space.
 //!
-//! A failure prints its seed; `SEEDS=n cargo test -p ringmesh-sim NAME` replays it.
+//! A failure prints the command that replays its seed.
 //! `SEEDS=0..1000` runs a range and lists all failures, and `CLUSTER_SIM_NODES=3..41`
 //! sets the cluster size. Ranges are half-open.
 
@@ -32,7 +32,10 @@ fn replay_hint(name: &'static str, seed: u64) -> OnPanic<impl Fn() -> String> {
     OnPanic(move || {
         let key = "CLUSTER_SIM_NODES";
         let nodes = std::env::var(key).map(|nodes| format!("{key}={nodes} "));
-        format!("{}SEEDS={seed} cargo test -p ringmesh-sim {name}", nodes.unwrap_or_default())
+        format!(
+            "{}SEEDS={seed} cargo test --test sim {name} -- --include-ignored",
+            nodes.unwrap_or_default()
+        )
     })
 }
 

@@ -124,5 +124,5 @@ fn check_no_leaks(server: &mut Server) {
 
 /// Prints the replay command if the test fails.
 fn replay_hint(number: u64) -> OnPanic<impl Fn() -> String> {
-    OnPanic(move || format!("SEEDS={number} cargo test -p ringmesh-sim input::"))
+    OnPanic(move || format!("SEEDS={number} cargo test --test sim input:: -- --include-ignored"))
 }

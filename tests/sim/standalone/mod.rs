@@ -1,6 +1,6 @@
 //! Single-server simulation: the guarantees of core NATS hold for many clients under faults.
 //!
-//! A failure prints its seed; `SEEDS=n cargo test -p ringmesh-sim NAME` replays it.
+//! A failure prints the command that replays its seed.
 //! `SEEDS=0..1000` runs a range.
 
 #![allow(clippy::print_stderr, reason = "a failure names its seed")]
@@ -19,7 +19,7 @@ use workload::{Kind, Stats, play};
 
 /// Prints the replay command if the test fails.
 fn replay_hint(name: &'static str, seed: u64) -> OnPanic<impl Fn() -> String> {
-    OnPanic(move || format!("SEEDS={seed} cargo test -p ringmesh-sim {name}"))
+    OnPanic(move || format!("SEEDS={seed} cargo test --test sim {name} -- --include-ignored"))
 }
 
 /// Runs the seeds and returns their combined statistics; `None` if `SEEDS` has chosen them.

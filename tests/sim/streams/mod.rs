@@ -101,7 +101,9 @@ fn run_seeds(name: &str, usual: Range<u64>, plan: fn(u64) -> Plan) {
         match try_run(&plan(seed)) {
             Ok(covered) => coverage.merge(covered),
             Err(error) => {
-                eprintln!("replay: SEEDS={seed} cargo test -p ringmesh-sim {name} -- --nocapture");
+                eprintln!(
+                    "replay: SEEDS={seed} cargo test --test sim {name} -- --ignored --nocapture"
+                );
                 failures.push(format!("SEEDS={seed}: {error:.300}"));
             }
         }

@@ -28,7 +28,9 @@ fn subscribers_get_each_message_once_on_any_topology() {
     let _log = is_replay().then(log::print);
     for seed in seeds(0..12) {
         let sites = Site::random(&mut Rng::new(seed));
-        let _hint = OnPanic(|| format!("SEEDS={seed} cargo test -p ringmesh-sim topology::"));
+        let _hint = OnPanic(|| {
+            format!("SEEDS={seed} cargo test --test sim topology:: -- --include-ignored")
+        });
         let faults = play(Network::start(seed, &sites, true));
         assert!(faults.is_empty(), "{} faults: {:#?}\n{sites:?}", faults.len(), faults.first());
     }

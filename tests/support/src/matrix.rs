@@ -110,30 +110,34 @@ impl fmt::Display for Kind {
     }
 }
 
-/// Turns each `fn(Kind)` into one test per kind. The first two run by default.
+/// Turns each `fn(Kind)` into one test per kind. Only a full run has the last two.
+///
+/// An attribute before a name, such as `#[ignore = "slow"]`, goes to the first two tests.
 #[macro_export]
 macro_rules! on_each_kind {
-    ($($test:ident)*) => {$(
+    ($($(#[$attribute:meta])? $test:ident)*) => {$(
         mod $test {
             #[test]
+            $(#[$attribute])?
             fn one_shard() {
                 super::$test($crate::Kind::DEFAULT);
             }
 
             #[test]
+            $(#[$attribute])?
             fn two_shards() {
                 super::$test($crate::Kind::SHARDED.with_backend_for(stringify!($test)));
             }
 
             #[test]
             #[ignore = "validates the test, not Ringmesh"]
-            fn nats_server() {
+            fn nightly_nats_server() {
                 super::$test($crate::Kind::NatsServer);
             }
 
             #[test]
             #[ignore = "repeats the test with another number of shards"]
-            fn four_shards() {
+            fn nightly_four_shards() {
                 super::$test($crate::Kind::Ringmesh { shards: 4 });
             }
         }
