@@ -373,6 +373,7 @@ fn requests_and_their_replies_allocate_nothing() {
 
 /// A pending request outlives the subscription of its queue member, and with it `max_subs`.
 #[test]
+#[ignore = "slow"]
 fn pending_requests_do_not_keep_the_names_of_their_queue_groups() {
     const GROUPS: usize = 1000;
     // Both lengths are too long for statistics, which keep a bounded number of names.

@@ -12,6 +12,7 @@ use ringmesh_test_support::layout::on_each;
 use ringmesh_test_support::{Broker, Kind, Listener, has_program, is_full, poll, skipped};
 
 #[test]
+#[ignore = "slow"]
 fn names_match_as_in_nats_server() {
     let cases = [
         ("a.headless", "DNS:*.headless"),
@@ -44,6 +45,7 @@ fn names_match_as_in_nats_server() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn keys_and_digests_are_accepted_as_in_nats_server() {
     let mut keys = vec![P256, P384, P521, ED25519, RSA];
     if is_full() {

@@ -23,6 +23,7 @@ const ALREADY_DONE: [&str; 4] =
     ["did not find a replica named", "already exist", "already in use", "stream not found"];
 
 #[test]
+#[ignore = "slow"]
 fn the_book_builds_without_a_broken_link() {
     if !ringmesh_test_support::has_program("mdbook") {
         return;
@@ -41,6 +42,7 @@ fn the_reference_has_every_option() {
 /// Runs everything after the installation in one shell, with only the ports replaced. Each command
 /// must succeed, and the lines of the `text` blocks must be printed in their order.
 #[test]
+#[ignore = "needs Go"]
 fn getting_started() {
     if !ringmesh_test_support::has_program("curl") {
         return;
@@ -105,11 +107,13 @@ fn with_reserved_ports(script: &str) -> (String, Vec<Port>) {
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn operating_a_cluster() {
     run_guide("operating.md", &["a", "b", "c", "d"]);
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn hub_and_edge() {
     run_guide("hub-and-edge.md", &["hub", "edge"]);
 }

@@ -655,6 +655,7 @@ fn listener_has_its_own_no_auth_user(kind: Kind) {
 
 /// Mutated sessions close at most their own connection.
 #[test]
+#[ignore = "slow"]
 fn broker_survives_malformed_input() {
     let server = Server::start(Kind::SHARDED, "", "max_payload: 16K");
     let mut random = fastrand::Rng::with_seed(11);

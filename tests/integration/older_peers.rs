@@ -36,6 +36,7 @@ fn leaf(server: &Broker, name: &str, cluster: &str) -> Client {
 /// The subscribers of one subject leave in every order. The old server has a single entry for all
 /// of them, which must last exactly as long as the last one.
 #[test]
+#[ignore = "needs Go"]
 fn interest_of_clients_and_leaf_nodes_lasts_until_the_last_one_leaves() {
     let Some(old) = old_server(&member(None)) else { return };
     let new = Broker::sharded(&member(Some(&old)));
@@ -72,6 +73,7 @@ fn interest_of_clients_and_leaf_nodes_lasts_until_the_last_one_leaves() {
 /// The route does not tell from which leaf node cluster interest comes, so only the origin of the
 /// message keeps it from returning there.
 #[test]
+#[ignore = "needs Go"]
 fn messages_do_not_return_to_their_leaf_node_cluster() {
     let Some(old) = old_server(&member(None)) else { return };
     let new = Broker::new(&member(Some(&old)));
@@ -92,6 +94,7 @@ fn messages_do_not_return_to_their_leaf_node_cluster() {
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn gateways_and_leaf_nodes_carry_requests_both_ways() {
     let gateway = |name: &str, more: &str| {
         format!("gateway {{ name: {name}, listen: \"127.0.0.1:-1\"\n{more} }}")
@@ -124,6 +127,7 @@ fn gateways_and_leaf_nodes_carry_requests_both_ways() {
 
 /// The dashboard has a subscription there, which nats-server would report as an unknown account.
 #[test]
+#[ignore = "needs Go"]
 fn no_system_account_is_advertised_if_there_is_none() {
     let config = |seed| format!("no_system_account: true\n{}", member(seed));
     let Some(old) = old_server(&config(None)) else { return };

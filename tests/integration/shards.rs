@@ -313,6 +313,7 @@ fn an_mqtt_will_precedes_the_messages_of_the_next_connection() {
 
 /// Every shard knows all subscriptions, but only one of them stores their subjects.
 #[test]
+#[ignore = "slow"]
 fn a_subscription_costs_little_on_the_other_shards() {
     const COUNT: u64 = 100_000;
     let config = |routes: &str| format!("cluster {{ name: C, listen: {{route}}, {routes} }}");

@@ -72,6 +72,7 @@ fn streams_stay_in_their_account_after_reload_and_restart() {
 
 /// JetStream subscribes in a new account at once, possibly before the other shards know of it.
 #[test]
+#[ignore = "slow"]
 fn accounts_can_be_added_while_shards_are_busy() {
     let config = |accounts: usize| {
         let account =

@@ -621,6 +621,7 @@ fn a_wildcard_in_an_api_request_does_not_widen_an_import() {
 
 /// Each request names the generated reply subject of the previous one as its own.
 #[test]
+#[ignore = "slow"]
 fn a_chain_of_pending_requests_does_not_overflow_the_stack() {
     let account = |own: &str, other: &str| {
         format!(

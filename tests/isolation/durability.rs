@@ -36,6 +36,7 @@ fn members_of_one_domain_form_one_jetstream() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn another_domain_in_the_cluster_is_a_separate_jetstream() {
     let mut cluster = Cluster::new(2, STANDALONE);
     let [edge, _] = ["edge1", "edge2"].map(|name| {
@@ -74,6 +75,7 @@ fn a_cluster_member_refuses_a_nats_server_store_and_leaves_it_untouched() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_truncated_replica_is_unhealthy_until_it_is_repaired() {
     let mut cluster = Cluster::new(3, STANDALONE);
     let mut client = cluster.client(0);

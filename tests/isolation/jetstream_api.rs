@@ -174,6 +174,7 @@ fn deleted_details_of_a_huge_gap_are_capped() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pages_are_bounded_in_bytes() {
     let (_broker, mut client) = start(json!({}));
     // Each character takes six bytes in a response.

@@ -274,6 +274,7 @@ fn check(method: Method, native: [Tls; 3], websocket: Tls) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn users_with_mapping_on_one_listener() {
     check(Method::Users, [Map, Off, Off], Off);
     check(Method::Users, [Off, Map, Off], Off);
@@ -282,12 +283,14 @@ fn users_with_mapping_on_one_listener() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn users_with_mutual_tls_on_every_listener() {
     check(Method::Users, [Verify, Map, Map], Verify);
     check(Method::Users, [Map, Verify, Verify], Map);
 }
 
 #[test]
+#[ignore = "slow"]
 fn tokens() {
     check(Method::Token, [Off; 3], Off);
     check(Method::Token, [Off, Verify, Verify], Off);
@@ -295,6 +298,7 @@ fn tokens() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn jwts() {
     check(Method::Operator, [Off; 3], Off);
     check(Method::Operator, [Map, Off, Verify], Off);

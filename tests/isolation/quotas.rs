@@ -29,6 +29,7 @@ fn stalls(broker: &Broker) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backlog_pauses_publishers_on_every_shard_and_loses_nothing() {
     let listeners = "leafnodes { listen: {leaf} }";
     let broker = Broker::sharded(&(config("max_buffered_msgs: 8", "enabled") + listeners));
@@ -183,6 +184,7 @@ fn open_batches_of_one_account_leave_capacity_for_another() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn long_message_ids_are_deduplicated_without_being_retained() {
     let broker = Broker::sharded(&config("", "enabled"));
     let mut client = broker.login("a", "p");

@@ -56,6 +56,7 @@ fn restore(client: &mut Client, config: &Value, uncompressed: &[u8]) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backup_beyond_a_limit_is_refused_and_leaves_nothing() {
     let limits = "{max_mem: 10KB, max_file: 10KB, max_consumers: 1, max_ack_pending: 10}";
     let broker = Broker::new(&config("", limits));

@@ -21,6 +21,7 @@ fn stream(name: &str, replicas: u64) -> serde_json::Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn bursts_and_step_downs_keep_to_the_storage_limit() {
     let (_cluster, mut client) = limited_cluster();
     let streams = [("A", 1), ("B", 1), ("C", 1), ("D", 3), ("E", 3)];
@@ -57,6 +58,7 @@ fn more_replicas_must_fit_the_storage_limit() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_burst_of_lists_waits_instead_of_taking_memory() {
     const REQUESTS: usize = 16;
     let broker = Broker::sharded(&config("", "enabled"));

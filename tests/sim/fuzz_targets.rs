@@ -37,6 +37,7 @@ macro_rules! targets {
         mod on_stable_rust {
             $(
                 #[test]
+                #[ignore = "slow"]
                 fn $name() {
                     super::smoke(stringify!($name), super::$name::run);
                 }

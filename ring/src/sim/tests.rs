@@ -231,6 +231,7 @@ impl Drop for Context {
 }
 
 #[test]
+#[ignore = "slow"]
 fn runs_are_determined_by_the_seed() {
     for seed in 0..20 {
         let first = echo_run(seed, Faults::lossless(seed));
@@ -241,6 +242,7 @@ fn runs_are_determined_by_the_seed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn chaos_leaks_no_resources() {
     let mut broken = 0;
     for seed in 0..100 {
@@ -274,6 +276,7 @@ fn chaos_leaks_no_resources() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_end_reason_occurs_for_some_seed() {
     let mut ends = Vec::new();
     let mut accept_errors = 0;

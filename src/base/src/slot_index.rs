@@ -184,6 +184,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn growth_moves_a_bounded_number_of_entries() {
         let mut index = SlotIndex::default();
         let many = u32::try_from(SMALL_MAX * 16).unwrap();

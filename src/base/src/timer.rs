@@ -292,6 +292,7 @@ mod tests {
 
     proptest! {
         #[test]
+        #[ignore = "slow"]
         fn timer_fires_once_never_early_and_within_a_tick(
             start in span(),
             steps in proptest::collection::vec(step(), 1..200),

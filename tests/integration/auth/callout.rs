@@ -370,6 +370,7 @@ pub(crate) fn without_keys(mut requests: Vec<Value>) -> Vec<Value> {
 const STRICTER: [&str; 2] = ["by websocket: ", "elsewhere: "];
 
 #[test]
+#[ignore = "slow"]
 fn callout_responses_are_handled_like_nats_server() {
     for (keys, more) in
         [(Keys::PLAINTEXT, ""), (Keys::SEALED, ""), (Keys::PLAINTEXT, "allowed_accounts: [AUTH]")]
@@ -493,6 +494,7 @@ fn client_credentials_are_not_logged() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pending_callouts_do_not_lock_out_other_clients() {
     const PENDING: usize = 1100;
     let server = Broker::with_config(Kind::Ringmesh { shards: 1 }, &Keys::PLAINTEXT.config(60, ""));

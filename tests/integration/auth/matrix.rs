@@ -285,6 +285,7 @@ fn probe_all(
 }
 
 #[test]
+#[ignore = "slow"]
 fn authentication_outcomes_match_nats_server() {
     let (mut cells, mut wrong) = (0, Vec::new());
     let trust = Arc::new(Trust::new());

@@ -8,7 +8,11 @@ use std::process::{Child, Command, Output, Stdio};
 
 use ringmesh_test_support::{Broker, Kind, cli_home, nats_cli, on_each_kind, run_nats_py};
 
-on_each_kind! { nats_py_works nats_cli_works }
+on_each_kind! {
+    nats_py_works
+    #[ignore = "needs Go"]
+    nats_cli_works
+}
 
 fn nats_py_works(kind: Kind) {
     run_nats_py(kind, &["test_messages", "test_trouble"], &[]);

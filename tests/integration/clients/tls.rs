@@ -10,6 +10,7 @@ use ringmesh_test_support::{Broker, Kind, TIMEOUT, cli_home, nats_cli, on_each_k
 on_each_kind! {
     nats_py_speaks_tls
     async_nats_speaks_tls
+    #[ignore = "needs Go"]
     nats_cli_speaks_tls
 }
 

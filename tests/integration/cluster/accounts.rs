@@ -69,6 +69,7 @@ impl fmt::Display for Pools {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pools_of_every_size_carry_every_account() {
     let sizes = [[3, 3, 3], [1, 1, 1], [1, 3, 5], [5, 3, 1], [-1, -1, -1], [3, -1, 5], [-1, 1, 3]];
     let cases: Vec<_> = layouts(3)

@@ -228,6 +228,7 @@ fn nodes_without_a_cluster_name_agree_on_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_configured_cluster_name_wins_wherever_it_is() {
     on_each_layout(3, |layout| {
         // nats-server still marks an adopted name as dynamic, so a name learned indirectly is only

@@ -22,22 +22,26 @@ fn nats_py(class: &str) {
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn nats_py_fails_over_to_another_node() {
     nats_py("Reconnect");
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn nats_py_uses_jetstream_of_other_nodes() {
     nats_py("WithoutAccounts");
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn nats_py_uses_jetstream_of_other_nodes_in_its_account() {
     nats_py("WithAccounts");
 }
 
 #[cfg(feature = "jetstream")]
 #[test]
+#[ignore = "needs Go"]
 fn nats_py_uses_streams_key_value_and_object_stores_on_ringmesh_storage() {
     nats_py("OwnStorage");
 }

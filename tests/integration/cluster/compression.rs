@@ -62,6 +62,7 @@ fn transfer(from: &mut Client, to: &mut Client, bodies: &[Vec<u8>]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn compression_is_negotiated_for_every_pair_of_modes() {
     let bodies = bodies();
     let layouts = layouts(2);

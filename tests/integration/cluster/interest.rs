@@ -99,6 +99,7 @@ fn the_last_of_many_subscribers_withdraws_the_interest() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_request_is_served_or_refused_while_the_last_responder_of_its_node_leaves() {
     const ROUNDS: usize = 300;
     on_each_layout(3, |layout| {

@@ -75,11 +75,13 @@ fn check_fan_out(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn fan_out_is_ordered_and_exactly_once() {
     on_each_layout(3, |layout| check_fan_out(&Plan::new(layout).start()));
 }
 
 #[test]
+#[ignore = "slow"]
 fn compressed_fan_out_is_ordered_and_exactly_once() {
     on_each_layout(3, |layout| {
         check_fan_out(&Plan::new(layout).cluster("compression: s2_fast").start());
@@ -87,6 +89,7 @@ fn compressed_fan_out_is_ordered_and_exactly_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn queue_delivery_is_ordered_and_exactly_once() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).start();

@@ -27,6 +27,7 @@ const PEERS: u64 = 60;
 /// The longest stream.
 const STREAM_BYTES_MAX: usize = 128 << 10;
 #[test]
+#[ignore = "slow"]
 fn malformed_route_input_gets_the_documented_errors_and_leaks_nothing() {
     for_each_shard_count(ringmesh_ring::sim::seeds(0..DEFAULT_STREAMS), &[1, 2], play);
 }

@@ -65,6 +65,7 @@ fn some_of(meshes: Vec<Mesh>) -> Vec<Mesh> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn delivery_is_exactly_once_for_every_option_combination() {
     const EACH: usize = 50;
     let whole = std::env::var("CLUSTER_MATRIX").is_ok_and(|matrix| matrix == "whole");

@@ -174,11 +174,13 @@ fn high_latency_causes_no_loss_or_reordering() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stalled_route_is_closed_and_reconnects() {
     stall_a_route(0);
 }
 
 #[test]
+#[ignore = "slow"]
 fn stalled_route_with_a_session_is_closed_and_reconnects() {
     stall_a_route(30);
 }
@@ -222,6 +224,7 @@ fn stall_a_route(window: u32) {
 /// no other recipient.
 #[cfg(feature = "jetstream")]
 #[test]
+#[ignore = "slow"]
 fn producers_wait_for_a_stalled_route() {
     const BODY: usize = 1_000_000;
     const REQUESTS: usize = 400;
@@ -298,6 +301,7 @@ fn silent_route_is_closed_and_reconnects() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn route_with_a_one_way_partition_is_closed_and_reconnects() {
     on_each_layout(2, |layout| {
         for way in [Direction::Out, Direction::Back] {
@@ -326,6 +330,7 @@ fn on_a_switch(layout: &Layout, lines: &str) -> (Plan, Switch) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mesh_recovers_after_a_network_partition() {
     if !available("a cut cable") {
         return;

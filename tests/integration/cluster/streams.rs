@@ -73,6 +73,7 @@ fn await_health(cluster: &Cluster, node: usize) {
 const REPLICATED: &str = r#"{"name":"S","subjects":["s.>"],"num_replicas":3}"#;
 
 #[test]
+#[ignore = "slow"]
 fn replicas_return_the_memory_of_a_burst() {
     let cluster = linked_plan(&Layout(vec![Kind::DEFAULT; 3])).start();
     let mut client = cluster.client(0);

@@ -51,6 +51,7 @@ fn rows<'a>(output: &'a str, name: &str) -> Vec<Vec<&'a str>> {
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn server_list_shows_every_node() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).top(ACCOUNTS).start();
@@ -90,6 +91,7 @@ fn a_heartbeat_counts_the_subscriptions_that_monitoring_counts() {
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn server_ping_is_answered_by_every_node() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).top(ACCOUNTS).start();
@@ -100,6 +102,7 @@ fn server_ping_is_answered_by_every_node() {
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn server_report_connections_shows_the_clients_of_every_node() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).top(ACCOUNTS).start();
@@ -116,6 +119,7 @@ fn server_report_connections_shows_the_clients_of_every_node() {
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn server_report_routes_shows_every_connection() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).top(ACCOUNTS).start();
@@ -127,6 +131,7 @@ fn server_report_routes_shows_every_connection() {
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn server_info_and_requests_reach_every_node() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).top(ACCOUNTS).start();
@@ -177,6 +182,7 @@ fn cluster_with_consumers() -> Cluster {
 
 #[cfg(feature = "jetstream")]
 #[test]
+#[ignore = "needs Go"]
 fn stream_check_and_consumer_check_list_every_replica() {
     let cluster = cluster_with_consumers();
     let is_in_sync = |output: &str, name: &str| {

@@ -28,6 +28,7 @@ const CONFIGS: &[&str] = &[
 ];
 
 #[test]
+#[ignore = "slow"]
 fn a_configuration_opens_the_listeners_of_nats_server() {
     for config in CONFIGS {
         let dir = tempfile::tempdir().unwrap();

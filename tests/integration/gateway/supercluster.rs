@@ -12,6 +12,7 @@ on_each_kind! {
     clusters_discover_each_other
     leaf_nodes_reach_other_clusters
     gateways_use_tls_and_authenticate
+    #[ignore = "needs Go"]
     tools_find_all_servers
     gateway_fails_over_to_another_server
 }

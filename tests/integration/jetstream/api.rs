@@ -14,6 +14,7 @@ use ringmesh_test_support::{Broker, Client, Kind, on_each_kind, root};
 use serde_json::{Value, json};
 
 on_each_kind! {
+    #[ignore = "slow"]
     api_responses_match_nats_server
     limits_of_an_account_change_by_a_reload
     pending_pull_request_is_notified_of_shutdown

@@ -31,6 +31,7 @@ fn a_stream_moves_from_nats_server_to_ringmesh_and_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn interrupted_backup_leaves_no_state() {
     let directory = tempfile::tempdir().unwrap();
     let mut client = Fixture::begin(RINGMESH, directory.path());

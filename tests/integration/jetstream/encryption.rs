@@ -101,6 +101,7 @@ fn fill(client: &mut Client, name: &str) {
 
 /// Re-encryption must skip deleted segments, even on an idle server.
 #[test]
+#[ignore = "slow"]
 fn purged_messages_do_not_block_reencryption() {
     let home = tempfile::tempdir().unwrap();
     let start = |lines: &str| Broker::start(RINGMESH, &configure(home.path(), lines));

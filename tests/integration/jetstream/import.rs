@@ -18,11 +18,13 @@ fn random_workloads_are_imported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn imports_resume_choose_replicas_and_refuse_what_they_cannot_read() {
     run("Procedures");
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_import_serves_what_a_restart_of_nats_server_does() {
     let peer = nats_server();
     let is_full = if ringmesh_test_support::is_full() { "1" } else { "" };
@@ -31,6 +33,7 @@ fn an_import_serves_what_a_restart_of_nats_server_does() {
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn the_commands_of_the_migration_guide_work() {
     let Some(cli) = nats_cli() else { return };
     let (peer, is_clustered) =

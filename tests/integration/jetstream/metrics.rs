@@ -89,6 +89,7 @@ fn metrics_follow_streams_consumers_and_the_disk() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn series_are_bounded_and_totals_are_not() {
     let broker = Broker::new(CONFIG);
     let mut client = broker.client();
@@ -106,6 +107,7 @@ fn series_are_bounded_and_totals_are_not() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_account_cannot_crowd_out_another_or_inflate_the_responses() {
     let account =
         |name| format!("{name} {{ jetstream: on, users: [{{user: {name}, password: p}}] }}");

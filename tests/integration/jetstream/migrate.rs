@@ -19,11 +19,13 @@ fn run(older: Option<&Path>, megabytes: &str, servers: &str, kills: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_account_moves_in_and_back_under_load() {
     run(None, "1", "1", "0");
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn an_account_moves_in_from_the_oldest_nats_server() {
     let Some(oldest) = oldest_nats_server() else { return };
     run(Some(&oldest), "1", "1", "0");
@@ -31,13 +33,13 @@ fn an_account_moves_in_from_the_oldest_nats_server() {
 
 #[test]
 #[ignore = "slow: moves 50 MB twice, and starts over after each kill"]
-fn a_cluster_moves_in_and_back_although_the_tool_is_killed() {
+fn nightly_a_cluster_moves_in_and_back_although_the_tool_is_killed() {
     run(None, "50", "3", "3");
 }
 
 #[test]
 #[ignore = "slow: starts ten clusters"]
-fn a_cluster_moves_in_from_the_oldest_nats_server() {
+fn nightly_a_cluster_moves_in_from_the_oldest_nats_server() {
     let Some(oldest) = oldest_nats_server() else { return };
     run(Some(&oldest), "1", "3", "0");
 }

@@ -28,6 +28,7 @@ fn run(command: &mut Command) -> (bool, String) {
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn the_cli_examples_print_what_they_promise() {
     let Some(cli) = nats_cli() else { return };
     let broker = Broker::new(CONFIG);

@@ -5,7 +5,9 @@ use ringmesh_test_support::client::{Client, await_interest, exchange_all};
 use ringmesh_test_support::{Broker, Kind, on_each_kind};
 
 on_each_kind! {
+    #[ignore = "slow"]
     leaf_nodes_of_two_hubs_reach_everyone_once
+    #[ignore = "slow"]
     leaf_nodes_that_are_a_cluster_reach_everyone_once
     a_queue_group_behind_two_hubs_is_served_once
     client_interest_survives_a_leaf_node_unsubscribe

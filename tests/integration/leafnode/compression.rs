@@ -10,6 +10,7 @@ use super::hubs::{HUBS, count};
 use super::{Hub, http};
 
 on_each_kind! {
+    #[ignore = "slow"]
     compression_mode_is_negotiated
     compressed_data_may_directly_follow_the_handshake
     peer_that_cannot_compress_is_disconnected

@@ -165,6 +165,7 @@ fn use_everywhere(servers: &[&Broker], name: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_leaf_cluster_extends_its_hub_and_outlives_it() {
     let mut hubs = hubs("domain: hub");
     let remotes = |number: usize| remotes(&hubs[number % 2], &hubs[number / 2]);
@@ -192,6 +193,7 @@ fn a_leaf_cluster_extends_its_hub_and_outlives_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn spokes_reach_each_other_through_the_hub() {
     // Replication is not subject to `max_payload`.
     let small = "max_payload: 4096";
@@ -408,6 +410,7 @@ fn another_hub_receives_no_proof_of_membership() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_without_the_hint_stays_out_and_says_why() {
     let hubs = hubs("");
     let remotes = remotes(&hubs[0], &hubs[0]);

@@ -36,12 +36,14 @@ fn run_python(broker: &Broker, index: usize) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn python_examples_lose_nothing() {
     assert_eq!(run_python(&Broker::new(JETSTREAM), 0), "delivery 2\n");
     assert_eq!(run_python(&limited_broker(), 1), "last reading 749\n");
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn cli_examples_lose_nothing() {
     if !ringmesh_test_support::has_program("curl") {
         return;

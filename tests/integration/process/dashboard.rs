@@ -113,12 +113,12 @@ fn the_prefix_replaces_both_of_the_exporters_namespaces() {
 
 #[test]
 #[ignore = "opens 10,000 connections"]
-fn the_page_stays_usable_with_1000_streams_and_10000_connections() {
+fn nightly_the_page_stays_usable_with_1000_streams_and_10000_connections() {
     in_browser("scale");
 }
 
 #[test]
 #[ignore = "waits for a real Prometheus to scrape"]
-fn prometheus_evaluates_the_alerts_and_every_query_of_the_grafana_dashboard() {
+fn nightly_prometheus_evaluates_the_alerts_and_every_query_of_the_grafana_dashboard() {
     run_script("grafana.py", "prometheus", "queries");
 }

@@ -95,6 +95,7 @@ fn three_nodes_form_a_mesh_that_carries_messages() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn authenticated_cluster_accepts_only_the_correct_password() {
     let example = "authentication.conf";
     // bcrypt is slow on a loaded machine.

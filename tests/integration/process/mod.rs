@@ -360,6 +360,7 @@ fn mask_type_errors(output: RunOutput, start: &str) -> RunOutput {
 }
 
 #[test]
+#[ignore = "slow"]
 fn config_check_matches_nats_server() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("other.conf"), "max_payload: 1024\n").unwrap();

@@ -11,6 +11,7 @@ use ringmesh_test_support::{Kind, Log, root, wait_exit};
 const RINGMESH: Kind = Kind::Ringmesh { shards: 1 };
 
 #[test]
+#[ignore = "slow"]
 fn a_release_has_a_tarball_a_package_a_list_of_dependencies_and_right_checksums() {
     let dir = tempfile::tempdir().unwrap();
     let mut package = Command::new(root().join("scripts/package"));
@@ -77,6 +78,7 @@ fn a_stream_survives_a_kill() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_image_serves_as_another_user_under_the_paths_of_the_official_one() {
     let dir = tempfile::tempdir().unwrap();
     // Other users need access to the directory.
@@ -143,6 +145,7 @@ fn add_base(image: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn systemd_unit_is_valid_and_hardened() {
     if !has_program("systemd-analyze") {
         return;
@@ -163,6 +166,7 @@ fn systemd_unit_is_valid_and_hardened() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn systemd_unit_keeps_the_default_store_and_allows_the_latency_options() {
     let unit = std::fs::read_to_string(root().join("scripts/packaging/ringmesh.service")).unwrap();
     // Of several lines with one key, the last takes precedence.

@@ -25,6 +25,7 @@ fn parse(page: &[u8]) -> Result<Vec<Series>, String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_parser_rejects_invalid_pages() {
     let gauge = |name: &str, labels: &str| {
         format!("# HELP {name} help\n# TYPE {name} gauge\n{name}{{{labels}}} 1\n")

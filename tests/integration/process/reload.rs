@@ -81,6 +81,7 @@ fn a_reload_that_removes_a_user_or_changes_its_password_closes_it() {
 
 #[test]
 #[expect(clippy::print_stderr, reason = "a failure shows the case")]
+#[ignore = "slow"]
 fn reload_keeps_clients_with_valid_credentials() {
     let named = ",\"user\":\"u\",\"pass\":\"p\"";
     let token = ",\"auth_token\":\"t\"";

@@ -13,6 +13,7 @@ const IO_URING: (u32, u32) = (425, 427);
 const AFTER_4_18: (u32, u32) = (424, u32::MAX);
 
 #[test]
+#[ignore = "slow"]
 fn every_transcript_passes_where_io_uring_is_forbidden() {
     refuse(IO_URING, libc::EPERM);
     crate::protocol::runner::play_all(RINGMESH, "");

@@ -99,7 +99,7 @@ const GO_CLIENT: &str = "github.com/nats-io/nats.go@v1.55.0";
 
 #[test]
 #[ignore = "downloads and compiles the Go client"]
-fn the_go_example_connects() {
+fn nightly_the_go_example_connects() {
     if !ringmesh_test_support::has_program("go") {
         return;
     }

@@ -13,6 +13,7 @@ use std::net::{Shutdown, TcpStream};
 use ringmesh_test_support::{Broker, Kind, TIMEOUT};
 
 #[test]
+#[ignore = "slow"]
 fn random_sessions_match_nats_server() {
     let reference = Broker::start(Kind::NatsServer, &[] as &[&str]);
     let ours: Vec<_> = [1, 2, 4]

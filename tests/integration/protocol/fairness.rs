@@ -7,6 +7,7 @@ use ringmesh_test_support::{Broker, Client, Kind, Listener};
 use tempfile::TempDir;
 
 #[test]
+#[ignore = "slow"]
 fn password_checks_of_disconnected_clients_do_not_delay_authentication() {
     const WRONG: usize = 60;
     for shards in [1, 4] {
@@ -28,6 +29,7 @@ fn password_checks_of_disconnected_clients_do_not_delay_authentication() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pipelined_pings_are_served_while_the_client_reads() {
     const PINGS: usize = 12_000_000;
     let broker = Broker::start::<&str>(Kind::Ringmesh { shards: 1 }, &[]);

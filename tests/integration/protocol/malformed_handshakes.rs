@@ -118,6 +118,7 @@ fn play(mut stream: impl Read + Write, writes: &[&[u8]]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn malformed_handshakes_do_not_affect_the_server() {
     for websocket in ["ws", "wss"] {
         let server = Server::start(2, websocket);
@@ -200,6 +201,7 @@ const FLOOD: usize = 8 << 20;
 const COST_MAX: usize = 128 << 10;
 
 #[test]
+#[ignore = "slow"]
 fn unauthenticated_connections_use_bounded_memory() {
     let server = Server::start(1, "ws");
     server.serves();

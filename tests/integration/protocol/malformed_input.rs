@@ -19,6 +19,7 @@ const DEFAULT_STREAMS: u64 = 6_000;
 /// The maximum length of a stream of fragments; random streams are shorter.
 const STREAM_BYTES_MAX: usize = 24 << 10;
 #[test]
+#[ignore = "slow"]
 fn malformed_input_causes_no_crash_or_leak() {
     for_each_shard_count(ringmesh_ring::sim::seeds(0..DEFAULT_STREAMS), &[1, 2, 4], play);
 }

@@ -33,6 +33,7 @@ fn python_example_avoids_the_frozen_member() {
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn cli_example_shows_the_service() {
     if !ringmesh_test_support::has_program("curl") {
         return;

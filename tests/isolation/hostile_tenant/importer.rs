@@ -122,6 +122,7 @@ fn vault(owner: &mut Client) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_importer_changes_only_consumers() {
     let imported = endpoints().filter(|(_, is_imported)| *is_imported).map(|(call, _)| call);
     let mut cluster = Cluster::new(3, &config(imported));

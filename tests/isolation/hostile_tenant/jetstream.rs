@@ -43,6 +43,7 @@ fn stream_configs() -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stream_configuration() {
     check(|node, value| {
         let mut client = node.login("a", "p");
@@ -66,6 +67,7 @@ fn stream_configuration() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn requests_and_headers() {
     let push = json!({"stream_name": "S", "action": "create", "config": {
         "name": "C", "durable_name": "C", "description": "d", "filter_subject": "s.*",
@@ -145,6 +147,7 @@ fn send_headers(client: &mut Client, value: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn consumer_options_dead_letters_and_redrive() {
     let request = |metadata: &Value| {
         let config = json!({"durable_name": "C", "ack_policy": "explicit", "metadata": metadata});
@@ -252,6 +255,7 @@ fn restore(client: &mut Client, backup: &Value) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn backups() {
     let template = json!({
         "stream": {

@@ -40,6 +40,7 @@ fn client_protocol(node: &Broker, listener: Listener, value: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn client_and_websocket() {
     check(|node, value| {
         client_protocol(node, Listener::Client, value);
@@ -48,6 +49,7 @@ fn client_and_websocket() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn leaf_node() {
     check(|node, value| {
         let connect = json!({
@@ -88,6 +90,7 @@ fn mqtt_session(node: &Broker, options: Options<'_>, packets: &[Vec<u8>]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mqtt() {
     check(|node, value| {
         let mut ids = (0..).map(|number| node_hash(&format!("{number}{value}")));

@@ -200,6 +200,13 @@ fn run_beside_slow_recipients(seed: u64) -> Counters {
 }
 
 #[test]
+fn one_seed() {
+    run_beside_slow_recipients(0);
+    run_with_a_cut_route(0);
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_recipient_that_keeps_up_does_not_wait_for_one_that_lags() {
     let chosen = chosen_seeds();
     let mut sum = Counters::default();
@@ -212,11 +219,13 @@ fn a_recipient_that_keeps_up_does_not_wait_for_one_that_lags() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_producer_whose_recipients_are_all_slower_loses_nothing() {
     run_with_only_slow_recipients(seeds(0..10));
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_full_link_slows_only_the_publishers_that_fill_it() {
     for seed in seeds(0..10) {
         let _hint = replay_hint("a_full_link_slows_only_the_publishers_that_fill_it", seed);
@@ -267,7 +276,7 @@ fn run_with_a_cut_route(seed: u64) {
 
 #[test]
 #[ignore = "takes minutes; the same checks on more seeds"]
-fn many_more_seeds() {
+fn nightly_more_seeds() {
     for seed in 30..400 {
         let _hint = replay_hint("a_recipient_that_keeps_up_does_not_wait_for_one_that_lags", seed);
         run_beside_slow_recipients(seed);

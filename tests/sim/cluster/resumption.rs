@@ -263,13 +263,19 @@ fn run_seeds(usual: std::ops::Range<u64>) {
 }
 
 #[test]
+fn one_seed() {
+    outlast_faults(0);
+}
+
+#[test]
+#[ignore = "slow"]
 fn short_faults_lose_nothing() {
     run_seeds(0..12);
 }
 
 #[test]
 #[ignore = "takes minutes; the same checks on more seeds"]
-fn many_more_seeds() {
+fn nightly_more_seeds() {
     run_seeds(12..312);
 }
 

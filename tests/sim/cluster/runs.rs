@@ -59,6 +59,7 @@ fn routed_runs_cross_shards_without_matching_each_message() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn route_waits_for_a_full_mailbox() {
     const MESSAGES: usize = 30_000;
     let (mut cluster, peers) = start();

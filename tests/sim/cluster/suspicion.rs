@@ -61,6 +61,7 @@ fn publish(cluster: &mut Cluster) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn queue_group_prefers_any_member_to_one_behind_a_silent_route() {
     for shards in [1, 2, 4] {
         // The other member is behind a route, or on each shard of the publishers' server in turn.

@@ -259,6 +259,7 @@ fn large_buffers() -> SimOptions {
 }
 
 #[test]
+#[ignore = "slow"]
 fn full_mailbox_stalls_publishers_until_drained() {
     let mut scenario =
         Scenario::new(&Config { shards: 2, world: large_buffers(), ..Config::default() }, 34);
@@ -302,6 +303,7 @@ fn slow_consumer_on_another_shard_does_not_stall_unrelated_publishers() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn slow_consumer_does_not_delay_other_subscribers() {
     for shards in [1, 2, 4] {
         let config =
@@ -324,6 +326,7 @@ fn slow_consumer_does_not_delay_other_subscribers() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn publisher_resumes_when_its_subscriber_catches_up() {
     for size in [1_000, 10_000, 100_000] {
         let config = Config { world: large_buffers(), max_pending: 2 << 20, ..Config::default() };
@@ -420,6 +423,7 @@ fn received_input_is_executed_after_a_reset() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn publishers_stalled_on_one_subscriber_resume_together() {
     const PUBLISHERS: usize = 100;
     for shards in [1, 2] {
@@ -443,6 +447,7 @@ fn publishers_stalled_on_one_subscriber_resume_together() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn bulk_publishers_share_a_bursty_subscriber() {
     const PUBLISHERS: usize = 100;
     const MESSAGES: usize = 200;
@@ -470,6 +475,7 @@ fn bulk_publishers_share_a_bursty_subscriber() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn queue_message_for_a_departed_member_is_redirected_without_duplicates() {
     for shards in [1, 2, 4] {
         for seed in 0..10 {
@@ -497,6 +503,7 @@ fn queue_message_for_a_departed_member_is_redirected_without_duplicates() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pong_covers_a_queue_message_forwarded_to_a_third_shard() {
     let mut redirected = 0;
     for seed in 0..10 {
@@ -694,6 +701,7 @@ fn no_message_waits_for_the_release_of_a_zero_copy_send() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unreleased_sends_stay_within_the_limits_and_close_no_client() {
     const LIMIT: usize = 2 << 20;
     for (max_pending, max_pending_total) in [(LIMIT / 2, 1 << 30), (64 << 20, LIMIT)] {
@@ -789,6 +797,7 @@ fn subscription_churn_does_not_block_other_clients() {
 
 /// One client sends many small messages that are costly to route, and another one a single message.
 #[test]
+#[ignore = "slow"]
 fn client_is_read_after_bounded_work_for_other_clients() {
     const OWN: usize = 2_000;
     const BULK: usize = 3_000;

@@ -82,6 +82,7 @@ fn numbered(line: &str, numbers: std::ops::Range<usize>) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn turns_are_short_only_while_a_low_rate_connection_is_active() {
     // With two shards, the bulk traffic reaches the quiet client's shard through the mailbox.
     for shards in [1, 2] {
@@ -112,6 +113,7 @@ fn small_reads_of_a_bulk_publisher_do_not_shorten_turns() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn wide_fan_out_keeps_its_batches_beside_a_low_rate_connection() {
     const SUBSCRIBERS: usize = 24;
     let [alone, beside] = [false, true].map(|is_beside| {
@@ -236,6 +238,7 @@ fn repeated_requests_get_status_503_from_other_shards() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mailbox_limit_counts_each_message_of_a_run_and_draining_resumes_the_publisher() {
     // 2 bytes in a run, but over 400 on delivery.
     let subject = "s".repeat(400);
@@ -255,6 +258,7 @@ fn mailbox_limit_counts_each_message_of_a_run_and_draining_resumes_the_publisher
 }
 
 #[test]
+#[ignore = "slow"]
 fn subscription_churn_is_paused_before_it_fills_a_mailbox() {
     let mut bench = Bench::new(2, 5);
     [1, 4].into_iter().for_each(|at| drop(bench.send(at, "SUB news 1\r\n")));

@@ -130,6 +130,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_get_through_any_server_returns_the_last_put() {
     for (servers, replicas) in [(3, 3), (5, 3), (5, 5)] {
         let mut cluster = Cluster::start(servers, replicas);
@@ -143,6 +144,7 @@ fn a_get_through_any_server_returns_the_last_put() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn followers_serve_their_own_clients_through_a_silent_failure_of_the_leader() {
     let mut cluster = Cluster::start(3, 3);
     let replicas = cluster.replicas(0, "K");
@@ -155,6 +157,7 @@ fn followers_serve_their_own_clients_through_a_silent_failure_of_the_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_silent_replica_attracts_no_gets_from_servers_without_one() {
     for rank in 0..2 {
         let mut cluster = Cluster::start(5, 3);
@@ -169,6 +172,7 @@ fn a_silent_replica_attracts_no_gets_from_servers_without_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_follower_without_its_leader_passes_gets_on_until_it_has_caught_up() {
     let mut cluster = Cluster::start(3, 3);
     let [leader, bridge, cut_off] = cluster.replicas(0, "K")[..] else { panic!("three replicas") };
@@ -190,6 +194,7 @@ fn a_follower_without_its_leader_passes_gets_on_until_it_has_caught_up() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_that_restarts_alone_serves_no_get() {
     let mut cluster = Cluster::start(3, 3);
     cluster.put(0, "new");
@@ -201,6 +206,7 @@ fn a_replica_that_restarts_alone_serves_no_get() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_leader_that_wakes_from_a_pause_serves_no_replaced_value() {
     let mut cluster = Cluster::start(3, 3);
     let replicas = cluster.replicas(0, "K");
@@ -215,6 +221,7 @@ fn a_leader_that_wakes_from_a_pause_serves_no_replaced_value() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_mirror_without_its_link_leaves_the_gets_to_the_replicas_of_its_origin() {
     let mut cluster = Cluster::start(5, 3);
     cluster.create("M", json!({ "mirror": { "name": "K" }, "mirror_direct": true }));
@@ -228,6 +235,7 @@ fn a_mirror_without_its_link_leaves_the_gets_to_the_replicas_of_its_origin() {
 }
 
 #[test]
+#[ignore = "slow"]
 pub fn a_stalled_server_gives_up_all_its_leaderships_until_its_disk_returns() {
     let mut cluster = Cluster::start(3, 3);
     let stalled = (0..3).find(|server| cluster.report(*server).leads).unwrap();

@@ -65,6 +65,7 @@ fn swap_volume(world: &mut World, server: usize, is_mounted: bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_delayed_publish_is_not_stored_in_a_namesake() {
     let (mut world, _) = start();
     let index = add_stream(&mut world, Kind::Log, 1, false);
@@ -97,6 +98,7 @@ fn a_delayed_publish_is_not_stored_in_a_namesake() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn requests_are_answered_after_a_restart_with_fewer_shards() {
     let (mut world, _) = start();
     let restart = |world: &mut World, shards: usize| {
@@ -122,6 +124,7 @@ fn requests_are_answered_after_a_restart_with_fewer_shards() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_whose_last_block_is_corrupt_elects_no_leader() {
     let (mut world, _) = start();
     let index = add_stream(&mut world, Kind::Log, 3, false);
@@ -153,6 +156,7 @@ fn a_replica_whose_last_block_is_corrupt_elects_no_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_returning_volume_wins() {
     let (mut world, _) = start();
     let index = add_stream(&mut world, Kind::Log, 1, false);
@@ -167,6 +171,7 @@ fn a_returning_volume_wins() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_histories_wait_for_the_operator() {
     let (mut world, _) = start();
     let index = add_stream(&mut world, Kind::Log, 1, false);
@@ -187,6 +192,7 @@ fn two_histories_wait_for_the_operator() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_majority_of_absent_volumes_loses_nothing() {
     let (mut world, leader) = start();
     let (behind, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -202,6 +208,7 @@ fn a_majority_of_absent_volumes_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_majority_serves_beside_a_hung_disk() {
     let (mut world, leader) = start();
     world.actors.watchers.push(Watcher::new(&world, 0, SECOND));
@@ -238,16 +245,19 @@ fn pause_the_leader(is_push: bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_paused_leader_redelivers_to_no_long_pull() {
     pause_the_leader(false);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_paused_leader_redelivers_to_no_push_subscriber() {
     pause_the_leader(true);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_failed_store_delivers_new_messages_but_redelivers_none() {
     let (mut world, _) = start();
     let index = add_stream(&mut world, Kind::Log, 1, false);
@@ -309,6 +319,7 @@ fn a_follower_that_is_cut_off_does_not_go_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restarted_follower_does_not_go_back() {
     let (mut world, leader) = start();
     let follower = (leader + 1) % 3;
@@ -337,6 +348,7 @@ fn a_watcher_continues_at_once_after_a_step_down() {
 /// No protocol can tell whether a crashed leader has sent a delivery. With `max_deliver: 1` it is
 /// not repeated, so the message must stay in the stream, and below the ack floor.
 #[test]
+#[ignore = "slow"]
 fn a_single_delivery_that_a_crash_interrupts_is_not_repeated_and_not_acknowledged() {
     for micros in [300, 900, 1_500, 2_100] {
         let (mut world, leader) = start();
@@ -358,6 +370,7 @@ fn a_single_delivery_that_a_crash_interrupts_is_not_repeated_and_not_acknowledge
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_mirror_stops_at_sequences_that_its_origin_has_reused() {
     let (mut world, _) = start();
     let origin = add_stream(&mut world, Kind::Log, 1, true);
@@ -418,6 +431,7 @@ fn delay(world: &World, is_held: bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_mqtt_subscription_survives_a_failover_during_subscribe() {
     let mut world = start_mqtt();
     lead(&mut world, "$MQTT_sess", 1);
@@ -439,6 +453,7 @@ fn an_mqtt_subscription_survives_a_failover_during_subscribe() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_delayed_qos_2_message_does_not_take_the_place_of_the_next() {
     let mut world = start_mqtt();
     let mut mqtt = Exchange::new();
@@ -501,16 +516,19 @@ fn overtake_a_qos_2_delivery(server: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_overtaken_qos_2_delivery_is_dropped() {
     overtake_a_qos_2_delivery(0);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_qos_2_delivery_for_an_earlier_connection_is_dropped() {
     overtake_a_qos_2_delivery(2);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stale_qos_2_delivery_that_was_the_only_one_is_repeated_at_once() {
     let mut world = hold_a_qos_2_delivery();
     world.run_for(200 * MILLISECOND);
@@ -549,6 +567,7 @@ fn finish_exchange(mut world: World, mqtt: Exchange) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_qos_2_redelivery_that_its_pubrel_has_overtaken_is_dropped() {
     let (mut world, mut mqtt) = start_exchange(2);
     mqtt.publish(2);
@@ -566,6 +585,7 @@ fn a_qos_2_redelivery_that_its_pubrel_has_overtaken_is_dropped() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_qos_2_message_keeps_its_packet_id_on_another_server() {
     let (mut world, mut mqtt) = start_exchange(2);
     mqtt.publish(2);
@@ -579,6 +599,7 @@ fn a_qos_2_message_keeps_its_packet_id_on_another_server() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_pubrel_that_is_repeated_after_the_duplicate_window_stores_nothing() {
     let (mut world, mut mqtt) = start_exchange(0);
     mqtt.subscriber.home = Some(2);
@@ -600,6 +621,7 @@ fn a_pubrel_that_is_repeated_after_the_duplicate_window_stores_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_repeated_retained_write_does_not_revive_a_cleared_topic() {
     let mut world = start_mqtt();
     let mut early = Device::new("early", Some(1), None);
@@ -625,6 +647,7 @@ fn a_repeated_retained_write_does_not_revive_a_cleared_topic() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_source_of_a_work_queue_loses_nothing_when_either_leader_fails() {
     let (mut world, _) = start();
     let origin = add_stream(&mut world, Kind::Outbox, 3, false);

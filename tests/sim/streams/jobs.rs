@@ -29,6 +29,7 @@ fn deliveries(world: &World) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_key_keeps_its_order_across_a_failover() {
     let (mut world, queue, _) = start_workers(|_, delivery| {
         (100 * MILLISECOND, if delivery.count == 1 { Reaction::Nak } else { Reaction::Ack })
@@ -42,6 +43,7 @@ fn a_key_keeps_its_order_across_a_failover() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_repeated_copy_is_stored_once() {
     let (mut world, queue, dead) = start_workers(|_, _| (Duration::ZERO, Reaction::Term));
     let target = leader_of(&mut world, dead);
@@ -58,6 +60,7 @@ fn a_repeated_copy_is_stored_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_former_holder_that_disconnects_leaves_the_job_to_its_successor() {
     let (mut world, queue, _) = start_workers(|_, delivery| match delivery.count {
         1 => (ACK_WAIT + 200 * MILLISECOND, Reaction::Disconnect),

@@ -39,28 +39,41 @@ use self::plan::{Extra, PathFilter, Plan};
 use self::world::{Coverage, World};
 
 #[test]
+fn one_standalone_seed() {
+    World::run(&Plan::standalone(0));
+}
+
+#[test]
+fn one_cluster_seed() {
+    World::run(&Plan { rounds: 1, ..Plan::cluster(0) });
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_standalone_server_keeps_its_promises() {
     run_seeds("streams::a_standalone", 0..8, Plan::standalone);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_keeps_its_promises() {
     run_seeds("streams::a_cluster", 0..4, Plan::cluster);
 }
 
 #[test]
 #[ignore = "takes minutes; the same checks on more seeds"]
-fn many_standalone_servers_keep_their_promises() {
+fn nightly_many_standalone_servers_keep_their_promises() {
     run_seeds("streams::a_standalone", 8..200, Plan::standalone);
 }
 
 #[test]
 #[ignore = "takes minutes; the same checks on more seeds"]
-fn many_clusters_keep_their_promises() {
+fn nightly_many_clusters_keep_their_promises() {
     run_seeds("streams::a_cluster", 4..100, Plan::cluster);
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_same_seed_gives_the_same_run() {
     let plan = Plan { rounds: 1, ..Plan::cluster(0) };
     assert_eq!(World::run(&plan).0, World::run(&plan).0);
@@ -68,6 +81,7 @@ fn the_same_seed_gives_the_same_run() {
 
 /// Shows that the simulation can fail, and that every class of fsync is needed.
 #[test]
+#[ignore = "slow"]
 fn ignoring_any_class_of_fsync_is_detected() {
     let classes: [(&str, PathFilter); 5] = [
         ("WAL", |path| machine::class_of(path) == Some("wal")),

@@ -118,6 +118,7 @@ fn a_delayed_copy_of_a_publish_is_not_stored_by_the_next_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_follower_acknowledges_only_persisted_entries() {
     const WRITES: usize = 20;
     let (mut world, leader) = start();

@@ -126,6 +126,11 @@ fn compare_recovery(usual: Range<u64>) {
 }
 
 #[test]
+fn one_seed() {
+    compare_recovery(0..1);
+}
+
+#[test]
 #[ignore = "slow"]
 fn a_session_delays_recovery_from_a_death_by_a_second_at_most() {
     compare_recovery(0..18);
@@ -133,6 +138,6 @@ fn a_session_delays_recovery_from_a_death_by_a_second_at_most() {
 
 #[test]
 #[ignore = "takes minutes; the same checks on more seeds"]
-fn many_more_deaths() {
+fn nightly_more_deaths() {
     compare_recovery(18..360);
 }

@@ -24,12 +24,22 @@ const ROUNDS: usize = 8;
 const BURST: usize = 24;
 
 #[test]
+fn one_seed() {
+    run_seeds(0..1);
+}
+
+#[test]
+#[ignore = "slow"]
 fn subscribers_get_each_message_once_on_any_topology() {
+    run_seeds(seeds(0..12));
+}
+
+fn run_seeds(seeds: std::ops::Range<u64>) {
     let _log = is_replay().then(log::print);
-    for seed in seeds(0..12) {
+    for seed in seeds {
         let sites = Site::random(&mut Rng::new(seed));
         let _hint = OnPanic(|| {
-            format!("SEEDS={seed} cargo test --test sim topology:: -- --include-ignored")
+            format!("SEEDS={seed} cargo test --test sim topology::subscribers -- --include-ignored")
         });
         let faults = play(Network::start(seed, &sites, true));
         assert!(faults.is_empty(), "{} faults: {:#?}\n{sites:?}", faults.len(), faults.first());

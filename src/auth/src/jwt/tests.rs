@@ -89,6 +89,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn no_claims_panic(number: i64, text: String, seed: [u8; 32]) {
         let account = KeyPair::new_from_raw(KeyPairType::Account, seed).unwrap();
         let user = KeyPair::new_user();

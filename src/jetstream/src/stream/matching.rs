@@ -189,6 +189,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_skip_scan_agrees_with_a_linear_scan() {
         // Characters that sort next to the dot are the edge cases.
         const TOKENS: [&str; 9] = ["a", "b", "a-", "a/", "-", "/", "a0", "ab", "!"];

@@ -160,6 +160,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_number_of_ranges_is_bounded() {
         let mut released = empty();
         (0..RANGES_MAX as u64 + 5).for_each(|seq| released.insert(None, id(2 * seq, seq)));

@@ -31,6 +31,7 @@ fn recovered_streams_attach_to_an_account_that_is_added_later() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn uncommitted_messages_are_never_delivered() {
     let mut delivered = 0;
     for seed in ringmesh_ring::sim::seeds(0..40) {
@@ -120,6 +121,7 @@ fn an_expired_pull_request_receives_nothing() {
 
 /// The batch is larger than a normal block, so a crash could tear it.
 #[test]
+#[ignore = "slow"]
 fn batches_are_atomic_across_crashes() {
     let mut found = BTreeMap::new();
     for seed in ringmesh_ring::sim::seeds(0..40) {

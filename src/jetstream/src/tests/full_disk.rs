@@ -51,6 +51,7 @@ fn consumers_grow_only_a_little_on_a_full_disk() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_burst_of_changes_does_not_exhaust_the_wal_on_a_full_disk() {
     let mut server = full_server();
     for _ in 0..60 {

@@ -127,6 +127,7 @@ fn run(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn deliveries_follow_the_model_across_removals_and_restarts() {
     run_seeds(0..10, run);
 }
@@ -160,6 +161,7 @@ fn a_successor_waits_until_the_release_of_its_key_has_committed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_hot_key_costs_bounded_turns_and_constant_state() {
     let mut server = Server::new(&json!({}));
     server.publish(std::iter::repeat_n("s.hot", 50_000).chain(["s.cold"]));

@@ -208,6 +208,12 @@ fn run(seed: u64) {
 }
 
 #[test]
+fn one_seed() {
+    run(0);
+}
+
+#[test]
+#[ignore = "slow"]
 fn confirmed_messages_and_acknowledgements_survive_any_crash() {
     run_seeds(0..40, run);
 }

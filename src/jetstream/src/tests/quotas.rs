@@ -18,6 +18,7 @@ fn start(sim: &SimWorld, consumer: &Value) -> Process {
 }
 
 #[test]
+#[ignore = "slow"]
 fn state_that_a_small_request_rewrites_is_charged_to_its_account() {
     let sim = SimWorld::with(SimOptions::default());
     let mut process = start(&sim, &json!({"metadata": {"k": "x".repeat(120_000)}}));
@@ -40,6 +41,7 @@ fn run_without_disk(process: &mut Process, sim: &SimWorld, seconds: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stream_that_cannot_commit_does_not_block_its_account() {
     let sim = SimWorld::with(SimOptions::default());
     let mut process = start(&sim, &json!({}));

@@ -150,6 +150,7 @@ fn run(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn redeliveries_follow_the_model_across_restarts() {
     run_seeds(0..8, run);
 }

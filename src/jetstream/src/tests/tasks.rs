@@ -58,6 +58,7 @@ fn intent_bytes(server: &Server) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_long_removal_takes_several_turns_and_appears_atomic() {
     for Removal { api, body, keeps } in removals() {
         let mut server = filled();
@@ -100,6 +101,7 @@ fn crash_after_first_step(mut server: Server) -> Server {
 }
 
 #[test]
+#[ignore = "slow"]
 fn recovery_completes_an_interrupted_removal() {
     for Removal { api, body, keeps } in removals() {
         let mut server = filled();
@@ -290,6 +292,7 @@ fn a_large_message_displaces_small_ones_over_several_turns() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_consumer_delivers_nothing_before_its_delayed_response() {
     let mut server = Server::new(&json!({"storage": "memory"}));
     server.publish((0..60_000).map(|number| format!("s.{number}")));

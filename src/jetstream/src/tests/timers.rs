@@ -45,6 +45,6 @@ fn naks_with_decreasing_delays_move_one_timer() {
 
 #[test]
 #[ignore = "creates 100,000 pull requests"]
-fn a_hundred_thousand_expired_pull_requests_leave_no_timers() {
+fn nightly_a_hundred_thousand_expired_pull_requests_leave_no_timers() {
     expire_pulls(100_000);
 }

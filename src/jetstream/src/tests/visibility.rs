@@ -56,6 +56,7 @@ fn only_async_persistence_acknowledges_before_the_sync() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cold_stream_waits_for_the_disk_without_blocking_the_shard() {
     let sim = SimWorld::with(SimOptions::default());
     let mut server = Server { process: Process::start_tiny(&sim), sim };

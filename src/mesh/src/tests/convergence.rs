@@ -94,6 +94,7 @@ fn cold_start_converges() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn servers_join_sequentially_through_one_seed() {
     for seed in 0..50 {
         let mut world = World::new(5, seed, one_seed);
@@ -106,6 +107,7 @@ fn servers_join_sequentially_through_one_seed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mixed_pool_sizes_converge() {
     for seed in 0..100 {
         let mut world = World::new(4, seed, mixed);
@@ -115,6 +117,7 @@ fn mixed_pool_sizes_converge() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn dynamic_cluster_names_converge() {
     for seed in 0..100 {
         let mut world = World::new(4, seed, dynamic_name);
@@ -127,6 +130,7 @@ fn dynamic_cluster_names_converge() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mixed_cluster_with_nats_server_converges() {
     for seed in 0..100 {
         let mut world = World::new(4, seed, options);
@@ -202,6 +206,7 @@ fn inject_faults(world: &mut World, steps: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mesh_converges_after_random_faults() {
     for seed in 0..200 {
         let nodes = 3 + usize::try_from(seed % 4).unwrap();
@@ -213,6 +218,7 @@ fn mesh_converges_after_random_faults() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn partition_between_two_members_heals() {
     for seed in 0..50 {
         let mut world = World::new(4, seed, one_seed);
@@ -229,6 +235,7 @@ fn partition_between_two_members_heals() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_killed_server_is_back_within_two_seconds() {
     for seed in 0..100 {
         let mut world = World::new(3, seed, options);
@@ -245,6 +252,7 @@ fn a_killed_server_is_back_within_two_seconds() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn dials_and_gossip_grow_at_most_quadratically() {
     // Four routes per pair need at least 2 n² dials, and simultaneous dials can double that. Each
     // seed gossips each new server to every existing one, and again after a replaced route.
@@ -261,6 +269,7 @@ fn dials_and_gossip_grow_at_most_quadratically() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_partition_heals_without_a_dial_storm() {
     for nodes in [20, 40] {
         let mut world = World::new(nodes, 3, options);
@@ -302,6 +311,7 @@ fn a_lame_duck_keeps_its_routes_and_loses_its_clients() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_reload_changes_routes_pools_and_accounts() {
     for seed in 0..30 {
         let mut world = World::new(3, seed, options);

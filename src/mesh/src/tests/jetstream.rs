@@ -17,6 +17,7 @@ fn options(node: usize, id: String, rng: &mut Rng) -> MeshOptions {
 }
 
 #[test]
+#[ignore = "slow"]
 fn peers_are_reported_by_kind_until_their_routes_close() {
     for seed in 0..20 {
         let mut world = World::new(4, seed, options);

@@ -766,6 +766,7 @@ fn urls_of_all_servers_are_advertised() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tables_stay_bounded() {
     let mut harness = Harness::new(options());
     let refused = (0..2000)

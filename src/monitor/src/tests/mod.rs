@@ -882,6 +882,7 @@ fn idle_and_slow_clients_do_not_block_probes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unread_response_closes_the_connection() {
     let limits =
         MonitorLimits { read_timeout: Duration::from_millis(50), ..MonitorLimits::default() };

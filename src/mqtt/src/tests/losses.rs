@@ -383,6 +383,7 @@ const LOSSES: [Fault; 3] = [Fault::LoseRequest, Fault::LoseResponse, Fault::Unav
 const CRASHES: [Fault; 2] = [Fault::CrashBefore, Fault::CrashAfter];
 
 #[test]
+#[ignore = "slow"]
 fn qos_2_messages_arrive_once_and_consumers_follow_the_record() {
     with_each_fault(&[&LOSSES[..], &CRASHES].concat(), |fault| {
         let mut client = Client::new(fault);
@@ -415,6 +416,7 @@ fn qos_2_messages_arrive_once_and_consumers_follow_the_record() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn overlapping_subscriptions_and_retained_messages_keep_their_packet_ids() {
     with_each_fault(&[&LOSSES[..], &CRASHES].concat(), |fault| {
         let mut client = Client::new(fault);

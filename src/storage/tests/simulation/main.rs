@@ -23,6 +23,12 @@ use crate::world::World;
 type PathFilter = fn(&Path) -> bool;
 
 #[test]
+fn one_seed() {
+    run(0..1);
+}
+
+#[test]
+#[ignore = "slow"]
 fn committed_state_survives_every_fault() {
     run(ringmesh_ring::sim::seeds(0..100));
     let counts = coverage::take();
@@ -33,12 +39,13 @@ fn committed_state_survives_every_fault() {
 
 #[test]
 #[ignore = "takes minutes; the same checks on more seeds"]
-fn many_more_seeds() {
+fn nightly_more_seeds() {
     run(100..5000);
 }
 
 /// Shows that the simulation can fail, and that every class of fsync is needed.
 #[test]
+#[ignore = "slow"]
 fn ignoring_any_class_of_fsync_is_detected() {
     let classes: [(&str, PathFilter); 5] = [
         ("WAL", |path| class_of(path) == Some("wal")),

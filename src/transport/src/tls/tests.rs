@@ -99,6 +99,7 @@ impl Pair {
 }
 
 #[test]
+#[ignore = "slow"]
 fn handshake_completes_with_any_fragmentation() {
     let ca = TestCa::new();
     let accepts = ca.options(&["a.test"]);
@@ -306,6 +307,7 @@ fn record(bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn corrupt_handshakes_fail_cleanly() {
     let ca = TestCa::new();
     let options = ca.options(&["a.test"]);

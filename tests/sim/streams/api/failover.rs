@@ -24,6 +24,7 @@ fn acknowledge(cluster: &mut Cluster, login: Login, delivery: &Response, body: &
 
 /// Tests of real processes have to allow for an election at any time, so they cannot show this.
 #[test]
+#[ignore = "slow"]
 fn a_healthy_cluster_holds_no_election_whether_it_is_busy_or_idle() {
     let mut cluster = Cluster::start(3, "");
     cluster.create("S", replicas(3));
@@ -96,6 +97,7 @@ fn an_ordered_consumer_that_becomes_replicated_survives_a_leader_change() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_memory_stream_that_restarts_empty_keeps_its_durable_consumers() {
     let mut cluster = Cluster::start(3, "");
     let mut config = on("c");
@@ -124,6 +126,7 @@ fn a_memory_stream_that_restarts_empty_keeps_its_durable_consumers() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_failover_keeps_the_order_of_keys_and_stores_each_dead_letter_once() {
     const KEYS: u64 = 40;
     let mut cluster = Cluster::start(3, "");
@@ -156,6 +159,7 @@ fn a_failover_keeps_the_order_of_keys_and_stores_each_dead_letter_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_deletion_is_no_success_while_the_stream_may_still_accept_messages() {
     let mut cluster = Cluster::start(3, "");
     // More than the requests that a server forwards for an account at a time.

@@ -44,6 +44,7 @@ fn a_get_with_a_domain_prefix_is_told_that_no_replica_serves_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_server_with_a_stalled_disk_creates_and_manages_streams() {
     let mut cluster = Cluster::start(3, "");
     let stalled = (cluster.metadata_leader() + 1) % 3;

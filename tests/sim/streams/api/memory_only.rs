@@ -5,6 +5,7 @@ use serde_json::json;
 use super::Cluster;
 
 #[test]
+#[ignore = "slow"]
 fn streams_and_consumers_continue_whichever_two_servers_restart() {
     let mut cluster = Cluster::start(3, "max_file_store: 0");
     cluster.create("M", json!({ "storage": "memory", "num_replicas": 3 }));

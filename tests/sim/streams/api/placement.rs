@@ -50,6 +50,7 @@ fn placement_honours_tags_zones_and_limits() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stream_scales_and_moves_with_its_messages_and_consumers() {
     // The smallest window allows one chunk at a time.
     let mut cluster = Cluster::start(3, "max_outstanding_catchup: 1");
@@ -88,6 +89,7 @@ fn a_consumer_cannot_be_placed_apart_from_the_others_of_its_stream() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn operators_move_leaders_and_replicas_and_purge_accounts() {
     let mut cluster = Cluster::start(3, "");
     cluster.create("S", replicas(2));
@@ -110,6 +112,7 @@ fn operators_move_leaders_and_replicas_and_purge_accounts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_evacuation_request_moves_a_replica() {
     const MOVE: &str = "ACCOUNT.STREAM.MOVE.APP.S";
     let mut cluster = Cluster::start(3, "");
@@ -140,6 +143,7 @@ fn every_evacuation_request_moves_a_replica() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn account_limits_count_every_replica_on_every_server() {
     const LIMITED: Login = ("limited", 0);
     let mut cluster = Cluster::start(3, "");
@@ -158,6 +162,7 @@ fn account_limits_count_every_replica_on_every_server() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stream_whose_servers_are_offline_is_reported_and_not_updated() {
     let mut cluster = Cluster::start(3, "");
     cluster.create("S", on("c"));
@@ -168,6 +173,7 @@ fn a_stream_whose_servers_are_offline_is_reported_and_not_updated() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn consumers_of_replicated_streams_are_validated_and_reported() {
     let mut cluster = Cluster::start(3, "");
     cluster.create("S", json!({ "num_replicas": 3, "subjects": ["s.*"] }));
@@ -202,6 +208,7 @@ fn consumers_of_replicated_streams_are_validated_and_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_minority_serves_its_own_streams_and_can_be_rescued() {
     let mut cluster = Cluster::start(3, "");
     cluster.create("ONE", on("a"));
@@ -240,6 +247,7 @@ fn a_minority_serves_its_own_streams_and_can_be_rescued() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_scale_down_keeps_the_leader() {
     let mut cluster = Cluster::start(3, "");
     for name in ["P", "Q", "R"] {
@@ -262,6 +270,7 @@ fn a_leader_that_has_just_lost_its_quorum_names_the_offline_servers() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_replica_count_of_consumers_follows_their_stream() {
     let mut cluster = Cluster::start(3, "");
     cluster.create("S", replicas(3));

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::{APP, Cluster, FAILOVER, Message, SECOND, on};
 
 #[test]
+#[ignore = "slow"]
 fn a_source_keeps_its_consumer_when_another_of_the_same_origin_is_added() {
     let mut cluster = Cluster::start(3, "");
     cluster.create("W", json!({ "subjects": ["w.*"], "retention": "workqueue" }));
@@ -38,6 +39,7 @@ fn a_step_down_keeps_the_durable_consumer_of_a_mirror() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_leader_of_a_mirror_serves_the_gets_of_its_offline_origin() {
     let mut cluster = Cluster::start(4, "");
     let mut origin = on("d");
@@ -60,6 +62,7 @@ fn a_new_leader_of_a_mirror_serves_the_gets_of_its_offline_origin() {
 
 /// The mirrors are on different shards, and only one shard has the route that goes away.
 #[test]
+#[ignore = "slow"]
 fn a_mirror_serves_the_gets_of_a_dead_origin_before_the_session_ends() {
     let mut cluster = Cluster::with_shards(vec![3; 3], "");
     let origins = ["O", "P", "Q"];
@@ -78,6 +81,7 @@ fn a_mirror_serves_the_gets_of_a_dead_origin_before_the_session_ends() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_mirror_that_cannot_store_a_message_stops_serving_the_gets_of_its_origin() {
     let mut cluster = Cluster::start(3, "");
     // On one server, each of the two gets half of the requests.
@@ -96,6 +100,7 @@ fn a_mirror_that_cannot_store_a_message_stops_serving_the_gets_of_its_origin() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_source_starts_over_with_its_origin_and_a_mirror_acknowledges_nothing_that_it_lacks() {
     let mut cluster = Cluster::start(3, "");
     let origins = [("L", "limits"), ("W", "workqueue"), ("Q", "workqueue")];

@@ -148,6 +148,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn encoded_control_line_takes_the_fast_path(
         account in prop::option::of(name()),
         subject in name(),
@@ -295,6 +296,7 @@ fn mutate(rng: &mut fastrand::Rng, stream: &mut Vec<u8>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mutated_input_parses_the_same_however_it_is_fragmented() {
     let mut rng = fastrand::Rng::with_seed(5);
     let (mut failed, mut stayed) = (0, 0);

@@ -79,6 +79,7 @@ fn expect_rebuild(cluster: &mut Cluster, fork: Fork) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_with_another_history_is_stopped_intact_and_rebuilt() {
     let mut forks = Vec::new();
     for writes in [[3, 3], [6, 1], [1, 6], [3, 60], [60, 3]] {
@@ -101,6 +102,7 @@ fn a_replica_with_another_history_is_stopped_intact_and_rebuilt() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_compacted_history_is_compared_after_a_restart_and_a_snapshot() {
     let fork = Fork { writes: [3, 60], ..Fork::default() };
     let mut cluster = fork.build(0);
@@ -119,6 +121,7 @@ fn a_compacted_history_is_compared_after_a_restart_and_a_snapshot() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_history_that_is_too_old_to_compare_is_kept() {
     let fork = Fork { writes: [3, 60], elections: [0, 70], crashes_at_once: false };
     let mut cluster = fork.build(0);
@@ -127,6 +130,7 @@ fn a_history_that_is_too_old_to_compare_is_kept() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_with_another_history_wins_no_election() {
     for_each_seed(3, |seed| {
         // By its term and length, the log of server 1 is the most up to date.

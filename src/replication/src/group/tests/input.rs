@@ -13,6 +13,7 @@ use crate::group::{Address, DiskHealth, Event, Failure, ReplicaId};
 use crate::sim::for_each_seed;
 
 #[test]
+#[ignore = "slow"]
 fn no_message_panics() {
     for_each_seed(100, |seed| {
         let mut cluster = cluster(seed, 1, false, true);

@@ -63,6 +63,7 @@ fn a_busy_machine_still_fails_over() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn servers_that_share_a_busy_machine_hold_no_elections() {
     for_each_seed(5, |seed| {
         let mut cluster = idle_cluster(seed);

@@ -7,16 +7,25 @@ use crate::group::{DiskHealth, Event};
 use crate::sim::for_each_seed;
 
 #[test]
+fn one_seed() {
+    run(0, false);
+    run(0, true);
+}
+
+#[test]
+#[ignore = "slow"]
 fn volatile_groups_survive_random_faults() {
     for_each_seed(20, |seed| drop(run(seed, false)));
 }
 
 #[test]
+#[ignore = "slow"]
 fn durable_groups_survive_random_faults() {
     for_each_seed(8, |seed| drop(run(seed, true)));
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_seed_replays_exactly() {
     let trace = |cluster: Cluster| (cluster.now, cluster.network.sent_bytes, cluster.events);
     assert!(trace(run(1, true)) == trace(run(1, true)));

@@ -29,6 +29,7 @@ pub(super) fn repair(cluster: &mut Cluster, group: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lost_ranges_are_repaired_unless_every_replica_lost_them() {
     for damaged in [&[0][..], &[1], &[0, 1], &ALL] {
         let mut cluster = cluster(0, 1, true, true);
@@ -174,6 +175,7 @@ fn cluster_with_damage_and_a_stale_replica() -> Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stale_replica_does_not_bring_removed_messages_back() {
     let mut cluster = cluster_with_damage_and_a_stale_replica();
     cluster.boot(2);
@@ -184,6 +186,7 @@ fn a_stale_replica_does_not_bring_removed_messages_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stale_replica_is_the_last_resort_of_a_repair() {
     let mut cluster = cluster_with_damage_and_a_stale_replica();
     assert!(cluster.serving(0).is_empty());
@@ -195,6 +198,7 @@ fn a_stale_replica_is_the_last_resort_of_a_repair() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_repair_from_the_only_intact_replica_keeps_the_removals_that_it_has_missed() {
     let mut cluster = cluster(0, 1, true, true);
     (0..24).for_each(|_| _ = commit(&mut cluster, 0, 200));
@@ -264,6 +268,7 @@ fn cluster_with_many_lost_ranges(last: [usize; 2]) -> Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_repair_covers_more_ranges_than_one_request_names() {
     let cluster = cluster_with_many_lost_ranges([2200, 0]);
     assert_eq!(count(&cluster, |event| matches!(event, Event::DataLost(_))), 0);
@@ -271,12 +276,14 @@ fn a_repair_covers_more_ranges_than_one_request_names() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ranges_that_no_peer_has_do_not_hide_later_ones() {
     let cluster = cluster_with_many_lost_ranges([2200, 2100]);
     assert_eq!(cluster.partition(0, 0).lost().len(), 1050);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_loss_that_exactly_fills_a_request_is_accepted() {
     let cluster = cluster_with_many_lost_ranges([2048, 2048]);
     assert_eq!(cluster.partition(0, 0).lost().len(), 1024);

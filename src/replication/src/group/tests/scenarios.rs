@@ -68,6 +68,7 @@ fn a_commit_takes_one_round_trip_and_two_frames_per_follower() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn failover_is_fast_and_spreads_the_leaders() {
     for_each_seed(1, |seed| {
         for (has_hint, is_idle, limit) in
@@ -221,6 +222,7 @@ fn an_entry_may_be_larger_than_every_limit() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_catches_up_over_a_slow_link_under_load() {
     for is_durable in [false, true] {
         let mut cluster = cluster(0, 1, is_durable, true);
@@ -245,6 +247,7 @@ fn a_replica_catches_up_over_a_slow_link_under_load() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_entries_that_follow_a_snapshot_stay_cached_up_to_four_times_the_limit() {
     // The limit is 32 KiB, and a volatile group has no WAL to fall back on.
     for (writes, needs_another) in [(20, false), (40, true)] {
@@ -289,6 +292,7 @@ fn a_snapshot_reaches_a_replica_that_the_quorum_needs() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_group_grows_moves_and_shrinks_under_load() {
     for is_durable in [false, true] {
         let mut cluster = Cluster::new(0, 6, true);

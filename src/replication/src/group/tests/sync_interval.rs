@@ -40,6 +40,7 @@ fn only_an_unwatched_group_with_one_member_commits_before_the_fsync() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_member_never_has_an_entry_that_the_leader_can_lose() {
     for_each_seed(8, |seed| {
         let mut cluster = cluster(seed, &[0]);

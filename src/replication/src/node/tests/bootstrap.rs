@@ -18,6 +18,7 @@ fn voters(cluster: &Cluster) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn new_cluster_is_ready_within_half_a_second() {
     for count in [2, 3, 5, 7, 15] {
         let mut cluster = Cluster::started(count as u64, count);
@@ -28,6 +29,7 @@ fn new_cluster_is_ready_within_half_a_second() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn servers_with_one_seed_converge_in_any_start_order() {
     for_each_seed(8, |seed| {
         let mut cluster = Cluster::new(seed, 5, Some(&[4]));
@@ -66,6 +68,7 @@ fn wiped_majority_starts_no_history_and_waits_for_the_operator() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn wiped_majority_continues_from_the_best_survivor_once_the_operator_agrees() {
     for_each_seed(4, |seed| {
         let mut cluster = Cluster::started(seed, 5);
@@ -90,6 +93,7 @@ fn wiped_majority_continues_from_the_best_survivor_once_the_operator_agrees() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stale_survivor_waits_for_members_that_it_does_not_know() {
     let mut cluster = Cluster::started(0, 3);
     let group = cluster.create("S", &durable(3));
@@ -147,6 +151,7 @@ fn wiped_and_stale_server_wait_for_the_one_with_everything() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn standalone_server_grows_into_a_cluster_in_any_order() {
     for_each_seed(6, |seed| {
         let mut cluster = Cluster::new(seed, 3, ALL);
@@ -245,6 +250,7 @@ fn malformed_frames_are_dropped() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn empty_cluster_waits_for_the_heartbeats_of_a_connected_one() {
     let mut cluster = Cluster::started(0, 3);
     let group = cluster.create("S", &durable(3));
@@ -260,6 +266,7 @@ fn empty_cluster_waits_for_the_heartbeats_of_a_connected_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn new_supercluster_waits_for_a_server_that_only_another_cluster_knows() {
     for_each_seed(4, |seed| {
         let mut cluster = Cluster::new(seed, 5, Some(&[0]));

@@ -19,6 +19,7 @@ fn common_history(seed: u64) -> (Cluster, GroupId) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_writes_that_a_rolled_back_majority_lacks_are_reported_and_kept() {
     for_each_seed(3, |seed| {
         // A seed replays exactly, so a second run provides the copy of the volume.

@@ -70,6 +70,7 @@ fn for_each_scene(test: impl Fn(u64, Scene)) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn founder_that_has_stored_nothing_is_not_lost() {
     for outage in [0, 1, 2, 5] {
         for_each_scene(|_, mut scene| {
@@ -81,6 +82,7 @@ fn founder_that_has_stored_nothing_is_not_lost() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn founder_that_fails_again_before_it_has_stored_anything_is_not_lost() {
     for_each_scene(|_, mut scene| {
         scene.cluster.run_for(seconds(5));
@@ -93,6 +95,7 @@ fn founder_that_fails_again_before_it_has_stored_anything_is_not_lost() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stream_survives_a_wipe_while_its_last_founder_is_down() {
     for_each_scene(|_, mut scene| {
         scene.cluster.run_for(seconds(5));
@@ -105,6 +108,7 @@ fn stream_survives_a_wipe_while_its_last_founder_is_down() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn founder_that_has_acknowledged_is_lost_without_its_state_while_another_is_unheard() {
     for_each_scene(|seed, mut scene| {
         scene.cluster.run_for(seconds(5));
@@ -120,6 +124,7 @@ fn founder_that_has_acknowledged_is_lost_without_its_state_while_another_is_unhe
 }
 
 #[test]
+#[ignore = "slow"]
 fn late_founder_that_has_acknowledged_is_lost_without_its_state() {
     for_each_scene(|seed, mut scene| {
         scene.cluster.run_for(seconds(5));

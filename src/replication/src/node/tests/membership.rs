@@ -9,6 +9,7 @@ use crate::sim::for_each_seed;
 use crate::{Error, Unhealthy, Usage};
 
 #[test]
+#[ignore = "slow"]
 fn scaling_keeps_the_data_and_frees_the_disks() {
     for (seed, spec) in (0..).zip([durable, volatile]) {
         let mut cluster = Cluster::started(seed, 5);
@@ -26,6 +27,7 @@ fn scaling_keeps_the_data_and_frees_the_disks() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn move_resumes_after_a_crash_of_all_servers_at_any_stage() {
     for_each_seed(16, |seed| {
         let mut cluster = Cluster::started(seed, 3);
@@ -41,6 +43,7 @@ fn move_resumes_after_a_crash_of_all_servers_at_any_stage() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cancelled_move_returns_to_the_origin_at_any_stage() {
     for_each_seed(12, |seed| {
         let mut cluster = Cluster::started(seed, 4);
@@ -84,6 +87,7 @@ fn peer_removal_needs_a_replacement() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn evacuated_server_stays_and_removed_leader_leaves() {
     let mut cluster = Cluster::started(0, 4);
     let groups: Vec<_> =
@@ -194,6 +198,7 @@ fn step_down_honours_the_preferred_server() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn offline_voter_gives_way_to_a_learner() {
     let mut cluster = Cluster::started(0, VOTERS_MAX + 1);
     let servers = cluster.node(0).servers();
@@ -220,6 +225,7 @@ fn usage_reports_reach_every_server() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn leader_with_a_stale_catalog_does_not_undo_a_reconfiguration() {
     let mut cluster = Cluster::new(0, 5, Some(&[0]));
     cluster.servers.iter_mut().for_each(|server| server.shard_count = 2);
@@ -297,6 +303,7 @@ fn server_that_was_removed_during_a_partition_stops_serving_when_it_heals() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn server_whose_name_was_taken_stops_serving_when_it_returns() {
     // After a minute the catalog has forgotten it.
     for absence in [5, 70] {

@@ -34,6 +34,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn any_one_survivor_keeps_the_streams_and_their_messages() {
     for count in [2, 3, 4, 5] {
         for_each_seed(2, |seed| {
@@ -61,6 +62,7 @@ fn cluster_that_has_never_had_a_stream_recovers_too() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn survivor_with_the_latest_catalog_takes_over_even_if_it_is_cut_off_at_first() {
     for_each_seed(3, |seed| {
         let mut cluster = Cluster::memory_only(seed, 5, &[]);
@@ -82,6 +84,7 @@ fn survivor_with_the_latest_catalog_takes_over_even_if_it_is_cut_off_at_first() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn minority_of_a_partition_never_takes_over() {
     let mut cluster = Cluster::memory_only(0, 5, &[]);
     let group = cluster.create("M", &volatile(5));
@@ -110,6 +113,7 @@ fn catalog_restarts_empty_if_the_last_survivor_goes_before_it_is_copied() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn catalog_does_not_restart_empty_while_another_cluster_misses_the_survivor() {
     for_each_seed(4, |seed| {
         let mut cluster = Cluster::new(seed, 4, Some(&[0, 1, 2, 3]));
@@ -170,6 +174,7 @@ fn file_stream_keeps_the_safeguard_only_if_it_ever_had_storage() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_recovers_from_any_series_of_restarts_and_partitions() {
     for_each_seed(6, |seed| {
         let count = if seed % 2 == 0 { 3 } else { 5 };

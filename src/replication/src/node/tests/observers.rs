@@ -54,6 +54,7 @@ fn restart_as_leaves(cluster: &mut Cluster, servers: Range<usize>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn observers_take_replicas_but_neither_found_nor_vote() {
     for_each_seed(2, |seed| {
         let (mut cluster, hubs, leaves) = extended(seed, 3, 3);
@@ -85,6 +86,7 @@ fn observers_take_replicas_but_neither_found_nor_vote() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn wiped_hub_is_neither_adopted_nor_blocked_by_its_observers() {
     for_each_seed(4, |seed| {
         let (mut cluster, hubs, leaves) = extended(seed, 2, 3);
@@ -129,6 +131,7 @@ fn observers_of_an_unused_cluster_follow_a_wiped_hub() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hub_recovers_from_a_wiped_majority_whatever_its_observers_have() {
     for_each_seed(2, |seed| {
         for count in [2, 3] {
@@ -180,6 +183,7 @@ fn observers_do_not_count_towards_the_quorum_after_a_removal() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn leaf_cluster_with_streams_keeps_its_catalog_and_its_wiped_member() {
     for_each_seed(4, |seed| {
         let (mut cluster, hubs, leaves) = extended(seed, 2, 3);

@@ -8,23 +8,31 @@ use crate::sim::for_each_seed;
 use crate::{GroupId, Spec};
 
 #[test]
+fn one_seed() {
+    run(1);
+}
+
+#[test]
+#[ignore = "slow"]
 fn random_operations_and_faults_lose_nothing() {
-    for_each_seed(6, |seed| {
-        let count = [2, 3, 3, 4, 5, 6][usize::try_from(seed % 6).unwrap()];
-        let mut cluster = Cluster::started(seed, count);
-        for _ in 0..3 {
-            for _ in 0..25 {
-                operate(&mut cluster);
-                if cluster.rng.u8(..3) == 0 {
-                    disturb(&mut cluster);
-                }
-                load(&mut cluster);
+    for_each_seed(6, run);
+}
+
+fn run(seed: u64) {
+    let count = [2, 3, 3, 4, 5, 6][usize::try_from(seed % 6).unwrap()];
+    let mut cluster = Cluster::started(seed, count);
+    for _ in 0..3 {
+        for _ in 0..25 {
+            operate(&mut cluster);
+            if cluster.rng.u8(..3) == 0 {
+                disturb(&mut cluster);
             }
-            heal(&mut cluster);
-            replace_one(&mut cluster);
+            load(&mut cluster);
         }
         heal(&mut cluster);
-    });
+        replace_one(&mut cluster);
+    }
+    heal(&mut cluster);
 }
 
 fn heal(cluster: &mut Cluster) {

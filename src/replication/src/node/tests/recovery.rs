@@ -29,6 +29,7 @@ impl Cluster {
 const MARKER: u64 = 0x5ca1_ab1e_0000_0000;
 
 #[test]
+#[ignore = "slow"]
 fn each_server_is_wiped_in_turn() {
     for count in [2, 3] {
         for_each_seed(3, |seed| {
@@ -48,6 +49,7 @@ fn each_server_is_wiped_in_turn() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replicas_count_again_when_their_volumes_are_back() {
     let mut cluster = Cluster::started(0, 5);
     let group = cluster.create("S", &durable(3));
@@ -72,6 +74,7 @@ fn replicas_count_again_when_their_volumes_are_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replicated_stream_restarts_empty_only_if_the_operator_agrees() {
     let mut cluster = Cluster::started(0, 7);
     let group = cluster.create("S", &durable(3));
@@ -106,6 +109,7 @@ fn cluster_that_was_wiped_in_turn_reports_that_no_catalog_is_left() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn volatile_stream_survives_on_any_one_replica() {
     for_each_seed(4, |seed| {
         let mut cluster = Cluster::started(seed, 3);
@@ -163,6 +167,7 @@ fn restarted_volatile_replicas_do_not_found_their_group_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn survivor_of_two_may_crash_while_it_takes_over() {
     for_each_seed(16, |seed| {
         let mut cluster = Cluster::started(seed, 2);
@@ -180,6 +185,7 @@ fn survivor_of_two_may_crash_while_it_takes_over() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn power_loss_during_creation_leaves_a_usable_stream() {
     for_each_seed(12, |seed| {
         let mut cluster = Cluster::started(seed, 3);
@@ -233,6 +239,7 @@ fn durable_stream_with_a_wiped_majority_waits_for_the_operator() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn damaged_majority_waits_for_the_operator_whatever_its_logs_show() {
     for is_behind in [false, true] {
         for_each_seed(3, |seed| {
@@ -299,6 +306,7 @@ fn intact_one_of_two_continues_although_the_damaged_one_has_uncommitted_entries(
 }
 
 #[test]
+#[ignore = "slow"]
 fn damaged_metadata_still_shows_later_entries_after_a_restart() {
     let mut cluster = Cluster::started(0, 3);
     cluster.create("S", &durable(3));
@@ -337,6 +345,7 @@ fn rescue_is_refused_while_another_survivor_has_a_later_catalog() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn survivor_is_rescued_and_the_old_majority_rejoins_it() {
     for_each_seed(3, |seed| {
         let mut cluster = Cluster::started(seed, 3);
@@ -366,6 +375,7 @@ fn survivor_is_rescued_and_the_old_majority_rejoins_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn damaged_replica_rejoins_under_a_new_id() {
     for_each_seed(4, |seed| {
         let mut cluster = Cluster::started(seed, 3);

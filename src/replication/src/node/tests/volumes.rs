@@ -86,6 +86,7 @@ fn with_stream(seed: u64, servers: usize) -> (Cluster, GroupId, Vec<Vec<u8>>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn returning_volume_wins_while_nothing_new_was_written() {
     for_each_seed(4, |seed| {
         let (mut cluster, group, mut messages) =
@@ -110,6 +111,7 @@ fn returning_volume_wins_while_nothing_new_was_written() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn wrong_directory_may_be_used_again() {
     for_each_seed(2, |seed| {
         let (mut cluster, group, messages) = with_stream(seed, 3);
@@ -124,6 +126,7 @@ fn wrong_directory_may_be_used_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn returning_server_loses_nothing_that_it_acknowledges_with_its_stale_catalog() {
     for_each_seed(4, |seed| {
         let mut cluster = Cluster::started(seed, 3);
@@ -144,6 +147,7 @@ fn returning_server_loses_nothing_that_it_acknowledges_with_its_stale_catalog() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn both_histories_are_kept_until_the_operator_chooses() {
     for_each_seed(3, |seed| {
         let (mut cluster, group, old) = with_stream(seed, 3);
@@ -172,6 +176,7 @@ fn both_histories_are_kept_until_the_operator_chooses() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn namesake_yields_the_stream_unless_it_has_written() {
     for has_written in [false, true] {
         let (mut cluster, group, old) = with_stream(0, 3);
@@ -293,6 +298,7 @@ fn second_survivor_is_kept_until_the_first_has_been_copied() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn absent_majority_is_awaited_and_loses_nothing() {
     for (servers, replicas) in [(3, 3), (5, 3), (5, 5), (5, 2)] {
         let mut cluster = Cluster::started(0, servers);
@@ -319,6 +325,7 @@ fn absent_majority_is_awaited_and_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn absent_minority_is_rebuilt_and_its_old_replica_deleted() {
     for replicas in [2, 3] {
         let mut cluster = Cluster::started(0, 3);

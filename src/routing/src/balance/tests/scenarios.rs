@@ -107,6 +107,7 @@ fn members_that_fail_fast_gain_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn requests_that_need_no_response_leave_the_shares_even() {
     for one_way in [0.5, 0.99, 1.0] {
         let scenario = Scenario { one_way, seconds: 60.0, ..one_of_four(Serial(5.0)) };

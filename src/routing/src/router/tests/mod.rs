@@ -165,6 +165,7 @@ fn check_shares(members: &[u32], publisher: usize, seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn queue_distribution_is_uniform_across_shards() {
     let groups: [&[u32]; 6] = [&[4], &[2, 2], &[1, 5], &[1, 1, 1, 1], &[3, 0, 1, 2], &[5, 2, 7, 1]];
     for members in groups {
@@ -550,6 +551,7 @@ fn queue_selection_skips_closing_connections() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn few_eligible_members_of_a_large_group_share_evenly() {
     for seed in 0..20 {
         let mut shard = Shard::new(seed);

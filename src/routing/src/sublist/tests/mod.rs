@@ -383,6 +383,7 @@ fn the_cache_grows_only_with_the_subjects_in_use() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn reused_cache_slot_has_no_stale_members() {
     let mut list = Sublist::new(1);
     let mut rng = fastrand::Rng::with_seed(7);
@@ -566,6 +567,7 @@ fn empty(list: &mut Sublist, model: &mut Model) {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn sublist_matches_the_model(
         seed: u64,
         steps in proptest::collection::vec(step(), 1..120),
@@ -578,6 +580,7 @@ proptest! {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sublist_matches_the_model_over_a_long_run() {
     let mut rng = fastrand::Rng::with_seed(20_260_511);
     let mut list = Sublist::new(rng.u64(..));

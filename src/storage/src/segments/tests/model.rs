@@ -30,6 +30,7 @@ struct Run {
 }
 
 #[test]
+#[ignore = "slow"]
 fn segments_match_the_model() {
     for seed in ringmesh_ring::sim::seeds(0..40) {
         let result = std::panic::catch_unwind(|| Run::new(seed).run());

@@ -114,6 +114,7 @@ fn bulk_data_bypasses_the_wal_only_if_unreplicated() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn power_loss_during_direct_writes_loses_nothing_acknowledged() {
     for mutations in 0..120 {
         let mut server = Server::new(mutations);

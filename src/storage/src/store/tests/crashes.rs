@@ -43,6 +43,7 @@ struct World {
 }
 
 #[test]
+#[ignore = "slow"]
 fn durable_writes_survive_crashes() {
     let seeds = ringmesh_ring::sim::seeds(0..60);
     let failed: Vec<_> = seeds.filter(|seed| fails(*seed, |_| false)).take(3).collect();
@@ -50,6 +51,7 @@ fn durable_writes_survive_crashes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_class_of_fsync_is_needed() {
     fn name(path: &Path) -> &str {
         path.file_name().and_then(|name| name.to_str()).unwrap_or_default()

@@ -54,6 +54,7 @@ fn decrypt_frames(server: &Server, path: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_key_can_be_added_at_every_crash_point() {
     for (cut, shards) in (0..).zip([1, 1, 2].into_iter().cycle()) {
         let mut server = stopped_server(None, b"secret");

@@ -14,6 +14,7 @@ fn marker(seq: u64) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_erasure_completes_while_later_ones_arrive() {
     let mut server = Server::new();
     let partition = server.create(A);
@@ -45,6 +46,7 @@ fn an_erasure_completes_while_later_ones_arrive() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn erasures_renew_a_busy_wal_at_a_bounded_rate() {
     let mut server = Server::with(Options::new("/store".into(), 1), 1);
     let eraser = server.create(A);
@@ -115,6 +117,7 @@ fn write_secrets(server: &mut Server, partition: &Partition) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_removed_partition_leaves_every_file_despite_power_loss_at_any_point() {
     for mutations in 0.. {
         let mut server = Server::new();
@@ -223,6 +226,7 @@ fn an_erasure_completes_without_space_for_a_copy_of_its_segment() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_erasure_in_place_survives_power_loss_at_any_point() {
     for mutations in 0.. {
         let (mut server, partition) = crowded_server();

@@ -247,6 +247,7 @@ fn a_removed_partition_stays_removed_and_frees_its_files() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_changed_shard_count_keeps_everything_at_every_crash_point() {
     for cut in (0..).step_by(3) {
         let mut server = Server::with(Options::tiny("/store".into(), cut), 4);

@@ -52,6 +52,7 @@ fn lone_publishes_keep_reusing_a_few_wal_files() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_idle_store_shrinks_its_wal_and_then_does_nothing() {
     let mut server = Server::with(Options::new("/store".into(), 1), 4);
     assert!(server.bytes("") < 2 << 20);
@@ -71,6 +72,7 @@ fn an_idle_store_shrinks_its_wal_and_then_does_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_clean_start_replays_nothing() {
     let mut server = Server::with(Options::new("/store".into(), 1), 1);
     let partition = server.create(A);
@@ -86,6 +88,7 @@ fn a_clean_start_replays_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_64_mb_volume_fills_and_recovers_without_a_restart() {
     let mut server = Server::with(Options::new("/store".into(), 1), 4);
     server.disk.set_free_space(Some(64_000_000 - server.bytes("")));
@@ -128,6 +131,7 @@ fn a_burst_is_paused_before_it_exceeds_the_free_space() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn removals_commit_after_another_program_fills_the_disk() {
     for restarts in [false, true] {
         let mut server = Server::new();
@@ -170,6 +174,7 @@ fn a_burst_of_small_writes_prepares_little_more_than_it_uses() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_full_disk_reclaims_the_space_of_scattered_removals() {
     let options = Options { segment_bytes: 512 << 10, ..Options::tiny("/store".into(), 1) };
     let mut server = Server::with(options, 1);

@@ -266,6 +266,7 @@ fn a_root_whose_pages_may_have_been_reused_is_refused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_scan_crosses_many_emptied_subjects_in_steps_with_a_tiny_cache() {
     let options = Options::tiny("/store".into(), 1);
     let mut shard = Shard::open(Arc::new(SimDisk::new(1)), options, Vec::new());

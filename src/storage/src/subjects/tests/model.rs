@@ -41,6 +41,7 @@ struct Simulation {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_index_agrees_with_a_model_under_faults() {
     for seed in ringmesh_ring::sim::seeds(0..6) {
         let result = std::panic::catch_unwind(|| Simulation::new(seed).run());

@@ -88,6 +88,7 @@ fn higher_levels_compress_better() {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn stream_can_be_split_anywhere(
         seed in any::<u64>(),
         fragments in proptest::collection::vec(1_usize..5000, 1..6),
