@@ -1,11 +1,10 @@
 //! Lists, restores and discards the abandoned replicas of a stopped server, for `ringmesh store`.
 //!
-//! A replica is *abandoned* when its stream has continued without it. The server no longer serves
-//! it, but keeps it on disk, because it may be the only copy of acknowledged messages.
+//! The server no longer serves an abandoned replica, but keeps it on disk, because it may be the
+//! only copy of acknowledged messages.
 //!
 //! The `replication` crate does the work, but knows nothing of streams. This module tells it how to
-//! rebuild a stream's entry in the *catalog*, the cluster's list of streams, from the *partition*
-//! in which the replica is stored.
+//! rebuild a stream's entry in the catalog from the partition in which the replica is stored.
 
 pub use ringmesh_replication::Standing;
 pub use ringmesh_replication::offline::{Error, Item, discard};

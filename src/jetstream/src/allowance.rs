@@ -294,9 +294,8 @@ pub(crate) fn awaits_allowance(core: &mut Core, log: &MessageLog, message: &Deli
     let mut bytes = message_size(log.config.storage, message.subject.len(), block.len(), len);
     let staged = core.quotas.used(log.account, Resource::StagedBytes);
     if staged > 0 && memchr::memmem::find(block, b"Nats-Batch-Commit").is_some() {
-        // This message commits an atomic batch, whose earlier messages are *staged*: received but
-        // not stored yet. They need room too. All of the account's staged bytes are an upper bound
-        // on their size.
+        // This message commits an atomic batch, whose earlier messages are staged. They need room
+        // too. All of the account's staged bytes are an upper bound on their size.
         bytes += staged as u64;
     }
     core.ledger.awaits_allowance(terms, &log.config, bytes)

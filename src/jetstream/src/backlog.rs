@@ -4,8 +4,7 @@
 //! long [task](super::stream::tasks) such as a purge, while its next message waits for a disk read
 //! (a [prefetch](super::stream::prefetch)), or while too many of its changes are uncommitted.
 //! Whatever arrives for a busy stream goes into the stream's *backlog*, and other streams carry on.
-//! At the end of each *turn* (one iteration of the shard's event loop), the busy streams share a
-//! budget of work.
+//! At the end of each turn, the busy streams share a budget of work.
 //!
 //! For example, a purge of a million messages takes many turns. The purge request is suspended, and
 //! a publish and a `STREAM.INFO` that arrive meanwhile are queued. When the task has finished, the
@@ -92,8 +91,8 @@ impl Backlogs {
 
     /// When to look at the backlogs again.
     ///
-    /// Nothing signals that a full route has drained, or that a backlog has become *stuck* by
-    /// waiting 3 s for the disk or a quorum. So both need a deadline.
+    /// Nothing signals that a full route has drained, or that a backlog has become stuck. So both
+    /// need a deadline.
     pub(crate) fn next_deadline(&self, now: Time) -> Option<Time> {
         let mut all = self.streams.values().chain(self.orphans.iter().map(|(_, backlog)| backlog));
         let waits = all.any(|backlog| backlog.waits_for_route);
@@ -192,10 +191,9 @@ impl Streams {
 
     /// Whether a message must wait before its stream handles it.
     ///
-    /// It may wait for the storage engine's checkpoints to catch up, for the shard to be granted
-    /// more of the account's storage limit (an *allowance*), or for a scan that finds the last
-    /// sequence of a wildcard which the publish expects. This call requests the allowance or starts
-    /// the scan.
+    /// It may wait for the storage engine's checkpoints to catch up, for an allowance, or for a
+    /// scan that finds the last sequence of a wildcard which the publish expects. This call
+    /// requests the allowance or starts the scan.
     fn must_wait(&mut self, slot: u32, message: &Delivered) -> bool {
         let stream = &mut self.streams[slot as usize];
         if awaits_allowance(&mut self.core, &stream.log, message) {

@@ -2,14 +2,12 @@
 //! quotas.
 //!
 //! Most methods of streams and consumers take this `Core` as an argument. They find each other by
-//! *slot*, an index into the shard's table of streams or into a stream's table of consumers. Slots
-//! are reused, so a reference that may outlive its target also carries the target's unique id.
+//! slot. Slots are reused, so a reference that may outlive its target also carries the target's
+//! unique id.
 //!
-//! `Core` also meters work, so that JetStream cannot hold up the shard's other clients. The unit is
-//! the *subject visit*, the cost of looking at one subject in an index. Code calls `Core::charge`
-//! for what it does, and long loops stop for this *turn* (iteration of the event loop) once
-//! `Core::is_budget_spent`. Sending a message costs 4 visits, for example, and the default budget
-//! is 20,000.
+//! `Core` also meters work, so that JetStream cannot hold up the shard's other clients. Code calls
+//! `Core::charge` for what it does, and long loops stop for this turn once `Core::is_budget_spent`.
+//! Sending a message costs 4 visits, for example, and the default budget is 20,000.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -157,8 +155,7 @@ pub(crate) const MESSAGE_VISITS: usize = 4;
 pub(crate) enum Event {
     /// Responses wait for a quorum to confirm the leader (ReadIndex).
     ReadBarrier { group: GroupId, number: u64 },
-    /// The stream's durable consumers may differ from their backup in the catalog, the cluster's
-    /// replicated list of streams.
+    /// The stream's durable consumers may differ from their backup in the catalog.
     ConsumersChanged(GroupId),
     /// The stream was restored from a backup.
     Restored(GroupId),

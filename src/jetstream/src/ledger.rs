@@ -1,9 +1,9 @@
 //! The storage ledger: each account's configured limits, and its usage.
 //!
-//! A shard counts the bytes of the streams that it leads. Once per *turn* of its event loop, before
-//! the turn's PubAcks leave, it *publishes* its changes: it adds them to sums that all shards of
-//! the server share. Concurrent clients can therefore exceed a standalone server's limit by one
-//! turn's messages per shard.
+//! A shard counts the bytes of the streams that it leads. Once per turn, before the turn's PubAcks
+//! leave, it *publishes* its changes: it adds them to sums that all shards of the server share.
+//! Concurrent clients can therefore exceed a standalone server's limit by one turn's messages per
+//! shard.
 //!
 //! The servers of a cluster report their usage to each other twice a second, and the reports may
 //! leave a stream out for 3 seconds after its leader has changed. That is too coarse to enforce a

@@ -1,15 +1,26 @@
 //! JetStream: streams, consumers and the `$JS.API` request handlers.
 //!
-//! This crate builds NATS streams on two crates that know nothing of NATS. `storage` provides the
-//! *partition*: a log of messages, with a key-value *table* beside it. `replication` gives each
-//! partition a Raft *group*, and keeps the *catalog* of all streams and their placement. A stream
-//! is one partition, and its consumers live in that partition's table. Only the leader runs the
-//! stream's code; followers apply log entries. A standalone server is a cluster of one.
+//! This crate builds NATS streams on two crates that know nothing of NATS. `storage` provides
+//! partitions, and `replication` gives each a Raft group and keeps the catalog. A stream is one
+//! partition, and its consumers live in that partition's table. Only the leader runs the stream's
+//! code; followers apply log entries. A standalone server is a cluster of one.
 //!
-//! A server has several *shards*, each a thread with its own event loop. The `shard` crate is the
-//! *host*: it drives JetStream once per *turn* of that loop. JetStream's options and its `Peers`
-//! are in [`ringmesh_base::jetstream`], so that connections, the mesh and the configuration do not
-//! depend on this crate.
+//! The `shard` crate is the *host*: it drives JetStream once per turn. JetStream's options and its
+//! `Peers` are in [`ringmesh_base::jetstream`], so that connections, the mesh and the configuration
+//! do not depend on this crate.
+//!
+//! # Terms
+//!
+//! - The *first shard* is shard 0, which alone has the catalog.
+//! - A *call* is a request to another shard or server. A client's API request is *forwarded* in a
+//!   call to the leader that can answer it.
+//! - A *read barrier* is a numbered round of heartbeats in which a quorum confirms that a replica
+//!   still leads, as in Raft's `ReadIndex`.
+//! - A *reader* is a read-only stream on a follower, which serves direct gets.
+//! - A stream's *slot* is its index in its shard's table, and a consumer's slot is its index in its
+//!   stream's table of consumers.
+//! - A *subject visit* is the unit of a turn's work budget: the cost of looking at one subject in
+//!   an index.
 //!
 //! # Main types
 //!

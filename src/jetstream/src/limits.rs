@@ -5,8 +5,8 @@
 //! it applies to later allocations.
 //!
 //! A message must fit the server's `max_memory` or `max_storage`, and its account's limit. The
-//! *ledger* counts the bytes in use for both. *Quotas* are per-account bounds on other
-//! memory, such as the message ids that are kept to detect duplicates.
+//! ledger counts the bytes in use for both. *Quotas* are per-account bounds on other memory, such
+//! as the message ids that are kept to detect duplicates.
 
 use ringmesh_auth::account::StorageLimits;
 use ringmesh_auth::permissions::{Principal, Privilege};
@@ -263,11 +263,10 @@ impl Consumers {
     /// The most consumers that the stream may have under the account's `max_consumers`, when a
     /// consumer with `config` is added.
     ///
-    /// An account with *tiers* has separate limits for each replica count. The result is then the
-    /// limit of the new consumer's tier, plus the stream's existing consumers in the other tiers.
-    /// For example, if the R1 tier allows 10 and the stream has 4 consumers in the R3 tier, the
-    /// result for a new R1 consumer is 14. An update can overfill a tier, so each other tier
-    /// contributes at most its own limit.
+    /// For an account with tiers, the result is the limit of the new consumer's tier, plus the
+    /// stream's existing consumers in the other tiers. For example, if the R1 tier allows 10 and
+    /// the stream has 4 consumers in the R3 tier, the result for a new R1 consumer is 14. An update
+    /// can overfill a tier, so each other tier contributes at most its own limit.
     fn account_consumers_max(
         &self,
         core: &Core,

@@ -11,8 +11,7 @@
 //! far, and is sent once
 //!
 //! - those changes have committed, and
-//! - a quorum has confirmed the leader, by that commit or else by a *read barrier*: a round trip to
-//!   the followers that writes nothing.
+//! - a quorum has confirmed the leader, by that commit or else by a read barrier.
 //!
 //! A handler therefore need not declare whether it reads or writes, and cannot forget to wait.
 //!
@@ -169,8 +168,8 @@ impl GatedBus<'_> {
         api.request(accounts, self.bus, reply, header_len, body)
     }
 
-    /// Moves the responses so far to an outbox that waits for a commit of the *catalog*, the
-    /// replicated list of all streams, instead of a commit of the stream.
+    /// Moves the responses so far to an outbox that waits for a commit of the catalog instead of a
+    /// commit of the stream.
     ///
     /// The response to a restore needs this: the client must not get it before the catalog has made
     /// the restored stream visible.

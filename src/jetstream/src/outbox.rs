@@ -1,8 +1,8 @@
 //! Output that waits for a commit.
 //!
 //! A leader changes its stream before the change is durable. Responses, advisories and republished
-//! messages are therefore *staged* in a temporary outbox during an *operation*, one call into the
-//! stream's code. When the operation ends, they are queued behind a [`Gate`].
+//! messages are therefore staged in a temporary outbox during an operation. When the operation
+//! ends, they are queued behind a [`Gate`].
 //!
 //! For example, a publish makes change 7 of its stream, and its PubAck is queued with a gate that
 //! names change 7. When that change has committed, the gate is *open* and the PubAck leaves.

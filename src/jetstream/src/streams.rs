@@ -1,9 +1,8 @@
 //! The streams that a shard serves, and the dispatch of their messages and timers.
 //!
-//! Each stream has a Raft *group*, which replicates its storage *partition*. The stream exists here
-//! only while this shard leads the group, or serves direct gets from a follower's replica (as a
-//! *reader*, `Role::Reader`). [`Streams::start`] loads the stream from its partition into a *slot*
-//! of the table, and [`Streams::stop`] drops it.
+//! Each stream has a Raft group, which replicates its storage partition. The stream exists here
+//! only while this shard leads the group, or runs a reader (`Role::Reader`). [`Streams::start`]
+//! loads the stream from its partition into a slot of the table, and [`Streams::stop`] drops it.
 //!
 //! A publish passes through this module twice. `Streams::handle` finds the stream, and either
 //! queues the message in the stream's backlog or lets the stream store it. The PubAck is held. When
@@ -12,9 +11,8 @@
 //! Every call into a stream that can produce output runs as an [operation](super::operation), which
 //! holds that output until it is safe to send.
 //!
-//! A *turn* is one iteration of the shard's event loop. A *parked read* (the enum `Reader`, which
-//! is unrelated to the role) is a consumer, request or job that waits for a disk read or a commit.
-//! A *job* is a stream's backup or restore, which runs in steps.
+//! The enum `Reader`, which is unrelated to the role, names a parked read. A *job* is a stream's
+//! backup or restore, which runs in steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -229,9 +227,8 @@ impl Streams {
         }
         let stored = Definition::load(&partition)?;
         let (is_new, current) = (stored.is_none(), stored.unwrap_or_else(|| definition.clone()));
-        // The catalog, the replicated list of all streams, has given the name to this stream, so an
-        // earlier stream of that name has been deleted, even if this shard has not heard of the
-        // deletion yet.
+        // The catalog has given the name to this stream, so an earlier stream of that name has been
+        // deleted, even if this shard has not heard of the deletion yet.
         if let Some(former) = self.accounts[account.index()].streams.get(&*current.config.name) {
             self.stop(self.streams[*former as usize].group, Stop::Deleted, bus);
         }

@@ -1,8 +1,7 @@
 //! Requests to the JetStream API of one system.
 //!
-//! A migration copies streams from one NATS system, the *origin*, to another, the *destination*. It
-//! is an ordinary client of both, and a `System` is its connection to either. Most calls are
-//! repeated for up to a minute, so that an election does not fail the migration.
+//! A `System` is the tool's connection to the origin or the destination. Most calls are repeated
+//! for up to a minute, so that an election does not fail the migration.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,9 +1,7 @@
 //! Reads the state of the origin's consumers, and cleans up after the consumers of mirrors and
 //! sources.
 //!
-//! A migration copies streams from the *origin* system to the *destination*. Its last run, the
-//! *cutover*, takes place after the applications have stopped. A *job* is a message of a work
-//! queue, or a delivery that a worker has yet to acknowledge.
+//! A *job* is a message of a work queue, or a delivery that a worker has yet to acknowledge.
 //!
 //! A consumer's info has its positions, but does not say which messages are pending. Those come
 //! from a snapshot of the stream. Where the snapshot omits them, as in a nats-server cluster, the
@@ -15,7 +13,7 @@
 //! name. In the second case the restored consumer must be deleted, or it would retain messages for
 //! ever.
 //!
-//! A *legacy* origin is a nats-server before 2.15. A `step` is the move of one stream.
+//! A `step` is the move of one stream.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,6 @@
 //! Finds what the destination would refuse, before the applications have stopped.
 //!
-//! A migration copies streams from the *origin* system to the *destination*, and each `Move` is the
-//! plan for one stream. An *obstacle* is something that would make the real run fail. A stream is
-//! copied either *live*, while the applications run, or *whole* at the *cutover*, the last run, for
-//! which the applications are stopped.
+//! Each `Move` is the plan for one stream.
 //!
 //! Many limits of a server are not visible to a client, and each version has its own rules for a
 //! configuration. The dry run therefore asks the destination itself: it restores an empty
@@ -98,8 +95,7 @@ pub(crate) async fn remove_leftovers(destination: &System) -> Result<()> {
 /// Checks that the origin permits the subjects with which the cutover finds pending deliveries.
 ///
 /// The cutover reads them from a snapshot. Where a snapshot omits them, it needs the consumer's ack
-/// subjects and advisories instead. A *legacy* origin is nats-server before 2.15, and a consumer's
-/// *open jobs* are its unacknowledged deliveries.
+/// subjects and advisories instead.
 async fn check_origin_permissions(origin: &System, steps: &[&Move]) -> Result<()> {
     let (mut subjects, mut filters) = (Vec::new(), Vec::new());
     for step in steps {
@@ -234,7 +230,6 @@ fn replicas(stream: &Config) -> u64 {
 /// only when the copy gets its real configuration.
 fn check_neighbours(migration: &Migration, step: &Move, moves: &[Move], existing: &[StreamInfo]) {
     let (report, name) = (&migration.report, step.name());
-    // A *marked* stream is an unfinished copy that a migration has made.
     for other in existing.iter().filter(|other| other.name() != name && !staging::is_marked(other))
     {
         let is_taken = |own: &&str| {

@@ -1,7 +1,4 @@
 //! Errors, classified by what can be done about them.
-//!
-//! The *origin* is the system that streams are copied from. The *cutover* is the last run of a
-//! migration, during which the applications must be stopped.
 
 use std::fmt;
 

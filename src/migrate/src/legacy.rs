@@ -5,9 +5,9 @@
 //! the stream says that. A snapshot is a tar archive of the files on the stream's leader. The
 //! consumers' files come after all messages, so the whole stream has to be read.
 //!
-//! Only the *cutover*, the last run of a migration, may take such a snapshot, because the
-//! applications have stopped by then. While a snapshot is being sent, nats-server 2.10 and 2.11
-//! refuse to delete messages, and a work queue keeps the jobs that are acknowledged meanwhile.
+//! Only the cutover may take such a snapshot, because the applications have stopped by then. While
+//! a snapshot is being sent, nats-server 2.10 and 2.11 refuse to delete messages, and a work queue
+//! keeps the jobs that are acknowledged meanwhile.
 
 use std::collections::BTreeMap;
 

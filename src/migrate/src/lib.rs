@@ -15,6 +15,9 @@
 //! subjects or sources, so it holds nothing but copied data and may be replaced. The last step
 //! *opens* each copy: one update removes the mark and applies the origin's configuration.
 //!
+//! A stream's *upstreams* are the streams that it mirrors or sources. A *link* is the entry for its
+//! mirror, or for one source, in the stream's info.
+//!
 //! Two kinds of unfinished copy are exceptions. The copy of a stream with message schedules has its
 //! subjects from the start. The copy of a mirror, and on nats-server a whole copy with sources,
 //! reads its upstream streams even before it is opened; see `whole::is_idle`.

@@ -1,7 +1,7 @@
 //! Copies a stream while it changes.
 //!
-//! This is a *live copy*: most messages move from the origin system to the destination while the
-//! applications run. The *cutover*, after they have stopped, then has little left to do.
+//! With a live copy, most messages move while the applications run. The cutover then has little
+//! left to do.
 //!
 //! Only a mirror can append messages with given sequences and timestamps, and the destination
 //! cannot reach the origin. So the copy is restored as a mirror of a temporary stream at the

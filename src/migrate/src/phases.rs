@@ -1,10 +1,8 @@
 //! The two runs: the copy while the applications run, and the cutover.
 //!
-//! Streams move from the *origin* system to the *destination*. The first run creates or updates the
-//! *live* copies, which follow their streams while those change, and can be repeated. A live copy
-//! gets its messages through a temporary stream, its *feed*. All other streams are copied *whole*
-//! by the cutover. An unfinished copy is *marked* as such in its metadata, and normally lacks the
-//! stream's subjects, so that no application can publish to it.
+//! The first run creates or updates the live copies, and can be repeated. All other streams are
+//! copied whole by the cutover. An unfinished copy is marked as such in its metadata, and normally
+//! lacks the stream's subjects, so that no application can publish to it.
 //!
 //! The cutover runs after the applications have stopped:
 //!
@@ -12,16 +10,15 @@
 //! 2. It completes and verifies every copy, upstreams before the streams that mirror or source
 //!    them.
 //! 3. It checks that the origin has not changed meanwhile.
-//! 4. It *opens* the copies, by giving them the origin's configuration.
+//! 4. It opens the copies.
 //! 5. It waits until mirrors and sources have resumed, and verifies the copies once more.
 //!
 //! A run can be killed at any point, and the next run continues from what it finds at the
 //! destination.
 //!
 //! A `Move`, usually named `step`, is the plan for one stream. Its `target` is the configuration
-//! that the copy gets in the end. Its `level` is higher than the levels of its *upstreams*, the
-//! streams that it mirrors or sources. `Method::Done` means that an earlier cutover has already
-//! opened the copy.
+//! that the copy gets in the end. Its `level` is higher than the levels of its upstreams.
+//! `Method::Done` means that an earlier cutover has already opened the copy.
 //!
 //! `check_consent` fails if the report lists something that is not carried over, unless the
 //! operator has passed `--accept-loss`.
@@ -312,8 +309,7 @@ async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move
     Ok((step, copied))
 }
 
-/// Waits until an opened stream has resumed its mirror or its sources, at the origin's positions. A
-/// *link* is the entry for the mirror, or for one source, in the stream's info.
+/// Waits until an opened stream has resumed its mirror or its sources, at the origin's positions.
 async fn await_links(migration: &Migration, step: &Move) -> Result<()> {
     let (name, origin) = (step.name(), &step.origin.info);
     let is_left_behind =

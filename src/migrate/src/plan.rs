@@ -1,10 +1,8 @@
 //! Decides which streams move, how and in what order, and reports what would be lost.
 //!
-//! Streams move from the *origin* to the *destination*. A stream is copied *live* while the
-//! applications run, or *whole* at the *cutover*, the last run, for which the applications are
-//! stopped. Small streams are left for the cutover, and so are streams whose copy cannot start out
-//! as a mirror, such as work queues. A stream's *upstreams* are the streams that it mirrors or
-//! sources. They get a lower *level* and move first.
+//! A stream gets either a live copy or a whole copy. Small streams are left for the cutover, and so
+//! are streams whose copy cannot start out as a mirror, such as work queues. A stream's upstreams
+//! get a lower *level* and move first.
 
 use std::collections::{BTreeMap, BTreeSet};
 

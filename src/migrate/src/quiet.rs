@@ -1,10 +1,9 @@
-//! Checks that no client is changing the *origin*, the system that streams are migrated from.
+//! Checks that no client is changing the origin.
 //!
-//! The *cutover* is the last run of a migration from the origin system to the destination. Whatever
-//! a client changes during it would be missing at the destination. So the tool takes *surveys*,
-//! which list the state of all streams and consumers. It compares two surveys a second apart before
-//! the cutover, and compares again after copying. Changes that servers make by themselves, such as
-//! expiry, do not count.
+//! Whatever a client changes during the cutover would be missing at the destination. So the tool
+//! takes *surveys*, which list the state of all streams and consumers. It compares two surveys a
+//! second apart before the cutover, and compares again after copying. Changes that servers make by
+//! themselves, such as expiry, do not count.
 
 use std::time::Duration;
 

@@ -1,11 +1,10 @@
 //! Gives a consumer of a live copy the state that it has at the origin.
 //!
-//! A *live copy* is a stream that was restored at the destination while the applications still ran
-//! on the origin. Only a restore can set a consumer's state directly, but the final state is known
-//! only later, when the applications have stopped. So the tool *replays* the consumer's history, by
-//! acting as its worker. For example, the origin has delivered up to 14, and 11 and 13 are pending.
-//! The tool moves the consumer to 11, receives 11 to 14, and acknowledges 12 and 14. Delivery
-//! counts cannot be reproduced in this way.
+//! Only a restore can set a consumer's state directly, but the final state is known only later,
+//! when the applications have stopped. So the tool *replays* the consumer's history, by acting as
+//! its worker. For example, the origin has delivered up to 14, and 11 and 13 are pending. The tool
+//! moves the consumer to 11, receives 11 to 14, and acknowledges 12 and 14. Delivery counts cannot
+//! be reproduced in this way.
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};

@@ -4,8 +4,6 @@
 //! backup gets a different creation time from the other replicas. After a leader change, a stream
 //! that sources the restored stream would see a new creation time, take it for a new stream, and
 //! copy all its messages again. Restoring a single replica avoids this.
-//!
-//! The *copy* is the restored stream on the destination.
 
 use tokio::time::{Instant, sleep};
 
@@ -23,8 +21,8 @@ pub(crate) struct ScaleUp<'a> {
 }
 
 impl<'a> ScaleUp<'a> {
-    /// `None` if the copy can be restored with all its replicas, which is faster. Only a stream
-    /// that others mirror or source (an *upstream*) needs these steps, and only on nats-server.
+    /// `None` if the copy can be restored with all its replicas, which is faster. Only an upstream
+    /// needs these steps, and only on nats-server.
     pub(crate) fn new(destination: &System, step: &Move, config: &'a Config) -> Option<Self> {
         let is_replicated = config.number("num_replicas") > 1;
         (step.is_upstream && is_replicated && destination.is_nats_server())

@@ -1,17 +1,13 @@
 //! The positions of a stream's sources: how far the stream has copied each of its upstreams.
 //!
-//! The migration tool copies each stream from one NATS system, the *origin*, to another. A stream's
-//! *upstreams* are the streams that it sources. A *link* is the entry for one source in the
-//! stream's info, with its lag and its last activity.
-//!
 //! A server reads a source's position from the `Nats-Stream-Source` header of the last message that
 //! it has stored from that source. If that message is gone, as after its acknowledgement in a work
 //! queue, the migrated stream would take old messages from the upstream again. The tool then
 //! restores a *bookmark*, an empty message with just that header, and deletes it afterwards.
 //!
-//! A *legacy* origin, which is nats-server before 2.15, does not report positions, so the tool
-//! infers them. Say the last matching message of the upstream is 90, and the source has caught up.
-//! Its position is then at least 90, and resuming there copies nothing twice and skips nothing.
+//! A legacy origin does not report positions, so the tool infers them. Say the last matching
+//! message of the upstream is 90, and the source has caught up. Its position is then at least 90,
+//! and resuming there copies nothing twice and skips nothing.
 
 use std::collections::BTreeMap;
 

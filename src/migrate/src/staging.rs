@@ -1,9 +1,5 @@
 //! The configuration and the mark of an unfinished copy.
 //!
-//! The migration tool copies each stream from one NATS system, the *origin*, to another, the
-//! *destination*. A *live copy* is made while applications still write to the origin. It receives
-//! later messages through its *feed*, a temporary stream at the destination.
-//!
 //! The tool keeps no files, so it must recognize its own work at the destination. An unfinished
 //! copy has a *mark* in its metadata, and normally none of its origin's subjects, so no application
 //! can publish to it. Only a marked stream is ever deleted or replaced.

@@ -1,12 +1,8 @@
 //! Compares a copy with its origin.
 //!
-//! The migration tool copies a stream from the *origin* system to the *destination*. A `Move`, here
-//! called `step`, is the plan for one stream, and its `target` is the configuration that the copy
-//! gets in the end. At the *cutover*, the tool *opens* the finished copy for applications. A
-//! *transient* consumer, such as an ordered consumer, ends with its client, and is not compared.
-//!
-//! A stream's *links* are its mirror or its sources, and the streams that they copy from are its
-//! *upstreams*.
+//! A `Move`, here called `step`, is the plan for one stream, and its `target` is the configuration
+//! that the copy gets in the end. A *transient* consumer, such as an ordered consumer, ends with
+//! its client, and is not compared.
 //!
 //! There are three comparisons. `Manifest` records a digest of each message as it is read from the
 //! origin, and checks the copy against those digests. `compare_sequences` checks that both sides

@@ -1,15 +1,13 @@
 //! Copies a whole stream and its consumers with one restore, while the stream does not change.
 //!
-//! The tool reads the messages and consumers from one NATS system, the *origin*, sends them to the
-//! *destination* as a restore, and reads the copy back to verify it. The copy stays marked as
-//! unfinished until the *cutover*, the last run of a migration, *opens* it to applications.
+//! The tool reads the messages and consumers from the origin, sends them to the destination as a
+//! restore, and reads the copy back to verify it. The copy stays marked as unfinished until the
+//! cutover opens it to applications.
 //!
-//! If the stream has sources, the restore may include *bookmarks*: placeholder messages that tell
-//! the server how far each source has been copied, and that are deleted afterwards.
+//! If the stream has sources, the restore may include bookmarks, which are deleted afterwards.
 //!
 //! `step` is the plan for the stream, and `step.target` is the configuration that the copy gets in
-//! the end. A *scale-up* restores the copy with one replica and adds the others afterwards, which
-//! works around a flaw in the restores of nats-server.
+//! the end.
 
 use serde_json::{Value, json};
 

@@ -1,9 +1,5 @@
 //! What a session sees of its shard, and what it asks the shard to do.
 //!
-//! A *session* is the state machine of one MQTT connection, and its *shard* is the thread that owns
-//! the socket. A *barrier* is a round trip to another shard, which confirms that the other shard
-//! has processed everything that was sent to it before.
-//!
 //! A session does no I/O. Each call gets an `Env`, and pushes `Action`s into it, such as "send this
 //! packet" or "send this request to JetStream". The shard carries them out in order after the call.
 

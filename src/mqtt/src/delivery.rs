@@ -9,9 +9,8 @@
 //! Whatever a delivery needs to publish, such as an acknowledgement, is queued as a `FollowUp` for
 //! the shard.
 //!
-//! A connection's *link* (`MqttLink`) assigns the packet ids, and maps each id to the JetStream ack
-//! subject of its delivery. The `Outlet` is the router's handle for one delivery: it has the
-//! message, the client's permissions and its output queue.
+//! The `Outlet` is the router's handle for one delivery: it has the message, the client's
+//! permissions and its output queue.
 
 use std::any::Any;
 use std::cell::RefCell;

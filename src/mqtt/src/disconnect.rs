@@ -1,9 +1,4 @@
 //! Disconnects: wills, redelivery of unacknowledged messages, and removal of clean sessions.
-//!
-//! A session's *record* is its stored form in `$MQTT_sess`, and names its JetStream consumers. The
-//! *registry* says which connection of this server holds the session of each client id. A *job* is
-//! a JetStream request that the shard repeats until it is answered, because no client is left to
-//! repeat it.
 
 use ringmesh_base::ids::{AccountId, ConnId};
 use ringmesh_proto::mqtt::{Publish, Qos, topic};
@@ -87,8 +82,7 @@ impl Session {
             registry.keep_ids(&key, link);
         } else if held_session {
             // Delete a clean session's consumers and record. After a takeover this is skipped,
-            // because the next connection discards them itself. *Retired* consumers belong to
-            // subscriptions that have ended, and may not have been deleted yet.
+            // because the next connection discards them itself.
             let names = consumers_of(&self.record).map(|consumer| &consumer.durable_name);
             for name in names.chain(&self.record.retired) {
                 let job = Job::new(Request::delete_consumer(name));

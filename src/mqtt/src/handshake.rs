@@ -4,11 +4,10 @@
 //! persist it, create its consumers, send CONNACK, and restore subscriptions. The connection is
 //! paused meanwhile.
 //!
-//! The *record* is the stored form of the session. A client id has one session, which one
-//! connection *holds* at a time. A new connection *takes it over*: it evicts an earlier connection
-//! on this server directly, and a connection on another server closes when it sees the new record
-//! being saved. Each save is conditional on the record that was loaded, so two connections cannot
-//! both succeed.
+//! A client id has one session, which one connection *holds* at a time. A new connection takes it
+//! over: it evicts an earlier connection on this server directly, and a connection on another
+//! server closes when it sees the new record being saved. Each save is conditional on the record
+//! that was loaded, so two connections cannot both succeed.
 
 use std::time::Duration;
 
@@ -76,7 +75,7 @@ pub(crate) enum Handshake {
     /// this connection could save it.
     Loading { conflicts: u8 },
     /// The removal of what earlier sessions have left: consumers that the new record will not name,
-    /// and *staged* messages, which are QoS 2 messages that await their PUBREL.
+    /// and staged QoS 2 messages.
     Discarding { conflicts: u8, session_present: bool },
     /// The acknowledgement of the new record.
     Saving { conflicts: u8, session_present: bool },

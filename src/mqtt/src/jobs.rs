@@ -1,8 +1,8 @@
 //! Requests that no connection waits for: wills, the removal of clean sessions, and writes that get
 //! no acknowledgement.
 //!
-//! No client would repeat such a request if it were lost, so the *shard* (the connection's event
-//! loop thread) keeps it as a *job* and repeats it until JetStream responds.
+//! No client would repeat such a request if it were lost, so the shard keeps it as a *job* and
+//! repeats it until JetStream responds.
 //!
 //! A repetition must not undo what has happened since. For example, a will retains `offline` on a
 //! status topic and gets no response, and the device reconnects and retains `online`. Repeating the

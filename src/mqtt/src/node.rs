@@ -2,8 +2,7 @@
 //!
 //! MQTT sessions keep their data in JetStream, and reach it by request and reply. The responses of
 //! all sessions of a shard arrive through one subscription per account, which the `Node` sets up.
-//! The node also holds the shard's *jobs*: requests that no connection waits for, such as a will,
-//! and that are repeated until JetStream responds.
+//! The node also holds the shard's jobs.
 
 use std::rc::Rc;
 use std::time::Duration;

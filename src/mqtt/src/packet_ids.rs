@@ -6,10 +6,10 @@
 //! connection gave id 5 to message B, the client would drop B. If it sent A with id 6, the client
 //! would process A twice.
 //!
-//! All ids of a session are one message in `$MQTT_sess`, beside the session's *record*, the message
-//! with its subscriptions. One write is in flight at a time, and covers all deliveries until then.
-//! When a delivery completes while other QoS 2 deliveries are in flight, nothing is written, so the
-//! stored message may list ids that are free again.
+//! All ids of a session are one message in `$MQTT_sess`, beside the session's record. One write is
+//! in flight at a time, and covers all deliveries until then. When a delivery completes while other
+//! QoS 2 deliveries are in flight, nothing is written, so the stored message may list ids that are
+//! free again.
 //!
 //! The next connection cannot tell such a free id from the id of a message that was purged or has
 //! expired while the client held it. It therefore sends PUBREL for every saved id whose message
@@ -23,8 +23,7 @@
 //!
 //! The encoding is `postcard`'s. Deliveries without a consumer have an empty name.
 //!
-//! The *link* (`MqttLink`) is the connection's sending side. It assigns the packet ids, and holds
-//! packets back until their ids are saved.
+//! The link assigns the packet ids, and holds packets back until their ids are saved.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -6,10 +6,7 @@
 //! repeats only the requests that no packet of the client would cause again; see
 //! [`Purpose::is_repeated`].
 //!
-//! A *session* is the state machine of one MQTT connection. Its *phase*, such as the handshake or a
-//! SUBSCRIBE, may wait for some requests, called *steps*. Its *record* is its stored form. A QoS 2
-//! message from the client is *staged* in a stream until its PUBREL, and is then *released* to its
-//! subscribers and *unstaged*.
+//! A session's phase, such as the handshake or a SUBSCRIBE, may wait for some steps.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -7,7 +7,7 @@
 //!   retained message also for the PubAck of `$MQTT_rmsgs`.
 //! - QoS 2: it is *staged*, that is, stored in `$MQTT_qos2in` under the client id and packet id,
 //!   and then PUBREC is sent. The client's PUBREL *releases* it: it is loaded, handled like QoS 1,
-//!   and removed from staging. Then PUBCOMP is sent.
+//!   and *unstaged* (deleted from that stream). Then PUBCOMP is sent.
 //!
 //! If a write gets no response, the connection is closed and the client repeats its packet. The
 //! streams recognize a QoS 2 message that is staged or released twice.
@@ -157,7 +157,6 @@ impl Session {
         // The acknowledgement waits for both writes, because the two streams commit independently.
         let writes = self.requests.next_ids(u64::from(is_retained) + u64::from(is_stored));
         if is_retained {
-            // A *job* is a write that the shard repeats until JetStream responds, such as a will.
             // Cancel any job for this subject, which could overwrite the newer message.
             env.node.jobs.cancel(env.account, || Target::Retained(subject.into()));
         }

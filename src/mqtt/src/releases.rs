@@ -1,9 +1,5 @@
 //! QoS 2 messages that were being stored when their publisher's connection closed.
 //!
-//! A QoS 2 message is *staged* at its PUBLISH: stored in a stream where it waits for its PUBREL. At
-//! the PUBREL it is *released*: copied to `$MQTT_msgs`, and then *unstaged*, which deletes it from
-//! the first stream.
-//!
 //! If the connection closes while the copy is being written, nobody would unstage the message. The
 //! publisher repeats PUBREL when it returns, which may be long after the duplicate window of
 //! `$MQTT_msgs`, and the message would be published again. So the shard takes over the closed

@@ -2,11 +2,10 @@
 //!
 //! MQTT keeps its state in JetStream. The reply subjects of its requests start with
 //! `$MQTT.JSA.<node>`, where `<node>` is a hash that identifies the server and the shard. The last
-//! token names either a connection and its request, or a *job*: a request that no connection waits
-//! for, such as storing a will.
+//! token names either a connection and its request, or a job.
 //!
-//! A session's *record* is its stored form. Every shard sees the PubAck of a saved record, and so
-//! learns that the client has connected elsewhere.
+//! Every shard sees the PubAck of a saved record, and so learns that the client has connected
+//! elsewhere.
 
 use data_encoding::BASE64;
 use ringmesh_proto::headers;

@@ -1,8 +1,8 @@
 //! Retained messages: their format, and their delivery to new subscriptions.
 //!
 //! The stream `$MQTT_rmsgs` keeps the last retained message of each topic. After a SUBSCRIBE, the
-//! session *scans* that stream for matching topics. It reads one message at a time, and pauses
-//! while the client is slow.
+//! session scans that stream for matching topics. It reads one message at a time, and pauses while
+//! the client is slow.
 
 use std::time::Duration;
 

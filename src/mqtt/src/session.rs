@@ -7,9 +7,8 @@
 //! SUBACK, UNSUBACK and PINGRESP also wait for a *barrier*: each shard that the connection has sent
 //! something to confirms that it has processed it.
 //!
-//! The *record* is the stored form of the session: its filters and their JetStream consumers. A QoS
-//! 2 message from the client is *staged* in a stream until its PUBREL *releases* it. This file
-//! dispatches responses and timeouts, and the handlers are in the modules of their features.
+//! This file dispatches responses and timeouts, and the handlers are in the modules of their
+//! features.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -8,10 +8,10 @@
 //! between, because the subscriptions of each filter count towards the limit that the next filter
 //! is checked against.
 //!
-//! The session's stored *record* is saved before its consumers are created or deleted, and lists
-//! the consumers to delete as *retired*. If the server fails in between, the next CONNECT
-//! *reconciles* the consumers with the record. In the other order, a failure could leave a consumer
-//! that no record names, which would retain messages for ever.
+//! The session's stored record is saved before its consumers are created or deleted, and lists the
+//! consumers to delete as *retired*. If the server fails in between, the next CONNECT reconciles
+//! the consumers with the record. In the other order, a failure could leave a consumer that no
+//! record names, which would retain messages for ever.
 
 use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;

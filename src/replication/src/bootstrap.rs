@@ -1,9 +1,5 @@
 //! Decides which cluster a server belongs to, from the heartbeats of its peers.
 //!
-//! The *catalog* is the cluster's metadata, which the metadata Raft group replicates. It has an
-//! *assignment* for each stream, which says where the replicas are. If that group loses its quorum
-//! for good, a *rescue* continues the catalog from one replica, in a new *epoch*.
-//!
 //! A server with an empty store cannot tell whether its cluster is new, or whether its own disk was
 //! wiped while the servers with the data are out of reach. Clusters with data never merge, so a
 //! wrong guess must not lead to a second cluster with streams. A cluster therefore goes through
@@ -20,8 +16,8 @@
 //! while C, which has streams, is down. If their routes name C, they stay in `Forming`. When C
 //! returns, their cluster dissolves, and they join C's.
 //!
-//! An *observer* is a leaf node that extends its hub. It follows the cluster of the other servers,
-//! which are called *electable*, and they ignore it in all these decisions.
+//! An observer follows the cluster of the other servers, which are called *electable*, and they
+//! ignore it in all these decisions.
 
 use std::cmp::Reverse;
 use std::time::Duration;

@@ -21,10 +21,18 @@
 //!
 //! # Terms
 //!
+//! - A *group* is the Raft group of one stream, or the metadata group. It is durable or volatile,
+//!   like its partitions.
 //! - A *replica* is one copy of a group's partition. Its id is unique within the group, and is
 //!   never reused, even on the same server.
-//! - An *epoch* counts the times that a group was *forced* to continue without a quorum. Replicas
-//!   of different epochs ignore each other.
+//! - A group that has lost its quorum can be *forced* to continue with one replica, the *survivor*,
+//!   as its only voter. A *rescue* forces the metadata group, and may forget the catalog's latest
+//!   changes.
+//! - A group's *epoch* increases whenever the group is forced or restarts empty. Replicas of
+//!   different epochs ignore each other.
+//! - An *observer* is a leaf node that extends its hub's cluster. It follows the catalog and takes
+//!   replicas, but never votes in the metadata group.
+//! - The *format level* says which disk and wire formats the cluster may write.
 //! - A replica is *divergent* if its log has other entries than the leader's at the same index and
 //!   term. Raft alone rules that out, but it can happen after a disk is restored from a backup.
 //!

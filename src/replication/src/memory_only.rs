@@ -1,10 +1,7 @@
 //! Recovers the catalog of a cluster in which no server has file storage.
 //!
-//! The *catalog* lists the cluster's servers and streams. It is the state of a Raft group, the
-//! *metadata group*, of which every server has a replica. In a *takeover*, one server makes itself
-//! the only voter of that group in a higher *epoch*. The other servers see that epoch in its
-//! heartbeats, discard their own catalogs, and join it. *Electable* servers are those that may
-//! vote.
+//! In a *takeover*, one server makes itself the only voter of the metadata group in a higher epoch.
+//! The other servers see that epoch in its heartbeats, discard their own catalogs, and join it.
 //!
 //! When most servers come back with empty stores, the catalog normally waits for an operator. Their
 //! volumes may only be unmounted, and hold the latest catalog and the only copies of file streams.

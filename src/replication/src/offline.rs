@@ -1,17 +1,16 @@
 //! Lists, restores and discards abandoned replicas while their server is stopped, for `ringmesh
 //! store`.
 //!
-//! A replica is *abandoned* when its group has continued without it. Its data is kept, because it
-//! may be the only copy of acknowledged writes, and an operator decides what becomes of it.
+//! An abandoned replica may have the only copy of acknowledged writes, so an operator decides what
+//! becomes of it.
 //!
-//! The *catalog*, the cluster's replicated list of streams, records the abandoned replicas in each
-//! stream's *assignment*. Only the metadata leader can change an assignment, and this tool cannot
-//! reach the leader. It therefore stores the operator's *decision* in the record that holds the
-//! server's identity, and the server submits the decision after its next start.
+//! The catalog records the abandoned replicas in each stream's assignment. Only the metadata leader
+//! can change an assignment, and this tool cannot reach the leader. It therefore stores the
+//! operator's *decision* in the record that holds the server's identity, and the server submits the
+//! decision after its next start.
 //!
-//! A *partition* is the stored data of one replica. The tool also lists *unknown* replicas:
-//! partitions that the catalog does not know at all. Restoring such a replica creates its stream
-//! again if necessary.
+//! The tool also lists unknown replicas. Restoring such a replica creates its stream again if
+//! necessary.
 
 use ringmesh_ring::Time;
 use ringmesh_storage::{Directory, Partition, PartitionId, Store, Totals};
@@ -200,9 +199,8 @@ impl Contents {
 
     /// A decision about a replica that the catalog records, and the name of the replica's server.
     ///
-    /// `action` gets the last *epoch* that the replica belonged to. A group's epoch increases
-    /// whenever the group is forced onto one replica or restarts empty. The decision applies only
-    /// while the catalog's record has that epoch, so it cannot be carried out twice.
+    /// `action` gets the last epoch that the replica belonged to. The decision applies only while
+    /// the catalog's record has that epoch, so it cannot be carried out twice.
     fn decide(&self, id: u64, action: fn(u64) -> Action) -> Result<(Decision, &str), Error> {
         let found = self.catalog.assignments().find_map(|assignment| {
             let record =

@@ -1,10 +1,9 @@
 //! Tracks which other servers are online, from their heartbeats.
 //!
 //! Every server broadcasts a heartbeat twice a second. With the default failure timeout, a peer is
-//! *suspect* after 750 ms of silence, which makes it a poor choice for new replicas. It is
-//! *offline* after 2 s, or at once when its connection closes. The *controller*, which places and
-//! replaces replicas for the whole cluster, acts on these states. Raft groups have a faster failure
-//! detector of their own.
+//! *suspect* after 750 ms of silence or while it cannot write, which makes it a poor choice for new
+//! replicas. It is *offline* after 2 s, or at once when its connection closes. The controller acts
+//! on these states. Raft groups have a faster failure detector of their own.
 //!
 //! A heartbeat has the sender's *node id*, which is stored on its disk, and its *boot id*, which is
 //! random for each start. A new boot id means that the peer has restarted. A heartbeat with our own

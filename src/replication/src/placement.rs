@@ -85,8 +85,8 @@ impl Placement<'_> {
         for cluster in [first].into_iter().chain(others) {
             match self.select(cluster, &[], self.spec.replicas) {
                 Ok(mut nodes) => {
-                    // A *suspect* server has missed a heartbeat, or cannot write. Among the others,
-                    // the server that was chosen to lead the fewest groups comes first.
+                    // A suspect server comes last. Among the others, the server that was chosen to
+                    // lead the fewest groups comes first.
                     let leaders = |node: NodeId| self.catalog.load(node).leaders;
                     nodes.sort_by_key(|node| (self.peers.is_suspect(*node), leaders(*node)));
                     return Ok((cluster.to_owned(), nodes));
@@ -154,7 +154,6 @@ impl Placement<'_> {
         let load = self.catalog.load(server.id);
         let available = self.available_bytes(server);
         let ha_assets = if self.spec.replicas > 1 { load.ha_assets } else { 0 };
-        // A suspect server has missed a heartbeat, or cannot write.
         let is_unusable = (!self.peers.is_online(server.id), self.peers.is_suspect(server.id));
         // An operator has moved the replicas off this server, probably to retire it.
         let is_evacuated = server.state == ServerState::Evacuated;

@@ -1,21 +1,14 @@
 //! The messages that nodes exchange, apart from the Raft messages of their groups.
 //!
-//! A *node* is one shard's part of replication, although a `NodeId` identifies a whole server. Each
-//! stream is replicated by a Raft *group*, and each replica keeps its data in a *partition*. The
-//! *catalog* is the cluster's list of servers and streams, replicated by the *metadata group*, and
-//! a stream's entry is its *assignment*.
-//!
-//! A group begins a new *epoch* when it is forced to continue without a quorum. A replica that is
-//! left behind then is *abandoned*: its data is kept, but clients cannot read it.
+//! A `NodeId` identifies a whole server, although each of its shards has a node.
 //!
 //! Every frame starts with an `Envelope`, whose `Kind` says what follows:
 //!
 //! - `Raft`: a frame of the Raft groups, which this module does not look into.
 //! - `Heartbeat`: broadcast by every server twice a second. Servers find their cluster by
 //!   heartbeats, and the metadata leader registers them from their heartbeats.
-//! - `Control`: *reports* from any shard to the *controller* on the metadata leader, and the
-//!   controller's *probes*, which ask how much of the log a replica has. They may be lost, and are
-//!   repeated until they have had their effect.
+//! - `Control`: reports from any shard to the controller on the metadata leader, and the
+//!   controller's probes. They may be lost, and are repeated until they have had their effect.
 //! - `Local`: from shard 0, which has the catalog, to the other shards of the same server.
 
 use bytes::Bytes;
@@ -82,8 +75,8 @@ pub(crate) struct Heartbeat {
     /// Whether the sender's cluster is forming, has had a stream, and so on. `None` until its
     /// metadata replica has that state.
     pub(crate) phase: Option<Phase>,
-    /// The last clusters that the sender knows to have been *dissolved*: given up in favour of
-    /// another cluster before they had a stream. This tells members that have missed the event.
+    /// The last clusters that the sender knows to have been dissolved. This tells members that have
+    /// missed the event.
     pub(crate) dissolved: Vec<u64>,
     /// The number of members in the sender's catalog.
     pub(crate) servers: usize,
@@ -129,8 +122,7 @@ pub(crate) struct Progress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterMembership {
     pub(crate) cluster: u64,
-    /// The epoch of the metadata group. It rises with every *rescue*, which continues the group
-    /// from one replica.
+    /// The epoch of the metadata group. It rises with every rescue.
     pub(crate) epoch: u64,
     pub(crate) metadata: Member,
 }

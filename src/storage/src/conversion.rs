@@ -1,9 +1,8 @@
 //! Encrypts a shard's unencrypted manifest and WAL, at the first start with an encryption key.
 //!
-//! The *manifest* is the file with the last checkpoint of each stream, and the WAL has the log
-//! entries since then. This module prepares the logs that recovery has read from the WAL. The
-//! caller then writes a new, encrypted WAL and manifest, which is atomic across a crash. Segments
-//! and the subject index are rewritten later, in the background.
+//! This module prepares the logs that recovery has read from the WAL. The caller then writes a new,
+//! encrypted WAL and manifest, which is atomic across a crash. Segments and the subject index are
+//! rewritten later, in the background.
 
 use crate::error::{Error, Result};
 use crate::io::Fs;

@@ -6,8 +6,8 @@
 //! segments/                         the segments of all shards
 //! ```
 //!
-//! A *partition* holds one stream. Its messages are in *segment* files, its last checkpoint is in a
-//! shard's *manifest*, and its later log entries are in that shard's WAL.
+//! A partition's messages are in segment files, its last checkpoint is in a shard's manifest, and
+//! its later log entries are in that shard's WAL.
 //!
 //! Each partition belongs to one shard, chosen by its id and the number of shards. If a server
 //! restarts with another number, the partitions' logs are redistributed to a new *generation* of

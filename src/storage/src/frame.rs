@@ -11,7 +11,7 @@
 //!
 //! A [`Codec`] with a key accepts only encrypted frames, since anyone could forge an unencrypted
 //! frame. A file from before the key was set is read with a codec without a key, but only if the
-//! manifest, the store's record of its files, says that the file is unencrypted.
+//! manifest says that the file is unencrypted.
 //!
 //! To *seal* a frame is to encrypt it and add its checksum, and to *open* it is the reverse. Each
 //! [`Sealer`] derives a key of its own from the configured key and a random salt. It can therefore

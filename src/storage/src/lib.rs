@@ -1,17 +1,29 @@
 //! The storage engine: durable and in-memory message logs that can be replicated.
 //!
-//! This crate knows nothing of NATS or Raft. Its unit is the *partition*: `jetstream` keeps one
+//! This crate knows nothing of NATS or Raft. Its unit is the partition: `jetstream` keeps one
 //! stream in each partition, and `replication` runs one Raft group for each. Files and time come
 //! from `ring`. The disk format is described in `docs/storage.md`.
 //!
+//! # Terms
+//!
+//! - A *partition* stores one replica of a stream, as a replicated state machine: messages by
+//!   sequence, an index of their subjects, and a small key-value *table*. It is either *durable*,
+//!   on disk, or *volatile*, in memory only.
+//! - A *segment* is a file with a durable partition's messages of one range of sequences.
+//! - A *checkpoint* saves the state of a shard's durable partitions, so that recovery has to replay
+//!   only the later entries of the write-ahead log (WAL).
+//! - The *manifest* is the file from which a shard's recovery starts. It has the last checkpoint of
+//!   each partition.
+//! - A *snapshot* catches up a replica that is new, or too far behind for the leader's log. A
+//!   *repair* fetches only the messages that a replica has [lost](Lost) to corruption.
+//! - The *hard state* is what Raft persists beside a log's entries, such as its term and vote.
+//!
 //! # Main types
 //!
-//! - A [`Partition`] is a replicated state machine: messages by sequence, an index of their
-//!   subjects, and a small key-value table. It is either volatile, in memory only, or durable.
-//! - A [`Store`] holds the durable partitions of one shard. They share one write-ahead log (WAL),
-//!   so one *turn* of the shard's event loop costs one fsync, however many partitions it has
-//!   changed. *Checkpoints* move their changes to segment files, the subject index and the
-//!   manifest, which bounds memory and recovery time.
+//! - A [`Partition`] is the handle through which a partition is read, changed and replicated.
+//! - A [`Store`] holds the durable partitions of one shard. They share one WAL, so one turn costs
+//!   one fsync, however many partitions it has changed. Checkpoints move their changes to segment
+//!   files, the subject index and the manifest, which bounds memory and recovery time.
 //! - A [`Directory`] is a server's storage directory, from which each shard opens its store.
 //! - [`SnapshotSender`] and [`SnapshotReceiver`] copy a partition, or repair its corrupt ranges,
 //!   from one replica to another.

@@ -1,17 +1,14 @@
 //! The manifest: the last checkpoint of each partition of a shard, and the place in the write-ahead
 //! log (WAL) where recovery starts.
 //!
-//! A *partition* holds one replica of a stream. A *checkpoint* saves the partition's state, so that
-//! recovery need not replay the WAL entries before it.
-//!
-//! The file is a series of transactions, each in one *frame*, the unit of checksums and encryption.
-//! The first transaction holds the whole state, and each checkpoint appends a transaction with its
-//! changes. When the file has doubled, it is rewritten as one transaction.
+//! The file is a series of transactions, each in one frame. The first transaction holds the whole
+//! state, and each checkpoint appends a transaction with its changes. When the file has doubled, it
+//! is rewritten as one transaction.
 //!
 //! Without the manifest the shard's data cannot be found, so there are two copies. They are written
 //! and synced one after the other, so a crash tears at most one copy. For example, after a crash
 //! copy A ends with transaction 41, and copy B with a torn 41. Opening uses A, and rewrites B from
-//! it. A transaction counts as *published* once the first copy has it.
+//! it. A transaction counts as published once the first copy has it.
 //!
 //! The manifest is also the root of trust of an encrypted store: a file may be unencrypted only if
 //! the manifest says so.

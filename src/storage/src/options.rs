@@ -1,10 +1,7 @@
 //! The configuration of a storage directory.
 //!
-//! A change is first written to the shard's write-ahead log (WAL). A *checkpoint* later records it
-//! in the *manifest*, the file from which recovery starts, and so frees the WAL's files. Messages
-//! are kept in *segment* files, in *batches* that are read as a unit. A full segment is *sealed*
-//! with a *footer*, which lists its batches. The *scrubber* reads the segments in the background,
-//! to find corruption.
+//! A change is first written to the shard's write-ahead log (WAL). A checkpoint later records it in
+//! the manifest, and so frees the WAL's files.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,7 +1,4 @@
 //! The vocabulary that all modules of the crate share.
-//!
-//! A *partition* is one replica of a stream: its messages, an index of their subjects and a
-//! key-value table, and on disk also its Raft log.
 
 use std::cell::Cell;
 use std::rc::Rc;

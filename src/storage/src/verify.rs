@@ -1,9 +1,8 @@
 //! The offline check of a storage directory.
 //!
-//! Each shard has a *manifest* with the last checkpoint of its partitions (the replicas of
-//! streams), a WAL with their later log entries, and a subject index. The messages are in *segment*
-//! files. The check runs the server's own recovery on a disk that refuses changes, and then reads
-//! every segment that the checkpoints name.
+//! Each shard has a manifest with the last checkpoint of its partitions, a WAL with their later log
+//! entries, and a subject index. The messages are in segment files. The check runs the server's own
+//! recovery on a disk that refuses changes, and then reads every segment that the checkpoints name.
 
 use std::io;
 use std::path::Path;

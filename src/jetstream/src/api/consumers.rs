@@ -1,8 +1,7 @@
 //! The consumer API: create, update, info, list, pause, unpin and delete.
 //!
 //! These handlers run on the stream's leader. Each gets a *handle*, which gives access only to the
-//! stream or consumer that the request's subject names, and fails on use if that is missing. A
-//! consumer's *slot* is its index in its stream's table of consumers.
+//! stream or consumer that the request's subject names, and fails on use if that is missing.
 
 use std::borrow::Cow;
 
@@ -442,8 +441,7 @@ pub(super) fn redrive(
 ///
 /// With limits retention, the consumer stays ephemeral. With interest or work queue retention it
 /// becomes durable, so that the stream keeps each message until the mirror or source has stored it.
-/// The request fails if it expects another *identity*, a hash that changes when this stream is
-/// recreated.
+/// The request fails if it expects another identity.
 fn prepare_sourcing(
     stream: &Stream,
     core: &mut Core,

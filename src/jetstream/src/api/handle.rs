@@ -10,8 +10,8 @@
 //!
 //! A handle also lends out `Core`: the clocks, timers and quotas that all streams of the shard
 //! share. For a snapshot or a restore it lends out `Jobs`, which runs them in the background. Other
-//! work that may outlast one iteration of the event loop, such as a purge, runs as a *task* of the
-//! stream, and the response waits for that task.
+//! work that may outlast a turn, such as a purge, runs as a task of the stream, and the response
+//! waits for that task.
 
 use std::ops::Range;
 

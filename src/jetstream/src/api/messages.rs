@@ -1,12 +1,12 @@
 //! The message API: `STREAM.MSG.GET`, `STREAM.MSG.DELETE` and direct get.
 //!
-//! A follower can serve direct gets too. Its `Stream` is then a *reader* (`is_reader`). A get that
-//! a follower cannot serve goes to `unserved_gets`, from where it is routed again.
+//! A follower can serve direct gets too. Its `Stream` is then a reader (`is_reader`). A get that a
+//! follower cannot serve goes to `unserved_gets`, from where it is routed again.
 //!
 //! A get has up to three stages. If it has wildcards, `Stream::plan` may start a subject scan that
-//! selects the sequences. Then the bodies are read, which can *park* the request: set it aside
-//! until the disk read completes. Finally the responses are sent. A batched direct get keeps its
-//! place across waits, in a `BatchedGet`; other gets simply start again.
+//! selects the sequences. Then the bodies are read, which can park the request until the disk read
+//! completes. Finally the responses are sent. A batched direct get keeps its place across waits, in
+//! a `BatchedGet`; other gets simply start again.
 //!
 //! The response to a direct get leaves at once if it reveals only committed changes, and is
 //! otherwise held until the commit. Removals count too: "not found" for a key that was just deleted

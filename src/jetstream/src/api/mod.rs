@@ -10,11 +10,11 @@
 //!
 //! A handler may start a task that outlasts one turn of the event loop, such as a large purge. The
 //! request is then *suspended*, and a `Completion` says which response to build when the task has
-//! finished. A get request that must wait for the disk or for a commit is *parked* instead: it is
-//! put aside, and later starts again, or continues if it is in the middle of a batch.
+//! finished. A get request that must wait for the disk or for a commit is parked instead, and later
+//! starts again, or continues if it is in the middle of a batch.
 //!
 //! Responses go through a `GatedBus`, which holds them back until the stream's changes have
-//! committed. A *slot* is the index of a stream in its shard, or of a consumer in its stream.
+//! committed.
 
 pub(super) mod consumer_requests;
 pub(super) mod consumers;
@@ -45,7 +45,6 @@ use super::stream::select::Selected;
 use super::streams::Streams;
 
 /// The bytes of JSON that count as one unit of a turn's work budget when they are parsed or built.
-/// The unit is the *subject visit*, the cost of looking at one subject in an index.
 const JSON_BYTES_PER_VISIT: usize = 2;
 /// The longest `Nats-Request-Info` header that advisories repeat. It is limited because a snapshot
 /// or a restore keeps the header in memory while it runs.

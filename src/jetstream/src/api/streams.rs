@@ -1,9 +1,8 @@
 //! The part of the stream API that a stream's leader serves: info, purge, and the stream's entries
 //! in `STREAM.LIST` and `/jsz`.
 //!
-//! The creation, update or deletion of a stream is decided earlier, in the *catalog*, the cluster's
-//! replicated list of streams; see [`node`](crate::node). The leader only confirms a creation or an
-//! update to the client.
+//! The creation, update or deletion of a stream is decided earlier, in the catalog; see
+//! [`node`](crate::node). The leader only confirms a creation or an update to the client.
 //!
 //! A purge or a listing of subjects may take several turns of the event loop. So `purge` and `info`
 //! only start the work, and `complete_purge` and `complete_info` build the responses when it is

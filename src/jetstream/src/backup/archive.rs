@@ -98,8 +98,7 @@ pub(crate) struct ConsumerState {
     pub(crate) pending: BTreeMap<u64, PendingState>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) redelivered: BTreeMap<u64, u32>,
-    /// With `ringmesh.order_by`, a consumer delivers one message per key at a time, and passes over
-    /// the key's later messages, which form the key's *backlog*.
+    /// With `ringmesh.order_by`, the backlogs of the keys.
     ///
     /// Each entry has the first sequence of a backlog, and its key.
     #[serde(rename = "ringmesh_backlogs", skip_serializing_if = "Vec::is_empty")]

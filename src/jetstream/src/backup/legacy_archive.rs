@@ -77,8 +77,8 @@ const RECORD_MIN: usize = 30;
 const HAS_HEADERS: u32 = 1 << 31;
 /// A flag in a record's sequence field: the record's own message was erased.
 const ERASED: u64 = 1 << 63;
-/// A flag in a record's sequence field: the record is a *tombstone*, which says that the earlier
-/// message with this sequence was removed.
+/// A flag in a record's sequence field: the record is a tombstone for the earlier message with this
+/// sequence.
 const REMOVED: u64 = 1 << 62;
 
 impl LegacyArchive {

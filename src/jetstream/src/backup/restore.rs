@@ -1,8 +1,7 @@
 //! Stream restore from a backup that a client uploads in chunks.
 //!
-//! The stream is created before the upload begins, in the *catalog*, the cluster's replicated list
-//! of streams. The stream is hidden until the restore completes, and is deleted if the restore
-//! fails or the server restarts.
+//! The stream is created before the upload begins, in the catalog. The stream is hidden until the
+//! restore completes, and is deleted if the restore fails or the server restarts.
 //!
 //! A backup is untrusted input: its messages and consumers pass the same limits as new messages and
 //! consumers. The restore runs as a background job that does a bounded amount of work in each turn

@@ -7,7 +7,7 @@
 //! The client's window bounds the unacknowledged chunks: by default 8 MiB, or 64 chunks of 128 KiB.
 //!
 //! A leader changes its stream before the change has committed, and its responses wait in the
-//! stream's *outbox* until then. The first chunk waits for the response to the request, and for the
+//! stream's outbox until then. The first chunk waits for the response to the request, and for the
 //! commit of the state that was copied. So a backup never has a change that a crash can undo.
 
 use std::rc::Rc;

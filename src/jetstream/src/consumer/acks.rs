@@ -204,8 +204,6 @@ impl Consumer {
             return None;
         }
         self.active_at = core.now;
-        // A message has *failed* if the consumer has given up on it, and only waits until its copy
-        // in another stream (a *dead letter*) is stored.
         let is_pending = |this: &Self| this.state.is_pending(seq) && !this.state.has_failed(seq);
         // Whether this acknowledgement is for the latest delivery of a message that is still
         // pending. `redelivered_up_to` goes into the response, so it needs a reply subject.

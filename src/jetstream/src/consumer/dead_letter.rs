@@ -2,9 +2,9 @@
 //!
 //! With this option, a message that workers cannot process is moved to another stream instead of
 //! being dropped. A message that reaches `max_deliver` or is terminated has *failed*. The leader
-//! records the [`Failure`], and once that has committed publishes a *copy* like any other
-//! publisher, under the [prefix](crate::stream::options) of its stream. The PubAck of the copy
-//! acknowledges the original. Until then the original is pending, without a deadline.
+//! records the [`Failure`], and once that has committed publishes a copy, the *dead letter*, like
+//! any other publisher, under the [prefix](crate::stream::options) of its stream. The PubAck of the
+//! copy acknowledges the original. Until then the original is pending, without a deadline.
 //!
 //! For example, the prefix is `dead`, and message 7 on `orders.new` is terminated. The leader
 //! publishes it to `dead.orders.new`, and retries after 1, 2, 4 and up to 30 seconds until a stream

@@ -3,22 +3,21 @@
 //! `Consumer::deliver` runs a loop. Each iteration finds a recipient (a waiting pull request or the
 //! push subscriber), picks the next message, reads its body, sends it and records the delivery. The
 //! loop ends when recipients or messages run out, after 256 iterations, when the work budget of
-//! this *turn* of the event loop is spent, or when the subscriber falls behind.
+//! this turn is spent, or when the subscriber falls behind.
 //!
-//! If the next message is not in the cache or has not committed, the consumer *parks*: it registers
-//! with its stream, which wakes it after the disk read or the commit.
+//! If the next message is not in the cache or has not committed, the consumer parks until the disk
+//! read or the commit.
 //!
-//! A delivery may also be *held*: decided now, but sent later. `Needs` says what it waits for: the
-//! commit of the delivery's record (`Commit`), a quorum's confirmation that this server still leads
-//! (`Leadership`), or only the consumer's earlier held messages (`Order`). The consumer's `window`
-//! counts its held messages. [`held`](super::held) explains why each wait is needed.
+//! A delivery may also be held. `Needs` says what it waits for: the commit of the delivery's record
+//! (`Commit`), a quorum's confirmation that this server still leads (`Leadership`), or only the
+//! consumer's earlier held messages (`Order`). The consumer's `window` counts its held messages.
+//! [`held`](super::held) explains why each wait is needed.
 //!
 //! A message is *evicted* when a stream limit removes it. In a bucket with a history of 1, each
 //! update of a key could evict the previous update before that has committed, and a watcher would
 //! receive nothing. So a consumer that waits for the commit gets a copy, in `cursor.evicted`.
 //!
-//! With `ringmesh.order_by`, a consumer *orders by key* and has `state.keys`. A key is a subject or
-//! its prefix. While one message of a key is unacknowledged, the key's later messages wait.
+//! With `ringmesh.order_by`, a consumer has `state.keys`. The later messages of a busy key wait.
 
 use std::borrow::Cow;
 use std::rc::Rc;

@@ -28,9 +28,8 @@
 //! for delivered, and for these consumers a repeated delivery is better than a missed delivery.
 //! They decide in the turn in which message 7 commits, and that commit counts as the confirmation.
 //!
-//! Each held message has a `Gate`: the change that must commit, and the *read barrier* that must
-//! complete, before the message leaves. A read barrier is a numbered confirmation of the leader by
-//! a quorum, as in Raft's `ReadIndex`.
+//! Each held message has a `Gate`: the change that must commit, and the read barrier that must
+//! complete, before the message leaves.
 //!
 //! Each stream has one `HeldDeliveries`, which is the queue. Each consumer has a `Window`, through
 //! which it sends, and which counts the consumer's bytes in that queue.

@@ -2,10 +2,10 @@
 //!
 //! Several workers share the consumer, but messages with the same *key* (the subject, or its first
 //! tokens) must be processed one at a time and in order. A key is *busy* while one of its messages
-//! is unacknowledged. The *cursor*, the consumer's read position in the stream, *skips* the
-//! messages of a busy key, so that they do not block other keys. Skipped messages are not queued:
-//! the key's *backlog* stores only the sequence of the first skipped message. Once that message is
-//! delivered, a search of the stream's index finds the next.
+//! is unacknowledged. The cursor *skips* the messages of a busy key, so that they do not block
+//! other keys. Skipped messages are not queued: the key's *backlog* stores only the sequence of the
+//! first skipped message. Once that message is delivered, a search of the stream's index finds the
+//! next.
 //!
 //! For example, messages 1, 2 and 3 have key A, and message 4 has key B. The consumer delivers 1,
 //! notes that A's backlog begins at 2, skips 3 and delivers 4. When 1 is acknowledged, it delivers

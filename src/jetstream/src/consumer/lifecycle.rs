@@ -1,8 +1,7 @@
 //! The creation, update and deletion of a stream's consumers.
 //!
 //! `add` checks the limits and puts a consumer into its stream's table, and `open` subscribes it so
-//! that it starts to work. `delete` takes it out of the table, and `close` tells its clients. A
-//! consumer is addressed by its *slot*, its index in that table.
+//! that it starts to work. `delete` takes it out of the table, and `close` tells its clients.
 //!
 //! A mirror or source reads this stream through a consumer that is marked `direct` or `sourcing`.
 //! The rules of work queues do not apply to such a consumer.

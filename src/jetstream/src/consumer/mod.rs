@@ -2,8 +2,8 @@
 //!
 //! A consumer has no Raft group of its own. It lives in its stream, and writes its state to the
 //! stream's log. When a message arrives, the consumer is *woken*, and `deliver` sends what it can
-//! at the end of that *turn*, one iteration of the event loop. A pull request normally runs
-//! `deliver` at once. `acks` handles what comes back.
+//! at the end of that turn. A pull request normally runs `deliver` at once. `acks` handles what
+//! comes back.
 //!
 //! [`Consumer`] composes the parts below, and connects them to the stream and the bus. No part sees
 //! the whole consumer. Work that involves several parts is a method of `Consumer` in the module for
@@ -137,8 +137,7 @@ pub(crate) enum Announcement {
     /// The response is being produced. By the time the consumer first runs, the response will be
     /// waiting for a commit (see `Held`) or already sent.
     Due,
-    /// The response is in the stream's *outbox*, the queue of output that may leave only once the
-    /// stream's log has committed. It is ahead of this position in the queue.
+    /// The response is in the stream's outbox. It is ahead of this position in the queue.
     Held(Position),
     /// The response returns through the shard that forwarded the request, while deliveries take a
     /// direct path. That shard has not yet confirmed that it has published the response.

@@ -1,5 +1,4 @@
-//! How a consumer is persisted in its stream's *table*, the replicated key-value map beside the
-//! messages.
+//! How a consumer is persisted in its stream's table.
 //!
 //! The consumer's configuration is one value. Its delivery state is a second value: a checkpoint,
 //! followed by the changes since. Writing the whole state for each acknowledgement would be too
@@ -8,8 +7,7 @@
 //! the value. With 1,000 pending messages, that is one checkpoint per 1,000 changes.
 //!
 //! A memory stream loses its table with its last replica. The definitions of its durable consumers
-//! are therefore also *backed up* in the catalog, the cluster's replicated list of streams; see
-//! `Consumers::encode`.
+//! are therefore also backed up in the catalog; see `Consumers::encode`.
 
 use std::time::Duration;
 
@@ -34,8 +32,7 @@ use crate::time::nanos;
 
 /// The fewest changes between two checkpoints.
 const CHANGES_MIN: usize = 256;
-/// Encoding this many bytes costs one unit of the work budget, which limits an iteration of the
-/// event loop. The unit is the *visit*, the cost of looking at one subject in an index.
+/// Encoding this many bytes costs one subject visit.
 const BYTES_PER_VISIT: usize = 32;
 /// `Consumers::encode` stops once it has omitted this many definitions for lack of space.
 const OMITTED_MAX: usize = 8;

@@ -6,10 +6,8 @@
 //! is next. Under `pinned_client`, for example, a group is *pinned* to one client, and only
 //! requests with that client's pin id get messages.
 //!
-//! A delivery may be *held* in the server until the consumer's state that records it has committed,
-//! or until a quorum has confirmed that this server still leads the stream. The status that ends a
-//! request must not overtake the request's deliveries, so it goes through the consumer's `Window`,
-//! which keeps them in order.
+//! A delivery may be held. The status that ends a request must not overtake the request's
+//! deliveries, so it goes through the consumer's `Window`, which keeps them in order.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -357,9 +355,6 @@ impl Pulls {
 
     /// Ends the requests that must not wait for a busy key: `no_wait` requests, and requests that
     /// already have some messages. Returns whether any request ended.
-    ///
-    /// With `ringmesh.order_by`, a key (a subject or its prefix) is *busy* while one of its
-    /// messages is unacknowledged, and its later messages are not delivered.
     ///
     /// A client may collect a whole batch before it acknowledges anything. It would keep the keys
     /// of its messages busy, and so block the rest of its own batch until the request expires.

@@ -9,7 +9,7 @@
 //! up to 32 MiB.
 //!
 //! `Consumer::window` is unrelated to that window. It sends the consumer's messages in order, some
-//! of which are *held* until a commit or until a quorum has confirmed the leader.
+//! of which are held.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -266,7 +266,7 @@ impl Consumer {
         }
         // A heartbeat that is very late suggests that this process was paused, and another leader
         // may have moved the consumer on. Only then is the leader confirmed first: confirming every
-        // heartbeat would keep the Raft groups of idle streams from going silent (*hibernating*).
+        // heartbeat would keep the Raft groups of idle streams from hibernating.
         let is_doubtful = core.options.is_replicated && core.now - due > CONFIRMATION_TIME_MAX;
         let needs = if is_doubtful { Needs::Leadership } else { Needs::Order };
         // Repeat the subject of an outstanding flow control request. The request or its response

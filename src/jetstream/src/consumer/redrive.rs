@@ -1,10 +1,9 @@
 //! `CONSUMER.REDRIVE`: makes one consumer deliver messages again, with a fresh delivery count.
 //!
-//! The request names stream sequences, or else takes all messages that have reached `max_deliver`
-//! (are *exhausted*). A message is taken only if it has been delivered and is no longer pending,
-//! and only while `max_ack_pending` has room. A message must also wait while its *dead letter*, its
-//! copy in another stream, is unconfirmed. With `ringmesh.order_by`, it must wait while its key is
-//! *busy*, which means that another message of the same subject or prefix is unacknowledged.
+//! The request names stream sequences, or else takes all exhausted messages. A message is taken
+//! only if it has been delivered and is no longer pending, and only while `max_ack_pending` has
+//! room. A message must also wait while its dead letter is unconfirmed. With `ringmesh.order_by`,
+//! it must wait while its key is busy.
 //!
 //! Nothing is republished. A republished message would reach every other consumer too, and its
 //! subject would have to come from the headers of a dead letter, which can be forged.

@@ -4,12 +4,9 @@
 //! `Seek` therefore runs as a task over several iterations of the event loop. The stream must not
 //! change between the steps; see [`tasks`](crate::stream::tasks).
 //!
-//! The consumer's *cursor* is the next sequence to consider for delivery. A `last_per_subject`
-//! consumer first delivers a *start list*: the last sequence of each subject.
-//!
 //! If the stream keeps one message per subject, every matching message is its subject's last. The
-//! list then only saves searching, so the consumer drops it if matches are frequent or memory is
-//! short. A watcher of a whole bucket of a million keys thus needs no list.
+//! start list then only saves searching, so the consumer drops it if matches are frequent or memory
+//! is short. A watcher of a whole bucket of a million keys thus needs no list.
 
 use std::ops::ControlFlow;
 

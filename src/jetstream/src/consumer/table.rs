@@ -1,11 +1,10 @@
 //! The consumers of one stream, indexed by slot, name and subject filter.
 //!
-//! A consumer's *slot* is its index in this table, and is reused after its deletion. The index of
-//! filters lets the stream notify only the consumers that match a stored or removed message.
+//! A consumer's slot is reused after its deletion. The index of filters lets the stream notify only
+//! the consumers that match a stored or removed message.
 //!
 //! One iteration of the event loop may do only so much work, so the methods that search the index
-//! return their cost. Its unit is the *subject visit*: the work of looking at one subject, or here
-//! at one consumer.
+//! return their cost. Looking at one consumer counts as one subject visit.
 //!
 //! Invariant: a consumer's filters change only through this table, which keeps the indexes in step.
 

@@ -2,7 +2,7 @@
 //!
 //! The file is current after a clean stop, and up to minutes old after a kill. Even an old file is
 //! right about removals, because a removed message never comes back. It describes the stream by
-//! *blocks*, the files in which nats-server stores the messages.
+//! blocks.
 //!
 //! The file also lists every subject, so it can be large. Unless it is encrypted, it is therefore
 //! parsed without being loaded into memory as a whole.

@@ -4,8 +4,8 @@
 //! Each copied message has a header with its sequence in the source, but a work queue or a limit
 //! may have removed the last copy. nats-server 2.15 therefore also writes `sources.db`, when it
 //! stops and every two minutes. Progress since then, and all progress of earlier versions, must be
-//! read from the records in the stream's message files, its *blocks*. A removed message keeps its
-//! record only until its block is compacted.
+//! read from the records in the stream's blocks. A removed message keeps its record only until its
+//! block is compacted.
 //!
 //! A mirror needs none of this, because its position is its last sequence.
 

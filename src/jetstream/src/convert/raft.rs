@@ -4,9 +4,9 @@
 //! metadata group to learn which streams and consumers exist, and it compares log positions to find
 //! the most up-to-date replica of each.
 //!
-//! The log is stored like a stream. Each log entry is one message (a *record*), whose sequence is
-//! the entry's index. So `is_message` on a record says that it holds a log entry, whatever that
-//! entry's commands are.
+//! The log is stored like a stream. Each log entry is one record, whose sequence is the entry's
+//! index. So `is_message` on a record says that it holds a log entry, whatever that entry's
+//! commands are.
 
 use std::path::{Path, PathBuf};
 

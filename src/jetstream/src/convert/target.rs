@@ -5,8 +5,8 @@
 //!
 //! `target` is always `<store_dir>/jetstream`, and `home(target)` is the converted store if there
 //! is one, and otherwise `target` itself. The marker file `SOURCES` in the converted store has a
-//! *fingerprint*, a digest of the files, for each nats-server directory that was read. It shows
-//! whether an interrupted conversion can continue, and whether nats-server has run since.
+//! fingerprint for each nats-server directory that was read. It shows whether an interrupted
+//! conversion can continue, and whether nats-server has run since.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

@@ -2,8 +2,7 @@
 //!
 //! The writer runs the server's own stream code, so that the result is what a server would have
 //! stored. No event loop exists yet, so it drives a standalone replication `Node` itself, with
-//! blocking I/O. Each stream gets an entry in the node's *catalog*, the list of all streams, and a
-//! *partition*, which holds its messages and a key-value *table* for its other state.
+//! blocking I/O. Each stream gets an entry in the node's catalog, and a partition.
 //!
 //! A stream is complete once the definition in its table says so. A resumed conversion keeps the
 //! complete streams, and writes the interrupted stream again.
@@ -296,9 +295,9 @@ impl Writer {
         }
     }
 
-    /// Does what one turn of a shard's event loop would: polls the node, hands it the messages
-    /// (*frames*) that it has addressed to itself, and runs its file operations. Returns whether
-    /// there were any of either.
+    /// Does what one turn of a shard's event loop would: polls the node, hands it the frames that
+    /// it has addressed to itself, and runs its file operations. Returns whether there were any of
+    /// either.
     fn turn(&mut self) -> bool {
         let now = Clocks::read().now;
         let node = &mut self.node;

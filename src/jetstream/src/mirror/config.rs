@@ -1,7 +1,4 @@
 //! Mirror and source configuration, and the progress of each source.
-//!
-//! The *origin* is the stream that a mirror or source copies from. Its *identity* is a hash that
-//! changes when it is recreated, after which its sequences mean different messages.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

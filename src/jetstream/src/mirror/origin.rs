@@ -1,9 +1,8 @@
 //! Where a mirror or source sends its requests: to its own account, or across an import.
 //!
-//! The *origin* is the stream that a mirror or source copies from, through a consumer that it
-//! creates there. If the origin is in another account, the request is published directly in that
-//! account. A `Crossing` is such a request after it has been checked against the service import,
-//! with its subject as the exporter sees it.
+//! If the origin is in another account, the request is published directly in that account. A
+//! `Crossing` is such a request after it has been checked against the service import, with its
+//! subject as the exporter sees it.
 
 use ringmesh_auth::account::Accounts;
 use ringmesh_auth::account::crossing::{self, Crossing, Refusal};

@@ -1,9 +1,9 @@
 //! The link from a mirror or source to its origin stream.
 //!
-//! The *origin* is the stream that is copied from. The link uses an ordinary push consumer on it,
-//! so the origin may be on any server and in any account. This module holds the link's state,
-//! builds the request for the consumer, and classifies what arrives. The parent module drives the
-//! state machine: request, receive, and back off after a failure.
+//! The link uses an ordinary push consumer on the origin, which may therefore be on any server and
+//! in any account. This module holds the link's state, builds the request for the consumer, and
+//! classifies what arrives. The parent module drives the state machine: request, receive, and back
+//! off after a failure.
 
 use std::time::Duration;
 

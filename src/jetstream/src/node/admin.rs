@@ -1,9 +1,7 @@
 //! Administrative requests: moving streams, removing servers and peers, and leader step-downs.
 //!
-//! The metadata leader decides most of them, in `decide`, by changing the *catalog*: the cluster's
-//! list of servers and streams. A stream's entry there is its *assignment*, and its id is the id of
-//! its Raft group. The step-down of a stream or consumer goes to the stream's own leader, in
-//! `step_down`.
+//! The metadata leader decides most of them, in `decide`, by changing the catalog. The step-down of
+//! a stream or consumer goes to the stream's own leader, in `step_down`.
 
 use ringmesh_base::api::{JsOp, Object};
 use ringmesh_base::ids::AccountId;

@@ -9,10 +9,6 @@
 //! Only the caller retries. It always may after a refusal, because the refusing server has done
 //! nothing. If the outcome of an attempt is unknown, it retries only a call that is idempotent.
 //! Every call ends with exactly one [`Finished`].
-//!
-//! The *catalog* lists all streams and the servers of their replicas. The *metadata leader* leads
-//! the Raft group that replicates it. Of a server's shards, only the first (shard 0) has the
-//! catalog.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

@@ -1,10 +1,8 @@
 //! Keeps the definitions of a clustered stream's durable consumers in the catalog.
 //!
-//! The *catalog* is the cluster's replicated list of streams, which the *metadata leader* changes.
-//! Consumers live in their stream's *partition*, the storage that also has its messages. A
-//! partition is lost when all replicas of a memory stream restart, or when all disks of a file
-//! stream are replaced. The next leader then recreates the consumers from the catalog, without
-//! their progress, as nats-server does.
+//! Consumers live in their stream's partition. A partition is lost when all replicas of a memory
+//! stream restart, or when all disks of a file stream are replaced. The next leader then recreates
+//! the consumers from the catalog, without their progress, as nats-server does.
 //!
 //! The stream's leader compares its consumers with the catalog whenever either changes, and repeats
 //! an update until they agree. No response to a client waits for that.

@@ -1,11 +1,5 @@
 //! The state that all parts of a shard's JetStream node share, and helpers that combine those
 //! parts.
-//!
-//! The *first shard* is shard 0, which alone has the *catalog*: the replicated list of all streams,
-//! which the *metadata leader* changes. A *call* is a request to another shard or server. A
-//! client's API request is *forwarded* in a call to the leader that can answer it. A *barrier* here
-//! is a round trip through all shards and routes, after which they have applied this shard's
-//! changes of interest.
 
 use std::time::Duration;
 

@@ -1,10 +1,7 @@
 //! Creates, updates and restores streams in the catalog, on the metadata leader.
 //!
-//! The *catalog* is the replicated list of all streams, and the *metadata leader* is the one server
-//! that may change it. A stream's entry has its *definition* (chiefly the configuration) and the id
-//! of its Raft group. This module validates a request against the account's limits and other
-//! streams, and proposes the change. The caller sends the response only after the change has
-//! committed.
+//! This module validates a request against the account's limits and other streams, and proposes the
+//! change. The caller sends the response only after the change has committed.
 
 use std::collections::BTreeSet;
 
@@ -367,9 +364,9 @@ fn check_account_limits(
 
 /// The streams and reserved bytes that count towards the limits of a stream, itself included.
 ///
-/// An account with *tiers* has separate limits for each replica count, so only the streams with the
-/// same count are added up. Without tiers, all streams share one limit and every replica counts: a
-/// stream with three replicas and a `max_bytes` of 1 GB reserves 3 GB.
+/// In an account with tiers, only the streams with the same replica count are added up. Without
+/// tiers, all streams share one limit and every replica counts: a stream with three replicas and a
+/// `max_bytes` of 1 GB reserves 3 GB.
 fn demand(tiers: &[Tier], config: &StreamConfig, is_tiered: bool) -> (usize, u128) {
     let storage = config.storage as usize;
     // An unlimited stream needs at least one unreserved byte.

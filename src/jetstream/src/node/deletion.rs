@@ -47,8 +47,8 @@ pub(super) enum Next {
 }
 
 impl Deletion {
-    /// Must be called while the catalog, the cluster's list of streams, still has the stream's
-    /// entry `assignment`. Only the catalog says which shard of each server has the replica.
+    /// Must be called while the catalog still has the stream's entry `assignment`. Only the catalog
+    /// says which shard of each server has the replica.
     pub(super) fn new(assignment: &Assignment, node: &Node, now: Time) -> Self {
         let group = assignment.group;
         let address = |server| Some(Address { node: server, shard: node.shard_of(group, server)? });

@@ -1,18 +1,13 @@
 //! The node's inner loop: passes each pending item to its handler.
 //!
-//! There are four kinds of item: events of the replication node, *envelopes* (calls and replies
-//! from other shards and servers), calls of this shard that have finished, and the requests of
-//! streams to the replication node. Handling one can produce others, so `Handlers::dispatch` runs
-//! until all four queues are empty.
+//! There are four kinds of item: events of the replication node, envelopes, calls of this shard
+//! that have finished, and the requests of streams to the replication node. Handling one can
+//! produce others, so `Handlers::dispatch` runs until all four queues are empty.
 //!
-//! The *replication node* runs this shard's Raft groups. A *call* is a request to another shard or
-//! server, for example a client's API request that is *forwarded* to the leader of its stream. The
-//! *host* is the shard's event loop, and its *inbox* queues messages for JetStream per account.
+//! The host's *inbox* queues messages for JetStream per account.
 //!
-//! The *catalog* is the cluster's replicated list of streams. A *barrier* delays a response until
-//! other shards and servers have processed what this shard sent them earlier, such as new
-//! subscriptions. A *relay* is the publication of a response by the shard that forwarded the
-//! request. A new push consumer waits for the relay, so that its messages follow the response.
+//! A new push consumer waits until the response to its creation has been relayed, so that its
+//! messages follow the response.
 
 use std::time::Duration;
 

@@ -3,10 +3,9 @@
 //! An envelope is a JSON head, a newline and an opaque payload. Later versions may add fields. A
 //! head that cannot be parsed is dropped, and its call times out.
 //!
-//! Most envelopes are *calls* and their replies. A call goes to the leader of a stream, to a given
-//! shard, or to the *metadata leader*, which changes the *catalog* of all streams. Of a server's
-//! shards, only the *first shard* has the catalog. A stream is named by the id of its Raft group,
-//! and is *hidden* while it is being restored.
+//! Most envelopes are calls and their replies. A call goes to the leader of a stream, to a given
+//! shard, or to the metadata leader. A stream is named by the id of its Raft group, and is *hidden*
+//! while it is being restored.
 
 use bytes::Bytes;
 use ringmesh_auth::account::Accounts;
@@ -86,8 +85,7 @@ pub(super) enum Method {
     /// Asks a server's first shard how many bytes the whole cluster stores towards one storage
     /// limit of an account.
     Survey(PoolName),
-    /// Requests the sizes of a shard's replicas of these streams, and its *claim*: the bytes that
-    /// it is about to store towards the same storage limit.
+    /// Requests the sizes of a shard's replicas of these streams, and its claim.
     Holdings(PoolName, Vec<GroupId>),
 }
 

@@ -1,9 +1,8 @@
 //! Routes the API requests that a server has received, on its first shard.
 //!
-//! The *catalog* lists all streams, and the *metadata leader* changes it. A request goes to the
-//! stream's leader if the local catalog has the stream, and otherwise to the metadata leader, whose
-//! catalog is authoritative. Creating or updating a stream takes both: the metadata leader commits
-//! the change, and the stream's leader responds once it has applied it.
+//! A request goes to the stream's leader if the local catalog has the stream, and otherwise to the
+//! metadata leader, whose catalog is authoritative. Creating or updating a stream takes both: the
+//! metadata leader commits the change, and the stream's leader responds once it has applied it.
 //!
 //! The requests that name one stream form a queue, and keep their order. For example, a client
 //! sends `STREAM.CREATE` and `CONSUMER.CREATE` without waiting. The two take different paths, so

@@ -1,9 +1,8 @@
 //! Requests that the metadata leader can answer only after asking other shards.
 //!
-//! The catalog, the cluster's replicated list of streams, has their definitions but not their
-//! state. For `STREAM.LIST`, for example, the metadata leader calls the leader of each listed
-//! stream for its info. A *gather* sends such calls in parallel, and builds the response once each
-//! has replied or timed out.
+//! The catalog has the streams' definitions but not their state. For `STREAM.LIST`, for example,
+//! the metadata leader calls the leader of each listed stream for its info. A *gather* sends such
+//! calls in parallel, and builds the response once each has replied or timed out.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

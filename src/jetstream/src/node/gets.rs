@@ -11,9 +11,9 @@
 //! | a follower | once it has applied a commit index that it asked for after the get arrived |
 //!
 //! Each request for such a confirmation is a *round*, and the gets that wait for it are kept with
-//! it. A follower starts a *reader*, a read-only stream that subscribes to gets, once a round has
-//! completed within [`TIMEOUT`]. If a round takes longer, the follower unsubscribes, publishes its
-//! gets again for the other replicas, and keeps trying.
+//! it. A follower starts a reader once a round has completed within [`TIMEOUT`]. If a round takes
+//! longer, the follower unsubscribes, publishes its gets again for the other replicas, and keeps
+//! trying.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -182,8 +182,7 @@ fn admit_to_leader(group: GroupId, ctx: &mut Context) -> Admission {
     Admission::Serve
 }
 
-/// Asks a quorum to confirm that this replica still leads. The Raft layer calls such a confirmation
-/// a *read barrier*.
+/// Asks a quorum to confirm that this replica still leads, with a read barrier.
 fn confirm_leader(group: GroupId, ctx: &mut Context) -> Admission {
     match ctx.node.read_barrier(group) {
         Some(Barrier::Passed) => Admission::Serve,

@@ -1,9 +1,9 @@
 //! The stream definitions of the catalog, decoded and indexed so that validating one stream does
 //! not visit the others.
 //!
-//! The *catalog* is the replicated list of all streams, and holds each definition as JSON. A new
-//! stream must be checked against its account's limits and against the subjects of the account's
-//! other streams. This index keeps the totals and the sorted subjects for that, per account.
+//! The catalog holds each definition as JSON. A new stream must be checked against its account's
+//! limits and against the subjects of the account's other streams. This index keeps the totals and
+//! the sorted subjects for that, per account.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,8 @@
 //! `STREAM.NAMES` and `STREAM.LIST`, on the metadata leader.
 //!
-//! Names come from the *catalog* alone, the replicated definitions of all streams. `STREAM.LIST`
-//! also needs each stream's info from that stream's leader. So `list` returns a query, the module
-//! `gather` sends it to the leaders, and `encode` builds the response from their replies.
+//! Names come from the catalog alone. `STREAM.LIST` also needs each stream's info from that
+//! stream's leader. So `list` returns a query, the module `gather` sends it to the leaders, and
+//! `encode` builds the response from their replies.
 
 use bytes::Bytes;
 use ringmesh_replication::GroupId;

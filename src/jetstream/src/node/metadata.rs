@@ -1,4 +1,4 @@
-//! The API of the metadata leader, the one server that may change the *catalog* of all streams.
+//! The API of the metadata leader, the one server that may change the catalog.
 //!
 //! A request is decided at once, against a catalog that includes uncommitted changes. The decision
 //! takes effect when those have committed and a quorum has confirmed the leadership, so neither a
@@ -31,8 +31,7 @@ use crate::error::{ApiError, NOT_EMPTY, STREAM_NOT_FOUND};
 use crate::json;
 use crate::stream::table::Definition;
 
-/// A shard meters its work in *subject visits*, the cost of looking at one subject in an index.
-/// Parsing and validating this many bytes of JSON counts as one visit.
+/// Parsing and validating this many bytes of JSON counts as one subject visit.
 const JSON_BYTES_PER_VISIT: usize = 2;
 
 /// What becomes of a request.
@@ -187,8 +186,7 @@ impl Metadata {
         }
     }
 
-    /// Handles a reply to a *gather*, the calls that ask other shards on behalf of a request. An
-    /// update that the replies approve is then decided again.
+    /// Handles a reply to a gather. An update that the replies approve is then decided again.
     pub(super) fn on_finished(
         &mut self,
         part: (u64, usize),

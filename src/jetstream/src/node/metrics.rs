@@ -3,9 +3,7 @@
 //!
 //! A shard can have thousands of streams, so the monitor asks for one page at a time, and each page
 //! says where the next begins. Every replica reports its size. Only the stream's leader reports
-//! followers, consumers and sources; a *reader*, which serves direct gets on a follower, does not.
-//! An `Assignment` is a stream's entry in the catalog of all streams, which only shard 0 has in
-//! full.
+//! followers, consumers and sources; a reader does not. Only the first shard has all assignments.
 
 use std::ops::Range;
 use std::time::Duration;

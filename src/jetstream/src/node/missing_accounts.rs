@@ -2,7 +2,7 @@
 //!
 //! Such a resolver loads an account only when one of its clients logs in. But a server without any
 //! such client may still have to lead the account's streams, or decide its API requests. Every
-//! server therefore loads the accounts in the *catalog*, the cluster's list of streams.
+//! server therefore loads the accounts in the catalog.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

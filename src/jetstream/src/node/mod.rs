@@ -2,8 +2,7 @@
 //! the routing of API requests. A standalone server runs the same code as a cluster.
 //!
 //! A client can send an API request to any server, but the request must be handled by a leader: the
-//! leader of its stream, or the *metadata leader*, which changes the catalog of streams. Either may
-//! be on another shard or server.
+//! leader of its stream, or the metadata leader. Either may be on another shard or server.
 //!
 //! A server's first shard receives the API requests of its clients, and has a replica of the
 //! catalog. `frontend` keeps the requests in order and chooses each one's destination. `calls`
@@ -126,8 +125,7 @@ pub struct SharedState {
     reencrypted: AtomicU16,
     /// This server may found a new JetStream cluster. If not, it can only join an existing cluster.
     may_found: AtomicBool,
-    /// This server is a leaf node, and since its start a hub has let it *extend* the hub's
-    /// JetStream, that is, join the hub's JetStream cluster.
+    /// This server is a leaf node, and since its start a hub has let it extend the hub's JetStream.
     has_hub: AtomicBool,
 }
 
@@ -173,10 +171,10 @@ impl SharedState {
 
 /// One shard's part of JetStream.
 ///
-/// The *host*, the shard's event loop, drives it in *turns*, one per iteration. In a turn, the host
-/// calls [`begin_turn`](Self::begin_turn), passes in the *packets* that JetStream on other shards
-/// and servers has sent, calls [`poll`](Self::poll), passes in the messages of clients, and calls
-/// [`end_turn`](Self::end_turn). The host then collects the output with the `take_` methods.
+/// The host drives it in turns. In a turn, the host calls [`begin_turn`](Self::begin_turn), passes
+/// in the *packets* that JetStream on other shards and servers has sent, calls
+/// [`poll`](Self::poll), passes in the messages of clients, and calls [`end_turn`](Self::end_turn).
+/// The host then collects the output with the `take_` methods.
 pub struct JetStream {
     ctx: Context,
     handlers: Handlers,
@@ -528,7 +526,7 @@ impl JetStream {
         self.handlers.missing_accounts.take_due(&self.ctx)
     }
 
-    /// The number of a *barrier* to start: a round trip through all shards and routes.
+    /// The number of a barrier to start.
     ///
     /// Some responses wait for a barrier, so that the subscriptions which their request has added
     /// are known everywhere. Report with [`on_barrier`](Self::on_barrier) when all shards and

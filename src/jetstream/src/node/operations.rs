@@ -1,8 +1,7 @@
 //! Which server handles each kind of JetStream API request.
 //!
 //! Requests about one stream's messages and consumers go to that stream's leader. Requests that
-//! list, create or move streams go to the *metadata leader*, which keeps the catalog of all
-//! streams.
+//! list, create or move streams go to the metadata leader.
 
 use ringmesh_base::api::{self, JsOp};
 use ringmesh_routing::router::Delivered;

@@ -1,16 +1,12 @@
 //! Runs a stream for each Raft group that this shard leads, and serves the calls to those streams.
 //!
 //! The replication node (`ctx.node`) runs Raft for this shard. It reports when a group starts
-//! *serving* here, which means that this replica leads and accepts writes. It also reports when the
-//! group begins to transfer its leadership, or stops serving. This module starts, drains and stops
-//! the stream to match. In the other direction, it passes on what streams ask of the node, such as
-//! read barriers.
+//! serving here. It also reports when the group begins to transfer its leadership, or stops
+//! serving. This module starts, drains and stops the stream to match. In the other direction, it
+//! passes on what streams ask of the node, such as read barriers.
 //!
-//! A *call* is a request from another shard or server. To *drain* a stream is to withdraw its
-//! subscriptions, so that its last writes can commit before the transfer. A *read barrier* is a
-//! round of heartbeats in which a quorum confirms that this replica still leads. A *reader* is a
-//! stream that runs on a follower, only to answer direct gets. A stream's *view* has the cluster
-//! information for its API responses.
+//! To *drain* a stream is to withdraw its subscriptions, so that its last writes can commit before
+//! the transfer. A stream's *view* has the cluster information for its API responses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

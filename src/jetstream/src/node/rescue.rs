@@ -1,7 +1,6 @@
 //! `META.RESCUE`: makes the catalog of one server authoritative after the loss of a majority.
 //!
-//! The *catalog* is the list of all streams, replicated by the metadata Raft group. Without a
-//! majority it cannot change, so an operator can make one server continue alone.
+//! Without a majority the catalog cannot change, so an operator can make one server continue alone.
 //!
 //! Only one server applies the request. If two did, each would continue with its own catalog. Every
 //! server also receives a copy of the request through a second subscription. As in nats-server,

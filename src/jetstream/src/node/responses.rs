@@ -8,7 +8,7 @@
 //!
 //! A request may add subscriptions: a new stream subscribes to its subjects, for example. A client
 //! that publishes as soon as it has the response must find those subscriptions in place. So such a
-//! response is *held* back until a *barrier* completes: a round trip through all shards and routes,
+//! response is held back until a *barrier* completes: a round trip through all shards and routes,
 //! after which those shards and servers know of the subscriptions.
 
 use std::collections::BTreeMap;

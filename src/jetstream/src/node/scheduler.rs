@@ -1,10 +1,8 @@
 //! Schedules the calls and replies from one shard to another server, round-robin by account.
 //!
-//! A *call* is a request that one server sends to another server, such as a forwarded JetStream API
-//! request. A *packet* is one encoded call or reply. A large packet is sent in fragments, so that
-//! neither a heartbeat nor another account waits for all of it. An account's packets keep their
-//! order. Packets can be lost, as they can on a route, so a caller that waits asks the other server
-//! whether its call is still in progress.
+//! A large packet is sent in fragments, so that neither a heartbeat nor another account waits for
+//! all of it. An account's packets keep their order. Packets can be lost, as they can on a route,
+//! so a caller that waits asks the other server whether its call is still in progress.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -1,14 +1,12 @@
 //! Surveys of what an account stores in a cluster, with which shards renew their
 //! [allowances](crate::allowance).
 //!
-//! An account's storage limit applies to the whole cluster, and a *pool* is the set of streams that
-//! count towards one such limit. A shard's *allowance* is what it may add to a pool without asking.
-//! To renew it, the shard needs a *survey*: the pool's size, summed over all shards.
+//! To renew its allowance, a shard needs a *survey*: the size of a pool, summed over all shards.
 //!
-//! The shard asks the *first shard* (shard 0) of its server, which alone has the *catalog*, the
-//! cluster's list of streams. The first shard asks every shard with a replica of the account's
-//! streams. The metadata leader takes no part. Replies are merged by stream, so that each stream's
-//! size is taken from one replica, also while its leader changes.
+//! The shard asks the first shard of its server, which alone has the catalog. The first shard asks
+//! every shard with a replica of the account's streams. The metadata leader takes no part. Replies
+//! are merged by stream, so that each stream's size is taken from one replica, also while its
+//! leader changes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,12 +1,10 @@
-//! Carries Raft frames and *envelopes* (API calls and their replies): through mailboxes to other
-//! shards, and over reserved subjects of the system account to other servers.
+//! Carries Raft frames and envelopes: through mailboxes to other shards, and over reserved subjects
+//! of the system account to other servers.
 //!
-//! Routes buffer without limit and may belong to other shards, so flow control is end to end: the
-//! sender regularly sends a *probe* with the number of bytes that it has sent, and the receiver
-//! acknowledges those bytes by echoing the number. The sender limits the unacknowledged bytes with
-//! a congestion window. Calls and replies share that window with the frames, and are sent after
-//! them in each turn of the event loop. The window's *credit* is the number of bytes that may be
-//! sent now.
+//! Routes buffer without limit and may belong to other shards, so flow control is end to end, by
+//! probes that the receiver echoes. The sender limits the unacknowledged bytes with a congestion
+//! window. Calls and replies share that window with the frames, and are sent after them in each
+//! turn of the event loop. The window's *credit* is the number of bytes that may be sent now.
 //!
 //! A `Node` is this shard's part of the replication layer, and a `NodeId` identifies a server.
 

@@ -1,10 +1,10 @@
 //! Usage across shards and servers: account info, and the reports that let servers enforce an
 //! account's storage limits together.
 //!
-//! Each shard's *ledger* counts the bytes of the streams that the shard leads. It keeps them per
-//! account in a `Table`, with one cell for each *tier* (replica count) and storage type. The
-//! response to `$JS.API.INFO` adds up the tables of all shards. Separately, twice a second, each
-//! server reports its sums for the accounts that have limits to the other servers.
+//! Each shard's ledger counts the bytes of the streams that the shard leads. It keeps them per
+//! account in a `Table`, with one cell for each tier and storage type. The response to
+//! `$JS.API.INFO` adds up the tables of all shards. Separately, twice a second, each server reports
+//! its sums for the accounts that have limits to the other servers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -59,8 +59,7 @@ impl Default for Window {
 }
 
 impl Window {
-    /// The bytes that one *turn* (iteration) of the shard's event loop may send: a quarter of the
-    /// limit, or none if the window is full.
+    /// The bytes that one turn may send: a quarter of the limit, or none if the window is full.
     pub(super) fn credit(&self) -> usize {
         let bytes = if self.retry_at.is_some() { 0 } else { self.current_limit() / 4 };
         usize::try_from(bytes).expect("the limit is small")

@@ -2,18 +2,16 @@
 //! `persist_mode: async`.
 //!
 //! The leader changes its stream as soon as it handles a message, so that the next message sees the
-//! result. Each such call into the stream's code is an *operation*. At the end of the *turn*, one
-//! iteration of the shard's event loop, the leader proposes all those changes as one log entry,
-//! which commits when a quorum has stored it. Until then the stream is ahead of what would survive
-//! a crash, and its output has to wait. Three values say for how long:
+//! result. At the end of the turn, the leader proposes all those changes as one log entry, which
+//! commits when a quorum has stored it. Until then the stream is ahead of what would survive a
+//! crash, and its output has to wait. Three values say for how long:
 //!
 //! - A [`ChangeId`] counts the changes of the stream. Output that was produced at change 7 may
 //!   reveal the changes up to 7, so it waits until the committed change id is at least 7.
-//! - A *read barrier* is a round of heartbeats, in which a quorum confirms that this replica still
-//!   leads. A leader that is cut off has nothing uncommitted, and would otherwise answer reads from
-//!   a stream that its successor has changed since. A new entry that commits proves the same, so
-//!   output asks for a barrier only if there is no entry to propose. Barriers are numbered, and 0
-//!   stands for no barrier.
+//! - A read barrier prevents stale reads. A leader that is cut off has nothing uncommitted, and
+//!   would otherwise answer reads from a stream that its successor has changed since. A new entry
+//!   that commits proves the same, so output asks for a barrier only if there is no entry to
+//!   propose. Barriers are numbered, and 0 stands for no barrier.
 //! - A [`Gate`] is a change id and a barrier number, and is open when both have been reached.
 //!
 //! For example, a publish and then a `STREAM.INFO` arrive in one turn. The publish makes change 7,
@@ -213,7 +211,7 @@ impl MessageLog {
             bus.count_replicated(self.account, messages * followers, bytes * followers);
         }
         self.charge_uncommitted(core);
-        // A *reader* serves direct gets from a follower, and proposes no changes to measure.
+        // A reader proposes no changes to measure.
         if !self.is_reader {
             self.time_commits(core);
         }
@@ -250,10 +248,10 @@ impl MessageLog {
         consumers: &mut Consumers,
         reached: Gate,
     ) {
-        // A delivery that was held for over `CONFIRMATION_TIME_MAX` is *stale*: another leader may
-        // have been elected meanwhile, so the delivery waits for a new read barrier. We skip that
-        // during a leadership transfer, which would not wait for a barrier that is requested after
-        // the last commit. The delivery would then be recorded, but not sent.
+        // Another leader may have been elected while a stale delivery was held, so the delivery
+        // waits for a new read barrier. We skip that during a leadership transfer, which would not
+        // wait for a barrier that is requested after the last commit. The delivery would then be
+        // recorded, but not sent.
         let doubts_stale = self.commits.is_replicated && !self.commits.is_draining;
         // After a disk failure nothing commits. A replicated stream gets a new leader, but a stream
         // without other replicas stays here, and must drop the deliveries that wait for a commit.

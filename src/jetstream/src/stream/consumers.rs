@@ -5,7 +5,7 @@
 //!
 //! To *release* a message is to remove it from an interest stream or work queue, unless another
 //! consumer still needs it; the `reaper` does that. The `runner` runs scans that may take several
-//! turns of the event loop. A consumer is named by its *slot*, its index in the stream's table.
+//! turns of the event loop.
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_routing::router::Delivered;
@@ -79,7 +79,6 @@ impl Stream {
     /// After an operator has restored an abandoned replica, adds the consumers that were created
     /// while it was abandoned.
     ///
-    /// A replica is *abandoned* when its stream continues without it, and its data stays on disk.
     /// The consumers are added once per restore. The catalog may still list a consumer that has
     /// been deleted since, and doing it at every start would bring that consumer back.
     pub(crate) fn add_interim_consumers(&mut self, core: &mut Core, definition: &Definition) {
@@ -92,7 +91,7 @@ impl Stream {
     }
 
     /// Lets a consumer deliver its available messages, within the work budget of this turn. It also
-    /// publishes its *dead letters*: copies of the messages that it has given up on.
+    /// publishes its dead letters.
     pub(crate) fn serve(&mut self, slot: u32, core: &mut Core, bus: &mut GatedBus<'_>) {
         self.check_for_losses(core);
         let Some(consumer) = self.consumers.get_mut(slot) else { return };

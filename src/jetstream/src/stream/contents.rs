@@ -5,13 +5,8 @@
 //! removal that bypassed it would, for example, leave the message pending in a consumer and its
 //! bytes charged to the account.
 //!
-//! The storage engine keeps a stream's messages in a *partition*, which also has a key-value
-//! *table* for state such as TTLs. The *ledger* counts each account's stored bytes against its
-//! limits.
-//!
 //! `core.charge` has nothing to do with the ledger. It counts CPU work, so that the shard can stop
-//! and serve its other connections in time. Its unit is a *visit*, the cost of looking at one
-//! subject.
+//! and serve its other connections in time.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;

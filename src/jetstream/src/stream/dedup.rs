@@ -3,9 +3,9 @@
 //! Only a keyed 128-bit digest of each id is kept, so an id takes about 40 bytes whatever its
 //! length. The number of ids is charged to the account.
 //!
-//! The digests are also persisted in the stream's *table*, the key-value store beside its messages,
-//! so that a new leader recognises a retried publish. They are grouped into *pages* of 1,024, each
-//! of which is one value in the table. A page is deleted when its newest id has expired.
+//! The digests are also persisted in the stream's table, so that a new leader recognises a retried
+//! publish. They are grouped into *pages* of 1,024, each of which is one value in the table. A page
+//! is deleted when its newest id has expired.
 
 use std::collections::VecDeque;
 use std::time::Duration;

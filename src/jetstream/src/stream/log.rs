@@ -1,9 +1,5 @@
 //! The part of a stream that all its other parts build on: the definition, the messages and their
 //! commits.
-//!
-//! The messages are stored in a *partition*, which Raft replicates, and which has a key-value
-//! *table* for the stream's other state. The *definition* is the configuration with its version and
-//! creation time. The *ledger* counts each account's stored bytes against its limits.
 
 use std::rc::Rc;
 
@@ -175,7 +171,7 @@ impl MessageLog {
     }
 
     /// Whether this is the leader of a clustered stream, whose durable consumers are backed up in
-    /// the catalog, the cluster's replicated list of streams.
+    /// the catalog.
     pub(crate) fn backs_up_consumers(&self, core: &Core) -> bool {
         self.is_persisted && core.options.is_replicated
     }

@@ -1,8 +1,5 @@
 //! A stream's view of its partition: sizes as nats-server counts them, and searches by filter.
 //!
-//! The *partition* is the storage engine's log of the messages, with an index by subject. Searches
-//! count their work in *visits*, the cost of looking at one subject, so that they can pause.
-//!
 //! Reads return [`Pending`] on a cache miss. Callers suspend and retry when the partition is ready,
 //! or use [`ringmesh_storage::blocking`] where [`prefetch`](super::prefetch) has already loaded the
 //! data.

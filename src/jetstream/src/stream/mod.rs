@@ -13,18 +13,14 @@
 //! | [`Batches`], [`FastBatches`], [`Sources`] | open batches and links to origins | [`Appender`] |
 //!
 //! A change that spans several parts borrows them together, in layers. [`Contents`] adds or removes
-//! one message. It also updates the consumers, the TTLs, schedules and message ids, and the
-//! *ledger*, which counts the storage that each account uses. On top of `Contents`, [`Reaper`]
-//! applies retention and [`Runner`] runs tasks. [`Appender`] uses `Contents`, `Reaper` and `Runner`
-//! to store a message that its [`Validator`](validate::Validator) has accepted.
+//! one message. It also updates the consumers, the TTLs, schedules and message ids, and the ledger.
+//! On top of `Contents`, [`Reaper`] applies retention and [`Runner`] runs tasks. [`Appender`] uses
+//! `Contents`, `Reaper` and `Runner` to store a message that its [`Validator`](validate::Validator)
+//! has accepted.
 //!
-//! A publish enters at `Stream::ingest`. The *catalog* is the cluster's replicated list of streams,
-//! and a stream's *definition* is its configuration and version as the catalog has them. The
-//! storage engine keeps the stream's messages in a *partition*, which also has a key-value *table*
-//! for state such as the consumers.
+//! A publish enters at `Stream::ingest`.
 //!
-//! A replica that is not the leader can have a `Stream` too, a *reader*, which only serves direct
-//! gets.
+//! A follower can have a `Stream` too, as a reader.
 
 pub(super) mod atomic_batch;
 pub(super) mod bodies;

@@ -1,7 +1,6 @@
 //! Ringmesh's own stream options: the `metadata` keys that begin with `ringmesh.`.
 //!
-//! The only option is the subject prefix of *dead letters*. A dead letter is a copy of a message
-//! that a consumer has given up on, published so that another stream can store it.
+//! The only option is the subject prefix of dead letters.
 //!
 //! The server publishes dead letters on its own authority, so nobody's permissions apply to their
 //! subjects. Like the target of `republish`, their prefix is therefore part of the stream's

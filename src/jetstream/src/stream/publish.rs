@@ -77,7 +77,7 @@ pub(crate) fn invalid_subject(error: SubjectError) -> ApiError {
     Cause::InvalidSubject(error).into()
 }
 
-/// The parsed message id, if this is an MQTT QoS 2 message that is being *released*.
+/// The parsed message id, if this is an MQTT QoS 2 message that is being released.
 ///
 /// MQTT keeps such a message in a staging stream until the client's PUBREL, and then publishes it
 /// to this stream. See the module `released`.

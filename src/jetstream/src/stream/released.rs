@@ -1,11 +1,11 @@
 //! The QoS 2 messages of MQTT that a stream has stored, so that it stores none of them again.
 //!
-//! A publisher sends such a message in two steps. At its PUBLISH, MQTT only *stages* the message,
-//! in a stream for that purpose. At its PUBREL, MQTT *releases* it: it copies the message to the
-//! stream that subscribers read, and then deletes the staged message. If the connection breaks
-//! between the copy and the deletion, the publisher repeats PUBREL when it returns, and the message
-//! is copied again. The copy has a `Nats-Msg-Id`, but the publisher may return days later, when
-//! that id has long left the duplicate window.
+//! A publisher sends such a message in two steps. At its PUBLISH, MQTT only stages the message, in
+//! a stream for that purpose. At its PUBREL, MQTT releases it: it copies the message to the stream
+//! that subscribers read, and then deletes the staged message. If the connection breaks between the
+//! copy and the deletion, the publisher repeats PUBREL when it returns, and the message is copied
+//! again. The copy has a `Nats-Msg-Id`, but the publisher may return days later, when that id has
+//! long left the duplicate window.
 //!
 //! Keeping every id for ever would take unbounded memory. But the id is a [`StagedId`], which has
 //! the message's sequence in the staging stream, and nearly all staged messages are released. A

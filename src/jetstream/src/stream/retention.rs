@@ -3,11 +3,7 @@
 //! `Expiry` knows when the next message expires, and arms the stream's timer. `Reaper` does the
 //! removing: after a publish for the limits, on the timer for age and TTL, and after an
 //! acknowledgement for interest and work queue retention. It removes a bounded number of messages
-//! at once, and leaves the rest to the next timer or to a *task*: work that the stream does in
-//! small steps, between which the shard serves others.
-//!
-//! The *table* is the stream's key-value store, which keeps the TTLs across restarts. A *turn* is
-//! one iteration of the shard's event loop.
+//! at once, and leaves the rest to the next timer or to a task.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -2,11 +2,10 @@
 //! stream, once or repeatedly.
 //!
 //! Only the last message of a subject can be a schedule, so that subject is the schedule's *name*.
-//! The stream's *table*, its replicated key-value state, stores the next firing time of each
-//! schedule. The message is read only when the schedule fires.
+//! The stream's table stores the next firing time of each schedule. The message is read only when
+//! the schedule fires.
 //!
-//! The stream's limits bound the number of schedules, and at most 256 of them fire per *turn*
-//! (iteration of the event loop).
+//! The stream's limits bound the number of schedules, and at most 256 of them fire per turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,9 +1,8 @@
 //! The state of a stream besides its messages, in the key-value table of its partition.
 //!
-//! A *partition* is the storage of one replica: a log of messages, and this table. The leader
-//! writes every change through to the table, which is replicated and checkpointed with the
-//! messages. A new leader, or the same server after a restart, loads the stream from it. The keys
-//! are listed in `docs/storage.md`.
+//! The leader writes every change through to the table, which is replicated and checkpointed with
+//! the messages. A new leader, or the same server after a restart, loads the stream from it. The
+//! keys are listed in `docs/storage.md`.
 
 use ringmesh_base::secrets::Secrets;
 use ringmesh_ring::WallTime;
@@ -15,7 +14,7 @@ use super::messages::Messages;
 use crate::codec::{self, InvalidState};
 use crate::time::unix_nanos;
 
-/// A stream's entry in the *catalog*, the cluster's replicated list of streams.
+/// A stream's entry in the catalog.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Definition {
     /// The name of its account.
@@ -35,8 +34,7 @@ pub(crate) struct Definition {
     /// Set if an operator has restored the stream from an old replica that its Raft group had
     /// continued without.
     ///
-    /// The value is the group's *epoch*, which increases with each forced recovery, and so tells
-    /// one such restore from the next.
+    /// The value is the group's epoch, which tells one such restore from the next.
     #[serde(skip)]
     pub(crate) restored_epoch: Option<u64>,
 }

@@ -2,16 +2,15 @@
 //! scans.
 //!
 //! Purging a million messages in one go would stall every client of the shard. A task therefore
-//! does a bounded amount of work per *turn*, one iteration of the event loop. It starts in the turn
-//! that requests it, and a small task on cached data also ends there. While a task is unfinished,
-//! the stream is *busy*: its timers and deliveries wait, and its incoming messages queue up in a
-//! *backlog* (see `jetstream::backlog`), so that no request observes a partial result. Other
-//! streams are not affected.
+//! does a bounded amount of work per turn. It starts in the turn that requests it, and a small task
+//! on cached data also ends there. While a task is unfinished, the stream is busy: its timers and
+//! deliveries wait, and its incoming messages queue up in a backlog (see `jetstream::backlog`), so
+//! that no request observes a partial result. Other streams are not affected.
 //!
 //! Invariant: a removal that outlasts its first turn is persisted as an *intent*, together with its
 //! first effects. For example, the leader crashes half-way through a purge of `orders.>` below
-//! sequence 1,000. The next leader finds that intent in the stream's replicated key-value *table*,
-//! and runs the purge again before it serves anything. Repeating a removal is harmless.
+//! sequence 1,000. The next leader finds that intent in the stream's table, and runs the purge
+//! again before it serves anything. Repeating a removal is harmless.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, VecDeque};
@@ -127,8 +126,8 @@ enum Task {
     },
 }
 
-/// Work is counted in *visits*, the cost of looking at one subject. A task may do this much work
-/// even if the turn's budget is spent, so that small tasks never wait.
+/// A task may make this many subject visits even if the turn's budget is spent, so that small tasks
+/// never wait.
 const VISITS_MIN: u64 = 512;
 
 impl Tasks {

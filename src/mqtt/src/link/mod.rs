@@ -1,6 +1,6 @@
 //! The packets that an MQTT connection has sent to its client, and that await acknowledgement.
 //!
-//! Each delivery with QoS 1 or 2 gets a packet id. The *link* maps that id to the delivery's
+//! Each delivery with QoS 1 or 2 gets a packet id. The link maps that id to the delivery's
 //! JetStream ack subject, so that the client's acknowledgement can be passed on to the consumer.
 //! There are at most 65,535 ids, and consumers also limit each subscription to `max_ack_pending`.
 //!

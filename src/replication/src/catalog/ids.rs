@@ -1,10 +1,5 @@
 //! Allocates the ids of groups, replicas and partitions, and remembers which it has allocated.
 //!
-//! A *partition* is the storage of one replica. The *catalog* is the cluster's replicated metadata,
-//! and has an *assignment* for each stream, which names the stream's partitions. A *rescue*
-//! continues the catalog from one replica after its quorum is lost, and may forget the latest
-//! changes.
-//!
 //! A server that comes back may have a partition that no assignment mentions. If the catalog has
 //! allocated that id, the stream was deleted or moved, and the partition can go. If it has not, the
 //! catalog has lost entries, and the partition may be the only copy of a stream. Remembering the

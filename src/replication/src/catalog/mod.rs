@@ -1,7 +1,7 @@
-//! The catalog: the cluster's list of servers and streams. A Raft group, the *metadata group*,
-//! replicates it to every server.
+//! The catalog: the cluster's list of servers and streams.
 //!
-//! It consists of *records*, each of which is one key in that group's storage, its *partition*:
+//! It consists of *records*, each of which is one key in the table of the metadata group's
+//! partition:
 //!
 //! - a `Server` for each member of the cluster;
 //! - an `Assignment` for each Raft group, which says on which servers its replicas belong;
@@ -105,7 +105,7 @@ impl Catalog {
         &self.header
     }
 
-    /// The members that may vote in the metadata group. The others, *observers*, are leaf nodes.
+    /// The members that may vote in the metadata group. The others are observers.
     pub(crate) fn electable(&self) -> impl Iterator<Item = &Server> {
         self.servers().filter(|server| !server.is_observer)
     }
@@ -206,7 +206,7 @@ pub(crate) struct Header {
     /// 0 until the cluster has formed. It never decreases.
     pub(crate) format_level: u32,
     /// The epoch of the metadata group, as of the last rescue that the catalog has taken into
-    /// account. A *rescue* forces one surviving replica to be the only voter of a new epoch.
+    /// account.
     pub(crate) epoch: u64,
     /// Whether any member has ever had file storage. If not, all file streams are empty.
     #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "appended_flag")]

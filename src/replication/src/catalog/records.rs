@@ -1,18 +1,14 @@
 //! The records of the catalog: a `Server` for each member of the cluster, and an `Assignment` for
 //! each Raft group.
 //!
-//! The *catalog* is the cluster's replicated metadata. Each stream has one Raft group, which is
-//! *durable* for a file stream and *volatile* for a memory stream. A *partition* is the storage of
-//! one replica.
-//!
 //! An assignment lists the group's replicas. The replicas that are not leaving are its *target*,
 //! and the group's leader changes the Raft membership to match. For example, moving a replica from
 //! C to D turns "A, B, C" into "A, B, C leaving, D joining". When the leader reports that this is
 //! done, the assignment becomes "A, B, D", and C deletes its data.
 //!
 //! If a group loses its quorum for good, Raft cannot replace its replicas. The group then starts a
-//! new *epoch*, either from one *survivor* or empty. Replicas that it leaves behind may hold the
-//! only copy of acknowledged writes, so they are recorded as *abandoned*, and their data is kept.
+//! new epoch, either from one survivor or empty. Replicas that it leaves behind may hold the only
+//! copy of acknowledged writes, so they are recorded as abandoned, and their data is kept.
 
 use std::fmt;
 
@@ -247,8 +243,7 @@ impl Replica {
 ///
 /// A missing partition can mean that the replica is new, or that it has run before and lost its
 /// data. In the second case it has forgotten its votes, and could vote twice in one term. So
-/// without a valid permit, the server reports the replica as lost. A *boot id* is a random number
-/// that changes with each start of a server.
+/// without a valid permit, the server reports the replica as lost.
 ///
 /// The permit is encoded as one integer. Three values are reserved, and all others are boot ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

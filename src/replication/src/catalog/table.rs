@@ -1,9 +1,6 @@
 //! Keeps the in-memory catalog in step with the key-value table of the metadata partition, where it
 //! is stored and replicated.
 //!
-//! The *catalog* is the cluster's metadata: a record for each server, an *assignment* of replicas
-//! for each stream, and a header. A *partition* is the storage of one Raft replica.
-//!
 //! The leader writes each change to the catalog and the partition at once, so that its next
 //! decision sees the change. It also remembers the old record until the change commits. If the
 //! leader is deposed first, it puts the old records back.

@@ -1,14 +1,9 @@
 //! Keeps track of the replicas that a group has left behind, and continues from such a replica if
 //! it returns.
 //!
-//! This is part of the *controller*, which runs on the metadata leader and edits the *catalog*, the
-//! cluster's replicated metadata. The catalog's *assignment* for a stream lists the replicas of its
-//! Raft group, and each replica's data is a *partition* in its server's store.
-//!
 //! A volume that is not mounted looks exactly like a replaced disk. When the only replica of a
-//! stream is missing, the stream restarts empty in a new *epoch*, and that must be reversible. So
-//! the old replica is recorded as *abandoned*, and the new history is *blank* until it has a
-//! message.
+//! stream is missing, the stream restarts empty in a new epoch, and that must be reversible. So the
+//! old replica is recorded as abandoned, and the new history is blank until it has a message.
 //!
 //! For example, a server starts without its volume, and stream S restarts empty. The operator
 //! mounts the volume and restarts the server. If nobody has published to S meanwhile, S continues

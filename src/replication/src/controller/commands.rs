@@ -1,15 +1,10 @@
 //! The changes to the catalog that users ask for: creating, updating, moving and deleting groups,
 //! and removing peers and servers.
 //!
-//! The *catalog* is the cluster's replicated metadata, and these commands run on its leader. Each
-//! stream has a Raft group, and an *assignment* in the catalog that lists the group's replicas. To
-//! *force* a group is to continue it from one replica after it has lost its quorum.
-//!
 //! A command only edits an assignment or a server's record. For example, scaling a stream from 1 to
-//! 3 replicas picks two more servers, and adds them to the assignment's *target*, the set of
-//! replicas that the group should end up with. The servers and the group's leader do the rest once
-//! that has committed. The previous state is kept as the *origin*, so that the change can be
-//! cancelled.
+//! 3 replicas picks two more servers, and adds them to the assignment's target. The servers and the
+//! group's leader do the rest once that has committed. The previous state is kept as the origin, so
+//! that the change can be cancelled.
 //!
 //! Each command validates before it writes, so a refused command changes nothing.
 

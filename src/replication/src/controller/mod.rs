@@ -1,14 +1,10 @@
 //! The controller, which runs on the metadata leader and makes all changes to the catalog.
 //!
-//! The *catalog* is the cluster's replicated metadata. It has an *assignment* for each stream, with
-//! the stream's *specification*, such as its replica count, and the replicas of its Raft group. The
-//! replicas that are not leaving are the assignment's *target*.
-//!
-//! The controller keeps the *registry* of servers up to date from their heartbeats, and moves every
+//! The controller keeps the registry up to date from the servers' heartbeats, and moves every
 //! assignment toward its specification. It works on three kinds of input:
 //!
-//! - *Commands* from users, such as creating a stream.
-//! - *Reports* from the shards of all servers, such as "this replica is lost".
+//! - Commands from users, such as creating a stream.
+//! - Reports from the shards of all servers, such as "this replica is lost".
 //! - Changes of the registry. Each starts a *scan*, which *reviews* all assignments, 256 per turn,
 //!   and replaces the replicas that cannot stay.
 //!

@@ -1,13 +1,9 @@
 //! The basic edits of an assignment, which the rest of the controller uses.
 //!
-//! An *assignment* is a stream's entry in the *catalog*, the cluster's replicated metadata, and
-//! lists the replicas of the stream's Raft group. The *controller* edits the catalog on the
-//! metadata leader.
-//!
-//! An assignment's *target* is the set of replicas that are not leaving. `retarget` changes it
-//! without dropping any replica: with replicas on A, B and C, the target A, B, D marks C as
-//! leaving, and adds a joining replica on D. `save` gives each new target a higher *revision*, so
-//! that a group's leader can tell a stale target from the current target.
+//! `retarget` changes an assignment's target without dropping any replica: with replicas on A, B
+//! and C, the target A, B, D marks C as leaving, and adds a joining replica on D. `save` gives each
+//! new target a higher revision, so that a group's leader can tell a stale target from the current
+//! target.
 
 use super::Controller;
 use crate::catalog::{Assignment, Replica, Seed, Stage, StartPermit};
@@ -58,19 +54,18 @@ impl Controller<'_> {
 
     /// The value that follows `version` in one of an assignment's counters, such as its revision.
     ///
-    /// If the catalog loses its quorum, a *rescue* continues it from one replica, which may lag.
-    /// That replica may have revision 5 although the group has seen 7, and the group would take 6
-    /// for stale. Each rescue therefore raises the catalog's epoch, and all counters continue above
-    /// `epoch << VERSION_BITS`.
+    /// A rescue continues the catalog from a replica that may lag. That replica may have revision 5
+    /// although the group has seen 7, and the group would take 6 for stale. Each rescue therefore
+    /// raises the catalog's epoch, and all counters continue above `epoch << VERSION_BITS`.
     pub(super) fn next_version(&self, version: u64) -> u64 {
         version.max(self.catalog().header().epoch << VERSION_BITS).saturating_add(1)
     }
 
-    /// A new id for a group, a replica, or a replica's storage (its *partition*). `slot` becomes
-    /// the id's low 16 bits, which select a partition's shard.
+    /// A new id for a group, a replica, or a partition. `slot` becomes the id's low 16 bits, which
+    /// select a partition's shard.
     ///
-    /// Each metadata leader counts in its own *series*, which has a random prefix. A catalog that
-    /// was rolled back therefore does not issue an id twice.
+    /// Each metadata leader counts in its own series. A catalog that was rolled back therefore does
+    /// not issue an id twice.
     pub(super) fn allocate(&mut self, slot: u16) -> u64 {
         let mut header = self.catalog().header().clone();
         let has_series = std::mem::replace(&mut self.state.has_series, true);

@@ -1,23 +1,17 @@
 //! Recovers groups that have lost so many replicas that Raft cannot replace them.
 //!
-//! This runs in the *controller*, the part of the metadata leader that places replicas. A stream's
-//! *assignment* lists the replicas of its Raft group. A replica is *lost* if it will never run
-//! again, as after its disk was wiped, and *intact* otherwise. A *damaged* replica is lost too, but
-//! may still have data. A group is *volatile* if it belongs to a memory stream. Replicas of
-//! different *epochs* of a group ignore each other.
-//!
 //! While an assignment has lost replicas, the controller *probes* the intact and the damaged
 //! replicas: it asks each how much of the log it has. When all have responded, `judge` decides:
 //!
 //! - If the intact replicas are still a quorum, Raft replaces the lost replicas by itself.
 //! - If at least half of the voters are intact, one of them has every committed entry. The group is
-//!   *forced*: it starts a new epoch with the most advanced of them as its only voter, and loses
+//!   forced: it starts a new epoch with the most advanced of them as its only voter, and loses
 //!   nothing.
 //! - Otherwise, forcing may lose writes. It happens only if those writes exist nowhere any more,
 //!   because the group is volatile or its only replica is damaged, or if an operator has accepted
 //!   the loss. If no replica has any data, the group restarts empty instead.
-//! - In all other cases the group is *blocked*, because the replicas that seem lost may be on
-//!   volumes that are just not mounted.
+//! - In all other cases the group is blocked, because the replicas that seem lost may be on volumes
+//!   that are just not mounted.
 //!
 //! For example, a file stream with two replicas loses one. Every commit needed both, so the other
 //! has everything, and the stream continues. A file stream with three replicas that loses two is
@@ -223,8 +217,7 @@ impl Controller<'_> {
         self.retarget(assignment, &nodes);
     }
 
-    /// Begins a new epoch without the assignment's replicas. Some of them are *abandoned*: they
-    /// leave the group, but their data is kept in case it is needed. Those are:
+    /// Begins a new epoch without the assignment's replicas. Some of them are abandoned. Those are:
     ///
     /// - replicas that we could not ask, because they are offline or were removed;
     /// - damaged replicas that were passed over, for a better survivor or by an operator;

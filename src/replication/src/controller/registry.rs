@@ -1,12 +1,6 @@
 //! The registry: which servers are members of the cluster, and which of them vote in the metadata
 //! group. This module also advances the cluster's phase.
 //!
-//! The registry is part of the *catalog*, the metadata that this group replicates, which also has
-//! an *assignment* of replicas for each stream. The *controller* edits the catalog on the group's
-//! leader. The *phase* says whether the cluster is still forming, accepts streams, or has dissolved
-//! in favour of another cluster. An *observer* is a member that never votes. A server is *writable*
-//! if it is online and its disk is healthy.
-//!
 //! A server needs no request to join. The controller compares every heartbeat with the catalog, and
 //! *registers* a server that is new or has changed.
 //!
@@ -37,10 +31,8 @@ impl Controller<'_> {
     /// The membership that the metadata group should have.
     pub(crate) fn metadata_target(&self) -> Target {
         let voters = self.choose_voters();
-        // All servers that do not vote are learners. A server is *gone* if it was replaced, or
-        // removed while offline, so that the cluster no longer counts on its replicas. If it comes
-        // online, it is a learner too: it would keep serving its old replicas unless the catalog
-        // told it to stop.
+        // All servers that do not vote are learners. If a server that is gone comes online, it is a
+        // learner too: it would keep serving its old replicas unless the catalog told it to stop.
         let learners = self
             .catalog()
             .records()
@@ -75,7 +67,7 @@ impl Controller<'_> {
     /// Called when the controller has reviewed every assignment since the last change of the
     /// registry.
     ///
-    /// Each server now has the replicas that were waiting for it, so it is *provisioned*. The
+    /// Each server now has the replicas that were waiting for it, so it is provisioned. The
     /// replicas of an evacuating server have been assigned elsewhere, so it is evacuated.
     pub(super) fn on_scan_complete(&mut self) {
         for mut server in self.catalog().records().cloned().collect::<Vec<_>>() {
@@ -99,8 +91,7 @@ impl Controller<'_> {
     /// Creates or updates the record of a heartbeat's sender. It ignores a sender of another
     /// cluster or epoch, and a sender whose version does not support the formats in use.
     ///
-    /// The *epoch* rises when the catalog is *rescued*: continued from one replica after its quorum
-    /// was lost. `boot` changes with each restart of a server.
+    /// `boot` changes with each restart of a server.
     fn register(&mut self, heartbeat: &Heartbeat) {
         let (Some(theirs), Some(own)) = (heartbeat.membership, self.peers.own().membership) else {
             return;
@@ -240,9 +231,8 @@ impl Controller<'_> {
         } else if header.phase == Phase::Forming && self.has_formed() {
             header.phase = Phase::Unused;
         }
-        // The *format level* says which storage and message formats the servers may use. A new
-        // cluster starts at the highest level that all its servers support, because it has no
-        // earlier version to return to. After that, only an operator raises the level.
+        // A new cluster starts at the highest format level that all its servers support, because it
+        // has no earlier version to return to. After that, only an operator raises the level.
         if header.format_level == 0 && header.phase.is_open(self.state.is_clustered) {
             let levels = self.catalog().servers().map(|server| server.profile.format_level);
             header.format_level = levels.min().unwrap_or(0);

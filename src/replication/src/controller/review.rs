@@ -1,23 +1,18 @@
 //! The review of one assignment: compares it with the registry of servers, and replaces the
 //! replicas that cannot stay.
 //!
-//! An *assignment* is a stream's entry in the cluster's metadata, and lists the replicas of its
-//! Raft group. The *registry* is the list of servers in that metadata. A server may create a
-//! replica empty only with the replica's *permit*, which is normally valid for one run of that
-//! server. While the server is offline, the permit is *deferred*: it is issued when the server is
-//! back. `may_force` is an operator's consent to continue the group without a quorum.
+//! While a server is offline, the permits of its replicas are deferred until it is back.
+//! `may_force` is an operator's consent to continue the group without a quorum.
 //!
-//! A review first marks replicas as *lost*: their server was wiped or removed, or they were in
-//! memory and their server has restarted. It then chooses the *target*, the servers that the group
-//! should end up on. It keeps the servers that may stay, and adds others until the group has its
-//! specified size.
+//! A review first marks replicas as lost: their server was wiped or removed, or they were in memory
+//! and their server has restarted. It then chooses the target. It keeps the servers that may stay,
+//! and adds others until the group has its specified size.
 //!
 //! For example, a memory stream is on A, B and C, and C restarts. The review marks C's replica as
 //! lost and leaving, and adds a new, joining replica on C. The group's leader does the rest. A
 //! server that is merely offline keeps its replicas.
 //!
-//! If too many replicas are lost for Raft to go on, `recovery` takes over. The group is *blocked*
-//! if it can continue only when those replicas return or an operator consents.
+//! If too many replicas are lost for Raft to go on, `recovery` takes over.
 
 use super::Controller;
 use crate::catalog::{Assignment, Loss, Record, Replica, ServerState, Stage, StartPermit};
@@ -82,8 +77,8 @@ impl Controller<'_> {
             return self.table.write(Record::Assignment(assignment.group, None));
         }
         let must_restart = is_empty && assignment.may_restart_empty();
-        // An *abandoned* replica is a replica that the group has gone on without. If its server is
-        // back and that discards no message, the group continues from that replica.
+        // If the server of an abandoned replica is back and that discards no message, the group
+        // continues from that replica.
         let is_restored = self.review_abandoned(&mut assignment, must_restart);
         let nodes = self.choose_target(&mut assignment);
         if must_restart && !is_restored && !nodes.is_empty() {

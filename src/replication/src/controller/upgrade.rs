@@ -1,7 +1,7 @@
 //! Raises the format level when an operator finalizes an upgrade.
 //!
-//! The *format level* says which disk and wire formats the cluster may write. It stays the same
-//! during a rolling upgrade, so that every server can still go back to its previous version.
+//! The format level stays the same during a rolling upgrade, so that every server can still go back
+//! to its previous version.
 
 use super::Controller;
 use crate::node::Error;

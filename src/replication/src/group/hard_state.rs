@@ -1,9 +1,7 @@
 //! What a durable replica persists besides its log: Raft's term and vote, and the facts that it
 //! must not forget in a restart, such as who it is and whether it has fully joined its group.
 //!
-//! A replica is *durable* if its stream is on disk, and its *partition* holds the stream's data. A
-//! snapshot is installed into the partition piece by piece, so a restart can find it half done. A
-//! group is *forced* when it continues from one replica after losing its quorum.
+//! A snapshot is installed into the partition piece by piece, so a restart can find it half done.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

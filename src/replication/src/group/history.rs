@@ -14,8 +14,7 @@
 //! The log keeps the hash with each entry. Once entries are compacted, only the high half of their
 //! hashes remains, in a [`Lineage`].
 //!
-//! The lineage is stored in the *annotation*: the few bytes that replication keeps with the applied
-//! state of a *partition*, which is a replica's stored stream.
+//! The lineage is stored in the annotation of the partition.
 
 use bytes::Bytes;
 use ringmesh_storage::Entry;

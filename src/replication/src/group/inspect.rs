@@ -1,8 +1,8 @@
 //! Brings a partition up to date without starting a replica, so that an offline tool can read it.
 //!
-//! A *partition* is the stored state of one Raft replica, with its log. After a restart, that state
-//! is as old as its last checkpoint, and later changes are only in the log. A running server
-//! applies them through Raft. A tool that examines a stopped server's store applies them here.
+//! After a restart, a partition's state is as old as its last checkpoint, and later changes are
+//! only in the log. A running server applies them through Raft. A tool that examines a stopped
+//! server's store applies them here.
 
 use bytes::Bytes;
 use ringmesh_storage::{Applied, Partition, blocking};

@@ -7,13 +7,13 @@
 //! heartbeats of their own.
 //!
 //! A watched link is *down* after a silence of the failure timeout, by default 700 ms. The silence
-//! is counted in *ticks* of 50 ms, and not read from the clock. If this shard is descheduled for 2
-//! s, that makes only one tick, so it does not blame its peers for its own pause. Its own
-//! heartbeats do go by the clock, so a shard that rarely runs sends a heartbeat whenever it does.
+//! is counted in ticks of 50 ms, and not read from the clock. If this shard is descheduled for 2 s,
+//! that makes only one tick, so it does not blame its peers for its own pause. Its own heartbeats
+//! do go by the clock, so a shard that rarely runs sends a heartbeat whenever it does.
 //!
 //! The transport sets a *credit* for each server: about how many bytes each link to that server may
-//! send per *turn*, one iteration of the event loop. Sending does not use the credit up. The
-//! transport counts what was sent, and sets the credit to 0 while it is backlogged.
+//! send per turn. Sending does not use the credit up. The transport counts what was sent, and sets
+//! the credit to 0 while it is backlogged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;

@@ -1,20 +1,14 @@
 //! The Raft groups of one shard.
 //!
-//! A *shard* is one thread of the server, and a *turn* is one iteration of its event loop. Each
-//! stream has a group, whose state machine is a *partition* of the shard's store. A *frame* is a
-//! batch of messages from one shard to another.
-//!
 //! Consensus comes from the `raft` library, which only the module `consensus` uses. This module
-//! connects the library to partitions, the WAL, time and the transport. Its caller is the *host*.
+//! connects the library to partitions, the WAL, time and the transport.
 //!
 //! A shard can have thousands of groups, so they share what they can: one fsync per turn, one frame
 //! per destination, and one failure detector per pair of shards. A group that has been idle for a
 //! second *hibernates*, and then costs neither timers nor messages. A turn therefore looks only at
-//! the replicas that have input, and a *tick* of 50 ms only at the replicas that are awake.
+//! the replicas that have input, and a tick of 50 ms only at the replicas that are awake.
 //!
-//! A leader *serves* once it has applied everything from earlier terms. Only then may the host
-//! change the group's partition. A group's *epoch* rises each time that the group is forced to
-//! continue without a quorum. See also `docs/raft.md`.
+//! The host may change a group's partition only while its leader serves. See also `docs/raft.md`.
 
 mod consensus;
 mod frame;
@@ -422,9 +416,8 @@ impl Groups {
     fn tick(&mut self) {
         let links = &mut self.shard.links;
         links.tick(self.shard.now);
-        // A *link* is this shard's failure detector and send queue for one other shard. When the
-        // state of that shard changes, for example because it is down, hibernating replicas may
-        // have to wake up.
+        // When the state of another shard changes, for example because it is down, hibernating
+        // replicas may have to wake up.
         let changed = links.take_changed();
         if !changed.is_empty() {
             for (group, replica) in &mut self.replicas {

@@ -1,9 +1,7 @@
 //! What the replicas of a shard share.
 //!
-//! A *shard* is one thread of the server, and runs replicas of many Raft groups. They share its
-//! limits on memory and transfers, and a `Meter` sums what they all use of one limit. A *snapshot*
-//! catches up a replica that is behind, and a *repair* sends a peer the messages that it has lost
-//! to corruption. Both are sent in *chunks*.
+//! The replicas of a shard share its limits on memory and transfers, and a `Meter` sums what they
+//! all use of one limit.
 
 use std::collections::{BTreeSet, VecDeque};
 

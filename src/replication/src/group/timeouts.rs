@@ -1,6 +1,5 @@
 //! The timeouts that follow from [`Limits::failure_timeout`](super::Limits::failure_timeout).
 //!
-//! A *link* carries the Raft messages of all groups between two shards, in batches called *frames*.
 //! An idle link sends an empty frame every 100 ms, and a link that stays silent counts as down. The
 //! other timeouts that can cost a leader its role scale with the link's timeout, so that an
 //! operator has only one setting to change.

@@ -1,10 +1,4 @@
 //! The identifiers, settings, events and status reports of Raft groups.
-//!
-//! The *host* is the caller that drives the groups, and that changes a partition while its replica
-//! leads.
-//!
-//! A *partition* is a replica's state machine: one stream in the store of a *shard*, which is one
-//! thread of a server. A *frame* is a batch of messages from one shard to another.
 
 use std::time::Duration;
 
@@ -96,7 +90,7 @@ pub struct Limits {
     /// The size of one snapshot chunk.
     pub chunk_bytes: u64,
     /// The limit on concurrent outgoing snapshot transfers. The same limit applies separately to
-    /// *repairs*, which send a replica only the messages that it has lost to corruption.
+    /// repairs.
     pub transfers: usize,
     /// The size of a frame.
     pub frame_bytes: usize,
@@ -172,7 +166,7 @@ pub enum DiskHealth {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// This replica leads, has applied an entry of its own term, and has lost no messages that a
-    /// peer could restore. It is now *serving*: the host may mutate the partition.
+    /// peer could restore. It is now serving: the host may mutate the partition.
     Serving(GroupId),
     /// The host must stop mutating the partition, and drop the responses that wait for a commit.
     /// The partition is neither rolled back nor changed by another leader's entries until this

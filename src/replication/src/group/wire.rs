@@ -4,14 +4,11 @@
 //! (RUSTSEC-2024-0437). No peer input reaches that decoder. Raft's proposal message has no encoding
 //! here, so a follower cannot forward proposals to its leader.
 //!
-//! Besides Raft's messages, replicas exchange *transfers*: a snapshot for a replica that is too far
-//! behind, or a *repair*, which fetches stored messages that a replica has lost to corruption.
+//! Besides Raft's messages, replicas exchange *transfers*: snapshots and repairs.
 //!
 //! After a disk is restored from a backup, two logs can have different entries with the same index
-//! and term. To detect that, some messages carry a `Position`: an index, and the *running hash* of
-//! the log up to that index. The hash includes a random id of the *leadership* (one replica's time
-//! as leader) that appended the entry. A position of `None` means that the sender does not know its
-//! hash.
+//! and term. To detect that, some messages carry a `Position`. A position of `None` means that the
+//! sender does not know its hash.
 //!
 //! New variants go at the end of [`Body`]. A receiver ignores messages that it cannot parse.
 
@@ -30,8 +27,8 @@ pub(super) struct Envelope {
     pub(super) epoch: u64,
     pub(super) to: ReplicaId,
     pub(super) from: ReplicaId,
-    /// The id of the sender's partition (its storage), which determines its shard. The receiver
-    /// needs it to respond if its own list of members does not include the sender yet.
+    /// The id of the sender's partition, which determines its shard. The receiver needs it to
+    /// respond if its own list of members does not include the sender yet.
     pub(super) partition: u64,
     pub(super) term: u64,
     pub(super) body: Body,

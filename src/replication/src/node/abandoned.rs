@@ -1,15 +1,11 @@
 //! Tells the metadata leader what this server's abandoned replicas hold.
 //!
-//! A replica is *abandoned* when its group has moved on without it, for example because the group
-//! was forced to continue while this server was down. The replica may have the only copy of
-//! acknowledged writes, so its partition is kept. Only its own server can look into that partition.
-//! The metadata leader uses the report to decide whether to forget the replica, restore it, or
-//! leave the choice to an operator.
+//! An abandoned replica may have the only copy of acknowledged writes, so its partition is kept.
+//! Only its own server can look into that partition. The metadata leader uses the report to decide
+//! whether to forget the replica, restore it, or leave the choice to an operator.
 //!
-//! The *catalog* is the cluster's replicated list of streams. A stream's entry, its *assignment*,
-//! has a record for each abandoned replica. That record has the last *epoch* in which the replica
-//! took part (forcing a group begins a new epoch), and a `Standing`, which says why the replica is
-//! kept.
+//! A stream's assignment has a record for each abandoned replica, with the last epoch in which the
+//! replica took part, and a `Standing`, which says why the replica is kept.
 
 use ringmesh_storage::{Partition, PartitionId};
 

@@ -1,14 +1,8 @@
-//! The operations that the *host*, this crate's caller, requests: read barriers, leadership
-//! transfers and changes to the catalog.
+//! The operations that the host requests: read barriers, leadership transfers and changes to the
+//! catalog.
 //!
-//! The *catalog* lists the cluster's servers, and has an *assignment* for each group, which says
-//! where its replicas belong. Only the metadata leader can change it. A change shows in the
-//! leader's catalog at once and returns a `ChangeId`. The servers act on the change when that
-//! change id has committed.
-//!
-//! A *group* is the Raft group of one stream, and is *volatile* if its replicas are in memory. A
-//! group's *definition* is the host's description of the stream, and its *specification* (`Spec`)
-//! has what placement needs, such as the number of replicas.
+//! Only the metadata leader can change the catalog. A change shows in the leader's catalog at once
+//! and returns a `ChangeId`. The servers act on the change when that change id has committed.
 
 use ringmesh_storage::ChangeId;
 

@@ -1,8 +1,5 @@
 //! Passes committed assignments from shard 0 to the shards that they concern.
 //!
-//! The *catalog* is the cluster's replicated list of servers and streams. A stream's entry is its
-//! *assignment*, whose *members* say on which servers and shards the stream's replicas belong.
-//!
 //! Only shard 0 has a replica of the catalog, but every shard runs replicas of streams. When an
 //! assignment changes, the *feed* queues it for each local shard that has a member in its old or
 //! its new version. A shard thus also learns when its replica has been removed. The queues are sent

@@ -1,26 +1,21 @@
 //! Decides whether a replica that the catalog assigns to this shard may run, and starts it.
 //!
-//! The *catalog* is the cluster's replicated list of streams, and the *controller* on the metadata
-//! leader maintains it. A stream's entry is its *assignment*. A replica keeps its log and its state
-//! in a *partition* of the shard's store.
-//!
 //! A replica id must never run with less state than it had before, or it could vote twice in a term
 //! and forget entries that it has acknowledged. The hard case is an assigned replica for which the
 //! store has no partition: is it new, or was its disk wiped?
 //!
-//! The assignment's *start permit* tells the two apart. It usually names the *boot id*, which is
-//! random for each start of the process, that the server had when the replica was placed. If we
-//! still run under that boot id, the replica cannot have run before, and starts empty. If the
-//! server has restarted since, it may have run. Whenever that cannot be ruled out, the replica is
-//! reported as *lost*, and the controller adds a replacement under a new id.
+//! The assignment's start permit tells the two apart. It usually names the boot id that the server
+//! had when the replica was placed. If we still run under that boot id, the replica cannot have run
+//! before, and starts empty. If the server has restarted since, it may have run. Whenever that
+//! cannot be ruled out, the replica is reported as lost, and the controller adds a replacement
+//! under a new id.
 //!
 //! A permit can also be `AnyBoot`: the leader of a new group has had no acknowledgement from the
 //! replica, so the group does not rely on it. The catalog withdraws that permit only after the
 //! replica's first acknowledgement. If the replica's disk is rolled back in between, that goes
 //! unnoticed here.
 //!
-//! A group that has lost its quorum can be *forced* to continue from one replica, the *survivor*,
-//! which becomes the only voter of a new *epoch*.
+//! When a group is forced, its survivor becomes the only voter of a new epoch.
 
 use ringmesh_storage::{Partition, PartitionId};
 
@@ -41,9 +36,8 @@ pub(super) enum Run {
 
 /// Starts a replica that is not running, unless it must wait or is lost.
 ///
-/// A catalog is *current* once it lists this server's present boot id. Until then it may be older
-/// than what an earlier run of this server has acted on. A partition that does not match such a
-/// catalog proves nothing, so the replica waits.
+/// Until the catalog is current, it may be older than what an earlier run of this server has acted
+/// on. A partition that does not match such a catalog proves nothing, so the replica waits.
 pub(super) fn launch(
     shard: &mut Shard,
     feed: &FeedState,
@@ -124,9 +118,8 @@ pub(super) fn stored_position(shard: &Shard, member: Member, epoch: u64) -> Opti
     let term = partition.term(index).unwrap_or_else(|| partition.annotation().term);
     let has_state = index > 0 && !partition.has_partial_snapshot();
     // A stored epoch above the assignment's `epoch` means that the catalog has forgotten that
-    // epoch. This happens in a *rescue*, when the catalog has lost its quorum and continues from
-    // one copy. The replica's terms cannot be compared with the other replicas' terms, so term 0
-    // makes it the last choice as a survivor.
+    // epoch. This happens in a rescue. The replica's terms cannot be compared with the other
+    // replicas' terms, so term 0 makes it the last choice as a survivor.
     let is_foreign = Groups::identity(&partition).is_some_and(|stored| stored.epoch > epoch);
     let term = if is_foreign { 0 } else { term };
     has_state.then(|| Position { last: (term, index), ..Position::default() })

@@ -1,10 +1,6 @@
 //! A `Node` is one shard's part of JetStream's replication, and the crate's main interface.
 //!
-//! Each stream is stored in a *partition*, which one Raft *group* replicates. The *catalog* has an
-//! *assignment* for each stream, which says where its replicas are. The catalog is itself
-//! replicated, by the *metadata group*.
-//!
-//! The *host*, our caller, only learns which streams it may serve. Behind that, the node runs:
+//! The host only learns which streams it may serve. Behind that, the node runs:
 //!
 //! - the shard's store and its Raft groups (`shard`);
 //! - `replicas`, which starts and stops replicas as the catalog assigns them to this shard;

@@ -1,13 +1,7 @@
 //! Keeps the replicas of one shard in line with the catalog's committed assignments.
 //!
-//! The *catalog* is the cluster's replicated list of streams. A stream's entry, its *assignment*,
-//! says where the replicas of its Raft group belong, and each replica is stored in a *partition*.
-//! This server's catalog is *current* once it is newer than anything that an earlier run of the
-//! server has acted on. An *abandoned* replica is one whose group has continued without it, and
-//! whose data is kept.
-//!
-//! Information flows both ways. Shard 0 *feeds* this shard the assignments that mention it, and
-//! `reconcile` starts, replaces or stops the local replica to match. In return, the shard *reports*
+//! Information flows both ways. Shard 0 feeds this shard the assignments that mention it, and
+//! `reconcile` starts, replaces or stops the local replica to match. In return, the shard reports
 //! what only it can know to the controller on the metadata leader: that a replica is lost, or that
 //! a group has reached its target membership. A report is derived from the current state, and is
 //! repeated until a new assignment shows its effect.
@@ -336,8 +330,8 @@ impl Replicas {
 
     /// Keeps, stops or starts the local replica, so that it matches the assignment.
     ///
-    /// If the group has lost its quorum and this replica was chosen as the *survivor*, the replica
-    /// is *forced*: it continues as the group's only member.
+    /// If the group has lost its quorum and this replica was chosen as the survivor, the replica is
+    /// forced.
     fn transition(
         &mut self,
         shard: &mut Shard,
@@ -502,11 +496,10 @@ impl Entry {
         {
             return Some((Report::Written { epoch: assignment.epoch }, true));
         }
-        // A *permit* lets a replica without a partition start empty. The replicas of a new group
-        // have permits until the controller hears that the group has started. A *latecomer*, a
-        // replica that has not acknowledged any entry yet, keeps its permit longer. The leader
-        // reports which replicas it has not heard from, so that the controller can withdraw the
-        // permits of the others.
+        // The replicas of a new group have permits until the controller hears that the group has
+        // started. A *latecomer*, a replica that has not acknowledged any entry yet, keeps its
+        // permit longer. The leader reports which replicas it has not heard from, so that the
+        // controller can withdraw the permits of the others.
         let is_unformed = assignment.spec.durable && !assignment.is_formed;
         let has_latecomers =
             assignment.replicas.iter().any(|replica| replica.permit == StartPermit::AnyBoot);

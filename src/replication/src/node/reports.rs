@@ -1,10 +1,9 @@
 //! Sends a shard's reports to the controller, which runs on the metadata leader.
 //!
-//! The *controller* maintains the *catalog*, the cluster's replicated list of streams and their
-//! replicas. A *report* is a fact that should change the catalog, such as "replica 7 is lost".
-//! Reports are not acknowledged, and may be dropped on the way or by a deposed leader. So each
-//! stays pending, and is sent again every second and after each change of leader. The caller
-//! withdraws it when the catalog shows its effect.
+//! A report carries a fact that should change the catalog, such as "replica 7 is lost". Reports are
+//! not acknowledged, and may be dropped on the way or by a deposed leader. So each stays pending,
+//! and is sent again every second and after each change of leader. The caller withdraws it when the
+//! catalog shows its effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,9 +19,7 @@ use crate::protocol::{BATCH_MAX, Control, Kind, Report};
 pub(super) enum Topic {
     /// The replica that the shard runs for a group.
     Replica(GroupId),
-    /// What an *abandoned* replica holds. Its group has continued without it, but its data is kept,
-    /// because it may be the only copy of acknowledged writes. The number is the id of the
-    /// replica's *partition*, its part of the shard's store.
+    /// What an abandoned replica holds. The number is the id of the replica's partition.
     Abandoned(u64),
     /// An operator's decision about the replica with this partition id.
     Decision(u64),

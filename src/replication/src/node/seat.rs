@@ -1,10 +1,7 @@
 //! A server's *seat* in its cluster: its persistent identity, and its replica of the metadata
 //! group.
 //!
-//! The *metadata group* is the Raft group that replicates the *catalog*, the list of the cluster's
-//! servers and streams. The `Table` is the catalog as read from this server's replica. A
-//! *partition* is the storage of one replica, and its *hard state* is a small value that it
-//! persists beside its log.
+//! The `Table` is the catalog as read from this server's replica.
 //!
 //! The identity has the server's node id and its *membership*: which cluster it belongs to, in
 //! which epoch of the metadata group, and under which replica id. A new membership is written
@@ -13,9 +10,8 @@
 //! At startup, the seat resumes the metadata replica. If that is damaged or missing, it may have
 //! forgotten votes, so the server continues under a new replica id and gets a snapshot from the
 //! leader. Later, the seat carries out the steps that other modules decide: founding, joining or
-//! leaving a cluster, and a *rescue*. A rescue makes this replica the only voter of a higher epoch,
-//! after the group has lost its quorum for good. The other servers see that epoch in our
-//! heartbeats, discard their own catalogs, and join.
+//! leaving a cluster, and a rescue. A rescue starts a higher epoch. The other servers see that
+//! epoch in our heartbeats, discard their own catalogs, and join.
 
 use ringmesh_storage::{LogMark, Partition, PartitionId};
 
@@ -124,8 +120,7 @@ impl Seat {
         self.rng.u64(..)
     }
 
-    /// Records that the cluster has had a stream. The server is then *bound*: it never leaves that
-    /// cluster.
+    /// Records that the cluster has had a stream. The server is then bound.
     pub(super) fn bind(&mut self) {
         self.identity.is_bound = true;
         // The catalog says the same, so nothing has to wait for this write.
@@ -142,8 +137,7 @@ impl Seat {
         }
     }
 
-    /// Whether this server is an *observer*: a leaf node that has a replica of its hub's catalog,
-    /// but never votes.
+    /// Whether this server is an observer.
     pub(super) fn is_observer(&self, shard: &Shard) -> bool {
         self.identity.is_observer && shard.options.may_observe
     }

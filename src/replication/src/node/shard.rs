@@ -5,8 +5,7 @@
 //! to another shard, of this server or of another, becomes a frame that the host must carry.
 //!
 //! The `View` is what shard 0 tells every shard about the cluster, such as this server's node id
-//! and the metadata leader. A group is *serving* while this shard leads it and the host may write
-//! to its *partition*, which holds the replica's data in the store.
+//! and the metadata leader.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -1,11 +1,8 @@
 //! The methods of `Node` that only read: this shard's replicas, the catalog, the cluster's servers,
 //! and the health of each.
 //!
-//! The *catalog* is the cluster's replicated list of servers and streams, and a stream's entry is
-//! its *assignment*. The stream's Raft group is *hosted* if the assignment puts one of its replicas
-//! on this shard. Only shard 0 has the catalog, so on other shards it looks empty. The *metadata
-//! group* is the Raft group that replicates the catalog. A group *serves* on the replica that leads
-//! it and accepts writes.
+//! A group is *hosted* if its assignment puts one of its replicas on this shard. Only shard 0 has
+//! the catalog, so on other shards it looks empty.
 
 use std::rc::Rc;
 

@@ -1,17 +1,8 @@
 //! Options, events, errors and status reports of a node.
 //!
-//! A *node* is one shard's part of replication. It sends nothing itself: its caller, the *host*,
-//! carries *frames* (messages) between nodes, and reacts to the node's events. For example, when
-//! this shard is elected to lead a stream, the host gets `Event::Serving` and starts to store
-//! publishes.
-//!
-//! A *group* is the Raft group of one stream. It is *hosted* here if this shard has one of its
-//! replicas, which is stored in a *partition*. The changes to a partition are numbered with *change
-//! ids*, so that a response can wait until its change has committed.
-//!
-//! The *catalog* lists the servers, and has an *assignment* for each group that says which servers
-//! run it. The *metadata group* replicates the catalog itself. If the metadata group loses its
-//! quorum, a *rescue* continues the catalog from one server.
+//! A node sends nothing itself: the host carries frames between nodes, and reacts to the node's
+//! events. For example, when this shard is elected to lead a stream, the host gets `Event::Serving`
+//! and starts to store publishes.
 
 use std::time::Duration;
 

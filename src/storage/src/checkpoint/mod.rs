@@ -1,9 +1,6 @@
 //! Checkpoints: the protocol between the store and its partitions.
 //!
-//! A *partition* holds one stream, and the *store* holds a shard's partitions, which share one
-//! write-ahead log (WAL). A checkpoint saves each partition's state in the *manifest*, the file
-//! from which recovery starts, so that recovery has to replay only the WAL after it. The messages
-//! themselves are in *segment* files. A *capture* is a partition's state at one log index.
+//! A checkpoint starts with a *capture* of each partition: its state at one log index.
 //!
 //! 1. On the shard, the store takes a [`Capture`] of each dirty partition.
 //! 2. The partition syncs its segments. The store holds the capture until that is done, the

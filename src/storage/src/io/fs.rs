@@ -1,7 +1,4 @@
 //! Blocking file access with typed errors, for jobs and recovery.
-//!
-//! A *job* is a closure that runs on a worker thread, so that the *shard*, the event loop thread
-//! that owns the store, does not wait for the disk.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -4,9 +4,8 @@
 //! *job* is a closure that runs on a worker thread, where it may use the blocking [`Fs`] and
 //! [`File`].
 //!
-//! A *partition* is the stored data of one stream. When an operation completes, the partition that
-//! started it becomes *ready*: the store polls the partition, and tells its own caller to repeat
-//! the reads that were waiting for that partition's I/O.
+//! When an operation completes, the partition that started it becomes ready, and the store polls
+//! it.
 
 mod fs;
 

@@ -1,19 +1,14 @@
 //! A durable partition's part in checkpoints, and its rollback to the last checkpoint.
 //!
-//! A *partition* is one replica of a stream: its messages in *segment* files, an index of their
-//! subjects, and a small key-value *table*. A checkpoint saves that state, so that recovery needs
-//! only the Raft log entries that follow.
-//!
-//! A checkpoint starts with a *capture*: the partition notes its current state, without copying any
-//! messages. On a leader that state includes uncommitted entries, so the store waits until the last
-//! of those entries has committed. Only then does it *publish* the capture, by writing it to the
-//! *manifest*, the store's record of its checkpoints. What the manifest then has for the partition
-//! is its *image*, a small key-value map.
+//! A checkpoint starts with a capture, which copies no messages. On a leader the captured state
+//! includes uncommitted entries, so the store waits until the last of those entries has committed.
+//! Only then does it publish the capture. What the manifest then has for the partition is its
+//! *image*, a small key-value map.
 //!
 //! Segments and the subject index have no undo log. A deposed leader therefore rolls back by
-//! *reopening* the image, and applies the committed entries again. For example, the checkpoint is
-//! at index 90, entries up to 97 have committed, and 98 and 99 have not. The rollback returns to
-//! 90, and the caller applies 91 to 97.
+//! reopening the image, and applies the committed entries again. For example, the checkpoint is at
+//! index 90, entries up to 97 have committed, and 98 and 99 have not. The rollback returns to 90,
+//! and the caller applies 91 to 97.
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -34,8 +29,7 @@ use crate::segments::{self, SegmentStore};
 use crate::subjects::SubjectStore;
 use crate::wal::Log;
 
-/// Keys of the image. The table's entries have their own prefix. The *annotation* is the Raft term
-/// and membership at the checkpoint.
+/// Keys of the image. The table's entries have their own prefix.
 const ANNOTATION: &[u8] = b"a";
 const SCALARS: &[u8] = b"p";
 const SEGMENTS: &[u8] = b"s";

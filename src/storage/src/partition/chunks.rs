@@ -1,8 +1,7 @@
 //! The messages of a volatile partition, in chunks of up to 256 consecutive sequences.
 //!
-//! A *volatile partition* holds a stream that is kept only in memory. The gaps that removed
-//! messages leave take no space. Nearly all inserts are appends, so the newest chunk has a field of
-//! its own, which saves a lookup in the map of chunks.
+//! The gaps that removed messages leave take no space. Nearly all inserts are appends, so the
+//! newest chunk has a field of its own, which saves a lookup in the map of chunks.
 //!
 //! Invariants: the newest chunk has a higher number than all others, and only it may be empty.
 

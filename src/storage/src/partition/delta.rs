@@ -1,10 +1,8 @@
 //! Tracks which keys of a partition's key-value table have changed, so that a checkpoint writes
-//! only those keys. It writes them as edits to the *manifest*, the file that holds each partition's
-//! last checkpoint.
+//! only those keys. It writes them as edits to the manifest.
 //!
-//! Changes are relative to the last *capture*, which is the state that the previous checkpoint
-//! took. If a value of 10,000 bytes has since been extended by 20, only the 20 bytes are written.
-//! If a key has been created and deleted again, nothing is.
+//! Changes are relative to the last capture. If a value of 10,000 bytes has since been extended by
+//! 20, only the 20 bytes are written. If a key has been created and deleted again, nothing is.
 
 use std::collections::BTreeMap;
 

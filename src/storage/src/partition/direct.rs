@@ -1,18 +1,17 @@
 //! Direct writes, which keep a large unreplicated entry from being written to disk twice.
 //!
 //! Normally a message is written to the WAL as part of a log entry, and later to a segment file. If
-//! the *partition*, the stored stream, has no other replica, nobody else needs the entry. So when
-//! one turn of the event loop appends much data, the messages go to the segment file at once, and
-//! the log entry only has a *reference* to their place:
+//! the partition has no other replica, nobody else needs the entry. So when one turn of the event
+//! loop appends much data, the messages go to the segment file at once, and the log entry only has
+//! a *reference* to their place:
 //!
 //! ```text
 //! entry = DIRECT | reference (byte string) | effects, whose appends have only a sequence and time
 //! ```
 //!
-//! An *effect* is one encoded change, such as an append or a removal. The log holds such an entry
-//! back until the segment is synced, or a crash could leave a reference to data that was never
-//! written. Only recovery applies the entry: it reads the messages from the referenced place, and
-//! appends them again.
+//! The log holds such an entry back until the segment is synced, or a crash could leave a reference
+//! to data that was never written. Only recovery applies the entry: it reads the messages from the
+//! referenced place, and appends them again.
 
 use bytes::Bytes;
 

@@ -1,17 +1,14 @@
 //! The messages of a durable partition: its segments, and the subject index over them.
 //!
-//! A durable partition stores one replica of a stream on disk. Its *segments* are the files that
-//! hold the messages. The index maps each subject to its sequences, and is derived from the
-//! segments. Every append and removal here changes both. Two things can make them disagree, and
-//! this module mends both:
+//! The index maps each subject to its sequences, and is derived from the segments. Every append and
+//! removal here changes both. Two things can make them disagree, and this module mends both:
 //!
 //! - The segments find corruption and drop a range of messages. `absorb_losses` removes that range
 //!   from the index, and runs before every read of the index.
 //! - The index loses its database. `rebuild_some` then feeds it all messages again, in steps.
 //!
 //! Changes first become entries of the partition's Raft log, which is stored in the write-ahead log
-//! (WAL). A *checkpoint* later saves the state of the segments and of the index, so that recovery
-//! no longer needs those entries.
+//! (WAL). A checkpoint later saves the state of the segments and of the index.
 
 use std::cell::Cell;
 use std::ops::Bound;
@@ -34,8 +31,7 @@ pub(super) struct Durable {
     pub(super) subject_store: SubjectStore,
     /// The number of corrupt ranges dropped since the partition was opened.
     pub(super) losses: Cell<u64>,
-    /// An upper bound on the log index of the latest *direct write*. That is a log entry that has
-    /// only a reference to its messages, because they were written straight to a segment.
+    /// An upper bound on the log index of the latest direct write.
     pub(super) last_reference: Cell<u64>,
     /// The checkpoint in progress.
     pub(super) captured: Option<Captured>,

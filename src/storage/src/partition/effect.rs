@@ -1,8 +1,6 @@
-//! The encoding of a partition's log entries. A *partition* stores the messages of one stream, and
-//! a key-value table.
+//! The encoding of a partition's log entries.
 //!
-//! An entry is a version byte followed by *effects*: the changes that one turn of the event loop
-//! has made to the partition.
+//! An entry is a version byte followed by the effects of one turn.
 //!
 //! An effect is a result, not a command. For a publish to a full stream, the leader logs "append
 //! message 101 with this timestamp" and "remove message 1". A follower therefore needs no clock and

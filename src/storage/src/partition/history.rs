@@ -1,13 +1,12 @@
 //! Tracks which of a partition's log entries have committed, and the state at the end of each.
 //!
-//! A *partition* is one replica of a stream. A leader changes its partition before the changes
-//! commit, and numbers them with ascending *change ids*. For each entry that it proposes, the
+//! A leader changes its partition before the changes commit. For each entry that it proposes, the
 //! history keeps a `Mark` with the partition's counters at that point. If entry 5 ended at change
 //! id 8 and sequence 42, then committing entry 5 makes those the committed change id and sequence,
 //! even if the partition has reached sequence 50 by then. A rollback returns to the committed mark.
 //!
-//! The history also keeps *annotations*: the Raft term and membership from some index on. A
-//! checkpoint or a snapshot stores the annotation that is in force at its index.
+//! The history also keeps the annotations. A checkpoint or a snapshot stores the annotation that is
+//! in force at its index.
 
 use std::collections::VecDeque;
 

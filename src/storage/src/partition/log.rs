@@ -1,9 +1,7 @@
 //! The methods with which Raft uses a durable partition's log, which is stored in the shard's WAL.
-//! A *partition* is the storage of one replica, and is *durable* if it is on disk.
 //!
-//! Writes return at once, and reach the disk later, in order. A *mark* is a position in the series
-//! of the log's writes. To learn when a write is durable, the caller takes `log_mark` after a
-//! write, and waits until `durable_mark` has reached that mark.
+//! Writes return at once, and reach the disk later, in order. To learn when a write is durable, the
+//! caller takes `log_mark` after a write, and waits until `durable_mark` has reached that mark.
 
 use std::cell::Ref;
 use std::ops::Range;

@@ -1,13 +1,11 @@
 //! One interface to a partition's messages and subject index, which forwards each call to the
 //! implementation in memory (`Volatile`) or on disk (`Durable`).
 //!
-//! A partition is one replica of a stream. Its leader makes changes before they commit, so removals
-//! take an `undo` argument: the change's id if the change may have to be rolled back, and otherwise
-//! `None`. Only `Volatile` keeps undo records; `Durable` rolls back by returning to its last
-//! checkpoint.
+//! A leader makes changes before they commit, so removals take an `undo` argument: the change's id
+//! if the change may have to be rolled back, and otherwise `None`. Only `Volatile` keeps undo
+//! records; `Durable` rolls back by returning to its last checkpoint.
 //!
-//! A message is *live* until it is removed, and *lost* if it was dropped because of disk
-//! corruption. A read returns `Pending` while its data is being loaded from disk.
+//! A read returns `Pending` while its data is being loaded from disk.
 
 use std::ops::Bound;
 

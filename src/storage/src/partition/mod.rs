@@ -1,11 +1,9 @@
-//! A *partition* is one replica of a stream: its messages, an index of their subjects and a
-//! key-value table, as a replicated state machine.
+//! Partitions: the replicated state machines that hold streams.
 //!
 //! The leader mutates its partition directly, so that the next request sees the result. The
-//! partition records the *effect* of each mutation, and the effects of one turn of the event loop
-//! become one log entry. Until that entry commits, the leader's state is ahead of what would
-//! survive a crash. A [`ChangeId`] tells the caller when a mutation has committed and may be
-//! revealed.
+//! partition records the effect of each mutation, and the effects of one turn become one log entry.
+//! Until that entry commits, the leader's state is ahead of what would survive a crash. A
+//! [`ChangeId`] tells the caller when a mutation has committed and may be revealed.
 //!
 //! For example, a turn appends messages 41 and 42, which take the change ids 7 and 8. At the end of
 //! the turn, `take_changes` returns both as entry 5. When a quorum has stored entry 5, `commit(5)`
@@ -114,8 +112,8 @@ pub struct ChangeId(pub u64);
 pub struct Settings {
     /// Compress new batches.
     pub compress: bool,
-    /// About how many bytes the partition will hold at most. The size of its *segments*, the files
-    /// that hold its messages, is derived from this.
+    /// About how many bytes the partition will hold at most. The size of its segments is derived
+    /// from this.
     pub retained_bytes_hint: Option<u64>,
     /// Messages are mostly read one at a time and in no order, and replaced by subject. New batches
     /// are small, and the subject index keeps [message sizes](crate::Footprint), so that a message

@@ -1,8 +1,7 @@
-//! The reads of a partition, which is one replica of a stream: its messages, its index of their
-//! subjects, and its key-value *table*, which holds other state such as the consumers.
+//! The reads of a partition's messages, subject index and table.
 //!
 //! Reads never block. On a cache miss they start the I/O and return [`Pending`], and the caller
-//! repeats the read when the store reports the partition as *ready*. Reads see uncommitted changes.
+//! repeats the read when the store reports the partition as ready. Reads see uncommitted changes.
 
 use std::ops::Bound;
 

@@ -1,19 +1,17 @@
 //! The receiving side of snapshots and repairs.
 //!
-//! A *snapshot* catches up a replica that is too far behind for the leader's log. A *repair*
-//! fetches only the ranges of messages that the replica has lost to corruption. In both cases the
-//! receiver first says what it has, and the sender then streams what is missing, in numbered
-//! chunks.
+//! For both a snapshot and a repair, the receiver first says what it has, and the sender then
+//! streams what is missing, in numbered chunks.
 //!
 //! For example, the receiver has messages 1 to 100, and the sender has 61 to 150. The snapshot has
 //! the key-value table, "1 to 60 are absent", and the messages 101 to 150. The receiver keeps its
 //! own 61 to 100.
 //!
-//! Records are installed directly in the live *partition*, the replica's stored stream, so a
-//! transfer that is interrupted loses no progress. In exchange, the partition matches no log index
-//! while a snapshot is partly installed, and must not be used. The sender also reads from its live
-//! state, so it may report removals from entries after the snapshot's index. The receiver is
-//! *consistent* only once it has applied those entries too.
+//! Records are installed directly in the live partition, so a transfer that is interrupted loses no
+//! progress. In exchange, the partition matches no log index while a snapshot is partly installed,
+//! and must not be used. The sender also reads from its live state, so it may report removals from
+//! entries after the snapshot's index. The receiver is *consistent* only once it has applied those
+//! entries too.
 
 use bytes::Bytes;
 
@@ -343,9 +341,9 @@ impl SnapshotReceiver {
         state.partial_snapshot = None;
         state.commit_all(header.index);
         if let Some(log) = state.messages.as_durable().map(|durable| durable.log.clone()) {
-            // A checkpoint in progress may have copied (*captured*) the state from before the
-            // snapshot, with the same index. The log would take the end of that checkpoint as proof
-            // that the snapshot is durable, so drop the copy.
+            // A checkpoint in progress may have captured the state from before the snapshot, with
+            // the same index. The log would take the end of that checkpoint as proof that the
+            // snapshot is durable, so drop the capture.
             if log.cancel_capture() {
                 state.end_capture(false);
             }

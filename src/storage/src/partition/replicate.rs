@@ -1,9 +1,8 @@
-//! The methods with which Raft drives a *partition*, which is one replica of a stream's state. A
-//! partition is *durable* (on disk) or *volatile* (in memory).
+//! The methods with which Raft drives a partition.
 //!
 //! - A leader has already changed its partition. `take_changes` turns those changes into a log
-//!   entry, and `commit` reports that a quorum has stored the entry. Each mutation has a *change
-//!   id*, by which its caller can tell whether it has committed.
+//!   entry, and `commit` reports that a quorum has stored the entry. Each mutation has a change id,
+//!   by which its caller can tell whether it has committed.
 //! - A follower passes each committed entry to `apply`, and so does recovery. One entry can remove
 //!   a million messages, so `apply` stops when its budget is spent or it needs the disk, and the
 //!   caller repeats the call later.
@@ -19,8 +18,8 @@ use super::state::PartitionData;
 use super::{Annotation, Applied, ChangeId, InvalidEntry, Partition};
 use crate::types::Pending;
 
-/// What each *effect* (one encoded change in an entry, such as an append) and each removed message
-/// costs from the budget of `apply`, in addition to the effect's bytes.
+/// What each effect and each removed message costs from the budget of `apply`, in addition to the
+/// effect's bytes.
 pub(super) const EFFECT_COST: u64 = 128;
 
 /// How far an entry is applied.
@@ -80,9 +79,9 @@ impl Partition {
 
     /// Says whether the partition has other replicas.
     ///
-    /// The default is false, which allows two shortcuts. A *volatile* (in-memory) partition commits
-    /// every change at once and builds no entries. The entries of a *durable* (on-disk) partition
-    /// may refer to its own files. A member that is added later therefore needs a snapshot.
+    /// The default is false, which allows two shortcuts. A volatile partition commits every change
+    /// at once and builds no entries. The entries of a durable partition may refer to its own
+    /// files. A member that is added later therefore needs a snapshot.
     pub fn set_replicated(&self, is_replicated: bool) {
         let state = &mut *self.state_mut();
         let was_recording = state.is_recording();
@@ -383,8 +382,8 @@ impl PartitionData {
             durable.log.erase();
             durable.segments.erase_lost(first, last);
         }
-        // Messages of the range may be recorded as *lost* to corruption, to be fetched again from
-        // another replica. Clear that record, or such a repair could bring removed messages back.
+        // Messages of the range may be recorded as lost, to be fetched again from another replica.
+        // Clear that record, or such a repair could bring removed messages back.
         self.messages.clear_lost(first, last);
         Applied::Done
     }

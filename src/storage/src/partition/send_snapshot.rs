@@ -1,10 +1,9 @@
-//! The sending side of snapshots, which catch up a whole replica, and of *repairs*, which send only
-//! the messages that a replica has lost to disk corruption.
+//! The sending side of snapshots and repairs.
 //!
-//! A snapshot describes the *partition* (our replica of the stream) at the commit index at which
-//! the transfer began, but the partition keeps changing while it is sent. The key-value table is
-//! read through a copy-on-write view. Messages need no copy: a committed message never changes, so
-//! the sender reads them from the live state.
+//! A snapshot describes the partition at the commit index at which the transfer began, but the
+//! partition keeps changing while it is sent. The key-value table is read through a copy-on-write
+//! view. Messages need no copy: a committed message never changes, so the sender reads them from
+//! the live state.
 //!
 //! A message can be removed, though. For example, the snapshot is at index 90, and entry 95 removes
 //! message 7 before the sender gets to it. The sender then reports message 7 as absent. That is

@@ -6,8 +6,6 @@
 //!   read, so that pending calls should be repeated.
 //! - *Garbage* is memory that is too large to free in one turn, such as the messages of a purged
 //!   stream. The shard frees it in steps.
-//!
-//! A *partition* stores one stream, and a *turn* is one iteration of the shard's event loop.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};

@@ -1,10 +1,8 @@
 //! The state behind a [`Partition`](super::Partition) handle, and how effects change it.
 //!
-//! A partition is one replica of a stream: its messages, and a key-value *table*. It is either
-//! *volatile*, in memory only, or *durable*, on disk. An *effect* is one change, such as an append
-//! or a removal. The leader *performs* an effect on its state, and *records* it for the next log
-//! entry. A follower only performs it. Each of the leader's mutations takes the next *change id*,
-//! which labels its undo record until the entry commits.
+//! The leader *performs* an effect on its state, and *records* it for the next log entry. A
+//! follower only performs it. Each of the leader's mutations takes the next change id, which labels
+//! its undo record until the entry commits.
 
 use super::direct::Expanded;
 use super::effect::{Changes, Effect};

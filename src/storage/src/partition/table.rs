@@ -1,5 +1,5 @@
-//! The key-value table of a *partition* (one replica of a stream), which is kept in memory. It
-//! holds what a stream replicates besides its messages, such as the state of its consumers.
+//! The key-value table of a partition, which is kept in memory. It holds what a stream replicates
+//! besides its messages, such as the state of its consumers.
 //!
 //! Besides the current values, the table can reproduce two kinds of earlier state:
 //!

@@ -1,10 +1,8 @@
-//! The wire format of snapshots, which catch up a whole replica, and of repairs, which fetch only
-//! the messages that a replica has lost to corruption.
+//! The wire format of snapshots and repairs.
 //!
-//! A replica's storage, its *partition*, has messages and a key-value table for the stream's other
-//! state. The receiver sends a [`Request`]. The sender responds with a stream of [`Record`]s, cut
-//! into numbered chunks at arbitrary offsets: a header, the table, the messages and gaps in
-//! sequence order, and an end. A repair has no table.
+//! The receiver sends a [`Request`]. The sender responds with a stream of [`Record`]s, cut into
+//! numbered chunks at arbitrary offsets: a header, the table, the messages and gaps in sequence
+//! order, and an end. A repair has no table.
 
 use bytes::Bytes;
 use ringmesh_base::varint;

@@ -1,9 +1,8 @@
-//! The messages and the subject index of a *volatile partition*: one replica of a stream that is
-//! kept only in memory.
+//! The messages and the subject index of a volatile partition.
 //!
 //! A Raft leader appends and removes messages before the change has committed, and may have to roll
 //! back. So an uncommitted removal moves the message to an undo log, where it stays until the
-//! removal commits. A *change id* is the serial number of such a change.
+//! removal commits.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;

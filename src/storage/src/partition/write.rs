@@ -1,8 +1,8 @@
-//! How the leader changes a partition, which is one replica of a stream: its messages and its
-//! key-value *table*. A change takes effect at once, and becomes part of the next Raft log entry.
+//! How the leader changes a partition's messages and table. A change takes effect at once, and
+//! becomes part of the next Raft log entry.
 //!
-//! An *erasure* is a removal that also destroys the message's bytes on disk. That finishes in the
-//! background, so the caller takes an `erasure_mark` and waits until `is_erased` confirms it.
+//! An erasure finishes in the background, so the caller takes an `erasure_mark` and waits until
+//! `is_erased` confirms it.
 
 use super::effect::{BODY_BYTES_MAX, Effect, KEY_BYTES_MAX, SUBJECT_BYTES_MAX, VALUE_BYTES_MAX};
 use super::{Partition, Settings};

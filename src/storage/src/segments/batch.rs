@@ -1,8 +1,8 @@
 //! Batches: the runs of consecutive messages in which a segment file is written and read.
 //!
-//! A batch is stored as two *frames*, each with its own checksum. The first has the *records*,
-//! which are the messages' metadata and subjects. The second has the bodies. A removal or a search
-//! by subject needs only the records, and so does not have to read large bodies.
+//! A batch is stored as two frames. The first has the *records*, which are the messages' metadata
+//! and subjects. The second has the bodies. A removal or a search by subject needs only the
+//! records, and so does not have to read large bodies.
 
 use std::ops::Range;
 use std::sync::Arc;

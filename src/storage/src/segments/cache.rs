@@ -1,6 +1,5 @@
-//! A shard's caches for the contents of segment files, which store messages in *batches*. There is
-//! one cache each for the *directories* that list a file's batches, the *bitmaps* of its sequences
-//! that have not been removed, the *records* (metadata) of batches, and their bodies.
+//! A shard's caches for the contents of segment files. There is one cache each for directories,
+//! bitmaps, the records of batches, and their bodies.
 //!
 //! Each cache evicts its least recently used entries, but that alone could starve a reader. One
 //! read may need a segment's bitmap, its directory and a batch, which are loaded one after the
@@ -43,8 +42,8 @@ pub(super) struct Caches {
     /// The batch that was used last in this turn, with its segment's key. The next read is likely
     /// to need it too, and it may be in no cache.
     pub(super) recent: Option<(u64, CachedBatch)>,
-    /// The read-ahead state of each sequential reader, by its partition (the stored stream) and the
-    /// last sequence of the batch that it is reading.
+    /// The read-ahead state of each sequential reader, by its partition and the last sequence of
+    /// the batch that it is reading.
     pub(super) runs: LruCache<(PartitionId, u64), Run, FixedState>,
     /// The loads in flight, with the turn in which they began.
     pins: VecDeque<(u64, Weak<()>)>,

@@ -1,9 +1,8 @@
 //! Saves a partition's list of segments in a checkpoint, restores the list from there, and deletes
 //! the files that are no longer needed.
 //!
-//! A *partition* is one replica of a stream, and its *segments* are the files that hold its
-//! messages. Checkpoints are stored in the shard's *manifest* file. Recovery starts from the last
-//! checkpoint, and then applies the later entries of the write-ahead log (WAL).
+//! Recovery starts from the last checkpoint, and then applies the later entries of the write-ahead
+//! log (WAL).
 //!
 //! A segment that leaves the list, for example after a compaction, cannot be deleted at once: a
 //! crash would return to the last checkpoint, which still names its file. The file becomes
@@ -79,8 +78,7 @@ struct StoredImage {
 }
 
 #[derive(Serialize, Deserialize)]
-/// A segment in the manifest. Its *bitmap* has the sequences that are *live*, that is, not removed.
-/// The bitmap is `None` if all are live.
+/// A segment in the manifest. Its bitmap is `None` if all its sequences are live.
 struct StoredSegment {
     summary: Summary,
     directory: StoredPart,

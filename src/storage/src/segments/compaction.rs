@@ -1,16 +1,14 @@
 //! Compaction: a worker thread copies the live messages of adjacent segments to one new file.
 //!
-//! A *segment* is a file with the messages of one range of sequences. A removal only marks a
-//! message as dead, so compaction is how its space is reclaimed. A segment is compacted if less
-//! than half of it is live, if it and its successor are both small, or if its file must be
-//! replaced: because it has an old encryption key, corrupt bytes, or a message whose secure erasure
-//! was requested.
+//! A removal only marks a message as dead, so compaction is how its space is reclaimed. A segment
+//! is compacted if less than half of it is live, if it and its successor are both small, or if its
+//! file must be replaced: because it has an old encryption key, corrupt bytes, or a message whose
+//! secure erasure was requested.
 //!
-//! The *partition*, which is one stream's storage, keeps changing while the worker's *job* runs. If
-//! the job copies messages 1 to 100 and message 7 is removed meanwhile, the new file has a dead
-//! message. That needs no special care, because the new segment takes its set of live sequences
-//! from the inputs when the job has ended. Only a repair, which inserts messages that were lost to
-//! corruption, makes the result useless.
+//! The partition keeps changing while the worker's job runs. If the job copies messages 1 to 100
+//! and message 7 is removed meanwhile, the new file has a dead message. That needs no special care,
+//! because the new segment takes its set of live sequences from the inputs when the job has ended.
+//! Only a repair, which inserts messages that were lost to corruption, makes the result useless.
 
 use std::ops::Range;
 use std::rc::Rc;

@@ -1,11 +1,10 @@
 //! Direct writes: a log entry refers to batches in segment files, instead of holding their
 //! messages. Large amounts of data are then written to disk once, and not also to the WAL.
 //!
-//! Segment files are where a partition keeps its messages for good, in checksummed runs called
-//! *batches*. A `Reference` is a list of byte ranges in those files. The batches there are synced
-//! before the entry is logged, so a crash never leaves a reference to a torn write. If recovery
-//! cannot read a referenced batch, durable data has been corrupted, and the messages are reported
-//! as lost.
+//! A `Reference` is a list of byte ranges in the partition's segment files. The batches there are
+//! synced before the entry is logged, so a crash never leaves a reference to a torn write. If
+//! recovery cannot read a referenced batch, durable data has been corrupted, and the messages are
+//! reported as lost.
 
 use serde::{Deserialize, Serialize};
 

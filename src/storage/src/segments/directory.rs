@@ -1,7 +1,6 @@
 //! The directory of a segment file, which says where in the file each batch of messages is, and
-//! which sequences it has. A batch is stored as two checksummed *frames*: the messages' metadata,
-//! and then their bodies. When a segment takes no more appends, its directory is written to the end
-//! of the file.
+//! which sequences it has. When a segment takes no more appends, its directory is written to the
+//! end of the file.
 
 use super::batch::encode;
 

@@ -1,8 +1,7 @@
 //! Excision: secure erasure in place, for a segment that is too large to copy on a nearly full
 //! disk.
 //!
-//! A *segment* is a file of messages, which are written in *batches* and listed by a *footer*. A
-//! secure erasure must destroy a message's bytes. Normally a compaction does that, by copying the
+//! A secure erasure must destroy a message's bytes. Normally a compaction does that, by copying the
 //! segment's other messages to a new file. An excision needs space for only one batch. To erase
 //! message 50:
 //!
@@ -13,9 +12,6 @@
 //!    with zeros. They include the old batch.
 //!
 //! By step 3 no checkpoint refers to the gaps, so a crash at any point loses nothing.
-//!
-//! A segment's *directory* is the list of batches in its footer. A segment is *sealed* once it
-//! takes no more messages.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -32,8 +28,7 @@ use super::state::SegmentList;
 use crate::frame::FILE_HEADER;
 use crate::io::{Queue, Task};
 
-/// The excision state of a partition (one replica of a stream). An excision and a compaction never
-/// run at the same time.
+/// The excision state of a partition. An excision and a compaction never run at the same time.
 #[derive(Default)]
 pub(super) struct Excision {
     running: Option<Running>,

@@ -1,10 +1,9 @@
 //! The names of segment files, which hold the messages of streams, and a cache of their open
 //! descriptors. Most methods block.
 //!
-//! Each stream is stored in a *partition*, whose segment files are numbered. A store can have far
-//! more segments than the process may have descriptors, so the least recently used files are
-//! closed. The shard shares the cache with its *jobs*, the closures that do its blocking I/O on
-//! worker threads.
+//! The segment files of each partition are numbered. A store can have far more segments than the
+//! process may have descriptors, so the least recently used files are closed. The shard shares the
+//! cache with its jobs.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,17 +1,14 @@
-//! The layout of a segment file, which stores a range of the messages of a *partition*, one replica
-//! of a stream.
+//! The layout of a segment file.
 //!
-//! After its header, the file is a series of *frames*. Each frame has its own checksum, and may be
-//! compressed and encrypted.
+//! After its header, the file is a series of frames. Each frame may be compressed and encrypted.
 //!
 //! ```text
 //! file  = header, then any number of: a batch, a footer, or two copies of a bitmap
 //! batch = a frame of records (metadata and subjects), then a frame of message bodies
 //! ```
 //!
-//! A *batch* holds a run of messages, a *footer* lists the batches, and a *bitmap* says which
-//! sequences have not been removed. A file only grows: a changed footer or bitmap is appended, and
-//! the checkpoint says which of them are current.
+//! A file only grows: a changed footer or bitmap is appended, and the checkpoint says which of them
+//! are current.
 
 use std::borrow::Cow;
 

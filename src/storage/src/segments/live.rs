@@ -1,8 +1,8 @@
-//! The *live* sequences of a segment: those whose messages have not been removed.
+//! The live sequences of a segment.
 //!
-//! A segment is a file with the messages of one range of sequences. A removal leaves the message in
-//! the file, so readers must consult this set. If the file has messages 1 to 100, and 1, 2 and 50
-//! are removed, then `first` is 3, `last` is 100, and the bitmap lacks 50.
+//! A removal leaves the message in the segment's file, so readers must consult this set. If the
+//! file has messages 1 to 100, and 1, 2 and 50 are removed, then `first` is 3, `last` is 100, and
+//! the bitmap lacks 50.
 
 use std::sync::Arc;
 

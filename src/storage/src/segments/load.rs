@@ -1,12 +1,10 @@
-//! Gets the parts of a segment, which is one file of a partition's messages, from the shard's
-//! caches, and loads the parts that are missing.
+//! Gets the parts of a segment from the shard's caches, and loads the parts that are missing.
 //!
-//! A lookup needs up to three parts: the *bitmap* of live sequences, the *directory* of batches,
-//! and the *batch* with the message. The accessors here never wait. If a part is not cached, they
-//! return a `Miss` that says what to read. The caller then either passes the miss to `request`,
-//! which starts a *load* and returns `Pending`, or to `resolve`, which blocks. Both put the part
-//! into the cache, where the repeated lookup finds it. Readers that miss the same part share one
-//! load.
+//! A lookup needs up to three parts: the bitmap of live sequences, the directory of batches, and
+//! the batch with the message. The accessors here never wait. If a part is not cached, they return
+//! a `Miss` that says what to read. The caller then either passes the miss to `request`, which
+//! starts a *load* and returns `Pending`, or to `resolve`, which blocks. Both put the part into the
+//! cache, where the repeated lookup finds it. Readers that miss the same part share one load.
 //!
 //! A consumer reads batch after batch, and should not wait for each. When a reader reaches its
 //! third consecutive batch, it counts as a *run*, and the following batches are loaded ahead of it,
@@ -34,8 +32,7 @@ use crate::types::Pending;
 pub(super) struct Miss {
     /// The index of the segment.
     index: usize,
-    /// `None` if the segment is damaged. The lookup must then wait for a *salvage*, which checks
-    /// the whole file and keeps what is intact.
+    /// `None` if the segment is damaged. The lookup must then wait for a salvage.
     request: Option<Request>,
 }
 
@@ -60,7 +57,7 @@ pub(super) struct Run {
     ahead: u64,
 }
 
-/// What a load reads. A segment's *footer* has its directory.
+/// What a load reads.
 #[derive(Clone, Debug)]
 enum Request {
     Footer(Extent),
@@ -143,9 +140,8 @@ impl SegmentList {
         let directory = self.directory(index)?;
         let at = position(&directory, seq);
         let entry = *directory.get(at).ok_or_else(|| Miss::damaged(index))?;
-        // A batch has *records*, the metadata of its messages, and their *bodies*. Small bodies are
-        // read even if nobody has asked for them yet. That costs less than the second read that
-        // would probably follow.
+        // Small bodies are read even if nobody has asked for them yet. That costs less than the
+        // second read that would probably follow.
         let with_bodies =
             wants_bodies || entry.bodies_len as usize <= self.shared.options.batch_bytes;
         let mut found = self.shared.caches.borrow_mut().batch((key, entry.offset), wants_bodies);

@@ -1,9 +1,6 @@
 //! The messages of a durable partition, by sequence, in segment files.
 //!
-//! A *partition* is one stream's part of a shard's store. Each change to it is an *entry* of its
-//! log, and is written to the shard's write-ahead log (WAL).
-//!
-//! Each *segment* is a file that covers one range of sequences. It has three kinds of content:
+//! Each segment has three kinds of content:
 //!
 //! - A *batch* is a run of messages, by default up to 16 KiB, and is the unit of reading.
 //! - The *directory* lists the segment's batches. It is stored in the *footer* when the segment is
@@ -17,8 +14,7 @@
 //! to find its batch, and then loads that batch.
 //!
 //! Writes are asynchronous, and are durable only once a [`Checkpoint`] says so. Until then,
-//! recovery would repeat them from the WAL. The store saves the state of a checkpoint in its
-//! *manifest* file. The file formats are described in `docs/storage.md`.
+//! recovery would repeat them from the WAL. The file formats are described in `docs/storage.md`.
 
 mod batch;
 mod cache;
@@ -187,8 +183,7 @@ impl Segments {
         self.0.borrow().settings
     }
 
-    /// Whether a segment file may still hold an *erased* message: a removed message whose bytes
-    /// must also be overwritten.
+    /// Whether a segment file may still hold an erased message.
     ///
     /// An erasure advances only through checkpoints, so the caller should take a checkpoint soon
     /// whenever both this and [`needs_checkpoint`](Self::needs_checkpoint) are true.
@@ -266,8 +261,7 @@ impl Segments {
     /// The size from which a log entry should use a [`reference`](Self::reference) to its messages
     /// instead of containing them.
     ///
-    /// Such a *direct write* puts the messages only into the segment file, and not also into the
-    /// WAL. The size is lower while a sync is running, because the entry would have to wait anyway.
+    /// The size is lower while a sync is running, because the entry would have to wait anyway.
     /// `None` if direct writes are not allowed at the moment.
     pub(crate) fn direct_write_bytes_min(&self) -> Option<usize> {
         let state = self.0.borrow();

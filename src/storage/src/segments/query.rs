@@ -1,13 +1,11 @@
 //! Lookups of a partition's messages by sequence and by time.
 //!
-//! The messages are in *segments*, files that each cover a range of sequences. A lookup finds the
-//! right segment, checks in the segment's *live set* that the message has not been removed, and
-//! then gets the *batch* that holds it. It never waits for the disk. If it needs something that is
-//! not cached, it returns a [`Miss`], and the caller loads that part and repeats the lookup.
+//! A lookup finds the right segment, checks in the segment's live set that the message has not been
+//! removed, and then gets the batch that holds it. It never waits for the disk. If it needs
+//! something that is not cached, it returns a [`Miss`], and the caller loads that part and repeats
+//! the lookup.
 //!
-//! A batch has *records*, which describe its messages, and their *bodies*, which are loaded
-//! separately. A segment's *directory* lists its written batches. The newest messages are in the
-//! *open* batch, which is only in memory.
+//! The newest messages are in the open batch, which is only in memory.
 
 use super::live::LiveSet;
 use super::load::Miss;

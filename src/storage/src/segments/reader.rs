@@ -1,14 +1,8 @@
 //! Blocking reads of a segment file, which verify every checksum.
 //!
-//! The file is a series of *frames*, each checksummed and possibly compressed and encrypted. A
-//! *batch* of messages takes two frames: its *records* (the metadata) and its bodies. The *footer*
-//! has the *directory*, which lists the batches. The *bitmap* says which messages have not been
-//! removed, and is stored twice in a row.
-//!
-//! A segment file holds a range of the messages of one *partition*, which is one replica of a
-//! stream. The partition queues its writes, so the latest may not have reached the file yet. A
-//! `Reader`, which can be sent to a worker thread, therefore takes a copy of the queued writes
-//! along, and lays them over what it reads.
+//! The partition queues its writes, so the latest may not have reached the file yet. A `Reader`,
+//! which can be sent to a worker thread, therefore takes a copy of the queued writes along, and
+//! lays them over what it reads.
 
 use std::borrow::Cow;
 use std::sync::Arc;

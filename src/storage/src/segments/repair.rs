@@ -1,13 +1,12 @@
 //! The record of lost ranges, and the insertion of their messages from another replica.
 //!
-//! A replica stores its messages in *segment* files, in *batches* of consecutive messages. When a
-//! batch turns out to be corrupt, its messages are dropped, and their sequences are recorded as
-//! [`Lost`]. That tells them from messages that were deleted on purpose. The replica later gets the
-//! messages from another replica, and has to put them back in the middle of its segments.
+//! When a batch turns out to be corrupt, its messages are dropped, and their sequences are recorded
+//! as [`Lost`]. That tells them from messages that were deleted on purpose. The replica later gets
+//! the messages from another replica, and has to put them back in the middle of its segments.
 //!
 //! Segment files are only ever appended to, so that a crash cannot harm what they hold. The
 //! restored messages go to the end of the file as new batches. Readers find batches through the
-//! segment's *directory*, which is sorted by sequence, and there they take their proper place:
+//! segment's directory, which is sorted by sequence, and there they take their proper place:
 //!
 //! ```text
 //! file       [1-40] [41-80, corrupt] [81-120] [41-80, restored]
@@ -15,7 +14,7 @@
 //! ```
 //!
 //! The entries of a directory must not overlap. If a message falls within the range of a batch, the
-//! *live* (not deleted) messages of that batch are written again together with it.
+//! live messages of that batch are written again together with it.
 //!
 //! A function that returns `Err(Miss)` needs a part of a segment that must first be read from disk.
 

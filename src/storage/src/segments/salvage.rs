@@ -1,15 +1,12 @@
 //! Salvage: after a read of a segment has failed, a worker thread checks the whole file and keeps
 //! what is intact.
 //!
-//! A segment is a file with *batches* of messages, a *footer* that lists the batches, and a
-//! *bitmap* of the *live* sequences, which have not been removed.
-//!
 //! The segment is first marked as *damaged*, which makes its reads and removals wait. Its messages
-//! therefore cannot change, and the worker's task (the *job*) can recount them exactly. The job
-//! verifies each part:
+//! therefore cannot change, and the worker's job can recount them exactly. The job verifies each
+//! part:
 //!
-//! - A corrupt batch is dropped, and its live sequences are recorded as *lost*, so that a repair
-//!   can fetch them from another replica.
+//! - A corrupt batch is dropped, and its live sequences are recorded as lost, so that a repair can
+//!   fetch them from another replica.
 //! - A corrupt footer loses nothing. The job finds the batches by trying every offset of the file.
 //! - If both copies of the bitmap are corrupt, the whole segment is lost. Nothing else says which
 //!   messages were removed, and those must not reappear.

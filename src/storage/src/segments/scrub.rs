@@ -1,13 +1,12 @@
 //! Finds corruption in segments that nobody reads: in the background, or offline.
 //!
 //! A message that is rarely read could rot unnoticed on one replica after another, until no good
-//! copy is left. The *scrubber* therefore reads and verifies every *segment*, which is one file of
-//! messages, once per *pass*, by default once a week. It takes steps of about 1 MiB, and pauses
-//! between them to keep to its rate. It only marks a bad segment as damaged. That starts a
-//! *salvage*, a separate job that finds out which of the file's messages are lost.
+//! copy is left. The *scrubber* therefore reads and verifies every segment once per *pass*, by
+//! default once a week. It takes steps of about 1 MiB, and pauses between them to keep to its rate.
+//! It only marks a bad segment as damaged. That starts a salvage.
 //!
-//! A pass goes through the shard's *partitions*, each of which holds one replica of a stream. The
-//! `Verifier` runs the same checks on a store that is not running.
+//! A pass goes through the shard's partitions. The `Verifier` runs the same checks on a store that
+//! is not running.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

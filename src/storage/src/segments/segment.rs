@@ -1,11 +1,9 @@
 //! An entry of a partition's segment list: all that is kept in memory about every segment.
 //!
-//! A *partition* is one replica of a stream, and a segment is one file with its messages of a range
-//! of sequences. A *checkpoint* saves the list, and recovery applies the later log entries to it.
+//! A checkpoint saves the list, and recovery applies the later log entries to it.
 //!
-//! A segment's *directory* says where each batch of messages is, and its *bitmap* says which
-//! sequences are *live*, meaning not removed. Each of the two is either in memory or in the file,
-//! from where it is loaded into a cache on demand.
+//! A segment's directory and its bitmap are each either in memory or in the file, from where they
+//! are loaded into a cache on demand.
 
 use std::sync::Arc;
 

@@ -6,7 +6,7 @@
 //! 1. An *inline read* takes the batch from the page cache at once, so the caller does not have to
 //!    wait and start over.
 //! 2. If the page cache does not have the batch, the shard submits a read to the ring. The ring
-//!    passes all reads of one *turn* of the event loop to the disk together.
+//!    passes all reads of one turn to the disk together.
 //!
 //! Either way, the shard itself verifies and parses the batch. Large batches would make its turn
 //! too long, and are left to worker threads.

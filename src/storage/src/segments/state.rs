@@ -1,20 +1,17 @@
-//! A partition's list of *segments*, the files that each hold one range of its messages, and how
-//! appends and removals change the list. A *partition* is the storage of one replica of a stream.
+//! A partition's list of segments, and how appends and removals change the list.
 //!
 //! An append goes to the *open batch* in memory. When that batch is full, by default at 16 KiB, it
 //! is *closed*: queued for writing to the last segment, which is the *active* segment. When the
-//! active segment is large enough it is *sealed*, which writes its directory of batches as a
-//! footer. The next append starts a new segment.
+//! active segment is large enough it is sealed. The next append starts a new segment.
 //!
 //! A removal never changes a batch. Removing a segment's oldest message just raises the segment's
 //! first sequence. Removing any other message clears a bit in the segment's bitmap of live
 //! sequences. When the last live message is gone, the segment leaves the list, and its file is
-//! deleted as soon as no checkpoint refers to it. A *checkpoint* saves the list in the *manifest*,
-//! the file from which recovery starts.
+//! deleted as soon as no checkpoint refers to it. A checkpoint saves the list in the manifest.
 //!
-//! A secure *erasure* is a removal that also destroys the message's bytes, which takes a rewrite
-//! and a checkpoint. Erasures are numbered, and each file knows the first erasure whose message it
-//! may still hold. If the lowest such number is 5, erasures 1 to 4 are complete.
+//! An erasure takes a rewrite and a checkpoint. Erasures are numbered, and each file knows the
+//! first erasure whose message it may still hold. If the lowest such number is 5, erasures 1 to 4
+//! are complete.
 
 use std::collections::VecDeque;
 use std::rc::Rc;

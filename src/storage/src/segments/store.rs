@@ -1,12 +1,10 @@
 //! What the segments of all partitions of a shard share: caches, memory budgets, and the scheduling
-//! of background work. A *partition* is one replica of a stream, and its *segments* are the files
-//! that hold its messages.
+//! of background work.
 //!
 //! A partition that has something to do, such as a write to start or a load to complete,
 //! *schedules* itself. The store polls only the scheduled partitions, so idle partitions cost
-//! nothing in a *turn*, an iteration of the event loop. Only one *compaction*, which rewrites
-//! segments without their removed messages, runs at a time, and the partitions that have asked for
-//! it are served round-robin.
+//! nothing in a turn. Only one compaction runs at a time, and the partitions that have asked for it
+//! are served round-robin.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,7 +59,7 @@ pub(super) struct Shared {
     /// See [`SegmentStore::checkpoint_debt`].
     pub(super) checkpoint_debt: Cell<u64>,
     /// Whether a large log entry may point to its messages in a segment, instead of copying them
-    /// into the WAL. That is called a *direct write*.
+    /// into the WAL.
     pub(super) allows_direct_writes: Cell<bool>,
     /// The free space of the disk, as last measured.
     pub(super) free_bytes: Cell<u64>,

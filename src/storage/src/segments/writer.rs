@@ -1,18 +1,16 @@
 //! The queue of writes, syncs and unlinks for one partition's segment files.
 //!
-//! A *partition* is one stream's stored data, and its *segment* files hold its messages in batches.
 //! Appended batches first collect in a buffer, by default until there are 128 KiB, and then join
-//! the queue as one write. A worker thread runs the queue in order, in *jobs* of up to 64
-//! operations, one job at a time. A write leaves the queue only when it has succeeded. Until then
-//! readers find its bytes here, and if the disk is full, the write is simply tried again later.
+//! the queue as one write. A worker thread runs the queue in order, in jobs of up to 64 operations,
+//! one job at a time. A write leaves the queue only when it has succeeded. Until then readers find
+//! its bytes here, and if the disk is full, the write is simply tried again later.
 //!
 //! Operations have ascending ids. A `SyncMark` holds the id of a sync, and is durable when the
 //! queue has got that far.
 //!
-//! An *erasure* is a secure deletion of a message, and is complete only when no file has the
-//! message's bytes. Erasures are numbered from 1, and complete in order. A file that still waits to
-//! be unlinked or truncated therefore *blocks* the first erasure whose message it may hold, and all
-//! later erasures.
+//! An erasure is complete only when no file has the message's bytes. Erasures are numbered from 1,
+//! and complete in order. A file that still waits to be unlinked or truncated therefore *blocks*
+//! the first erasure whose message it may hold, and all later erasures.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -1,16 +1,14 @@
 //! Runs the shard's checkpoints, one at a time, by the protocol in [`crate::checkpoint`].
 //!
-//! A checkpoint saves the state of all changed partitions in the *manifest*, the file from which
-//! recovery starts, so that the WAL before it can be released. A shard can have thousands of
-//! partitions, so the work is split into phases, and each turn of the event loop handles at most
-//! 128 partitions:
+//! A checkpoint saves the state of all changed partitions in the manifest, so that the WAL before
+//! it can be released. A shard can have thousands of partitions, so the work is split into phases,
+//! and each turn of the event loop handles at most 128 partitions:
 //!
-//! 1. *Collecting*: each changed partition takes a *capture* of its state as of one entry of its
-//!    Raft log. A capture is ready when that entry has committed and is durable in the WAL, and the
-//!    partition's segments (its message files) are synced.
+//! 1. *Collecting*: each changed partition takes a capture. A capture is ready when its last entry
+//!    has committed and is durable in the WAL, and the partition's segments are synced.
 //! 2. *Assembling*: the captures that are ready become one transaction.
 //! 3. *Writing*: a worker thread writes the subject index, and then appends the transaction to the
-//!    manifest. That *publishes* the captures.
+//!    manifest. That publishes the captures.
 //! 4. *Finishing*: each partition is told the outcome.
 //!
 //! A partition without a quorum must not hold up the others. If A and B are captured and only A's
@@ -60,7 +58,7 @@ pub(super) struct Conditions {
     /// The disk is full.
     pub(super) is_full: bool,
     /// The WAL may still hold a message whose secure erasure an earlier checkpoint has published. A
-    /// *scrub* must then replace the WAL's files and rewrite the manifest.
+    /// scrub must then replace the WAL's files and rewrite the manifest.
     pub(super) needs_scrub: bool,
     /// The store is shutting down, so no more entries will commit.
     pub(super) is_closing: bool,

@@ -1,12 +1,10 @@
 //! The part of a `Store` that needs a disk. A store whose partitions are all in memory does not
 //! have it.
 //!
-//! A *partition* holds one replica of a stream. `Durable` owns what the shard's durable partitions
-//! share: the WAL, the caches of their message files (*segments*), the database of their subject
-//! indexes, and the checkpointer, which saves their state in the *manifest* so that the WAL can be
-//! released. This file opens these parts, drives them once per iteration (*turn*) of the event
-//! loop, and sums up their state as the store's `Health`. The modules `schedule`, `erasure` and
-//! `rotation` add the methods for checkpoints, secure erasure and key rotation.
+//! `Durable` owns what the shard's durable partitions share: the WAL, the caches of their segments,
+//! the database of their subject indexes, and the checkpointer. This file opens these parts, drives
+//! them once per turn, and sums up their state as the store's `Health`. The modules `schedule`,
+//! `erasure` and `rotation` add the methods for checkpoints, secure erasure and key rotation.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -69,9 +67,8 @@ impl Durable {
         let codec = &directory.codec;
         let options = &directory.options;
         let (manifest, mut recovered, damage) = recover(directory, shard)?;
-        // A *scrub* replaces the WAL and rewrites the manifest, to destroy erased data and data
-        // under an old key. A removed partition needs a scrub too: its entries are never applied,
-        // so we cannot see whether they include an erasure.
+        // A scrub destroys erased data and data under an old key. A removed partition needs a scrub
+        // too: its entries are never applied, so we cannot see whether they include an erasure.
         let needs_scrub = manifest.shard().needs_scrub
             || manifest.was_outdated()
             || recovered.is_outdated

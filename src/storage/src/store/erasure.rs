@@ -1,11 +1,9 @@
 //! Destroys erased messages and removed partitions in the files that a shard's partitions share.
 //!
-//! A *partition* holds one replica of a stream. A secure erasure must leave no copy of the message
-//! on disk. Besides the partition's own files, the message may be in the WAL and in an old
-//! transaction of the *manifest*, the file to which checkpoints are appended. Once a checkpoint has
-//! *published* the erasure by writing the state without the message to the manifest, a *scrub*
-//! rewrites the manifest, moves the WAL to new files and deletes the old files. The erasure is then
-//! complete.
+//! A secure erasure must leave no copy of the message on disk. Besides the partition's own files,
+//! the message may be in the WAL and in an old transaction of the manifest. Once a checkpoint has
+//! published the erasure, a *scrub* rewrites the manifest, moves the WAL to new files and deletes
+//! the old files. The erasure is then complete.
 //!
 //! The WAL normally reuses large files. A scrub deletes those files, which slows all partitions of
 //! the shard, so scrubs are rate-limited, and erasures share them. For example, erasure 1 starts a

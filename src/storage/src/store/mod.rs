@@ -1,14 +1,11 @@
-//! A shard's store: its durable partitions, and the WAL and checkpoints that they share. A
-//! *partition* is one replica of a stream, and is either *durable*, on disk, or *volatile*, in
-//! memory only. A *checkpoint* saves the state of the durable partitions, so that recovery need not
-//! replay the WAL before it.
+//! A shard's store: its durable partitions, and the WAL and checkpoints that they share.
 //!
-//! This file is the interface for the *host*, the shard that owns the store. The store does not
-//! perform its I/O itself. It queues file operations, which the host submits to the ring, and the
-//! host hands back their completions. For example, a publish appends to a partition, and
-//! `take_dirty` names that partition. The host appends the changes to the partition's Raft log,
-//! which is stored in the WAL, and `take_ops` yields the WAL write. When the write has completed,
-//! `take_ready` names the partition, whose entry is now durable.
+//! This file is the interface for the host. The store does not perform its I/O itself. It queues
+//! file operations, which the host submits to the ring, and the host hands back their completions.
+//! For example, a publish appends to a partition, and `take_dirty` names that partition. The host
+//! appends the changes to the partition's Raft log, which is stored in the WAL, and `take_ops`
+//! yields the WAL write. When the write has completed, `take_ready` names the partition, whose
+//! entry is now durable.
 
 mod checkpointer;
 mod durable;
@@ -234,8 +231,7 @@ impl Store {
 
     /// Whether all creations, removals and log writes so far are durable.
     ///
-    /// It ignores log writes that wait for a snapshot, or for a *direct write*, which stores the
-    /// messages of a large entry in a segment file instead of in the WAL.
+    /// It ignores log writes that wait for a snapshot, or for a direct write.
     #[must_use]
     pub fn is_durable(&self) -> bool {
         self.durable.as_ref().is_none_or(|durable| durable.wal.is_durable())

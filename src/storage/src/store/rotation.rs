@@ -1,10 +1,9 @@
 //! Detects when a previous encryption key is no longer needed.
 //!
-//! After a change of key, other modules rewrite the WAL, the subject index and the *segments*,
-//! which are the files of messages, in the background. This module only watches them. When no file
-//! in use has the old key, the last checkpoint in the *manifest*, from which recovery starts, may
-//! still name the files that were replaced, and a crash would bring those back. So the rotation is
-//! done only after one more complete checkpoint.
+//! After a change of key, other modules rewrite the WAL, the subject index and the segments in the
+//! background. This module only watches them. When no file in use has the old key, the last
+//! checkpoint in the manifest may still name the files that were replaced, and a crash would bring
+//! those back. So the rotation is done only after one more complete checkpoint.
 
 use std::time::Duration;
 
@@ -45,8 +44,8 @@ impl Durable {
         }
     }
 
-    /// Whether a file in use may lack the current key. The WAL's files may lack it until the
-    /// *scrub*, which replaces them with new files, has ended.
+    /// Whether a file in use may lack the current key. The WAL's files may lack it until the scrub
+    /// has ended.
     ///
     /// Only a checkpoint rewrites the subject index, so this also requests a checkpoint if the
     /// index needs one.

@@ -1,22 +1,20 @@
 //! Decides when to start a checkpoint, and tidies up the WAL afterwards.
 //!
-//! A checkpoint saves the state of the shard's *partitions* (its stream replicas), so that recovery
-//! no longer needs their earlier WAL entries. That bounds the size of the WAL, and the time that
-//! recovery takes. With the default options, a checkpoint starts:
+//! Checkpoints bound the size of the WAL, and the time that recovery takes. With the default
+//! options, a checkpoint starts:
 //!
-//! - under load, after 64 MiB of WAL growth, or earlier if the WAL's *blocks*, the units in which
-//!   it is written, are small;
+//! - under load, after 64 MiB of WAL growth, or earlier if the WAL's blocks are small;
 //! - when a change is a minute old;
 //! - when the store goes idle, so that the WAL can shrink and its memory be freed;
 //! - on request, for example for a snapshot, an erasure or a shutdown.
 //!
 //! After a checkpoint, the WAL files before the oldest entry that recovery still needs are
 //! released. A partition without a quorum has entries that no checkpoint can cover, and 1 KiB of
-//! those could keep gigabytes of later files alive. *Relocation* then appends those entries to the
+//! those could keep gigabytes of later files alive. Relocation then appends those entries to the
 //! WAL again, and the next checkpoint releases the old files.
 //!
-//! A secure *erasure* must destroy a message's copies in the WAL too. It needs a checkpoint, and
-//! then a *scrub*, which moves the WAL to new files and deletes the old files.
+//! A secure erasure must destroy a message's copies in the WAL too. It needs a checkpoint, and then
+//! a scrub.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -322,7 +320,6 @@ impl Durable {
         let limit =
             if self.is_full() { self.space.checkpoint_bytes() } else { self.checkpoint_growth() };
         self.schedule.ended_at = Some(now);
-        // *Published* means that the checkpoint has reached the manifest, or had nothing to write.
         if report.is_published {
             self.schedule.checkpoints += 1;
             self.schedule.needed_bytes = report.needed_bytes;

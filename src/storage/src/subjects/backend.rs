@@ -1,22 +1,21 @@
 //! The storage backend of redb: a file of checksummed and optionally encrypted pages.
 //!
 //! The database holds the subject index, which must change atomically with the checkpoint that it
-//! belongs to. A checkpoint takes effect when it is written to the shard's *manifest* file. redb's
-//! header, which points to the root of its tree, is therefore not written to this file. It stays in
-//! memory and is stored in the manifest, so a commit takes effect when its checkpoint does, or not
-//! at all. redb is copy-on-write: a commit leaves the pages of its *parent*, the commit that it
-//! builds on, intact, so neither a torn write nor a failed attempt can damage the state that the
-//! manifest names.
+//! belongs to. A checkpoint takes effect when it is written to the shard's manifest. redb's header,
+//! which points to the root of its tree, is therefore not written to this file. It stays in memory
+//! and is stored in the manifest, so a commit takes effect when its checkpoint does, or not at all.
+//! redb is copy-on-write: a commit leaves the pages of its *parent*, the commit that it builds on,
+//! intact, so neither a torn write nor a failed attempt can damage the state that the manifest
+//! names.
 //!
 //! A commit may, however, reuse the pages of its grandparent, and a reused page has a valid
 //! checksum. To detect that, each commit first writes a *marker* with its own number and its
 //! parent's. If the latest marker says "commit 8, parent 7", a manifest that names 7 or 8 can be
 //! opened. A manifest that names 6 is refused, and the index is rebuilt.
 //!
-//! Page `n` is stored in slot `n` of the file as a *frame*, which adds the checksum and the
-//! encryption. A `Sealer` writes frames, and a `Codec` verifies and decrypts them. Slot 0 has the
-//! file header and two markers. Commits write the markers alternately, so that a torn write leaves
-//! one intact.
+//! Page `n` is stored in slot `n` of the file as a frame. A `Sealer` writes frames, and a `Codec`
+//! verifies and decrypts them. Slot 0 has the file header and two markers. Commits write the
+//! markers alternately, so that a torn write leaves one intact.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};

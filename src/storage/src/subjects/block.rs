@@ -1,6 +1,6 @@
 //! Blocks: the database rows that hold subjects. A block has all subjects in one range of keys,
-//! each with its *posting list*, which is the list of its sequences. Subjects are
-//! prefix-compressed: after `orders.new`, `orders.paid` is stored as "7 shared bytes, then `paid`".
+//! each with its posting list. Subjects are prefix-compressed: after `orders.new`, `orders.paid` is
+//! stored as "7 shared bytes, then `paid`".
 //!
 //! The ranges of a partition's blocks have no gaps between them, so reading one block is also
 //! enough to prove that a subject is absent. A row's key has the inclusive lower bound, and its

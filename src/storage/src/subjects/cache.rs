@@ -1,9 +1,7 @@
 //! The shard's cache of rows from the subject database.
 //!
-//! The database indexes the subjects of each *partition* (replica of a stream) on disk. A row is
-//! either a *block* of neighbouring subjects, or a *page* with sequences of one subject that has
-//! many messages. Rows are cached under the *version* of their partition. A checkpoint that changes
-//! a partition gives it a new version, which invalidates all its cached rows at once.
+//! Rows are cached under the *version* of their partition. A checkpoint that changes a partition
+//! gives it a new version, which invalidates all its cached rows at once.
 //!
 //! Eviction uses the CLOCK algorithm: the oldest row is evicted, unless it was used since it was
 //! last considered, in which case it goes to the back of the queue.

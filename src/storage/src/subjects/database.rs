@@ -1,20 +1,17 @@
 //! The shard's redb database of subjects, as a series of immutable snapshots. Everything here
 //! blocks.
 //!
-//! The database maps each subject of each *partition* (the stored messages of one stream) to the
-//! sequences of its messages. It changes only in *checkpoints*, in which the shard saves its state
-//! to disk. Each checkpoint stores the database's `Root` in the *manifest*, the file from which
-//! recovery starts.
+//! The database changes only in checkpoints. Each checkpoint stores the database's `Root` in the
+//! manifest.
 //!
 //! The shard must be able to read the last checkpoint while a worker writes the next one, and that
 //! write can fail, for example on a full disk. A redb instance is unusable after a failed commit.
-//! So each `Transaction` opens a new redb instance at the root of its *parent*, the previous
-//! snapshot. If the commit succeeds, that instance becomes the next `Snapshot`. If it fails, the
-//! parent goes on serving reads.
+//! So each `Transaction` opens a new redb instance at the root of its parent snapshot. If the
+//! commit succeeds, that instance becomes the next `Snapshot`. If it fails, the parent goes on
+//! serving reads.
 //!
-//! The database has two tables. `partitions` has one `Record` for each partition. `rows` has two
-//! kinds of row, for all partitions. A *block* holds the subjects of one alphabetical range. A
-//! *page* holds a run of one subject's sequences, and is unrelated to the pages of redb's file.
+//! The database has two tables. `partitions` has one `Record` for each partition. `rows` has the
+//! blocks and pages of all partitions. These pages are unrelated to the pages of redb's file.
 //!
 //! Each row's key starts with a number from its partition's record, the *generation*. Clearing a
 //! partition just gives it a new generation. Its old rows are garbage until the live rows are

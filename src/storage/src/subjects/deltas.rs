@@ -2,7 +2,7 @@
 //! the sequences that were added and removed.
 //!
 //! A subject index maps each subject to the sequences of its messages. It is on disk as of the last
-//! checkpoint, and later changes collect in *layers* on top of that.
+//! checkpoint, and later changes collect in layers on top of that.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map;

@@ -1,9 +1,8 @@
-//! The subject index of a *partition*, which stores one stream on disk: which sequences does each
-//! subject have?
+//! The subject index of a partition: which sequences does each subject have?
 //!
 //! A stream can have more subjects than fit into memory, but a publish must not wait for the disk.
 //! The index therefore has two parts. The shard's database has the index as of the last checkpoint,
-//! and an *overlay* in memory has the changes since then. A write changes only the overlay. A read
+//! and an overlay in memory has the changes since then. A write changes only the overlay. A read
 //! combines both parts, and returns `Pending` while it waits for a row of the database.
 //!
 //! For example, the database has sequences 3 and 8 for `orders.new`. A publish inserts 12, and a
@@ -15,8 +14,8 @@
 //!
 //! - A *rebuild* recreates the index if the database is missing or corrupt. The partition passes
 //!   all its messages to `rebuild`, in order, and then calls `finish_rebuild`.
-//! - A *sweep* removes messages that were lost to corruption. Their subjects were lost with them,
-//!   so the sweep has to search every subject for their sequences.
+//! - A sweep removes messages that were lost to corruption. Their subjects were lost with them, so
+//!   the sweep has to search every subject for their sequences.
 //!
 //! This file is the interface that the partition uses. The layers themselves are in `state`.
 
@@ -58,9 +57,9 @@ impl DurableIndex {
         self.state_mut().change(Change::Insert, subject, seq);
     }
 
-    /// Remembers the *footprint* of the message that was inserted last: its length, and whether it
-    /// has headers. [`oldest`](Self::oldest) returns the footprint, so that the caller can later
-    /// remove the message and update its totals without reading the message.
+    /// Remembers the footprint of the message that was inserted last. [`oldest`](Self::oldest)
+    /// returns the footprint, so that the caller can later remove the message and update its totals
+    /// without reading the message.
     pub(crate) fn note_footprint(&self, seq: u64, footprint: Footprint) {
         // A rebuild calls this too, so it bypasses `state_mut` for the reason given in `rebuild`.
         self.state.borrow_mut().note_footprint(seq, footprint);

@@ -1,10 +1,5 @@
 //! Reads rows of the subject database without blocking the shard.
 //!
-//! The database maps subjects to the sequences of their messages. A row is either a *block*, which
-//! has all subjects in a range of the sort order, or a *page* with sequences of one subject that
-//! has many messages. A *partition* is the storage of one stream replica, and its *index* is its
-//! part of the database.
-//!
 //! A row that is cached is returned at once. Otherwise the loader queues a request and returns
 //! `Pending`. A job on a worker thread reads the requested rows, and its completion puts them into
 //! the cache and wakes the partitions, which repeat their reads. Inside `blocking`, the shard reads

@@ -1,13 +1,11 @@
-//! Merges the changes of a checkpoint into the rows that one stored stream, a *partition*, has in
-//! the subject database.
+//! Merges the changes of a checkpoint into the rows that one partition has in the subject database.
 //!
-//! Subjects are stored in *blocks*, each of which covers a range of subjects. The changes are
-//! sorted by subject too, so one pass rewrites the blocks that have changes, and skips all others.
+//! Both the blocks and the changes are sorted by subject, so one pass rewrites the blocks that have
+//! changes, and skips all others.
 //!
-//! Each subject in a block has a *posting list* of its sequences. The newest sequences, up to 64,
-//! are in the block itself and are called the *tail*. Older sequences are in *pages*, which are
-//! rows of their own. For example, adding 3 sequences to a tail of 10 rewrites only the block.
-//! Adding 3 to a tail of 63 moves 65 sequences to a page, and leaves the newest as the tail.
+//! The tail of a posting list has up to 64 sequences. For example, adding 3 sequences to a tail of
+//! 10 rewrites only the block. Adding 3 to a tail of 63 moves 65 sequences to a page, and leaves
+//! the newest as the tail.
 
 use std::iter::Peekable;
 
@@ -39,8 +37,8 @@ struct List {
 
 /// The most sequences in a tail. A subject with few new messages therefore rewrites a page only now
 /// and then. 64 is also the longest history of a key-value bucket, so a key never has pages. That
-/// matters because only a list without pages stores *footprints*: the sizes of its messages, with
-/// which they can be removed without being read.
+/// matters because only a list without pages stores footprints, with which its messages can be
+/// removed without being read.
 const TAIL_MAX: usize = 64;
 /// A page with fewer sequences is merged with a changed neighbour.
 const PAGE_LEN_MIN: usize = 256;

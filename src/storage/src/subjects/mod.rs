@@ -1,8 +1,8 @@
 //! The subject index, which maps each subject of a partition to the sequences of its messages.
 //!
 //! A [`VolatileIndex`] is in memory. A [`DurableIndex`] keeps only the changes since its last
-//! checkpoint in memory, in the *overlay*. The rest is in a redb database, which the partitions of
-//! a shard share through the [`SubjectStore`]. The database is derived from the messages, so a
+//! checkpoint in memory, in the overlay. The rest is in a redb database, which the partitions of a
+//! shard share through the [`SubjectStore`]. The database is derived from the messages, so a
 //! corrupt database is simply rebuilt.
 //!
 //! | runs on | modules |

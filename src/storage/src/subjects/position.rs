@@ -1,7 +1,7 @@
 //! Remembers where the most recently used subject is in each layer of a subject index.
 //!
-//! The index has *layers* of recent changes in memory, in which a subject has a *slot*. Below them
-//! is a database, whose rows are *blocks* of subjects, each subject with the *posting list* of its
+//! The index has layers of recent changes in memory, in which a subject has a slot. Below them is a
+//! database, whose rows are blocks of subjects, each subject with the posting list of its
 //! sequences.
 //!
 //! A key-value put checks its subject, adds a sequence, checks the limit and removes a sequence.

@@ -13,9 +13,8 @@
 //! starts at 1, and a page of 800 that starts at 5000.
 //!
 //! A list without pages may instead have a varint for each sequence: the message's packed
-//! *footprint*, or 0 if that is unknown. A footprint is the body's length and whether it has
-//! headers, which is enough to remove the message without reading it. The 0 before the footprints
-//! distinguishes them from `firsts`, which begins with a length of at least 1.
+//! footprint, or 0 if that is unknown. The 0 before the footprints distinguishes them from
+//! `firsts`, which begins with a length of at least 1.
 
 use ringmesh_base::varint;
 
@@ -34,8 +33,8 @@ pub(super) struct Packed<'a> {
     offsets: &'a [u8],
 }
 
-/// A posting list: the sequences of a subject. The newest are inline, and any others in *pages*,
-/// which are rows of their own. The default is the empty list; a stored one always has a tail.
+/// A posting list: the sequences of a subject. The default is the empty list; a stored one always
+/// has a tail.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Postings<'a> {
     pub(super) tail: Packed<'a>,

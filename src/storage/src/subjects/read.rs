@@ -1,7 +1,7 @@
 //! Reads of a durable subject index: lookups, ordered scans and the number of subjects.
 //!
 //! The index maps each subject to the sequences of its messages, and is a stack. At the bottom are
-//! the database's rows as of the last checkpoint, called the *base*. Above them are *layers* of
+//! the database's rows as of the last checkpoint, called the *base*. Above them are layers of
 //! changes in memory. A read returns `Pending` if it needs a row that is not cached.
 //!
 //! - A lookup collects the subject's changes from the newest layer down, and applies them to the
@@ -10,9 +10,9 @@
 //!   messages have all been removed since the checkpoint. After a large purge there can be millions
 //!   in a row, so a scan yields after 4,096 and records the range that it found empty. The retry
 //!   jumps over that range.
-//! - The number of subjects is the base's number plus each layer's net change. A write that did not
-//!   find its subject in memory is *blind*: it does not know whether it created or emptied the
-//!   subject. Counting first looks up those subjects, 1,024 per call.
+//! - The number of subjects is the base's number plus each layer's net change. A blind write does
+//!   not know whether it created or emptied its subject. Counting first looks up those subjects,
+//!   1,024 per call.
 
 use std::collections::VecDeque;
 use std::iter::Peekable;

@@ -74,9 +74,7 @@ pub(super) struct Layers {
     /// How many calls of `subject_count` have found more uncounted subjects than the call before,
     /// since the count last succeeded.
     ///
-    /// A subject is *uncounted* if it was changed without reading its row, so that the index does
-    /// not know whether it is new. After a few attempts the count reads those rows with blocking
-    /// I/O.
+    /// After a few attempts the count reads the rows of the uncounted subjects with blocking I/O.
     pub(super) count_attempts: u32,
     /// The number of subjects that the last call of `subject_count` left uncounted.
     pub(super) left_uncounted: usize,

@@ -1,8 +1,7 @@
 //! What the subject indexes of a shard share: one database, one cache, and one memory budget.
 //!
-//! A *partition* stores one replica of a stream, and its index maps its subjects to the sequences
-//! of their messages. An index collects its changes in memory, in an *overlay*, until the shard's
-//! next checkpoint writes them to the database.
+//! An index collects its changes in memory, in an overlay, until the shard's next checkpoint writes
+//! them to the database.
 //!
 //! All indexes take part in the shard's checkpoint together:
 //!
@@ -12,9 +11,9 @@
 //! 4. `finish_checkpoint` switches reads to the new state of the database, and drops the frozen
 //!    changes from memory.
 //!
-//! The database has *rows*, which hold the indexes' contents, and one *record* per partition, with
-//! a *stamp* that the partition's own checkpoint stores too. If the stamps differ, or the database
-//! is unreadable, the index is rebuilt from the partition's messages.
+//! The database has one record per partition, with a stamp that the partition's own checkpoint
+//! stores too. If the stamps differ, or the database is unreadable, the index is rebuilt from the
+//! partition's messages.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;

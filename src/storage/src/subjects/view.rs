@@ -1,6 +1,5 @@
-//! The sequences of one subject: its list in the database (the *base*), with the changes that are
-//! still in memory on top. Those changes come in *layers*, each a set of added and a set of removed
-//! sequences.
+//! The sequences of one subject: its list in the base, with the layers on top. Each layer has a set
+//! of added and a set of removed sequences.
 //!
 //! The list can have millions of sequences in many pages, so it is never merged in full. Queries
 //! use ranks instead. The *rank* of a sequence is the number of live sequences below it. A layer
@@ -153,8 +152,8 @@ impl View<'_> {
         self.read(page, |seqs| seqs.get(seqs.count_below(end) - 1))
     }
 
-    /// Reads a page of the base. The index after the last page stands for the base's *tail*, its
-    /// newest sequences, which need no read.
+    /// Reads a page of the base. The index after the last page stands for the base's tail, which
+    /// needs no read.
     fn read<T>(&self, page: usize, read: impl FnOnce(Packed<'_>) -> T) -> Result<T, Pending> {
         let Some(first) = self.base.firsts.get(page) else { return Ok(read(self.base.tail)) };
         Ok(read(Packed::parse(&mut &(self.page)(first)?[..])))

@@ -1,8 +1,7 @@
 //! Writes a checkpoint's changes to the subject database. This runs on a worker thread.
 //!
-//! The database maps the subjects of each *partition* (a stream's storage) to the sequences of
-//! their messages. Normally the changes are merged into the existing file. From time to time, the
-//! writer also copies the live rows to a new file, and abandons the old file. A copy:
+//! Normally the changes are merged into the existing file. From time to time, the writer also
+//! copies the live rows to a new file, and abandons the old file. A copy:
 //!
 //! - drops the rows of partitions that were cleared or removed, and so returns their space;
 //! - encrypts the rows with the current key, after a key rotation;
@@ -12,9 +11,8 @@
 //! With 40 MiB, the copy happens at the third checkpoint, counting the checkpoint that has the
 //! erasure.
 //!
-//! Each partition has one `Record` in the database, and *rows* of two kinds: *blocks* of subjects,
-//! and *pages* with the older sequences of a subject. The keys of its rows start with its
-//! *generation*, so a new generation drops all its rows at once.
+//! The keys of a partition's rows start with its generation, so a new generation drops all its rows
+//! at once.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -64,7 +62,7 @@ pub(super) struct Update {
 }
 
 /// The new state of the database. It is durable, but has no effect until its root is in the
-/// *manifest*, the file from which recovery starts.
+/// manifest.
 pub(crate) struct Written {
     root: Vec<u8>,
     pub(super) snapshot: Option<Arc<Snapshot>>,

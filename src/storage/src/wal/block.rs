@@ -1,13 +1,13 @@
 //! The format of WAL blocks.
 //!
-//! A *block* is one write to the WAL, which all *partitions* (stream replicas) of a shard share. A
-//! *record* is one write of one partition, such as a log entry. A block holds many small records,
-//! and a record that does not fit continues in the next block. The piece of a record that lies in
-//! one block is a *part*, so most records have a single part.
+//! A *block* is one write to the WAL. A *record* is one numbered write of one partition, such as a
+//! log entry. A block holds many small records, and a record that does not fit continues in the
+//! next block. The piece of a record that lies in one block is a *part*, so most records have a
+//! single part.
 //!
-//! On disk, a block is one *frame*, the checksummed and optionally encrypted unit of all storage
-//! files, padded with zeros to whole pages of [`sectors`]. The frame's payload is a [`BlockHeader`]
-//! and then, for each part, a [`PartHeader`] and the data. Headers are encoded with `postcard`.
+//! On disk, a block is one frame, padded with zeros to whole pages of [`sectors`]. The frame's
+//! payload is a [`BlockHeader`] and then, for each part, a [`PartHeader`] and the data. Headers are
+//! encoded with `postcard`.
 
 use bytes::Bytes;
 use ringmesh_ring::file::PAGE;

@@ -1,9 +1,8 @@
 //! The files of a WAL: their preparation, rotation and recycling.
 //!
-//! The WAL packs its records into *blocks*, each of which is one write to a preallocated file.
-//! Worker threads prepare the next files ahead of time, so that an append does not wait for an
-//! allocation. During a burst of writes, new files are made larger. Once a checkpoint has made a
-//! file obsolete, it is recycled under a new number.
+//! The WAL writes its blocks to preallocated files. Worker threads prepare the next files ahead of
+//! time, so that an append does not wait for an allocation. During a burst of writes, new files are
+//! made larger. Once a checkpoint has made a file obsolete, it is recycled under a new number.
 //!
 //! A recycled file still holds old messages, and keeps its size. To erase a message securely or to
 //! free disk space, the store therefore asks for a *renewal*: the WAL moves on to small, newly

@@ -1,16 +1,14 @@
 //! The write-ahead log (WAL) of a shard, which all its durable partitions share.
 //!
-//! Each *partition*, one replica of a stream, writes *records* through its [`Log`]. The records of
-//! one turn of the event loop form one *block*, which is written and fsynced as soon as fewer than
-//! two writes are in flight. A lone publisher therefore never waits for a timer, and 100 streams
-//! that are written in the same turn share one fsync. A record with a lower [`Urgency`] allows its
-//! write or its fsync to be delayed.
+//! Each partition writes records through its [`Log`]. The records of one turn of the event loop
+//! form one block, which is written and fsynced as soon as fewer than two writes are in flight. A
+//! lone publisher therefore never waits for a timer, and 100 streams that are written in the same
+//! turn share one fsync. A record with a lower [`Urgency`] allows its write or its fsync to be
+//! delayed.
 //!
-//! The WAL is a series of numbered files. A *checkpoint* saves the state of the partitions outside
-//! the WAL, so that recovery need not replay the records that led to that state. The files that
-//! recovery no longer needs are then released and recycled. A recycled file still holds old
-//! messages, so a secure erasure *renews* the WAL: the WAL moves on to fresh files, and deletes all
-//! earlier files.
+//! The WAL is a series of numbered files. After a checkpoint, the files that recovery no longer
+//! needs are released and recycled. A recycled file still holds old messages, so a secure erasure
+//! renews the WAL.
 
 mod block;
 mod files;

@@ -1,9 +1,8 @@
 //! Reads records back from the WAL, for log entries that are no longer cached.
 //!
-//! A *record* is one numbered write of a partition, such as a log entry. The WAL packs records into
-//! checksummed *blocks*, and a large record spans several. The shard builds a `ReadPlan`, which
-//! lists the blocks that hold the records. The plan does not refer to the WAL's state, so a worker
-//! thread can run it.
+//! The WAL packs records into checksummed blocks, and a large record spans several. The shard
+//! builds a `ReadPlan`, which lists the blocks that hold the records. The plan does not refer to
+//! the WAL's state, so a worker thread can run it.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,5 @@
 //! Recovery: rebuilds the partitions' logs from the manifest and the WAL.
 //!
-//! A *partition* is the stored data of one stream, and its *log* holds its Raft entries. Each write
-//! to a log is a numbered *record* in the write-ahead log (WAL), which packs the records into
-//! checksummed *blocks*.
-//!
 //! The manifest has each partition as of its last checkpoint, and names the place in the WAL from
 //! which records are still needed. [`recover`] continues from there, in four steps:
 //!

@@ -1,10 +1,9 @@
 //! Finds the chain of blocks at recovery, and distinguishes a torn tail from corruption.
 //!
-//! A *block* is one write to the write-ahead log (WAL). Each block has a consecutive number and the
-//! checksum of its predecessor, so the blocks form a chain. Several can be in flight at once, and a
-//! power failure can leave any subset of their sectors. An unreadable block followed by valid
-//! blocks is therefore normal, and must not be taken for damage. Nor may damage be taken for the
-//! end, which would silently drop acknowledged writes.
+//! Each block has a consecutive number and the checksum of its predecessor, so the blocks form a
+//! chain. Several can be in flight at once, and a power failure can leave any subset of their
+//! sectors. An unreadable block followed by valid blocks is therefore normal, and must not be taken
+//! for damage. Nor may damage be taken for the end, which would silently drop acknowledged writes.
 //!
 //! Each block also says which block was durable when it was written. The scanner searches on past
 //! an unreadable block, and keeps the valid ones that it finds as *orphans*:
@@ -41,7 +40,7 @@ pub(super) struct Gap {
     pub(super) error: Error,
     /// An upper bound on the bytes of the blocks.
     pub(super) bytes: u64,
-    /// The partitions (the stores of single streams) that had records in the blocks, if known.
+    /// The partitions that had records in the blocks, if known.
     pub(super) partitions: Option<Vec<PartitionId>>,
 }
 
@@ -68,7 +67,7 @@ pub(super) struct Scanner<'a> {
     assembler: Assembler,
 }
 
-/// The verified *frame* of a block: its checksummed content.
+/// The verified frame of a block.
 struct BlockFrame {
     /// The length of the block.
     len: usize,

@@ -1,10 +1,9 @@
 //! Sector checks, by which recovery tells whether the last block of the WAL is corrupt or was only
 //! torn by a crash.
 //!
-//! A *block* is one write to the WAL, and holds one checksummed *frame* of records. A torn block
-//! was never acknowledged and can be dropped, but a corrupt block may mean lost messages. The
-//! block's checksum fails in both cases. A disk writes each sector completely or not at all, so
-//! every sector gets a check of its own:
+//! A torn block was never acknowledged and can be dropped, but a corrupt block may mean lost
+//! messages. The block's checksum fails in both cases. A disk writes each sector completely or not
+//! at all, so every sector gets a check of its own:
 //!
 //! ```text
 //! sector = 508 bytes of the block's frame or its padding | (crc32c + file id) u32

@@ -1,8 +1,5 @@
 //! The fsyncs of a WAL with a [`sync_interval`](crate::Options::sync_interval).
 //!
-//! A *block* is one write to the write-ahead log (WAL), and holds records of any number of
-//! *partitions*, the stores of single streams.
-//!
 //! With a sync interval, the WAL writes its blocks only to the page cache, and this module syncs
 //! them later. One sync runs at a time, and covers the blocks whose writes had completed when it
 //! began. If blocks 5 to 9 are written when a sync starts, and 10 and 11 follow while it runs, then

@@ -1,9 +1,8 @@
 //! Writes the write-ahead log (WAL), with group commit.
 //!
-//! The streams of a shard share one WAL, so that they can share fsyncs. Each *record* of the WAL,
-//! such as a log entry, belongs to a *partition*: the stored data of one stream replica. Records
-//! are queued during a *turn* (one iteration) of the event loop. At the end of the turn they are
-//! packed into checksummed *blocks*, one per write. A large record can span several blocks.
+//! The streams of a shard share one WAL, so that they can share fsyncs. Records are queued during a
+//! turn. At the end of the turn they are packed into checksummed blocks, one per write. A large
+//! record can span several blocks.
 //!
 //! At most two blocks are in flight. With a lone publisher there is always room, so its record is
 //! written at once. Under load, both writes are still in flight when a turn ends, and the records

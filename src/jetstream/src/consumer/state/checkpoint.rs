@@ -41,8 +41,7 @@ pub(crate) struct Progress {
     /// For each key whose messages the consumer has skipped because the key already had a pending
     /// message: the sequence from which its messages are still to be delivered, and the key.
     pub(crate) backlogs: Vec<KeyAt>,
-    /// The messages that the consumer has given up on, and whose copies in another stream (*dead
-    /// letters*) are not stored yet, by stream sequence.
+    /// The failed messages, whose dead letters are not stored yet, by stream sequence.
     pub(crate) failures: Vec<(u64, Failure)>,
 }
 

@@ -15,12 +15,10 @@
 //! Waiting, queued and failed messages are *pending*, and count towards `max_ack_pending`. An
 //! acknowledgement ends any of the states on the right, and so does the removal of the message.
 //!
-//! Three Ringmesh features add to this. With `ringmesh.dead_letter`, a message that is terminated
-//! or reaches `max_deliver` has *failed*, and stays so until another stream has stored its copy,
-//! the *dead letter*. With `ringmesh.order_by`, each message has a *key*, its subject or a prefix
-//! of it. The key is *busy* while one of its messages is pending, and the cursor passes over its
-//! later messages, which form the key's *backlog*. A *redrive* is a request to deliver a finished
-//! message again, with a fresh delivery count.
+//! Three Ringmesh features add to this. With `ringmesh.dead_letter`, a failed message stays in the
+//! state until another stream has stored its dead letter. With `ringmesh.order_by`, the state also
+//! has the busy keys and their backlogs. A redrive delivers a finished message again, with a fresh
+//! delivery count.
 //!
 //! An ack wait or NAK delay is persisted as the wall-clock time of its start, and runs on the
 //! monotonic clock. Even if a new leader's clock is behind the former leader's, an ack wait of 30 s

@@ -1,8 +1,7 @@
 //! Translates a [`Membership`] into the terms of the `raft` library.
 //!
 //! Our log entries hold the whole new membership, whereas the library wants a list of changes, so
-//! this module derives the changes. A *joint* configuration is Raft's intermediate step for
-//! changing voters, in which both the old and the new voters must have a majority.
+//! this module derives the changes.
 
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,

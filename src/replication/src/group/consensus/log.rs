@@ -1,9 +1,5 @@
 //! The Raft log of one replica, as the `raft` library's `Storage`.
 //!
-//! A *partition* is the replica's state machine: the stored stream. It is *durable* if it is on
-//! disk, and *volatile* if it is in memory. Each entry carries a *hash* of the whole log up to it,
-//! by which replicas notice that their histories differ.
-//!
 //! The newest entries are in memory, in the *tail*. A durable partition also writes every entry to
 //! the shard's WAL, from which older entries are read back for a follower that lags. A volatile
 //! partition has only the tail, and a follower that needs older entries gets a snapshot.

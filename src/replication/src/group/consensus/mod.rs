@@ -10,8 +10,8 @@
 //! again before changing that version.
 //!
 //! Raft assumes that no replica forgets, but a disk may be restored from a backup. Two different
-//! entries can then have the same index and term. To notice that, every entry has a *hash* of the
-//! log up to it, which the library carries in the entry's `context` field. See `history`.
+//! entries can then have the same index and term. To notice that, every entry has a running hash,
+//! which the library carries in the entry's `context` field. See `history`.
 //!
 //! Assertions here concern the caller and this crate's own state. Whatever a peer controls is
 //! checked first, by [`validate`] or in the method itself, and never panics.
@@ -662,7 +662,7 @@ impl Consensus {
         eraftpb::Message { msg_type, from, to, term: self.term(), ..Default::default() }
     }
 
-    /// Records that the state machine (the *partition*) has applied the entry at `index`.
+    /// Records that the partition has applied the entry at `index`.
     ///
     /// Departure: the caller reads committed entries from the [`Log`], within its own budget, and
     /// the library hands out placeholders. Safety argument: the assertion admits exactly the

@@ -2,8 +2,8 @@
 //!
 //! The library panics on some input that no correct replica produces. It also trusts that an index
 //! and a term identify an entry, which is false after a server was restored from a backup: two
-//! different entries can then both be "index 12, term 3". So each entry also has a *hash* of the
-//! whole log up to it, and a replica stops as *diverged* if the leader's hash differs from its own.
+//! different entries can then both be "index 12, term 3". So each entry also has a running hash,
+//! and a replica stops as diverged if the leader's hash differs from its own.
 //!
 //! These checks keep the process alive, and keep another history out of the log. They do not make
 //! Raft tolerate a malicious member.

@@ -1,7 +1,7 @@
 //! Checks whether a follower or a voter has a different history than this replica.
 //!
 //! That can happen after a disk was restored from a backup, and Raft does not notice it. Replicas
-//! therefore exchange *positions*: an index, with a hash of the log up to that index.
+//! therefore exchange positions.
 //!
 //! A follower checks its leader's positions itself, in [`Consensus`](crate::group::consensus), but
 //! it can do so only for an entry that both logs have. The checks here cover the other cases. For
@@ -9,8 +9,8 @@
 //! starts at 900. The leader no longer has the hash of entry 500. It does still know which leader
 //! appended that entry, from the `Lineage` in its partition, and compares that.
 //!
-//! The *partition* is the replica's stored stream. Its `Lineage` lists the latest leaders whose
-//! entries it has applied, each with a random id that is also part of the hashes.
+//! The partition's `Lineage` lists the latest leaders whose entries it has applied, each with a
+//! random id that is also part of the hashes.
 
 use super::Replica;
 use crate::group::Member;

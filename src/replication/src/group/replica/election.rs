@@ -7,15 +7,13 @@
 //! - The link to the leader's shard goes down, or that server restarts.
 //! - The leader says that it no longer leads.
 //! - The link works, but the leader of this group has been silent for seconds while the group is
-//!   awake. An idle group *hibernates*: its replicas stop their timers, and expect no messages.
+//!   awake. A hibernating group expects no messages.
 //!
 //! The voters then campaign one after another, in an order that they all compute alike. For
 //! example, leader A fails, and the order is C, B. C campaigns at once, and B would follow 150 ms
 //! later. By then B has usually voted for C, so the vote is not split. A campaign starts with a
 //! *pre-vote*, which does not raise the term, so a replica that is wrong about its leader disturbs
 //! nobody.
-//!
-//! Timers count *ticks* of 50 ms.
 
 use std::collections::BTreeSet;
 

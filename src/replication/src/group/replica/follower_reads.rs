@@ -7,8 +7,8 @@
 //! The leader must make sure that it has not been replaced, or a successor could have committed
 //! more. So it answers only when it knows that a quorum was still in its term after the request was
 //! sent. The request itself proves that for the follower. With up to three voters, the leader and
-//! that follower are a quorum, so the leader answers at once and need not wake an idle
-//! (*hibernating*) group. With more voters, the leader first runs a round of heartbeats.
+//! that follower are a quorum, so the leader answers at once and need not wake a hibernating group.
+//! With more voters, the leader first runs a round of heartbeats.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -117,9 +117,9 @@ impl Replica {
 
     /// Sends, answers and confirms reads.
     ///
-    /// A leader *serves* while it takes reads and writes for its stream. This must run before
-    /// `advance_service`, which starts the serving. Otherwise a leader could stop and start again
-    /// without `answer_inquiries` noticing that the leader's own reads were dropped.
+    /// This must run before `advance_service`, which starts the serving. Otherwise a leader could
+    /// stop and start again without `answer_inquiries` noticing that the leader's own reads were
+    /// dropped.
     pub(super) fn advance_follower_reads(&mut self, shard: &mut Shard) {
         self.answer_inquiries(shard);
         // With a stalled disk, this replica might never apply the entries that the reads wait for.

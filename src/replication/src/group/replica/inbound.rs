@@ -1,16 +1,14 @@
 //! Handles the messages that a replica receives from other replicas of its group.
 //!
 //! Raft's own messages go to the `Consensus`, after the checks here. The others are our additions,
-//! for follower reads, snapshot transfers and *hibernation*, in which an idle group stops its
-//! timers until a message wakes it. They go to the modules for those.
+//! for follower reads, snapshot transfers and hibernation. They go to the modules for those.
 //!
 //! A sender need not be in the membership that this replica knows. A new replica, for example,
 //! knows no members at all until it has a snapshot. Such a sender is remembered as a *guest*, so
 //! that responses can reach it.
 //!
-//! A message for another replica id or another *epoch* is dropped. A group starts a new epoch when
-//! it continues without its lost quorum, and the replicas that it has left behind must not disturb
-//! it.
+//! A message for another replica id or another epoch is dropped. The replicas that a group has left
+//! behind must not disturb it.
 
 use bytes::Bytes;
 

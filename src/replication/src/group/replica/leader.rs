@@ -11,11 +11,9 @@
 //!   failed or too slow, or it is being removed from the group. It then picks a successor, lets its
 //!   pending writes commit, stops serving, and asks the successor to campaign.
 //!
-//! Timers count *ticks* of 50 ms. The *library* is the Raft implementation behind `consensus`. The
-//! *target* is the membership that the group has been asked to reach.
+//! The *library* is the Raft implementation behind `consensus`.
 //!
-//! The *partition* is the replica's stored stream. While the leader *serves*, JetStream changes the
-//! partition directly, ahead of the commit.
+//! While the leader serves, JetStream changes the partition directly, ahead of the commit.
 
 use std::collections::BTreeMap;
 

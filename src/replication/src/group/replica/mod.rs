@@ -1,11 +1,5 @@
 //! One replica of a Raft group: its [`Consensus`], its partition, and the state around them.
 //!
-//! The *partition* is the replica's state machine: the stream in the shard's store. It is *durable*
-//! if it is on disk, and *volatile* if it is in memory. A *log mark* is a position in the sequence
-//! of the partition's WAL writes, which become durable in order. The *hard state* is what the
-//! replica persists beside its log, such as its term and vote. An *epoch* begins each time the
-//! group is forced to continue without a quorum. Replicas of different epochs ignore each other.
-//!
 //! Input, such as a message or a tick, only changes the replica's state. [`Replica::advance`] then
 //! does everything that has become possible, in a fixed order: it writes and sends entries, applies
 //! committed entries, and then runs the other parts. Each part is a submodule:
@@ -13,7 +7,7 @@
 //! - `pipeline`: writing, sending and applying entries.
 //! - `inbound`: messages from other replicas.
 //! - `election`, `leader` and `reconfigure`: who leads, and who is a member.
-//! - `service`: when the *host*, our caller, may change the partition.
+//! - `service`: when the host may change the partition.
 //! - `send_snapshot`, `receive_snapshot` and `repair`: catching up without the log.
 //! - `follower_reads`, `divergence` and `status`.
 //!

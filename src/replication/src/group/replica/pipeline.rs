@@ -10,14 +10,12 @@
 //!    committed.
 //! 4. **Evict.** Applied entries stay in memory for followers that lag, within the shard's limit.
 //!
-//! A *mark* numbers a replica's writes to the WAL, which become durable in order. For example, a
-//! follower receives entry 12, and writes it with mark 30. Its acknowledgement waits in `writes`
-//! until the WAL reports mark 30 as durable. The leader's next message says that 12 has committed,
-//! and the follower applies it.
+//! For example, a follower receives entry 12, and writes it with log mark 30. Its acknowledgement
+//! waits in `writes` until the WAL reports mark 30 as durable. The leader's next message says that
+//! 12 has committed, and the follower applies it.
 //!
-//! The *partition* is the replica's stored stream, and its *annotation* holds the membership as of
-//! its applied state. A group is *watched* if the server also reads the state of its followers, as
-//! in the metadata group, which replicates the *catalog* of streams and servers.
+//! A group is *watched* if the server also reads the state of its followers, as in the metadata
+//! group.
 
 use std::mem;
 
@@ -57,7 +55,7 @@ impl Replica {
             // that its learners have already seen.
             let may_send = self.is_durable(self.vote_mark);
             // A heartbeat response says nothing about entries, so it need not wait for them. It
-            // waits only for the *hard state*: the term, the vote and the commit index.
+            // waits only for the hard state.
             let may_respond = self.is_durable(self.hard_state_mark);
             for message in mem::take(&mut ready.messages) {
                 if may_send { self.send_raft(message, shard) } else { held.push(message) }

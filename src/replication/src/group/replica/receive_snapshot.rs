@@ -1,8 +1,6 @@
 //! The receiving side of snapshot transfers and repairs.
 //!
-//! A *snapshot* catches up a replica that is new, or too far behind for the leader's log. A
-//! *repair* fetches messages that the replica has lost to corruption, from any peer. The receiver
-//! drives both:
+//! The receiver drives both snapshots and repairs:
 //!
 //! 1. It sends a request that says what it already has.
 //! 2. It installs the chunks in order, and acknowledges them.
@@ -16,10 +14,9 @@
 //! The replica keeps its log and its vote until a snapshot is complete, so it can still help to
 //! elect a leader. It acknowledges the snapshot only once a checkpoint has made it durable.
 //!
-//! Chunks go straight into the *partition*, the replica's stored stream, and a *checkpoint* writes
-//! the partition's state to disk. Timers count *ticks* of 50 ms. The replica's field `hard` is its
-//! persistent Raft state. A *history* is one sequence of log entries, identified by a running hash;
-//! two replicas can have different histories, for example after a disk was rolled back.
+//! Chunks go straight into the partition, and a checkpoint makes them durable. The replica's field
+//! `hard` is its persistent Raft state. Two replicas can have different histories, for example
+//! after a disk was rolled back.
 
 use std::collections::VecDeque;
 
@@ -309,7 +306,7 @@ impl Replica {
         // The membership in the snapshot supersedes the membership with which the group began.
         self.hard.membership = Membership::default();
         self.hard.snapshot_position = None;
-        // *Damaged* means that the log may have lost entries. The snapshot has replaced that log.
+        // A damaged log may have lost entries. The snapshot has replaced that log.
         if self.partition.is_damaged() {
             self.partition.clear_damage();
         }

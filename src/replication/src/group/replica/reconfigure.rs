@@ -8,9 +8,6 @@
 //!
 //! The next step follows from the committed membership and the target alone. If the leader fails
 //! halfway, its successor therefore continues without knowing what happened before.
-//!
-//! The *target* comes from the *host*, our caller, which takes it from the cluster's metadata. The
-//! *partition* is the replica's stored stream.
 
 use super::Replica;
 use crate::group::consensus::KIND_MEMBERSHIP;

@@ -10,7 +10,7 @@
 //! waits for C.
 //!
 //! A request holds a limited number of ranges, called a *page*, so each peer has a cursor. The peer
-//! responds with a transfer in *chunks*. Time is counted in *ticks* of 50 ms.
+//! responds with a transfer in chunks.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,8 @@
 //! The sending side of snapshot transfers and repairs.
 //!
-//! The leader sends a *snapshot* to a replica that cannot catch up from the log. Any replica sends
-//! a *repair* to a peer that has lost messages to corruption. Both start with the receiver's
-//! request, which says what it already has. A transfer then has three stages:
+//! The leader sends a snapshot to a replica that cannot catch up from the log. Any replica sends a
+//! repair to a peer that has lost messages to corruption. Both start with the receiver's request,
+//! which says what it already has. A transfer then has three stages:
 //!
 //! 1. *Queued*: it waits until this replica has applied enough, and until the shard has fewer than
 //!    its limit of running transfers.
@@ -12,9 +12,7 @@
 //! The sender never repeats a chunk. After any problem the transfer is dropped, and the receiver
 //! sends a new request for what it still lacks.
 //!
-//! The *partition* is the replica's stored stream. A *position* is a log index with a hash of the
-//! log up to it, by which two replicas compare their histories. A `Charge` is a share of one of the
-//! shard's limits, and dropping it gives the share back.
+//! A `Charge` is a share of one of the shard's limits, and dropping it gives the share back.
 
 use std::collections::VecDeque;
 

@@ -1,10 +1,7 @@
 //! When the host may change the partition, and what happens to its uncommitted changes afterwards.
 //!
-//! The *partition* is a Raft replica's state machine: the stream in the shard's store.
-//!
-//! The *host* is our caller, which runs the stream. It changes the leader's partition directly,
-//! ahead of the commit. So the host and Raft must never both be in charge of the partition, and
-//! they pass it back and forth:
+//! The host changes the leader's partition directly, ahead of the commit. So the host and Raft must
+//! never both be in charge of the partition, and they pass it back and forth:
 //!
 //! ```text
 //! Idle ──▶ Serving ──▶ (Draining) ──▶ Stopping ──▶ Stopped ──▶ Idle

@@ -23,8 +23,8 @@ impl Replica {
             && self.repair.is_none()
             && self.partition.is_consistent();
         let members = self.membership.members();
-        // During a change of membership, Raft's joint configuration has two *halves*: the incoming
-        // and the outgoing voters. A replica that still waits for its snapshot reports neither.
+        // A replica that still waits for its snapshot reports neither half of a joint
+        // configuration.
         let voters =
             if self.needs_snapshot() { Default::default() } else { self.membership.halves() };
         Status {

@@ -1,18 +1,15 @@
-//! This server's role in the metadata group. It exists only on shard 0, the first event loop
-//! thread.
+//! This server's role in the metadata group. It exists only on shard 0.
 //!
-//! The metadata group replicates the *catalog*, which lists the cluster's servers and assigns each
-//! stream to some of them. `Metadata` ties these parts together, and polls them in order:
+//! `Metadata` ties the following parts together, and polls them in order:
 //!
 //! - The `Table` keeps the catalog in step with the group's partition.
 //! - `Peers` tracks the other servers by their heartbeats.
 //! - The `Seat` is this server's persistent identity, and its replica of the metadata group.
-//! - The *controller* changes the catalog. It runs only while this server leads the group.
+//! - The controller changes the catalog. It runs only while this server leads the group.
 //! - The `Feed` passes committed assignments to the shards that must run the replicas.
 //! - The `View` is the little that every shard must know, such as the cluster id and the leader.
 //!
-//! The *host* is JetStream, which drives this code and receives its `Event`s. Joining and leaving a
-//! cluster, and sending heartbeats, are in `presence`.
+//! Joining and leaving a cluster, and sending heartbeats, are in `presence`.
 
 mod presence;
 
@@ -184,7 +181,7 @@ impl Metadata {
     }
 
     /// Sends the metadata leader what an operator has decided, while this server was stopped, about
-    /// its *abandoned* replicas: those whose group has continued without them.
+    /// its abandoned replicas.
     ///
     /// Each decision is repeated until the catalog shows its effect.
     pub(super) fn submit_decisions(&mut self, shard: &Shard, reports: &mut Reports) {

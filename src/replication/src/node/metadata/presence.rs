@@ -1,20 +1,15 @@
 //! This server among its peers: heartbeats, joining and leaving a cluster, and its health as a
 //! member.
 //!
-//! The *catalog* lists the cluster's servers and streams, and the *metadata group* is the Raft
-//! group that replicates it. The *seat* is this server's persistent identity, and its replica of
-//! that group. An *observer* is a leaf node that has a replica of its hub's catalog, but never
-//! votes. A *twin* is an online server that runs on a copy of this server's store. A *rival*
-//! belongs to another cluster that has had streams too, so the two clusters cannot merge.
+//! A *rival* belongs to another cluster that has had streams too, so the two clusters cannot merge.
 //!
 //! Twice a second, every server broadcasts a heartbeat with its identity, its cluster and how much
 //! of the catalog it has. Heartbeats work without a leader, so they are the basis for everything
 //! that must happen before there is one, or after it is gone for good.
 //!
 //! The rules are in the modules `bootstrap` and `memory_only`. This file feeds them and carries out
-//! their decisions. It founds, joins or leaves a cluster, or it *rescues* the catalog: it makes
-//! this server's replica the only voter of a new epoch. Where no automatic step is safe, it logs
-//! the reason and reports it as the server's health.
+//! their decisions. It founds, joins or leaves a cluster, or it rescues the catalog. Where no
+//! automatic step is safe, it logs the reason and reports it as the server's health.
 
 use std::time::Duration;
 
@@ -262,10 +257,10 @@ impl Metadata {
     fn has_lost_partner(&self, shard: &Shard) -> bool {
         let catalog = self.table.catalog();
         // In a group of two voters, every quorum includes this server, so it has every committed
-        // entry. During a membership change, `voters` has two *halves*, the old and the new voters,
-        // and a quorum needs a majority of each. So it is enough that either half has two voters,
-        // if this server is in both. All voters must also be listed in the catalog, because
-        // `bootstrap::has_lost_partner` judges by the catalog.
+        // entry. During a membership change, `voters` has two halves, and a quorum needs a majority
+        // of each. So it is enough that either half has two voters, if this server is in both. All
+        // voters must also be listed in the catalog, because `bootstrap::has_lost_partner` judges
+        // by the catalog.
         let is_in_every_quorum = |Status { voters, identity, .. }| {
             let is_listed =
                 |id: &ReplicaId| catalog.servers().any(|server| server.metadata.replica == *id);

@@ -1,23 +1,17 @@
-//! The Raft log of a *partition*, a stored stream, during checkpoints, and the operations that
-//! complete only with a checkpoint.
+//! The Raft log of a partition during checkpoints, and the operations that complete only with a
+//! checkpoint.
 //!
-//! A checkpoint first *captures* the partition's state at some index. Once that index has committed
-//! and is durable in the log, the store *publishes* the capture by writing it to the *manifest*,
-//! the file from which recovery starts. Recovery then no longer needs the WAL records of the
-//! entries up to that index.
-//!
-//! Each write of a log becomes a *record* in the WAL, and records are numbered across all
-//! partitions. The log also numbers its own writes, with *marks*. The *hard state* is what Raft
-//! must persist besides the entries, such as the term and the vote.
+//! A checkpoint first captures the partition's state at some index. Once that index has committed
+//! and is durable in the log, the store publishes the capture by writing it to the manifest.
+//! Recovery then no longer needs the WAL records of the entries up to that index.
 //!
 //! Three operations wait for a publication:
 //!
 //! - A *reset* empties the log, because a snapshot has replaced the partition's state. The snapshot
 //!   is not in the WAL, so it becomes durable with its checkpoint. Until then, later writes stay in
 //!   memory, and recovery would still use the old log.
-//! - An *erasure* destroys the copies of a message in the WAL. The WAL files can be deleted only
-//!   when a checkpoint covers their entries. Deleting them and rewriting the manifest is the
-//!   *scrub*.
+//! - An erasure must destroy the copies of a message in the WAL. The WAL files can be deleted only
+//!   when a checkpoint covers their entries. A scrub then deletes them.
 //! - A *repair* clears the flag that says that the log has lost records. The flag must not be
 //!   cleared on disk before the repaired state is there.
 

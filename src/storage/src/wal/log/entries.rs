@@ -1,11 +1,10 @@
 //! The data of log entries: caching it, reading it back from the WAL, and relocating it.
 //!
-//! Each *partition*, one replica of a stream, has a Raft log, and all logs of a shard write to the
-//! same WAL. A log has a `Slot` for each entry, with the number of the WAL record that holds it.
-//! The data stays in memory only until the shard's cache evicts it. If a lagging follower then
-//! needs the entry, `entries` starts a read and returns [`Pending`]. An entry that was read back or
-//! recovered is *enrolled* in the eviction queue only on its first use, so it cannot be evicted
-//! before the caller asks again.
+//! Each partition has a Raft log, and all logs of a shard write to the same WAL. A log has a `Slot`
+//! for each entry, with the number of the WAL record that holds it. The data stays in memory only
+//! until the shard's cache evicts it. If a lagging follower then needs the entry, `entries` starts
+//! a read and returns [`Pending`]. An entry that was read back or recovered is *enrolled* in the
+//! eviction queue only on its first use, so it cannot be evicted before the caller asks again.
 //!
 //! A checkpoint *covers* the entries up to its index (`durable.index`): their effects are on disk,
 //! so recovery no longer needs them.

@@ -1,23 +1,19 @@
 //! One partition's Raft log and hard state, stored in the WAL that the shard's partitions share.
 //!
-//! A *partition* is one replica of a stream. The *hard state* is what Raft must remember beside its
-//! entries, such as its term and vote. The WAL is the write-ahead log.
+//! Each write of the log becomes a record in the WAL. Records are numbered across all partitions.
+//! The log also numbers its own writes, with marks. For example, an append gets mark 7 and becomes
+//! record 1,204. When the WAL has synced record 1,204, the log's durable mark reaches 7, and Raft
+//! may acknowledge the entry.
 //!
-//! Each write of the log becomes a *record* in the WAL. Records are numbered across all partitions.
-//! The log also numbers its own writes, with *marks*. For example, an append gets mark 7 and
-//! becomes record 1,204. When the WAL has synced record 1,204, the log's durable mark reaches 7,
-//! and Raft may acknowledge the entry.
-//!
-//! A *checkpoint* first *captures* the partition's state, and then *publishes* it in the
-//! *manifest*, the file from which recovery starts. The entries that it covers are then no longer
-//! needed.
+//! A checkpoint first captures the partition's state, and then publishes it in the manifest. The
+//! entries that it covers are then no longer needed.
 //!
 //! A write usually goes to the WAL at once. In two cases it is *deferred* in memory, and so are all
 //! writes after it, to keep their order:
 //!
 //! - The entry refers to messages that were written directly to a segment file. A *gate* holds the
 //!   entry until that file is synced.
-//! - A snapshot has *reset* the log, and no checkpoint has made the snapshot durable yet.
+//! - A snapshot has reset the log, and no checkpoint has made the snapshot durable yet.
 
 mod checkpoint;
 mod entries;
