@@ -3,8 +3,8 @@
 //! A send takes a `Batch`, which is a list of `Segment`s. A payload that goes to many connections
 //! is stored once, in a `Block`, and each connection's segment refers to a range of that block.
 //!
-//! A block may be an `Extent`: a piece of the *registered pool*, which is memory that io_uring has
-//! pinned in advance, so that a zero-copy send need not pin its pages again.
+//! A block may be an `Extent` of the registered pool, so that a zero-copy send need not pin its
+//! pages again.
 
 use std::fmt;
 use std::ops::Deref;

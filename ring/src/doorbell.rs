@@ -1,5 +1,4 @@
-//! The *doorbell*, with which another thread wakes a *ring*: the I/O queue on which a shard's event
-//! loop waits.
+//! The *doorbell*, with which another thread wakes a ring.
 //!
 //! A shard that posts a message to another shard calls `Doorbell::ring` on that shard's doorbell.
 //! If the other shard is busy, this only sets a flag. Only if it is asleep in the kernel does the

@@ -3,7 +3,7 @@
 //! A [`Ring`] accepts operations and returns completions. [`uring::Uring`] uses io_uring,
 //! [`epoll::Epoll`] is the fallback, and `sim::SimRing` (feature `sim`) is a seeded virtual network
 //! and clock. The broker is written against the trait, so whole clusters can run deterministically
-//! in one thread. One iteration of the event loop is called a *turn*.
+//! in one thread.
 //!
 //! A ring has no protocol or connection state. It guarantees that:
 //! - unless documented otherwise, an operation has exactly one final completion (see
@@ -16,9 +16,18 @@
 //! either rule. A handle that is used after its close fails with [`Errno::BAD_FILE`], even if the
 //! kernel has reused the descriptor.
 //!
-//! Each thread has its own ring, and can wake another thread's ring with that ring's *doorbell*. A
+//! Each thread has its own ring, and can wake another thread's ring with that ring's doorbell. A
 //! connection belongs to the first ring that uses it. Another ring may use or close it only after
 //! [`Op::Detach`].
+//!
+//! # Terms
+//!
+//! - A *ring* is the I/O backend of one event loop. The caller *pushes* operations to it.
+//! - A *turn* is one iteration of the event loop: the ring submits the operations and may wait, and
+//!   the caller handles the completions.
+//!
+//! Tokens, doorbells, segments, extents and jobs are defined on their types, and the registered
+//! pool and fixed buffers in `registered`.
 
 #![cfg_attr(not(test), warn(missing_docs))]
 
@@ -103,8 +112,8 @@ pub trait Ring {
     /// The ring's cumulative counters.
     fn counters(&self) -> Counters;
 
-    /// The memory that the ring registers with io_uring as a *fixed buffer*. Zero-copy sends and
-    /// file writes from this memory need not pin their pages each time.
+    /// The memory that the ring registers with io_uring as a fixed buffer. Zero-copy sends and file
+    /// writes from this memory need not pin their pages each time.
     fn registered_pool(&self) -> RegisteredPool {
         RegisteredPool::default()
     }

@@ -1,10 +1,9 @@
 //! The epoll backend, for hosts where io_uring is unavailable.
 //!
-//! The `Ring` trait is modelled on io_uring: the caller *pushes* operations, and each *turn* (one
-//! iteration of its event loop) waits and returns their completions. This backend emulates that. It
-//! stores a pushed operation with its socket, and makes the system call once epoll reports the
-//! socket as ready. Another thread ends a wait by ringing the *doorbell*, which writes to an
-//! eventfd.
+//! The `Ring` trait is modelled on io_uring: the caller pushes operations, and each turn waits and
+//! returns their completions. This backend emulates that. It stores a pushed operation with its
+//! socket, and makes the system call once epoll reports the socket as ready. Another thread ends a
+//! wait by ringing the doorbell, which writes to an eventfd.
 //!
 //! Non-blocking sends execute as soon as they are pushed. Sockets are registered edge-triggered
 //! from first use until they are closed or detached, so a message costs three system calls: wait,

@@ -184,7 +184,7 @@ pub enum FileOp {
     },
 }
 
-/// Background work with blocking access to the disk.
+/// A closure that runs on a worker thread, with blocking access to the disk.
 pub struct Job(Box<Work>);
 
 type Work = dyn FnOnce(&dyn Disk) -> JobOutput + Send;

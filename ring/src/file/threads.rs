@@ -1,8 +1,7 @@
 //! The threads that run blocking file operations for all rings of a server.
 //!
-//! A *ring* is the I/O backend of one event loop, which must never wait for the disk. It passes two
-//! kinds of operation to these threads: single calls, such as a write to the write-ahead log, and
-//! *jobs*, which are closures that may make many calls, such as a checkpoint.
+//! A ring must never wait for the disk. It passes two kinds of operation to these threads: single
+//! calls, such as a write to the write-ahead log, and jobs, such as a checkpoint.
 //!
 //! The number of threads is fixed, and all start together, so a later shortage of threads cannot
 //! fail an operation. The threads do nothing but disk work, because a hung disk may occupy them

@@ -1,9 +1,8 @@
 //! Connects one ring to the [`ThreadPool`], which runs blocking file operations.
 //!
-//! A ring is the I/O backend of one event loop, and must not block. It submits an operation here
-//! and goes on with its *turn*, the current iteration of that loop. A thread of the pool runs the
-//! operation, stores the outcome, and wakes the ring through its *doorbell*. The ring then takes
-//! the outcome as an ordinary completion.
+//! A ring must not block. It submits an operation here and goes on with its turn. A thread of the
+//! pool runs the operation, stores the outcome, and wakes the ring through its doorbell. The ring
+//! then takes the outcome as an ordinary completion.
 
 use std::sync::{Arc, Mutex};
 

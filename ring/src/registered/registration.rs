@@ -1,11 +1,10 @@
 //! Decides when a ring (the I/O backend of one thread) registers its buffer pool with the kernel,
 //! and which sends and file writes use the pool.
 //!
-//! The pool is one mapping, which io_uring knows as a *fixed buffer* while it is registered.
-//! Callers keep large payloads in pieces of the pool, called *extents*. A send can use the fixed
-//! buffer only if all its slices lie in the pool, so the other slices are first copied there, or
-//! *staged*. For example, a send of a 40-byte `MSG` line and a 64 KiB payload in an extent stages
-//! the 40 bytes.
+//! The pool is one mapping, which io_uring knows as a fixed buffer while it is registered. Callers
+//! keep large payloads in extents. A send can use the fixed buffer only if all its slices lie in
+//! the pool, so the other slices are first copied there, or *staged*. For example, a send of a
+//! 40-byte `MSG` line and a 64 KiB payload in an extent stages the 40 bytes.
 //!
 //! Registration faults in and pins the whole pool, so it happens when a send or write first needs
 //! it, and is undone when the pool has gone unused for 10 to 20 s. io_uring and the simulator share

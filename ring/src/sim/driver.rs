@@ -1,7 +1,6 @@
 //! The simulation driver: runs the event loops, and advances time when all are asleep.
 //!
-//! Each event loop is a *node*, and does its I/O through a simulated *ring*. A *turn* is one
-//! iteration of the loop: it waits on the ring, and handles the operations that have completed.
+//! Each event loop is a *node*, and does its I/O through a simulated ring.
 
 use std::fmt;
 use std::io;

@@ -1,6 +1,4 @@
 //! The faults that the simulated network, clocks and disks inject, and how often.
-//!
-//! A *turn* is one iteration of a simulated server's event loop.
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 //!
 //! A connection is a pair of ordered byte streams with bounded buffers. Data, FIN and RST arrive in
 //! order, at times that the simulator (`World`) chooses. An end belongs either to a simulated
-//! server or to a *peer*, which is a client or server that a test drives directly.
+//! server or to a peer.
 //!
 //! Invariant: an end's in-flight and buffered bytes together never exceed its `window`.
 

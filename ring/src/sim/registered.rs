@@ -1,8 +1,8 @@
 //! The registered pool of a simulated ring.
 //!
-//! A real ring registers a pool of memory with io_uring as a *fixed buffer*, so that zero-copy
-//! sends and file writes need not pin pages each time. The simulation runs the same code on real
-//! memory, and fakes only the kernel's table of registered buffers.
+//! A real ring registers a pool of memory with io_uring as a fixed buffer, so that zero-copy sends
+//! and file writes need not pin pages each time. The simulation runs the same code on real memory,
+//! and fakes only the kernel's table of registered buffers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

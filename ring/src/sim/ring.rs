@@ -1,8 +1,7 @@
 //! The simulated ring: one shard's I/O backend in a deterministic simulation.
 //!
-//! The *world* holds the state of all simulated servers, with their sockets, disks and clocks. A
-//! `SimRing` is only a handle to one shard's part of that state. The shard pushes operations, and
-//! collects their completions by calling `turn` once in each iteration of its event loop.
+//! A `SimRing` is only a handle to one shard's part of the `World`. The shard pushes operations,
+//! and collects their completions by calling `turn` once in each iteration of its event loop.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;

@@ -2,12 +2,11 @@
 //!
 //! A server's rings share its descriptor table, like the threads of a process. As in POSIX, the
 //! lowest free descriptor is reused immediately. A descriptor's *number* is its index in that
-//! table. The `World` owns all servers and the network, in which a connection has two *ends*
-//! (`EndId`).
+//! table.
 //!
-//! An operation is first *pushed* to a ring, and starts in that ring's next turn. `claim` marks it
-//! as in flight from the push, so that a misuse panics in the caller. This is why a `Stream` has
-//! both `receiving`, set at the push, and `receive`, set at the start.
+//! An operation is first pushed to a ring, and starts in that ring's next turn. `claim` marks it as
+//! in flight from the push, so that a misuse panics in the caller. This is why a `Stream` has both
+//! `receiving`, set at the push, and `receive`, set at the start.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};

@@ -1,9 +1,8 @@
 //! One turn of a simulated ring: submit operations, poll sockets, deliver completions.
 //!
-//! A *turn* is one iteration of a shard's event loop. The `World` holds all simulated servers,
-//! their rings and the network. A ring is identified by its index, a socket by its descriptor
-//! `number`, and one side of a TCP connection is an `end`. To avoid polling every socket, whatever
-//! changes a socket *touches* it, and a turn looks only at the touched sockets.
+//! A ring is identified by its index, and a socket by its descriptor `number`. To avoid polling
+//! every socket, whatever changes a socket *touches* it, and a turn looks only at the touched
+//! sockets.
 //!
 //! A simulated ring cannot block. To *sleep*, it records when it is to wake up, and returns.
 //!

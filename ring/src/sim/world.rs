@@ -3,9 +3,8 @@
 //! The world models only kernel and network behaviour. All ordering derives from the seed, event
 //! times and sequence counters.
 //!
-//! A *server* is a simulated process, and its *rings* are the I/O queues of its event loops. A
-//! *peer* is a client or server that the test controls directly, without a ring. A TCP connection
-//! has two *ends*, and each end holds the packets that are in flight to it.
+//! A *server* is a simulated process with a ring for each event loop. A TCP connection has two
+//! *ends*, and each end holds the packets that are in flight to it.
 //!
 //! Invariants: the clock never goes backwards; an event is handled exactly once; an operation that
 //! was pushed is in flight until its final completion, and there is exactly one.

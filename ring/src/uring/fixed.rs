@@ -1,9 +1,8 @@
 //! Registers a ring's pool with the kernel, as its one fixed buffer.
 //!
-//! The *pool* is the memory from which the ring's callers allocate large payloads, so that sends
-//! and file writes need not pin pages each time. Registered memory counts against `RLIMIT_MEMLOCK`,
-//! which all processes of a user share. A registration must leave some of that limit free, the
-//! *headroom*, or another process could not even create an io_uring instance.
+//! Registered memory counts against `RLIMIT_MEMLOCK`, which all processes of a user share. A
+//! registration must leave some of that limit free, the *headroom*, or another process could not
+//! even create an io_uring instance.
 
 use std::io;
 use std::ptr;

@@ -1,14 +1,14 @@
 //! The io_uring backend, in single-issuer mode.
 //!
-//! The caller *pushes* operations, which become submission entries. Each *turn*, one iteration of
-//! the caller's event loop, submits the entries, may wait, and returns the completions. Another
-//! thread ends a wait by ringing the *doorbell*, which writes to an eventfd that the ring reads.
+//! The caller pushes operations, which become submission entries. Each turn submits the entries,
+//! may wait, and returns the completions. Another thread ends a wait by ringing the doorbell, which
+//! writes to an eventfd that the ring reads.
 //!
 //! Non-blocking sends use `IOSQE_CQE_SKIP_SUCCESS`: the kernel executes them inline and posts a
 //! completion only on a short write or an error. One `io_uring_enter` per turn therefore submits
 //! all sends and collects all completions, and also sleeps unless the ring is busy polling. Other
-//! operations complete as usual. A send that posts no completion on success is called *silent*.
-//! Before Linux 6.15, a sleep takes a second system call, which `queue` explains.
+//! operations complete as usual. Before Linux 6.15, a sleep takes a second system call, which
+//! `queue` explains.
 //!
 //! Invariant: memory that the kernel may access (batches, addresses, receive buffers) is owned here
 //! until the final completion. Dropping the ring waits for those completions.

@@ -65,9 +65,9 @@ pub fn probe_pool(pool_bytes: usize) -> Result<PoolState, StartError> {
 
 /// Checks that the kernel reports a short send and a send to a full socket during submission.
 ///
-/// A `Try` send is *silent*: it posts no completion on success, so the ring releases its buffers
-/// right after the submission. A kernel that retried such a send later would read freed memory, and
-/// the ring would have reported bytes that were not sent.
+/// A `Try` send posts no completion on success, so the ring releases its buffers right after the
+/// submission. A kernel that retried such a send later would read freed memory, and the ring would
+/// have reported bytes that were not sent.
 fn overfill(ring: &mut Uring, mode: SendMode) -> io::Result<()> {
     // One slice uses `send`, and two use `sendmsg`.
     for slices in [1, 2] {

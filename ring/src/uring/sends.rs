@@ -57,9 +57,8 @@ struct Slot {
     /// with the first completion entry, so this clone keeps the memory alive until the
     /// notification.
     clone: Option<Batch>,
-    /// Set if the send reads from the *fixed buffer*, the memory that is registered with io_uring.
-    /// Slices from other memory were copied into that buffer, and this keeps the copies until the
-    /// notification.
+    /// Set if the send reads from the fixed buffer. Slices from other memory were copied into that
+    /// buffer, and this keeps the copies until the notification.
     fixed: Option<FixedSend>,
     /// Bytes of the batch that this send carries.
     offered: usize,

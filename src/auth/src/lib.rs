@@ -12,10 +12,9 @@
 //! expiry.
 //!
 //! A plaintext secret is compared at once. Checking a bcrypt hash takes about 100 ms and would
-//! stall the *shard*, the event loop thread that serves the connection. The verdict is then a
-//! [`HashJob`], which the caller runs on a worker thread. After a reload, the caller
-//! [rechecks](Authenticator::recheck) every client against the new authenticator. The caller also
-//! enforces the authentication timeout.
+//! stall the shard. The verdict is then a [`HashJob`], which the caller runs on a worker thread.
+//! After a reload, the caller [rechecks](Authenticator::recheck) every client against the new
+//! authenticator. The caller also enforces the authentication timeout.
 //!
 //! # Modules
 //!

@@ -6,7 +6,7 @@
 //! server's nonce with the user's key. A *bearer* token skips the second check.
 //!
 //! A user's permissions and limits come from its own JWT, unless the account has signed it with a
-//! *scoped* signing key. They then come from that key's template, and the user JWT must have none.
+//! scoped signing key. The key's template then applies, and the user JWT must have none.
 
 use std::collections::BTreeSet;
 use std::fmt;

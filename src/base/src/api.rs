@@ -204,8 +204,8 @@ impl JsOp {
         rows.map(|endpoint| endpoint.pattern)
     }
 
-    /// Whether the *asset* (the stream or consumer) itself subscribes to the request, in its own
-    /// account. nats-server receives all other requests through the system account.
+    /// Whether the stream or consumer itself subscribes to the request, in its own account.
+    /// nats-server receives all other requests through the system account.
     #[must_use]
     pub const fn is_served_by_asset(self) -> bool {
         matches!(self, Self::ConsumerNext | Self::ConsumerReset | Self::DirectGet)

@@ -3,9 +3,7 @@
 //! The texts are part of the protocol: tools match on the reasons in `/connz`, and clients match on
 //! the `-ERR` texts, including their case.
 //!
-//! Between Ringmesh servers, a route, gateway or leaf node link is a *session*, which can outlive
-//! its TCP connection: after a network fault, a new connection *resumes* it at the byte offset that
-//! each side has reached. nats-server lacks the reasons and texts that mention a session.
+//! nats-server lacks the reasons and texts that mention a resumable session.
 
 use std::fmt;
 

@@ -1,9 +1,7 @@
 //! Typed identifiers for shards, connections, accounts and table slots.
 //!
-//! A *shard* is a thread with its own event loop, connections and subscriptions. It keeps them in
-//! tables, and a *slot* is a position in such a table, which is reused once its entry is gone. A
-//! `Token` is a slot together with a *generation*, which differs between successive entries of that
-//! slot.
+//! A shard keeps its connections and subscriptions in tables. A *slot* is a position in such a
+//! table, which is reused once its entry is gone.
 
 use std::fmt;
 use std::num::NonZeroU64;

@@ -3,9 +3,8 @@
 //! These types are here so that connections, the mesh and the configuration do not depend on the
 //! JetStream crate.
 //!
-//! A leaf node *extends* its hub's JetStream if it joins that JetStream instead of having its own.
-//! It then holds streams of the hub's cluster, but never votes in the *metadata group*, the Raft
-//! group that decides which streams exist and where their replicas are.
+//! A leaf node that extends its hub's JetStream holds streams of the hub's cluster, but never votes
+//! in the metadata group.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -31,8 +31,7 @@ pub struct Options {
 pub enum Timer {
     /// Checks whether the client has been idle for longer than its keep-alive allows.
     KeepAlive,
-    /// Closes the connection as a duplicate. Its client id is *flapping*: two clients keep taking
-    /// the session from each other.
+    /// Closes the connection as a duplicate, because its client id is flapping.
     Flapping,
     /// Checks whether CONNECT may go on. It waits while earlier connections with the same client id
     /// have input that is yet to be read.

@@ -1,8 +1,8 @@
 //! A hash index that grows without a long pause.
 //!
-//! The index maps the hash of a key to a *slot*, which is a position in a table that the caller
-//! owns. An ordinary hash table rehashes all its entries when it grows. With a million entries that
-//! takes tens of milliseconds, during which the shard serves no client.
+//! The index maps the hash of a key to a slot in a table that the caller owns. An ordinary hash
+//! table rehashes all its entries when it grows. With a million entries that takes tens of
+//! milliseconds, during which the shard serves no client.
 //!
 //! Above 16,384 entries, this index therefore splits into 64 tables that grow independently, so one
 //! insert rehashes at most about a 64th of the entries. Each hash is stored with its slot, so

@@ -2,13 +2,6 @@
 //!
 //! Only the shard's thread writes them, and reports take a copy, so no atomics are needed. All
 //! counters are monotonic.
-//!
-//! A *shard* is a thread with its own event loop. Some terms in the help texts below:
-//!
-//! - A link to another server *sheds* when it drops messages because its peer does not keep up.
-//! - A *barrier* holds back a client's PONG until its earlier subscriptions have taken effect.
-//! - A *session* is a link between Ringmesh servers that can continue on a new TCP connection.
-//! - The *registered pool* is memory that io_uring has pinned in advance, as a fixed buffer.
 
 /// Generates the struct, `merge` and `each` from one list. The doc comments become the help texts
 /// in `/metrics`.

@@ -1,10 +1,10 @@
 //! The options for a host that is dedicated to the server: `shard_cpus`, `lock_memory`,
 //! `busy_poll` and `napi_busy_poll`.
 //!
-//! They spend CPU time and memory to lower the latency of the *shards*, the threads that run the
-//! event loops. `shard_cpus` pins each shard to a CPU, and `lock_memory` keeps the process's pages
-//! resident. With `busy_poll` an idle shard spins instead of sleeping, and with `napi_busy_poll`
-//! the kernel polls the network card while the shard waits.
+//! They spend CPU time and memory to lower the latency of the shards. `shard_cpus` pins each shard
+//! to a CPU, and `lock_memory` keeps the process's pages resident. With `busy_poll` an idle shard
+//! spins instead of sleeping, and with `napi_busy_poll` the kernel polls the network card while the
+//! shard waits.
 
 use std::fmt;
 use std::time::Duration;

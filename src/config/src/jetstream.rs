@@ -3,9 +3,8 @@
 //! The block is first read into `JetStreamSettings`, the values as the user wrote them. These
 //! become a `JetStreamConfig` once the machine's memory is known, on which several defaults depend.
 //!
-//! This module also decides whether a leaf node *extends* its hub's JetStream, which means that it
-//! joins the hub's JetStream cluster instead of having its own. Replication then runs over the leaf
-//! node remote of the system account.
+//! This module also decides whether a leaf node extends its hub's JetStream. If so, replication
+//! runs over the leaf node remote of the system account.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -606,8 +606,7 @@ impl fmt::Display for BusyPoll {
 /// How the member of a queue group is selected for a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum QueueBalance {
-    /// At random, but skips members that are *stuck*, as long as they are a minority. A member is
-    /// stuck if its requests have waited much longer than is usual in its group.
+    /// At random, but skips members that are stuck, as long as they are a minority.
     #[default]
     SkipStuck,
     /// At random, as nats-server does.

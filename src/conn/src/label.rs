@@ -73,8 +73,7 @@ fn library(metadata: &ClientMetadata) -> String {
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(":")
 }
 
-/// The identity of a client, such as `user:ann`. The *claim* is the identity that the client gave
-/// in CONNECT, without its secret.
+/// The identity of a client, such as `user:ann`.
 pub fn identity_label(metadata: &ClientMetadata) -> Option<String> {
     match &metadata.claim {
         Some(Claim::Nkey(key)) => Some(format!("nkey:{key}")),

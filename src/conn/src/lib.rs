@@ -1,8 +1,7 @@
 //! Connection state, and the state machines of the NATS protocols.
 //!
-//! A *shard* is a thread that serves some of the server's connections. This crate has what a shard
-//! knows about each connection's protocol: its `Session`, with the identity, the subscriptions and
-//! the buffered input. The socket and the outbound queue are in the crate `routing`.
+//! This crate has what a shard knows about each connection's protocol: its session. The socket and
+//! the outbound queue are in the crate `routing`.
 //!
 //! [`client`], [`route`], [`leaf`] and [`gateway`] hold the decisions of one connection kind each,
 //! and [`peer`] what the last three share. MQTT has its own crate, `mqtt`. The files at this level
@@ -17,6 +16,16 @@
 //! A new kind needs its state machines, a [`ConnectionKind`] variant with its `Profile`, a
 //! configuration block, a driver, and its arms in the shard's dispatch.
 //! `src/shard/src/protocols/mod.rs` has the full list.
+//!
+//! # Terms
+//!
+//! - A *session* is a connection's protocol state, such as its identity, its subscriptions and its
+//!   buffered input. The resumable sessions of `routing` are something else.
+//! - A connection to another server is *outbound* if this server has dialled it, and *inbound* if
+//!   this server has accepted it.
+//! - A route or gateway is *registered* once its handshake is complete.
+//!
+//! A paused connection is defined in `publisher`, and the sync of interest in `peer::interest`.
 
 #![forbid(unsafe_code)]
 

@@ -1,9 +1,8 @@
 //! The inbound side of a connection, common to all kinds.
 //!
 //! A `Publisher` holds a connection's buffered input, and says whether that input may be executed
-//! now. While a connection is *paused*, its input is only buffered, and after a while its *shard*
-//! (the event loop thread that serves it) stops receiving from it. `PauseReason` lists everything
-//! that a connection can wait for.
+//! now. While a connection is *paused*, its input is only buffered, and after a while its shard
+//! stops receiving from it. `PauseReason` lists everything that a connection can wait for.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{ShardId, ShardSet};

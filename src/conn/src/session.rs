@@ -1,8 +1,7 @@
 //! The session state common to client, MQTT, leaf node and gateway connections.
 //!
-//! A *session* is the state of one such connection, and starts without an identity. Authentication
-//! either opens the session at once, or pauses it until a password check or an auth callout
-//! completes. Failure or a timeout closes it.
+//! A session starts without an identity. Authentication either opens the session at once, or pauses
+//! it until a password check or an auth callout completes. Failure or a timeout closes it.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -295,8 +294,8 @@ impl Session {
         self.publisher.invalidate_publish_cache();
     }
 
-    /// Takes over the *debt* of an earlier connection of the same user: what it had published
-    /// beyond its rate when it closed. A client could otherwise evade the limit by reconnecting.
+    /// Takes over the debt of an earlier connection of the same user. A client could otherwise
+    /// evade the limit by reconnecting.
     pub fn inherit_rate_debt(&mut self, debts: &mut RateDebts, now: Time) {
         let user = self.metadata.as_ref().map_or("", |metadata| &metadata.user);
         if let Some(earlier) = debts.take(self.account, user) {

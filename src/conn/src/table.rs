@@ -1,7 +1,7 @@
 //! The sessions of one shard, indexed by connection slot.
 //!
-//! A *session* is a connection's protocol state. Routes have a session type of their own, `Route`,
-//! and all other connections use `Session`. Both contain a `Publisher`, the input side.
+//! Routes have a session type of their own, `Route`, and all other connections use `Session`. Both
+//! contain a `Publisher`, the input side.
 //!
 //! A session stays in the table while its handlers run, so that any code that they call can look it
 //! up. A vacant slot is unused or belongs to a closing connection.

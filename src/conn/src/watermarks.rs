@@ -10,8 +10,6 @@
 //! | `pause` | 48 MiB | the queue is full, and may slow its publishers |
 //! | `drop` | 48 MiB | `no_fast_producer_stall` drops messages |
 //! | `max` | 64 MiB | the client is closed |
-//!
-//! A `Link` is the socket and the outbound queue of any connection.
 
 use std::time::Duration;
 

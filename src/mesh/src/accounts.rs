@@ -1,9 +1,9 @@
 //! Pinned accounts: accounts with a dedicated route.
 //!
-//! Most accounts share the *pool* of routes to a peer. A *pinned* account has a route of its own,
-//! so that the traffic of other accounts cannot delay it. Both servers must agree on that. An
-//! account is pinned by the local configuration, or by a peer that pinned it during a configuration
-//! reload. That peer first sends a request on the pooled route that carried the account:
+//! Pinning an account keeps the traffic of other accounts from delaying it. Both servers must agree
+//! on that. An account is pinned by the local configuration, or by a peer that pinned it during a
+//! configuration reload. That peer first sends a request on the pooled route that carried the
+//! account:
 //!
 //! ```text
 //! request  INFO route_account=A route_acc_add_reqid=r ─▶  drops A's interest from the pool and

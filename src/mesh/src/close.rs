@@ -1,16 +1,12 @@
 //! What happens when a route closes: removing it, and scheduling its replacement.
 //!
-//! Normally the server that dialled (*solicited*) a route also redials it. The other server only
-//! starts a *repair timer*, and dials whatever is still missing when that fires, in case its peer
-//! cannot reach it. So the two servers rarely dial at the same time, which would create a
-//! duplicate.
+//! Normally the server that dialled a route also redials it. The other server only starts a *repair
+//! timer*, and dials whatever is still missing when that fires, in case its peer cannot reach it.
+//! So the two servers rarely dial at the same time, which would create a duplicate.
 //!
-//! When a peer's last route closes, the peer is removed, but its addresses (*targets*) are kept and
-//! redialled. A route that lasted less than a second counts as a failed dial, so a peer that
-//! accepts routes and closes them at once cannot cause a tight loop.
-//!
-//! Most accounts share a *pool* of routes to each peer, and a *pinned* account has a dedicated
-//! route. *Gossip* is the INFO with which a server tells its peers of another server.
+//! When a peer's last route closes, the peer is removed, but its targets are kept and redialled. A
+//! route that lasted less than a second counts as a failed dial, so a peer that accepts routes and
+//! closes them at once cannot cause a tight loop.
 
 use std::time::Duration;
 

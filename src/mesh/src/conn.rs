@@ -1,9 +1,7 @@
 //! State of a route connection and of the peer at its other end.
 //!
-//! A `Conn` is one connection. A `Remote` is a peer server with all its routes: a *pool* of routes
-//! that accounts share, and a dedicated route for each *pinned* account. A route is *registered*
-//! once its handshake is complete, and its `Lane` then says which of these it is. To *solicit* a
-//! route is to dial it.
+//! A `Conn` is one connection. A `Remote` is a peer server with all its routes, each of which has a
+//! `Lane` once it is registered.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,13 +1,11 @@
 //! Outbound dials: scheduling, retries and backoff.
 //!
-//! A server keeps several routes to each peer: a *pool* that most accounts share, and a dedicated
-//! route for each *pinned* account. With a pool of 3 and one pinned account, that is four dials.
+//! A server keeps several routes to each peer. With a pool of 3 and one pinned account, that is
+//! four dials.
 //!
-//! A *target* is an address that may be dialled. It comes from a configured route (a *seed*), or
-//! from *gossip*, the INFO with which a peer tells us of another server. An *attempt* is one dial
-//! of a target, for one route. An attempt waits for its time, resolves the hostname if necessary,
-//! connects, and ends with the handshake. A failure puts the target into backoff and schedules the
-//! next attempt.
+//! An *attempt* is one dial of a target, for one route. An attempt waits for its time, resolves the
+//! hostname if necessary, connects, and ends with the handshake. A failure puts the target into
+//! backoff and schedules the next attempt.
 //!
 //! Many events schedule attempts, and it does no harm to schedule too many: `is_needed` checks at
 //! the last moment whether the route is still missing. The routes of a pool are dialled one after
@@ -74,8 +72,8 @@ impl Mesh {
         }
     }
 
-    /// Dials the remaining routes to peer `id` after one route has completed its handshake
-    /// (*registered*). `is_solicitor` says that this server dialled that route.
+    /// Dials the remaining routes to peer `id` after one route has been registered. `is_solicitor`
+    /// says that this server dialled that route.
     pub(super) fn after_registration(&mut self, id: &str, is_solicitor: bool, step: &mut Step<'_>) {
         self.ensure_target(id, step.now);
         self.schedule_repair(id, step.now);

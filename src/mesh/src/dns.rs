@@ -1,9 +1,9 @@
 //! Configured routes and DNS resolution of their hostnames.
 //!
-//! A configured URL is a *seed*, and each address that it resolves to becomes a *target* to dial. A
-//! hostname may resolve to many servers, and its records may appear one by one, as when the pods of
-//! a Kubernetes service start. So the hostname is resolved again until the result has been the same
-//! three more times. A failed dial restarts the lookups, because the server may have moved.
+//! Each address that a seed resolves to becomes a target to dial. A hostname may resolve to many
+//! servers, and its records may appear one by one, as when the pods of a Kubernetes service start.
+//! So the hostname is resolved again until the result has been the same three more times. A failed
+//! dial restarts the lookups, because the server may have moved.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

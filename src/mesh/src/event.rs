@@ -1,8 +1,7 @@
 //! Inputs ([`Event`]) and outputs ([`Action`]) of the membership state machine.
 //!
 //! The mesh does no I/O. Its caller reports what has happened on the route connections and in DNS,
-//! and carries out the actions. A route is *registered* when its handshake is complete. It then
-//! belongs to the *pool* of routes that accounts share, or is dedicated to one *pinned* account.
+//! and carries out the actions.
 
 use std::net::SocketAddr;
 
@@ -205,8 +204,7 @@ pub struct Registration {
     /// Whether the peer understands the flag that restricts a message to queue groups, so that
     /// plain subscribers do not get it.
     pub supports_queues_only: bool,
-    /// Whether the peer supports *fence groups*. Each new leader of a stream subscribes in a new
-    /// queue group, so that it does not store a publish that was routed to an earlier leader.
+    /// Whether the peer supports fence groups.
     pub supports_fences: bool,
     /// The accounts that the connection carries.
     pub lane: Lane,

@@ -8,9 +8,6 @@
 //! nats-server. By default, both ends of a new route announce the other end, except that a server
 //! does not announce a peer which it has dialled because of gossip. `GOSSIP_OVERRIDE` lifts that
 //! exception. `GOSSIP_DISABLED` tells the accepting end not to announce the dialling end.
-//!
-//! A *pooled* route is one of the routes to a peer that accounts share. A *dedicated* route carries
-//! one *pinned* account. A *target* is an address that this server dials.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnId;

@@ -1,6 +1,6 @@
-//! The route handshake, up to the point at which the route is *registered* and carries messages.
+//! The route handshake, up to the point at which the route is registered and carries messages.
 //!
-//! The server that dials is the *solicitor*, and the other is the *acceptor*:
+//! The solicitor and the acceptor exchange these lines:
 //!
 //! ```text
 //!  solicitor                        acceptor
@@ -14,9 +14,9 @@
 //! registers. The solicitor's is its last uncompressed line, and the acceptor's its first
 //! compressed line.
 //!
-//! The `Mesh` does no I/O. The *shard*, the thread that owns the socket, passes it each line, and
-//! executes the actions that it adds to `step`. After each line the shard stops reading, until the
-//! mesh tells it to continue, registers the route, or closes it.
+//! The `Mesh` does no I/O. The shard passes it each line, and executes the actions that it adds to
+//! `step`. After each line the shard stops reading, until the mesh tells it to continue, registers
+//! the route, or closes it.
 
 use std::net::SocketAddr;
 

@@ -1,8 +1,8 @@
 //! Tells JetStream which servers of the cluster also run it.
 //!
-//! JetStream's *metadata group*, the Raft group that keeps the catalog of streams, uses this list
-//! to find its first members. It also takes the loss of a server's routes as a hint that the server
-//! has failed. Only servers in the same JetStream domain count.
+//! JetStream's metadata group uses this list to find its first members. It also takes the loss of a
+//! server's routes as a hint that the server has failed. Only servers in the same JetStream domain
+//! count.
 
 use ringmesh_base::jetstream::Peers;
 

@@ -1,10 +1,5 @@
 //! Cluster membership, as a sans-I/O state machine.
 //!
-//! Every pair of servers in a cluster is connected by *routes*. A pair normally has a *pool* of
-//! routes, over which the accounts are hashed, and a dedicated route for each *pinned* account. A
-//! server learns of its peers from the configured `routes`, and by *gossip*: a server tells its
-//! existing peers about each new peer, and they then dial it.
-//!
 //! A [`Mesh`] consumes [`Event`]s and emits [`Action`]s. It runs route handshakes, resolves
 //! duplicate routes, schedules dials, gossips peers and tracks the URLs advertised to clients. It
 //! has no sockets or clock and never sees a message: shards do the I/O and hold each route's
@@ -26,6 +21,17 @@
 //! `server` drives a mesh on the control thread, and the simulations drive one in the same way:
 //! they call [`Mesh::step`] and execute the [`Task`] of each action. The route events and commands
 //! that it exchanges with shards are defined in the crate `conn`, and the wire format in `proto`.
+//!
+//! # Terms
+//!
+//! - A *route* is a connection between two servers of a cluster. Its *solicitor* is the server that
+//!   has dialled it, and the other server is its *acceptor*.
+//! - Every pair of servers normally has a *pool* of routes, over which the accounts are hashed, and
+//!   a *dedicated* route for each *pinned* account. A route's [`Lane`] says which of these it is.
+//! - *Gossip* is the INFO with which a server tells its existing peers about a new peer, which they
+//!   then dial.
+//! - A *seed* is a URL in the configured `routes`.
+//! - A *target* is an address that this server may dial, such as a seed's or a gossiped peer's.
 //!
 //! # Modules
 //!

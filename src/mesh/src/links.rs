@@ -1,9 +1,6 @@
 //! Cluster topology for monitoring: known servers, their routes, and missing routes.
 //!
-//! A *link* is the set of routes to one server: a *pool* of routes that accounts share, and a
-//! dedicated route for each pinned account. A route is *registered* once its handshake is complete.
-//! Servers without routes are found among the *targets*, the configured and gossiped addresses to
-//! dial.
+//! A *link* is the set of routes to one server. Servers without routes are found among the targets.
 //!
 //! A configured hostname has one target for each of its IP addresses. A target's `endpoint` is the
 //! address to dial, and `named()` is the host and port as they were configured or gossiped.

@@ -1,9 +1,8 @@
 //! Route registration: gives a route that has completed its handshake its place among the peer's
 //! routes, and resolves duplicates.
 //!
-//! The place is the route's *lane*: a slot in the *pool* of routes that accounts share, or the
-//! dedicated route of a *pinned* account. The server that dialled (*solicited*) a pooled route
-//! picks a free slot, and tells the acceptor in its INFO.
+//! The place is the route's lane. The solicitor of a pooled route picks a free slot, and tells the
+//! acceptor in its INFO.
 //!
 //! A lane holds only one route. If A and B dial each other at the same moment, each finds the lane
 //! taken when the second route arrives. Both must then close the same route, or they would lose
@@ -273,8 +272,8 @@ impl Mesh {
             self.gossip_gateways(id, step);
         }
         if is_first_pooled || matches!(lane, Lane::Account(_)) {
-            // Tell the other peers about this peer (*gossip*). nats-server requires gossip to carry
-            // the recipient's cluster name.
+            // Tell the other peers about this peer. nats-server requires gossip to carry the
+            // recipient's cluster name.
             if !info.cluster.is_empty() {
                 info.cluster.clone_from(&self.cluster.name);
             }

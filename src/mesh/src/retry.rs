@@ -1,4 +1,4 @@
-//! When a *target*, the address of another server, may be dialled again.
+//! When a target may be dialled again.
 //!
 //! Most routes are lost to a single reset, and messages are dropped or delayed until the next route
 //! is up. So the first dial after a loss does not wait. If it fails, five quick retries follow,

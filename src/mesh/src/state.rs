@@ -45,8 +45,7 @@ pub struct Mesh {
     /// The URLs of this server and its peers that are advertised to clients.
     pub(super) urls: KnownUrls,
     pub(super) gateways: RemoteGateways,
-    /// The accounts that a peer has asked to *pin*, that is, to give a dedicated route. The local
-    /// configuration may pin them too.
+    /// The accounts that a peer has asked to pin. The local configuration may pin them too.
     pub(super) peer_pinned: BTreeSet<String>,
     /// Pin requests sent since the last reload: account by request id.
     pub(super) pin_requests: BTreeMap<String, String>,
@@ -298,9 +297,6 @@ const CAP_PICK: &str = "pick";
 pub(super) const CAP_QUEUES_ONLY: &str = "queues-only";
 
 /// Capability: a message for a stream names the queue group of the leader that it was routed to.
-///
-/// Each new leader of a stream subscribes in a new queue group, its *fence group*, so that it gets
-/// no publish that was routed to an earlier leader.
 pub(super) const CAP_FENCES: &str = "fences";
 
 /// The protocol extensions that this server supports.

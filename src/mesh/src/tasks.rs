@@ -1,9 +1,8 @@
 //! Translates mesh actions into shard commands and control-plane tasks.
 //!
-//! The *mesh* is the state machine of cluster membership, and does no I/O. Shards own the route
-//! connections, and the *control plane*, a thread of its own, does the rest. The control plane and
-//! the simulator drive a mesh in the same way: build an [`Event`], call [`Mesh::step`], and execute
-//! the [`Action::task`] of each resulting action.
+//! The mesh does no I/O. Shards own the route connections, and the control plane does the rest. The
+//! control plane and the simulator drive a mesh in the same way: build an [`Event`], call
+//! [`Mesh::step`], and execute the [`Action::task`] of each resulting action.
 //!
 //! Invariant: every INFO event yields an action that resumes or closes its connection.
 

@@ -43,8 +43,7 @@ pub(super) async fn subscriptions(source: &dyn Source, mut visit: impl FnMut(Sub
     .await;
 }
 
-/// Calls `visit` for every subscription, and for its *shadows*: the subscriptions that the server
-/// adds in exporting accounts when a client subscribes to an imported subject.
+/// Calls `visit` for every subscription, and for its shadows.
 pub(super) async fn subscriptions_and_shadows(
     source: &dyn Source,
     mut visit: impl FnMut(SubscriptionReport),

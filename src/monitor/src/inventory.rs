@@ -2,9 +2,8 @@
 //!
 //! Tenants can create so many streams and consumers that a scrape of all would overload Prometheus,
 //! so their number is limited. The shards first report all stream replicas, page by page. This
-//! module selects some of them, and then asks only for the *children* (consumers and sources) of
-//! the selected streams. A *led* stream is a stream that this server leads; only the leader knows
-//! its children.
+//! module selects some of them, and then asks only for the children of the selected streams. Only a
+//! stream's leader knows its children.
 //!
 //! Accounts get equal shares of each limit, so that no account can crowd out another. For example,
 //! with a limit of 1,000 streams, account A has 5,000 and account B has 200. All 200 of B are

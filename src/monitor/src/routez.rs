@@ -243,7 +243,6 @@ impl Route {
 impl RouteExtensions {
     fn new(report: &RouteReport) -> Self {
         let wire = &report.wire;
-        // *Sealing* is the compression and encryption of the route's output.
         let sealing = &report.sealing;
         let none = wire.wire_out == 0;
         Self {

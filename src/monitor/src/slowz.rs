@@ -1,9 +1,6 @@
 //! `/slowz`: the latest stalls and slow consumers. nats-server has no such endpoint.
 //!
-//! Each shard keeps its latest *incidents*, in which a recipient did not keep up with its messages.
-//! An incident is a *stall* if the recipient has fallen behind, and a *slow consumer* if it was
-//! closed for that. A link to another server may instead *shed* messages, that is, drop them at the
-//! memory limit. This module merges the shards' lists.
+//! Each shard keeps its latest incidents. This module merges the shards' lists.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;

@@ -91,8 +91,6 @@ impl Params {
             }
             total += 1;
         };
-        // A *shadow* is the subscription that the server adds in the exporting account when a
-        // client subscribes to an imported subject.
         gather::subscriptions_and_shadows(source, &mut visit).await;
         // As in nats-server, a service import counts as a subscription in the importing account.
         let accounts = source.accounts();

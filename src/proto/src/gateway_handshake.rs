@@ -4,8 +4,7 @@
 //! fields.
 //!
 //! After the handshake, INFO also carries *commands*. One announces the URLs of another cluster.
-//! Two more switch an account to *interest-only mode*, in which a cluster is sent only the messages
-//! that it has subscribed to.
+//! Two more switch an account to interest-only mode.
 
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};

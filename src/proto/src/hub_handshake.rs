@@ -1,5 +1,4 @@
-//! The CONNECT that we send on an outbound leaf node connection, on which this server is the leaf
-//! node and the other server is its *hub*.
+//! The CONNECT that we send to a hub, on an outbound leaf node connection.
 
 use serde::Serialize;
 
@@ -60,12 +59,10 @@ pub struct HubConnect {
     pub remote_account: String,
     /// The server protocol version.
     pub protocol: i64,
-    /// The request to *extend* the hub's JetStream, that is, to join it instead of running a
-    /// separate JetStream. `None` if the leaf node does not ask for that.
+    /// The request to extend the hub's JetStream. `None` if the leaf node does not ask for that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ringmesh_extension: Option<ExtensionRequest>,
-    /// This server wants to exchange *fence groups*: the queue groups in which stream leaders
-    /// subscribe, so that a delayed publish for an earlier leader does not reach a later leader.
+    /// This server wants to exchange fence groups.
     #[serde(skip_serializing_if = "is_default")]
     pub ringmesh_fences: bool,
     /// This server understands the mark that keeps a second copy of a message, sent for a queue

@@ -1,10 +1,9 @@
-//! The messages of an inbound leaf node connection, on which this server is the *hub*: the CONNECT
+//! The messages of an inbound leaf node connection, on which this server is the hub: the CONNECT
 //! that we read, and the INFO that we send.
 //!
 //! We send INFO twice. The first opens the handshake. The second follows a successful CONNECT, and
 //! has the leaf node's account and permissions. Fields that begin with `ringmesh_` are extensions,
-//! which nats-server ignores. With one of them, a leaf node asks to *extend* the hub's JetStream,
-//! that is, to join it.
+//! which nats-server ignores. With one of them, a leaf node asks to extend the hub's JetStream.
 
 use std::fmt;
 
@@ -83,8 +82,7 @@ pub struct LeafConnect {
     pub domain: String,
     /// Set by a Ringmesh server that is configured to extend this server's JetStream.
     pub ringmesh_extension: Option<ExtensionRequest>,
-    /// The server wants to exchange *fence groups*: the queue groups in which stream leaders
-    /// subscribe, so that a delayed publish for an earlier leader does not reach a later leader.
+    /// The server wants to exchange fence groups.
     #[serde(deserialize_with = "lenient")]
     pub ringmesh_fences: bool,
     /// The server understands messages that are marked as being for queue groups only.

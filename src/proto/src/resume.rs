@@ -1,9 +1,6 @@
 //! The handshakes of resumable sessions, an extension of the route, leaf node and gateway
 //! protocols.
 //!
-//! A *resumable session* survives the failure of its TCP connection: both servers keep what they
-//! have sent until it is acknowledged, and continue on a new connection.
-//!
 //! The server that dials asks for a session in its CONNECT. nats-server ignores the field. A
 //! Ringmesh server that agrees says so at the end of the protocol's own handshake:
 //!
@@ -15,8 +12,8 @@
 //! ```
 //!
 //! Each `+OK SESSION` is the last plain line of its direction; frames follow it. After a *fault*,
-//! the failure of the connection, the same side dials again, and authenticates as it did before.
-//! Its *claim* is the ticket that it was given, with the number of the attempt:
+//! the failure of the connection, the same side dials again, and authenticates as it did before. It
+//! then presents its claim:
 //!
 //! ```text
 //!     ◀── INFO ──────────────────────────────────────────┤

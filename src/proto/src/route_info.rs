@@ -87,8 +87,8 @@ pub struct RouteInfo {
     /// Whether the server is in lame duck mode.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub ldm: bool,
-    /// The compression mode: the configured mode from the server that accepted the connection, or
-    /// the selected mode from the server that dialled it (the *solicitor*).
+    /// The compression mode: the configured mode from the acceptor, or the selected mode from the
+    /// solicitor.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
     pub compression: Option<String>,
     /// The route import permissions.
@@ -98,7 +98,7 @@ pub struct RouteInfo {
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
     pub export: Option<SubjectRules>,
     /// Whether the server supports `LS+` on routes, which announces a leaf node's subscription with
-    /// the name of that leaf node's cluster (its *origin*).
+    /// the name of its origin cluster.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub lnoc: bool,
     /// Whether the server supports `LS-` with an origin.

@@ -1,12 +1,7 @@
 //! The path of a message from its subject to its recipients' queues.
 //!
-//! A *shard* is a thread that serves a share of the server's connections. Each shard has its own
-//! [`Router`](router::Router), [`LinkTable`](outbound::LinkTable) and
+//! Each shard has its own [`Router`](router::Router), [`LinkTable`](outbound::LinkTable) and
 //! [`Mailboxes`](mailbox::Mailboxes), so matching and fan-out take no locks.
-//!
-//! Three more terms recur. A *link* is one connection's socket and outbound queue. *Interest* is
-//! the subjects and queue groups for which a shard or a server has subscribers. A *plain*
-//! subscription is a subscription outside any queue group.
 //!
 //! For example, a client of shard 0 publishes to `orders.new`. The router of shard 0 matches the
 //! subject, and finds a subscriber of its own and the interest of shard 1. The router appends a
@@ -17,6 +12,20 @@
 //! checks them against the permissions of `auth`. It does no socket I/O and parses no input: the
 //! handlers in `conn` add and remove subscriptions, and the event loop in `shard` publishes
 //! messages and submits the queued bytes to the ring.
+//!
+//! # Terms
+//!
+//! - A *link* is one connection's socket and outbound queue.
+//! - *Interest* is the subjects and queue groups for which a shard or a server has subscribers. The
+//!   *weight* of the interest in a queue group is the number of subscribers that it stands for.
+//! - A *plain* subscription is a subscription outside any queue group.
+//! - An *internal* subscription belongs to the server itself, for example to JetStream.
+//! - A *hub* is a server to which this server connects as a leaf node.
+//!
+//! Other terms are defined with their mechanisms: fence groups in `router::fence`, origin clusters
+//! in `router::origin`, shadows in `router::shadows`, redirection in `router::redirect`, mailboxes
+//! and barriers in `mailbox`, lagging in `outbound::lag`, shedding in `outbound::shedding`, and
+//! resumable sessions in `resume`.
 //!
 //! # Modules
 //!

@@ -1,10 +1,10 @@
 //! Fetches the JWT of an account that this server does not have yet.
 //!
 //! In operator mode, a client can log in to an account that the server has never seen. The login
-//! then waits while the server asks an *account server* by HTTP (the URL resolver), or asks other
-//! servers that store all JWTs (*full resolvers*) through the system account. A *load* fetches the
-//! account, and also every missing account that it imports from. All of them take effect together,
-//! so that the first client already has its imports.
+//! then waits while the server asks an *account server* by HTTP (the URL resolver), or asks full
+//! resolvers on other servers through the system account. A *load* fetches the account, and also
+//! every missing account that it imports from. All of them take effect together, so that the first
+//! client already has its imports.
 //!
 //! A peer that has not authenticated can cause a load just by naming an account, so the work is
 //! bounded:
@@ -115,7 +115,7 @@ impl Lookups {
     }
 
     /// Completes when the account is loaded or its lookup has failed. Completes at once unless the
-    /// resolver is *on demand*: a URL or cache resolver, which loads accounts when they are needed.
+    /// resolver is on demand.
     pub(super) async fn load(control: &Rc<Control>, account: &str) {
         completion(Self::start(control, account)).await;
     }

@@ -6,7 +6,7 @@
 //! evicts its file. The cache and URL resolvers are *on demand*: they load an account only when it
 //! is first needed.
 //!
-//! Storing a JWT does not yet affect clients. The JWT must also be *resolved*: turned into the
+//! Storing a JWT does not yet affect clients. The JWT must also be resolved, which yields the
 //! account's entry in `Options`, with its imports checked against the exporters. When an account
 //! changes, its importers are therefore resolved again too.
 //!
@@ -224,7 +224,7 @@ impl AccountStore {
                 };
                 let mut pack = Vec::new();
                 // Another server syncs with us, and has sent the hash of its JWTs. If our hash
-                // differs, we send it all our JWTs, the *pack*.
+                // differs, we send it a pack.
                 if digest != self.digest() {
                     pack.extend(self.accounts.iter().map(line));
                 }

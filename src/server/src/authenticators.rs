@@ -4,8 +4,8 @@
 //! can have a user or token of their own, which applies if the server has no list of users. The
 //! `leafnodes` block can have its own users, which replace the server's.
 //!
-//! MQTT clients and leaf nodes can also connect through the WebSocket listener. Such a connection
-//! is *tunnelled*, and must not be an easier way in than either listener alone.
+//! An MQTT client or a leaf node that is tunnelled through the WebSocket listener must not get in
+//! more easily than through either listener alone.
 
 use std::sync::Arc;
 

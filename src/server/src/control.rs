@@ -1,11 +1,10 @@
 //! The control loop, and the state of the control plane.
 //!
 //! One thread does everything that is not message traffic. `Control::run` waits for the next event
-//! and handles it: a signal, an event from a shard, a result for the *mesh* (the state machine that
-//! decides which routes to dial) or for a system query, or a timer. Handlers do not wait. Work that
-//! takes time, such as an account lookup or lame duck mode, runs as a task on the same thread, and
-//! shares `Control` through an `Rc`. A task must not hold one of the `RefCell` borrows across an
-//! `await`.
+//! and handles it: a signal, an event from a shard, a result for the mesh or for a system query, or
+//! a timer. Handlers do not wait. Work that takes time, such as an account lookup or lame duck
+//! mode, runs as a task on the same thread, and shares `Control` through an `Rc`. A task must not
+//! hold one of the `RefCell` borrows across an `await`.
 //!
 //! The control plane never touches a shard's state. After a change, such as a reload or a new
 //! account JWT, it derives a complete new set of options and sends that to every shard

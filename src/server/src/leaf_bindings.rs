@@ -1,10 +1,10 @@
 //! Remembers for which leaf node remotes the hub's account has the same name as the local account.
 //!
-//! A leaf node can *extend* its hub's JetStream: both then share the same streams, and identify an
-//! account by its name. Suppose that the leaf node's account `SHOP` connects with credentials for
-//! the hub's account `GUESTS`. It must not reach the streams of the hub's `SHOP`. Only the hub
-//! knows which account the credentials belong to, and it says so in the handshake. An account with
-//! remotes gets JetStream only once the hub has *confirmed* that the two names match.
+//! If a leaf node extends its hub's JetStream, both share the same streams, and identify an account
+//! by its name. Suppose that the leaf node's account `SHOP` connects with credentials for the hub's
+//! account `GUESTS`. It must not reach the streams of the hub's `SHOP`. Only the hub knows which
+//! account the credentials belong to, and it says so in the handshake. An account with remotes gets
+//! JetStream only once the hub has *confirmed* that the two names match.
 //!
 //! Each confirmation is saved as an empty file, named after a digest of the remote. A leaf node
 //! that restarts while the hub is unreachable can then still serve its local streams.

@@ -1,16 +1,15 @@
 //! Outbound leaf node connections.
 //!
-//! A *remote* is an entry of `leafnodes.remotes`, and a *hub* is the server that it leads to. Each
-//! remote has a task on the control thread, which resolves an address and has a shard connect to
-//! it. After a failure or a close, the task waits and tries the next URL. For a Unix socket or a
-//! proxy, the task connects by itself, and hands the connection to the shard.
+//! A *remote* is an entry of `leafnodes.remotes`. Each remote has a task on the control thread,
+//! which resolves an address and has a shard connect to it. After a failure or a close, the task
+//! waits and tries the next URL. For a Unix socket or a proxy, the task connects by itself, and
+//! hands the connection to the shard.
 //!
-//! A connection to a Ringmesh hub has a *session*, which can resume on a new socket after a fault.
-//! If the link stays silent, the task tries the other URLs meanwhile.
+//! A connection to a Ringmesh hub has a resumable session. If the link stays silent, the task tries
+//! the other URLs meanwhile.
 //!
-//! A leaf node *extends* its hub's JetStream if both share the same streams. That is safe for an
-//! account only if the hub *binds* the remote to its account of the same name, so the task records
-//! what the hub says about that.
+//! Extending the hub's JetStream is safe for an account only if the hub binds the remote to its
+//! account of the same name, so the task records what the hub says about that.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -391,10 +390,9 @@ impl Dialler {
                 isolate: self.remote.requests_isolation,
                 remote_account: self.remote.account.clone(),
                 ringmesh_extension: self.extends.then_some(ExtensionRequest { is_system }),
-                // A *fence group* is the queue group in which a stream's leader subscribes. It
-                // keeps the stream from storing two copies of a message that reach different
-                // servers of its cluster. A leaf node without a cluster needs none, because its hub
-                // sends it only one copy.
+                // A fence group keeps a stream from storing two copies of a message that reach
+                // different servers of its cluster. A leaf node without a cluster needs none,
+                // because its hub sends it only one copy.
                 ringmesh_fences: options.has_routes() || self.remote.is_hub,
                 ..HubConnect::default()
             },

@@ -1,11 +1,10 @@
 //! Starts a server, runs its control plane and shuts it down.
 //!
 //! This is the highest layer of the broker. It takes a [`Loaded`] configuration, and starts the
-//! *shards*: the threads that each serve a share of the connections. Everything else is the
-//! *control plane*, which runs on the control thread in a single-threaded tokio runtime. It drives
-//! the crates `mesh` (the routes of the cluster), `system_account` and `monitor`. The executable
-//! calls [`run`], other programs use [`Embedded`], and the simulations take only
-//! [`derive_options`].
+//! shards. Everything else is the *control plane*, which runs on the control thread in a
+//! single-threaded tokio runtime. It drives the crates `mesh` (the routes of the cluster),
+//! `system_account` and `monitor`. The executable calls [`run`], other programs use [`Embedded`],
+//! and the simulations take only [`derive_options`].
 //!
 //! # Modules
 //!

@@ -13,7 +13,7 @@
 //!    `Shards::admit_clients`, and the first shard accepts clients and leaf nodes too.
 //!
 //! To send a command, the control plane puts it into the shard's channel, and wakes the shard with
-//! its *doorbell*.
+//! its doorbell.
 
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};

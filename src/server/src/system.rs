@@ -5,7 +5,7 @@
 //! through the shards.
 //!
 //! To answer a request such as `$SYS.REQ.SERVER.PING`, the state machine needs data from the
-//! shards, and issues a *query*. Each query runs as a task, so that a slow shard does not block the
+//! shards, and issues a query. Each query runs as a task, so that a slow shard does not block the
 //! control loop, and its result goes back to the state machine as an event.
 
 use std::cell::{Cell, RefCell};

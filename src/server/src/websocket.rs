@@ -1,8 +1,7 @@
 //! Derives WebSocket options for shards and monitoring.
 //!
-//! A *shard* is a thread that serves connections. It gets one `WebSocketRules`, with the checks for
-//! the HTTP upgrade, the INFO to send, and an authenticator for each protocol that can run over
-//! WebSocket: NATS, MQTT and leaf nodes.
+//! Each shard gets one `WebSocketRules`, with the checks for the HTTP upgrade, the INFO to send,
+//! and an authenticator for each protocol that can run over WebSocket: NATS, MQTT and leaf nodes.
 
 use std::sync::Arc;
 use std::time::Duration;

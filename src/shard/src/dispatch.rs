@@ -10,11 +10,7 @@
 //! the decisions that a new kind of connection needs. Differences that are only data are in
 //! [`ConnectionKind::profile`].
 //!
-//! A *session* is the protocol state of one connection. Routes are kept apart from the other
-//! sessions, so `protocol` returns `None` for a route.
-//!
-//! A link between two Ringmesh servers can outlive its TCP connection. An *attempt* is a new
-//! connection that is trying to resume such a link.
+//! Routes are kept apart from the other sessions, so `protocol` returns `None` for a route.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -368,8 +364,8 @@ impl Engine {
         }
     }
 
-    /// Handles the acknowledgement of a *barrier*: shard `from` has processed everything that this
-    /// shard had posted to it before the barrier. A client's PONG, for example, waits for that.
+    /// Handles the acknowledgement of a barrier by shard `from`. A client's PONG, for example,
+    /// waits for that.
     pub(super) fn on_barrier_done(&mut self, from: ShardId, token: Token) {
         let Some(slot) = self.barriers().acknowledge_barrier(from, token) else { return };
         match self.conns.protocol(slot) {
@@ -484,9 +480,7 @@ impl Closer<'_> {
         }
     }
 
-    /// Propagates the removal of one subscription of a closed connection, and removes its
-    /// *shadows*: the subscriptions that stand for it in the accounts from which its account
-    /// imports.
+    /// Propagates the removal of one subscription of a closed connection, and removes its shadows.
     pub(super) fn withdraw_interest(
         &mut self,
         slot: ConnSlot,

@@ -1,9 +1,8 @@
 //! The drivers, and which of them may call which.
 //!
-//! A *driver* is a struct that carries out one kind of work, such as reading input or closing
-//! connections. It has no state of its own, and only borrows some of the [owners](crate::owners),
-//! the structs that hold the shard's state. Each `driver!` entry below declares one driver, and
-//! names the module that has its methods.
+//! Each `driver!` entry below declares one driver, such as for reading input or closing
+//! connections, with the [owners](crate::owners) that it borrows. It also names the module that has
+//! its methods.
 //!
 //! An entry also lists the drivers that its driver `calls`. For example, `client` calls `pipeline`,
 //! so `ClientDriver` gets a method `pipeline()`, which builds a `Pipeline` from the client driver's

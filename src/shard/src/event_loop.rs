@@ -1,9 +1,9 @@
-//! A shard's event loop, which connects the *ring* (io_uring, epoll or a simulator) to the
-//! `Engine`, which has the logic and does no I/O.
+//! A shard's event loop, which connects the ring to the `Engine`, which has the logic and does no
+//! I/O.
 //!
-//! One iteration is a *turn*. The loop submits the queued operations and waits for completions. It
-//! passes the completions to the engine, along with the messages from other shards. Then it calls
-//! `end_turn`, and queues the operations that the engine has produced, such as sends.
+//! In each turn, the loop submits the queued operations and waits for completions. It passes the
+//! completions to the engine, along with the messages from other shards. Then it calls `end_turn`,
+//! and queues the operations that the engine has produced, such as sends.
 //!
 //! The loop is generic over the ring, so that it runs unchanged in simulations. It also runs the
 //! listeners: the shard that owns a listener accepts all its connections, and distributes them over

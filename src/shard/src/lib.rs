@@ -1,25 +1,19 @@
 //! A shard: one thread's event loop, and the connections that it serves.
 //!
 //! A server runs one or more shards, and each connection stays on one shard. [`event_loop::Shard`]
-//! drives the *ring*, the I/O backend, and one iteration of its loop is a *turn*. [`Engine`] has
-//! all the logic but does no I/O, so it runs unchanged in simulations. To the engine, a turn is
-//! [`Engine::begin_turn`], one [`Engine::complete`] per completion, and [`Engine::end_turn`], after
-//! which [`Engine::take_ops`] holds the operations to submit. The *control plane*, a separate
-//! thread for configuration, monitoring and cluster membership, sends [`ShardCommand`]s and
-//! receives [`ShardEvent`]s.
+//! drives the ring. [`Engine`] has all the logic but does no I/O, so it runs unchanged in
+//! simulations. To the engine, a turn is [`Engine::begin_turn`], one [`Engine::complete`] per
+//! completion, and [`Engine::end_turn`], after which [`Engine::take_ops`] holds the operations to
+//! submit. The control plane sends [`ShardCommand`]s and receives [`ShardEvent`]s.
 //!
 //! For example, a completion brings a client's `PUB`. `complete` parses the message and appends a
 //! `MSG` to the outbound queue of each subscriber. Nothing is sent yet: `end_turn` creates one send
 //! per queue, so 100 messages for a subscriber in one turn cost one send.
 //!
-//! `Engine` itself only decides the order of the work. Its state is divided among eight structs,
-//! the *owners*. The work is done by *drivers*, which have no state and borrow the owners that they
-//! need. Read `owners` and `drivers` first.
+//! `Engine` itself only decides the order of the work. Read `owners` and `drivers` first.
 //!
-//! A connection has two parts: a *session* with its protocol state, and a *link* with its socket
-//! and outbound queue. Both are found by the connection's *slot*, an index. Slots are reused, so
-//! whatever can outlive the connection, such as a timer or a completion, carries a *token*: the
-//! slot and a generation.
+//! A connection's session and link are both found by its slot. Slots are reused, so whatever can
+//! outlive the connection, such as a timer or a completion, carries a token.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -42,6 +36,15 @@
 //!
 //! Without the Cargo feature `jetstream` or `mqtt`, a small `absent.rs` takes the place of the
 //! module of that name. Nothing else in the crate depends on the features.
+//!
+//! # Terms
+//!
+//! - An *owner* is one of the eight structs among which the engine's state is divided.
+//! - A *driver* does one kind of work. It has no state, and borrows the owners that it needs.
+//!
+//! The budget, shares, the run queue and bulk input are defined in `scheduling::budget`, and holds
+//! in `scheduling::backpressure`. Turns come from the crate `ring`, links and interest from
+//! `routing`, sessions from `conn`, and the control plane from `server`.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(
@@ -287,14 +290,13 @@ impl Engine {
 
     /// Runs everything that can still publish in this turn.
     fn continue_input(&mut self, sample: SampleSocket<'_>) {
-        // Small reads were handled as they completed. If their deliveries are waiting, *bulk* work
-        // (the input of connections that send a lot, and JetStream) yields for one turn, so that it
-        // does not delay those deliveries.
+        // Small reads were handled as they completed. If their deliveries are waiting, bulk work,
+        // which includes JetStream, yields for one turn, so that it does not delay those
+        // deliveries.
         let should_yield = self.reader().should_yield();
         if !should_yield {
-            // *Churn* is the opening and closing of connections, which is spread over turns. It
-            // goes first, so that a connection which it admits has its input served in the next
-            // step.
+            // Churn is spread over turns. It goes first, so that a connection which it admits has
+            // its input served in the next step.
             self.reader().continue_churn();
             self.reader().serve_waiting();
         }
@@ -345,8 +347,8 @@ impl Engine {
     /// Passes the output of this turn to the control plane, the sockets and the other shards.
     fn send_output(&mut self, clock: &dyn Fn() -> Time) {
         self.notifier().emit_events();
-        // A *barrier* waits until the routes know of earlier subscriptions. Its PING must follow
-        // those subscriptions on each route, so that the PONG proves that they have arrived.
+        // The PING of a barrier round must follow the earlier subscriptions on each route, so that
+        // the PONG proves that they have arrived.
         self.sync_interest();
         self.barriers().ping_for_barriers();
         // Without a route to wait for, the barrier has ended at once and woken its clients.

@@ -1,18 +1,15 @@
 //! Sends messages to the other shards of this server, and handles what they send here.
 //!
-//! Each pair of shards has a FIFO queue per direction, a *mailbox*. It carries changes of interest,
-//! barriers, and *batches* of published messages. A *barrier* is a marker that the receiver
-//! acknowledges once it has processed all earlier entries.
+//! A mailbox carries changes of interest, barriers, and batches of published messages.
 //!
-//! A *turn* is one iteration of the event loop, and has a budget of work. At its start,
-//! `read_shard_messages` reads the mailboxes with at most half of that budget. If the budget ends
-//! in the middle of a batch, the next turn continues there.
+//! At the start of a turn, `read_shard_messages` reads the mailboxes with at most half of the
+//! turn's budget. If the budget ends in the middle of a batch, the next turn continues there.
 //!
 //! The publisher's shard has already authorized each message, and has chosen which shard serves
 //! each queue group. Its knowledge can be out of date, which this module repairs in two ways:
 //!
 //! - Shard 0 picks this shard for the group `workers`, but our last worker has just left. We
-//!   *redirect* the message to another shard or server that has a member.
+//!   redirect the message to another shard or server that has a member.
 //! - A request finds no subscriber here. We tell the requester's shard, which answers "no
 //!   responders" if no other shard had a subscriber either.
 
@@ -43,8 +40,7 @@ pub(super) struct Incoming {
     has_more: bool,
     /// A batch that exceeded the turn's budget.
     partial_batch: Option<(ShardId, MessageBatch)>,
-    /// The cached recipients of the last *run*: a series of messages that differ only in their
-    /// bodies, which all have the same length.
+    /// The cached recipients of the last run.
     last_run: Option<Box<CachedPublish>>,
     /// For each sending shard, the client that sent the JetStream API request at the start of that
     /// shard's next batch.

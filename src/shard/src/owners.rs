@@ -1,10 +1,9 @@
-//! The state of a shard, divided among eight structs, the *owners*.
+//! The state of a shard, divided among eight owners.
 //!
-//! A *shard* is one thread's event loop and the connections that it serves, and a *turn* is one
-//! iteration of that loop. With all state in one struct, every method could change everything.
-//! Instead, `Engine` has one field per owner, and each of the [drivers](crate::drivers) that do the
-//! work borrows only the owners that it needs. For example, the driver that dials other servers
-//! borrows `Context` and `Connections`, and so cannot touch subscriptions.
+//! With all state in one struct, every method could change everything. Instead, `Engine` has one
+//! field per owner, and each of the [drivers](crate::drivers) that do the work borrows only the
+//! owners that it needs. For example, the driver that dials other servers borrows `Context` and
+//! `Connections`, and so cannot touch subscriptions.
 //!
 //! Seven owners are defined here. The eighth is [`Telemetry`](crate::telemetry::Telemetry).
 
@@ -93,8 +92,7 @@ impl Context {
     }
 }
 
-/// The connections of a shard. Each has a *link*, its output side, and a *session*, its input side
-/// and protocol state.
+/// The connections of a shard. Each has a link and a session.
 ///
 /// Invariant: a connection's link and session have the same slot. A slot is freed only when no I/O
 /// is in flight on its socket and no table refers to it.
@@ -166,9 +164,6 @@ impl Logins {
 }
 
 /// Who is interested in what, and the messages and barriers that are under way.
-///
-/// A *barrier* is a marker that follows earlier messages to other shards or servers. A client's
-/// PONG waits until they have acknowledged the marker.
 pub(crate) struct Routing {
     pub(crate) router: Router,
     /// The interest that other shards and servers are told about.
@@ -177,9 +172,7 @@ pub(crate) struct Routing {
     pub(crate) internal_subscriptions: usize,
     /// The control plane's subscriptions that only this shard's publishers can reach.
     pub(crate) shard_scoped: BTreeMap<AccountId, Vec<SubscriptionId>>,
-    /// The queue groups in which this server's stream leaders subscribe. Each new leader uses a new
-    /// group name, a *fence*. A delayed message that was routed before the election cannot name
-    /// that group, and so is not stored twice.
+    /// The fence groups in which this server's stream leaders subscribe.
     pub(crate) own_fences: OwnFences,
     /// Closed connections whose subscriptions are still being removed.
     pub(crate) teardowns: Teardowns,

@@ -28,8 +28,8 @@ struct Failure<'a> {
 }
 
 impl Events {
-    /// Turns a request into a query for the resolver. A *pack* request asks for all JWTs, and comes
-    /// from a server that synchronizes its resolver. That may be this server itself.
+    /// Turns a request into a query for the resolver. A pack request comes from a server that
+    /// synchronizes its resolver. That may be this server itself.
     pub(super) fn on_claims_request(
         &mut self,
         now: Time,

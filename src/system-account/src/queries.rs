@@ -1,9 +1,9 @@
 //! Limits how many queries run for system requests at a time.
 //!
-//! A *query* asks the rest of the server for data, such as the `/connz` report, and can be
-//! expensive. At most 8 run at once. The others wait, in one queue for each account that they are
-//! about, and the queues take turns. A tenant with 10,000 requests therefore delays another
-//! account's request by one query. The server's own queries, such as for its heartbeat, never wait.
+//! A query, such as for the `/connz` report, can be expensive. At most 8 run at once. The others
+//! wait, in one queue for each account that they are about, and the queues take turns. A tenant
+//! with 10,000 requests therefore delays another account's request by one query. The server's own
+//! queries, such as for its heartbeat, never wait.
 //!
 //! Each query is stored with its `Purpose`, which says what to do when the result arrives.
 

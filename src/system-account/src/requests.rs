@@ -7,8 +7,7 @@
 //! query's `Purpose` holds the reply subject. When the report arrives, `on_query_result` wraps it
 //! in an envelope and publishes it.
 //!
-//! Tenants can ask about their own account. Such a request is *relayed*: this server repeats it in
-//! the system account, where all servers answer, and forwards the responses.
+//! Tenants can ask about their own account. Such a request is relayed to all servers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -21,8 +21,7 @@ pub(super) struct Content {
     cached: Vec<u8>,
     /// The bytes that survive a power failure.
     durable: Vec<u8>,
-    /// Dirty sectors, each with the number of the *mutation* that first dirtied it. The disk
-    /// numbers all operations that change it, in order.
+    /// Dirty sectors, each with the number of the mutation that first dirtied it.
     dirty: BTreeMap<usize, u64>,
     /// The smallest size since the last sync, if the file was shortened.
     shrunk_to: Option<usize>,

@@ -3,9 +3,6 @@
 //! A disk belongs to an IP address and survives server restarts. A process crash applies a random
 //! subset of the sectors of in-flight writes and keeps the page cache. A power failure also loses a
 //! random subset of all that was not synced: sectors, size changes and directory entries.
-//!
-//! A *job* is a closure that performs any number of disk operations. A real server runs it on a
-//! worker thread.
 
 mod content;
 mod drive;

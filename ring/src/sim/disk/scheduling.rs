@@ -1,9 +1,8 @@
 //! Decides when the file operations of simulated rings complete.
 //!
 //! Each operation gets a random latency, and takes effect when that has passed, so concurrent
-//! operations complete in any order. The exception is a *job*, a closure that a real ring would run
-//! on a worker thread: the jobs of one ring and `Queue` keep their order. A crash applies a random
-//! part of the operations that are still in flight.
+//! operations complete in any order. Jobs are the exception: the jobs of one ring and `Queue` keep
+//! their order. A crash applies a random part of the operations that are still in flight.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -89,7 +89,7 @@ pub struct Account {
     pub session_limits: SessionLimits,
     /// Whether the account must not use the hub's streams yet.
     ///
-    /// A leaf node that *extends* its hub's JetStream shares the hub's streams, which belong to
+    /// A leaf node that extends its hub's JetStream shares the hub's streams, which belong to
     /// accounts by name. This is set while the hub has not confirmed that it uses this name for the
     /// same account. Until then, streams under the name may belong to another tenant.
     pub is_unconfirmed: bool,

@@ -175,8 +175,8 @@ impl Permissions {
         }
     }
 
-    /// Whether the deny list forbids delivery to a subscription in `queue`. A deny entry without a
-    /// queue group (a *plain* entry) applies to all subscriptions.
+    /// Whether the deny list forbids delivery to a subscription in `queue`. A plain deny entry
+    /// applies to all subscriptions.
     #[must_use]
     pub fn withholds(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
         let found = self.subscribe.deny.find(subject, queue);

@@ -112,8 +112,7 @@ pub struct JetStreamReport {
     pub bytes: u64,
     /// The API level.
     pub level: u64,
-    /// The *format level* in use, which is the version of the formats on disk and between servers.
-    /// It is 0 until the cluster has formed.
+    /// The format level in use. It is 0 until the cluster has formed.
     pub format_level: u32,
     /// The highest format level that this version supports.
     pub supported_format_level: u32,

@@ -1,4 +1,4 @@
-//! The health of links to other servers. A *link* is a route, gateway or leaf node connection.
+//! The health of route, gateway and leaf node connections.
 
 /// How well a route, gateway or leaf node connection works, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

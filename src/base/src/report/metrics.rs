@@ -3,12 +3,7 @@
 //! A shard may host thousands of streams and consumers. Describing them all in one turn of its
 //! event loop would delay its clients, so the monitor asks for one page at a time. It first lists
 //! the streams, and then asks for the *children* (consumers and sources) of the streams that it
-//! wants to show. A stream is identified by the id of its Raft *group*.
-//!
-//! The *catalog* is the cluster's list of streams and of the servers that have their replicas. The
-//! metadata group replicates it, and each server keeps it on its first shard. A *dead letter* is a
-//! copy of a message that a consumer has given up on, which the consumer publishes for another
-//! stream to store.
+//! wants to show. A stream is identified by the id of its Raft group.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -1,14 +1,13 @@
 //! Monitoring data: the requests that the monitor sends to shards, and their reports.
 //!
-//! A *shard* is a thread with its own event loop, connections and subscriptions. The *monitor*,
-//! which serves `/connz` and the other endpoints on another thread, cannot read that state. It
-//! sends each shard a `ReportRequest`, and merges the `ShardReport`s that come back.
+//! The monitor, which serves `/connz` and the other endpoints on another thread, cannot read a
+//! shard's state. It sends each shard a `ReportRequest`, and merges the `ShardReport`s that come
+//! back.
 //!
-//! A shard that listed 100,000 connections in one *turn* (one iteration of its event loop) would
-//! delay all its clients, so large tables are read in pages. The monitor asks for one range of
-//! [`Slots`] after another, until it reaches the end that the shard reports, such as
-//! [`ShardReport::connection_slots`]. An entry never moves to another slot, so it is never reported
-//! twice.
+//! A shard that listed 100,000 connections in one turn would delay all its clients, so large tables
+//! are read in pages. The monitor asks for one range of [`Slots`] after another, until it reaches
+//! the end that the shard reports, such as [`ShardReport::connection_slots`]. An entry never moves
+//! to another slot, so it is never reported twice.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -601,8 +600,6 @@ pub struct SubscriptionReport {
     pub max: u64,
     /// The id of the client that the subscription belongs to.
     pub cid: u64,
-    /// Whether this is a *shadow* subscription. When a client subscribes to an imported subject,
-    /// the server adds a shadow in the exporting account, which receives the messages for the
-    /// client.
+    /// Whether this is a shadow subscription.
     pub is_shadow: bool,
 }

@@ -31,8 +31,7 @@ pub struct RouteReport {
     pub rtt: Duration,
     /// How long a PING has been outstanding without any input from the peer.
     pub silence: Duration,
-    /// Since when the route has been *suspected*, which means that its connection has failed or its
-    /// peer is silent. `None` while the route works.
+    /// Since when the route has been suspected. `None` while the route works.
     pub suspected_since: Option<Time>,
     /// Bytes queued for the route.
     pub pending_bytes: u64,
@@ -46,7 +45,7 @@ pub struct RouteReport {
     pub out_bytes: u64,
     /// The number of remote subscriptions.
     pub subscriptions: u32,
-    /// The only account that the route carries, if the route is *dedicated* to one account.
+    /// The only account that the route carries, if the route is dedicated.
     pub account: Option<String>,
     /// The route's position among the pooled routes to its peer, which the accounts share. `None`
     /// for a dedicated route or without pooling.

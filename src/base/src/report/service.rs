@@ -1,4 +1,4 @@
-//! Statistics of *services*: queue groups whose members respond to requests.
+//! Statistics of the queue groups whose members respond to requests.
 //!
 //! A shard sees both a request to a queue group and its response, so it can report a service's
 //! latency and errors without any help from the clients.

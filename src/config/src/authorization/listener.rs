@@ -1,9 +1,9 @@
 //! Authentication overrides of the WebSocket and MQTT listeners.
 //!
 //! The block of such a listener may have its own `authorization` and `no_auth_user`. They are first
-//! read as *settings*, in which an empty string or 0 means unset. Once the server's users are
-//! known, the settings are validated into a `ListenerAuth`. In both steps, `within` is the name of
-//! the listener's block, for error messages.
+//! read as settings, in which an empty string or 0 means unset. Once the server's users are known,
+//! the settings are validated into a `ListenerAuth`. In both steps, `within` is the name of the
+//! listener's block, for error messages.
 
 use std::fmt;
 use std::time::Duration;

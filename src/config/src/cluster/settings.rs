@@ -1,8 +1,8 @@
 //! Validates cluster settings and applies defaults.
 //!
-//! The *settings* are the values as the user wrote them, in the `cluster` block or in flags.
-//! Durations are in nanoseconds. As in nats-server, 0 selects the default, and port -1 selects any
-//! free port. The result, `ClusterOptions`, writes that port as `Some(0)`.
+//! The settings come from the `cluster` block or from flags. Durations are in nanoseconds. As in
+//! nats-server, 0 selects the default, and port -1 selects any free port. The result,
+//! `ClusterOptions`, writes that port as `Some(0)`.
 
 use std::time::Duration;
 

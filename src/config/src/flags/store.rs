@@ -1,8 +1,6 @@
 //! The `store` subcommands, which work on the files of a stopped server.
 //!
-//! An *abandoned* replica is a copy of a stream that the server keeps on disk but does not serve,
-//! until an operator restores or discards it. The doc comments of the types below are their help
-//! texts.
+//! The doc comments of the types below are their help texts.
 
 use std::path::PathBuf;
 

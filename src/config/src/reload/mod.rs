@@ -201,9 +201,9 @@ pub fn reload(current: &Loaded) -> Result<Reloaded, String> {
 
 /// Keeps the route listener open or closed, as it is now, because only a restart can change that.
 ///
-/// If a `cluster` block names no port, the server *withholds* the default port when routes would
-/// need no credentials although clients do. A reload can change those credentials. So this rejects
-/// a reload that would need an open port to close, and keeps a withheld port closed.
+/// A reload can change the credentials that decide whether the server withholds the default route
+/// port. So this rejects a reload that would need an open port to close, and keeps a withheld port
+/// closed.
 fn keep_route_listener(current: &Loaded, new: &mut Loaded) -> Result<(), String> {
     if current.options.has_routes() && new.default_port == Some(DefaultPort::Withheld) {
         return Err(

@@ -1,9 +1,8 @@
 //! Gateway events for the control plane, including discovered URLs.
 //!
-//! The shards own the gateway connections, but the control plane, a separate thread, decides which
-//! clusters to dial and when to retry. These events tell it how each connection has fared, and
-//! which other clusters the peers have announced. An *outbound* gateway is a connection that this
-//! server has dialled. A gateway is *registered* once its handshake is complete.
+//! The shards own the gateway connections, but the control plane decides which clusters to dial and
+//! when to retry. These events tell it how each connection has fared, and which other clusters the
+//! peers have announced.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnId;

@@ -5,13 +5,11 @@
 //!  outbound   Dialled ── INFO, to which we answer CONNECT, INFO and PING ──▶ Outbound
 //! ```
 //!
-//! A gateway that has reached the last state is *registered*. An inbound gateway then brings us the
-//! other cluster's messages, and an outbound gateway carries ours. Later INFO messages are
-//! *gossip*: they announce the URLs of clusters.
+//! A gateway that has reached the last state is registered. Later INFO messages announce the URLs
+//! of clusters.
 //!
 //! The machine does no I/O. It returns `Action`s for the shard to carry out, or a `Rejection` that
-//! closes the connection. The *control plane* is the part of the server that dials gateways and
-//! keeps track of the remote clusters.
+//! closes the connection.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,8 @@
 //! Decides which interest is exchanged over gateways.
 //!
-//! *Interest* says that a cluster has subscribers for a subject. We always use *interest-only
-//! mode*, in which a cluster sends a message only if the other cluster has announced interest with
-//! `RS+`. We receive interest on outbound gateways, and send ours on inbound gateways. A new
-//! inbound gateway first gets a *sync* of all existing interest, in batches.
+//! We always use *interest-only mode*, in which a cluster sends a message only if the other cluster
+//! has announced interest with `RS+`. We receive interest on outbound gateways, and send ours on
+//! inbound gateways. A new inbound gateway first gets a sync.
 //!
 //! The interest of one remote cluster is never passed on to another. If B subscribes to `orders`, A
 //! does not tell C, because a message crosses at most one gateway and C sends to B directly.
@@ -30,9 +29,6 @@ const REPLY_PREFIX: &[u8] = b"_GR_.";
 
 /// Whether interest in a subject can cross any gateway. Gateway replies, the subjects that detect
 /// leaf node loops, and fence groups cannot.
-///
-/// A *fence group* is a queue group with a new name for each election of a stream's leader. The
-/// leader subscribes in it, so that it gets no publishes that were routed before its election.
 fn is_advertised(key: &InterestKey<'_>) -> bool {
     !key.subject.starts_with(REPLY_PREFIX)
         && !key.subject.starts_with(LOOP_PREFIX)

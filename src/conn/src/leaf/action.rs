@@ -1,12 +1,9 @@
 //! What the leaf node state machines ask of their shard, the thread that serves the connection.
 //!
 //! The state machines do no I/O. They push `Action`s, and the shard that owns the connection
-//! carries them out. A *hub* is a server to which this server connects as a leaf node. A leaf
-//! node's *origin cluster* is the cluster that it belongs to; messages and interest never return
-//! there.
+//! carries them out.
 //!
-//! A leaf node *extends* its hub's JetStream if it joins the hub's JetStream cluster, instead of
-//! running a JetStream of its own. Subjects that normally stay on their side then cross the
+//! If a leaf node extends its hub's JetStream, subjects that normally stay on their side cross the
 //! connection.
 
 use ringmesh_auth::Identity;

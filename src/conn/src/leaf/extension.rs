@@ -1,5 +1,4 @@
-//! Connections over which a leaf node *extends* the JetStream of its hub: it joins the hub's
-//! JetStream cluster, instead of running a JetStream of its own.
+//! Connections over which a leaf node extends the JetStream of its hub.
 //!
 //! ```text
 //!  leaf ── CONNECT with a request ──▶ hub ── INFO with a verdict ──▶ leaf      accepted
@@ -11,8 +10,8 @@
 //!
 //! **The system account's connection** carries replication, and so the data of all accounts. Both
 //! ends accept it only if no permission or deny list restricts it. The leaf node activates it only
-//! once it is an *observer*: a member of the hub's metadata group that never votes. So a leaf node
-//! that already has a catalog of streams of its own sends the hub no heartbeats or Raft messages.
+//! once it is an observer. So a leaf node that already has a catalog of streams of its own sends
+//! the hub no heartbeats or Raft messages.
 //!
 //! **The connection of any other account** carries that account's JetStream subjects. Its
 //! credentials belong to the account, and do not show that the server is part of the JetStream

@@ -1,14 +1,12 @@
 //! Decides which interest is exchanged over leaf node connections.
 //!
-//! *Interest* says that there are subscribers for a subject, and its *weight* says how many. A leaf
-//! node is sent the total interest of its account, minus the interest of its *origin cluster*, the
-//! cluster that the leaf node belongs to. Say L1 and L2 form a cluster, and both connect here. If a
-//! client of L1 subscribes to `orders`, we do not tell L2, which reaches L1 over its own route.
+//! A leaf node is sent the total interest of its account, minus the interest of its origin cluster.
+//! Say L1 and L2 form a cluster, and both connect here. If a client of L1 subscribes to `orders`,
+//! we do not tell L2, which reaches L1 over its own route.
 //!
 //! [`Advertiser`] decides what is sent, and [`judge_interest`] what is accepted. A new connection
-//! first gets a *sync* of all existing interest, in batches. `Advertiser` and `judge_interest` run
-//! for every subscription, so they return their decisions directly instead of building a list of
-//! actions.
+//! first gets a sync. `Advertiser` and `judge_interest` run for every subscription, so they return
+//! their decisions directly instead of building a list of actions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -66,7 +64,7 @@ pub struct Recipient<'a> {
     /// The part of the total that is withheld: the interest of the peer's origin cluster or, if the
     /// peer has asked not to learn of other leaf nodes (`isolate`), the interest of all leaf nodes.
     pub(super) withheld: &'a LocalInterest,
-    /// The peer is a *hub*: a server to which this server connects as a leaf node.
+    /// The peer is a hub.
     pub(super) is_hub: bool,
 }
 
@@ -90,10 +88,9 @@ impl<'a> Recipient<'a> {
 
     /// Whether the peer may learn of this interest.
     ///
-    /// A *fence group* is a queue group with a random name, in which a stream's leader subscribes
-    /// after its election. It keeps a message from being stored twice. Say a hub sends a copy of a
-    /// message to servers A and B, and the leader on A stores its copy. If B becomes the leader
-    /// before its own copy arrives, that copy names only A's group, so B does not store it.
+    /// A fence group keeps a message from being stored twice. Say a hub sends a copy of a message
+    /// to servers A and B, and the leader on A stores its copy. If B becomes the leader before its
+    /// own copy arrives, that copy names only A's group, so B does not store it.
     ///
     /// Only a hub needs to know these groups. A leaf node sends just one copy to this cluster.
     fn may_see(&self, key: &InterestKey<'_>) -> bool {

@@ -11,8 +11,7 @@
 //! pass through no state machine: the shard publishes them directly.
 //!
 //! Leaf node connections run on any shard. Each shard knows the interest of all leaf nodes, grouped
-//! by the cluster that each belongs to (its *origin cluster*), and the [`Registry`] makes the
-//! decisions that concern several connections.
+//! by origin cluster, and the [`Registry`] makes the decisions that concern several connections.
 
 mod action;
 mod compression;

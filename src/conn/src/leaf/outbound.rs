@@ -10,11 +10,8 @@
 //! The last INFO carries this server's permissions at the hub. We enforce them here too, because
 //! the hub closes the connection on a violation.
 //!
-//! A *remote* is an entry of `leafnodes.remotes`. The control plane, a separate thread, decides
-//! when to dial which of its URLs, and learns the outcome from `HubEvent`s. With a Ringmesh hub,
-//! the CONNECT may ask for a *resumable session*, which continues on a new TCP connection after a
-//! fault. The `Session` that many methods take is something else: the protocol state that every
-//! connection has.
+//! The control plane decides when to dial which of a remote's URLs, and learns the outcome from
+//! `HubEvent`s. With a Ringmesh hub, the CONNECT may ask for a resumable session.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -300,8 +297,8 @@ impl Outbound {
         out: &mut Vec<Action>,
     ) -> Result<(), Disconnect> {
         let mut info = LeafInfo::parse(json).ok_or(PROTOCOL_VIOLATION)?;
-        // A leaf node can *extend* its hub's JetStream, that is, join the hub's JetStream cluster.
-        // Each end then proves its membership of that cluster in an INFO that carries nothing else.
+        // If a leaf node extends its hub's JetStream, each end proves its membership of the
+        // JetStream cluster in an INFO that carries nothing else.
         if let Some(proof) = info.ringmesh_member.take() {
             return extension::on_proof(proof, session, view, out);
         }
@@ -442,8 +439,7 @@ impl Outbound {
         })));
         session.handshake = HandshakeProgress::Connected;
         let name = if info.cluster.is_empty() { &info.server_name } else { &info.cluster };
-        // The *origin* names the peer's cluster, so that messages from that cluster are not sent
-        // back to it. It is used only if the peer acts as our leaf node.
+        // The origin cluster is used only if the peer acts as our leaf node.
         let origin = view.origin(name, session.cid);
         let leaf = session.state.init_leaf();
         leaf.granted = granted_subscriptions(&info);

@@ -2,8 +2,8 @@
 //!
 //! Three things restrict them:
 //!
-//! - **Permissions.** The accepting server, the *hub*, sends the leaf node the permissions of its
-//!   user, and both ends enforce them.
+//! - **Permissions.** The hub sends the leaf node the permissions of its user, and both ends
+//!   enforce them.
 //! - **The leaf node's own lists**, `deny_imports` and `deny_exports`.
 //! - **Local subjects.** If both ends run their own JetStream, a request to `$JS.API.>` that
 //!   crossed would be executed twice. So JetStream's subjects and MQTT's session state normally

@@ -1,9 +1,7 @@
 //! Per-connection state of a leaf node.
 //!
-//! The peer's *origin cluster* is the cluster that it belongs to; messages and interest that came
-//! from there are never sent back. A leaf node *extends* its hub's JetStream if it joins the hub's
-//! JetStream cluster. The servers' Raft traffic then crosses the system account's connection, on
-//! the *replication subjects*.
+//! If a leaf node extends its hub's JetStream, the servers' Raft traffic crosses the system
+//! account's connection, on the *replication subjects*.
 
 use ringmesh_auth::permissions::Permissions;
 use ringmesh_base::subject::FilterBuf;

@@ -20,7 +20,7 @@ pub enum Dialect {
     Route {
         /// Whether control lines include the account.
         names_accounts: bool,
-        /// Whether the peer's `LS-` names the *origin*, the cluster of the leaf nodes that have
+        /// Whether the peer's `LS-` names the origin cluster of the leaf nodes that have
         /// unsubscribed. nats-server up to 2.10.22 omits that name, so its `LS-` is parsed as
         /// `RS-`.
         keeps_origins: bool,

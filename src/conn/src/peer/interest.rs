@@ -1,7 +1,7 @@
 //! The interest that is exchanged with other servers.
 //!
 //! A peer does not hear of each subscription. It learns only whether a subject has subscribers, and
-//! the number of members of a queue group, its *weight*.
+//! the weight of a queue group.
 //!
 //! A new peer needs all existing interest. This *sync* sends the table in batches of 4,096 entries
 //! per turn of the event loop, so that a million subjects do not stall the shard. Changes that
@@ -114,8 +114,7 @@ pub fn accounts_to_reserve(
     names
 }
 
-/// Whose subscriptions have changed. A number is the id of an *origin cluster*, the cluster that a
-/// leaf node belongs to.
+/// Whose subscriptions have changed. A number is the id of an origin cluster.
 #[derive(Clone, Copy)]
 pub enum InterestSource {
     /// Local clients and internal subscribers.

@@ -70,8 +70,7 @@ pub enum RouteCommand {
         /// The connection.
         token: Token,
     },
-    /// Set the *pinned* accounts: those that have dedicated routes, and do not use the pool of
-    /// routes that all other accounts share.
+    /// Set the pinned accounts.
     SetPinnedAccounts {
         /// The connection.
         token: Token,

@@ -1,9 +1,7 @@
 //! The state machine that decides which interest a route sends and accepts.
 //!
-//! *Interest* says that a server has subscribers for a subject, and its *weight* says how many. A
-//! route carries only the accounts of its *lane*: its share of the route pool, or one pinned
-//! account. A newly registered route first gets a *sync* of all existing interest in those
-//! accounts, in batches. After that it gets only changes.
+//! A route carries only the accounts of its lane. A newly registered route first gets a sync of the
+//! interest in those accounts. After that it gets only changes.
 //!
 //! ```text
 //!  closed ── open ──▶ current ── start_sync ──▶ syncing
@@ -12,14 +10,12 @@
 //!
 //! Nothing outlives a route: after a reconnect, both servers send all their interest again.
 //!
-//! Two features constrain the order of a sync. The first is *fence groups*. A stream's new leader
-//! must get only publishes that were routed after its election. So it subscribes in a queue group
-//! with a random name, and ignores publishes that do not name that group. A sync sends these groups
-//! before the clients' other interest.
+//! Two features constrain the order of a sync. The first is fence groups, which a sync sends before
+//! the clients' other interest.
 //!
 //! The second is `sub_barrier: cluster`, with which a client's PONG waits until the whole cluster
-//! knows the client's subscriptions. The server finds that out with a *barrier round*: it sends a
-//! PING on every route, and waits for the PONGs. On a route that is syncing, the PING is sent last.
+//! knows the client's subscriptions. The server finds that out with a barrier round. On a route
+//! that is syncing, the round's PING is sent last.
 //!
 //! # Peers that merge origins
 //!

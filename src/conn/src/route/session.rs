@@ -5,10 +5,8 @@
 //!                        outbound ───────▲
 //! ```
 //!
-//! The control plane, a separate thread, checks each CONNECT and INFO, and parsing is paused until
-//! it has answered. Two servers have several routes between them, and each route carries the
-//! accounts of its *lane*. An account is hashed to one route of the *pool*, unless it is *pinned*
-//! to a dedicated route.
+//! The control plane checks each CONNECT and INFO, and parsing is paused until it has answered. Two
+//! servers have several routes between them, and each route carries the accounts of its lane.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -112,8 +110,8 @@ pub struct Registration {
     /// The peer supports fence groups: the queue groups through which a stream's leader ignores
     /// publishes that were routed before its election.
     pub supports_fences: bool,
-    /// The peer names the leaf node cluster (the *origin*) in `LS-` as well as in `LS+`, so the
-    /// interest of each such cluster is exchanged separately. False for nats-server up to 2.10.22.
+    /// The peer names the origin cluster in `LS-` as well as in `LS+`, so the interest of each such
+    /// cluster is exchanged separately. False for nats-server up to 2.10.22.
     pub keeps_origins: bool,
     /// The peer supports trace-only messages.
     pub supports_trace_only: bool,
@@ -185,8 +183,7 @@ pub struct Route {
     pub undecoded: bool,
     /// The negotiated parameters, once registered.
     pub registration: Option<Box<Registration>>,
-    /// Which interest is sent and accepted, and the progress of the *interest sync*, which sends
-    /// our existing subscriptions to the peer.
+    /// Which interest is sent and accepted, and the progress of the interest sync.
     pub interest: RouteInterest,
     /// The pinned account of a dedicated route.
     pub account: Option<AccountId>,

@@ -3,8 +3,7 @@
 //!
 //! The input is an `Inventory`: the totals of this server, and a limited selection of its streams
 //! and consumers, so that tenants cannot create any number of series. A stream is *led* if this
-//! server is its leader. Only then are its consumers, sources and followers known here. A *dead
-//! letter* is a message that a consumer has given up on, and stores for later inspection.
+//! server is its leader. Only then are its consumers, sources and followers known here.
 
 use ringmesh_base::report::{
     ConsumerMetrics, JetStreamReport, LeaderMetrics, ReplicaHealth, SourceMetrics, StoreMetrics,

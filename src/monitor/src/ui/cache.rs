@@ -1,7 +1,7 @@
 //! The latest answer of each server to each question.
 //!
-//! The dashboard gets its data by putting a *question*, such as "list your streams", to every
-//! server of the cluster. The *answer* is a JSON text or an error.
+//! The dashboard gets its data by putting a question to every server of the cluster. The *answer*
+//! is a JSON text or an error.
 //!
 //! Ten open dashboards must not cost the cluster ten times as much as one. So a question is in
 //! flight to a server only once, and is not asked again while its answer is *fresh*. An answer

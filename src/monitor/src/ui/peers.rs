@@ -1,5 +1,4 @@
-//! Carries the dashboard's questions and answers between servers. A *question* asks one server for
-//! the data of one topic, such as its `/varz`.
+//! Carries the dashboard's questions and answers between servers.
 //!
 //! The browser talks to one server, which asks the others over the cluster's own connections. The
 //! other servers therefore need no monitoring port.

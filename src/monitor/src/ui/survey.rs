@@ -1,8 +1,7 @@
 //! `/ui/data`: puts one question to all servers, and returns their answers side by side.
 //!
-//! The dashboard's page polls this endpoint. A *question* is a topic with filters, such as "list
-//! the streams of account A". Answers are cached, so that several viewers share one request to each
-//! server.
+//! The dashboard's page polls this endpoint. Answers are cached, so that several viewers share one
+//! request to each server.
 //!
 //! One hung server must not freeze the whole dashboard. The response therefore waits at most 500 ms
 //! from when a question was asked. If a server has not answered by then, the response contains that

@@ -229,7 +229,7 @@ pub const fn may_be_connect(bytes: &[u8]) -> bool {
     matches!(bytes, [] | [b'C' | b'c', ..])
 }
 
-/// The fast path: a complete PUB or HPUB line in *canonical* form, with single spaces and CRLF.
+/// The fast path: a complete PUB or HPUB line in canonical form.
 ///
 /// Returns `None` for anything else, including errors, which [`any_line`] handles. The function and
 /// its helpers are inlined. Otherwise the helpers return their offsets through memory, which

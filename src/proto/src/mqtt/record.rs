@@ -1,8 +1,8 @@
 //! The JSON format of MQTT sessions in the `$MQTT_sess` stream, which is compatible with
 //! nats-server.
 //!
-//! This module also has the id of a QoS 2 message. Such a message is *staged* in a stream until the
-//! client sends PUBREL, and is then *released*: published to its subscribers.
+//! This module also has the id of a QoS 2 message, which is staged in a stream until the client
+//! sends PUBREL.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

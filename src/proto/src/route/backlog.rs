@@ -2,7 +2,7 @@
 //!
 //! Say a client of server A floods a slow subscriber on server B. B cannot simply stop reading the
 //! route, which other publishers share. Instead B reports the state of its recipients, and A pauses
-//! the client. A recipient *lags* if it does not keep up with its messages.
+//! the client.
 //!
 //! ```text
 //! +OK BACKLOG lag     all recent recipients of this connection's messages lag

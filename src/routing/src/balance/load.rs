@@ -2,9 +2,9 @@
 //! and how long they have waited.
 //!
 //! For example, a member's fastest response took 5 ms. It has answered requests 1 to 7, and
-//! requests 8 and 9 have waited for 300 ms. The member has two outstanding requests, and a *delay*
-//! of 295 ms. `policy` decides from the delay whether the member is stuck, and should be *skipped*
-//! in favour of another member.
+//! requests 8 and 9 have waited for 300 ms. The member has two outstanding requests, and a delay of
+//! 295 ms. `policy` decides from the delay whether the member is stuck, and should be *skipped* in
+//! favour of another member.
 
 use std::time::Duration;
 

@@ -6,11 +6,9 @@
 //! respond, it gives that worker's share to the other three.
 //!
 //! A response travels back through every shard that chose a hop for its request, so each shard
-//! learns and decides by itself, without any protocol. To a shard, a *member* is anything that it
-//! can pick: a subscription of one of its clients, or another shard or server, weighted by the
-//! number of workers behind it. If the hung worker shares a shard with working members, that shard
-//! skips the worker. If the worker is the only member on its shard or server, the previous hop
-//! skips that shard or server.
+//! learns and decides by itself, without any protocol. If the hung worker shares a shard with
+//! working members, that shard skips the worker. If the worker is the only member on its shard or
+//! server, the previous hop skips that shard or server.
 //!
 //! For each request, the router draws a member at random and calls `examine`. If the verdict is
 //! `Compare`, the router offers the other members to a `Comparison`, and takes the winner. The
@@ -125,7 +123,7 @@ struct Slots {
 /// A member that has been drawn for a request.
 struct Tracked {
     load: Load,
-    /// The slot of the member's queue group in `Services`, which calls a group a *service*.
+    /// The slot of the member's queue group in `Services`.
     service: usize,
     /// Whether the member is a client of this shard, rather than another shard or server. Only such
     /// a member's responses count in the group's statistics.

@@ -1,8 +1,8 @@
 //! The requests of one account that await a response, by reply subject.
 //!
-//! The *balancer* steers requests away from queue group members that have stopped responding. It
-//! records a request here when it gives the request to a member. A later message to the reply
-//! subject removes the record. A periodic *sweep* finds the requests that were never answered.
+//! The balancer records a request here when it gives the request to a member. A later message to
+//! the reply subject removes the record. A periodic *sweep* finds the requests that were never
+//! answered.
 //!
 //! Every published message could be a response, and hashing every subject would be costly. So the
 //! table also keeps the *shapes* of its reply subjects, a bit mask of their lengths and first

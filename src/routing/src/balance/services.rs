@@ -1,9 +1,6 @@
 //! The state that the balancer keeps per *service*: a queue group that gets requests, identified by
 //! account, filter and queue name.
 //!
-//! The *balancer* pairs the requests to a queue group with their responses, to steer requests away
-//! from members that are stuck.
-//!
 //! A service has the group's health (its usual latency), and may have statistics for monitoring. It
 //! exists while a tracked member refers to it. Its statistics stay for another minute or two after
 //! the group has become empty, so that they survive a restart of the members and are scraped once

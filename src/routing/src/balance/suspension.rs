@@ -1,7 +1,7 @@
 //! Suspends the tracking of a queue group that responds to nothing.
 //!
-//! The *balancer* tracks each request to a queue group in a table until the response arrives, to
-//! find the members that are stuck.
+//! The balancer tracks each request to a queue group in a table until the response arrives, to find
+//! the members that are stuck.
 //!
 //! Some publishers set a reply subject that nobody uses. Their requests teach the balancer nothing,
 //! and would fill the table that the other groups of the account need.

@@ -4,11 +4,11 @@
 //! messages and barriers share that queue, so they arrive in the order of posting. A *barrier* is a
 //! marker whose acknowledgement proves that the receiver has processed all earlier entries.
 //!
-//! The sender collects entries during one iteration of its event loop, a *turn*. At the end of the
-//! turn, `flush` pushes them and rings the receiver's doorbell, which wakes the receiver.
-//! Consecutive published messages are serialized into one buffer, a `MessageBatch`, so 500 small
-//! messages take one entry of the queue. Within a batch, messages that differ only in their bodies
-//! can be stored as one [`Run`]: the subject once, and then all the bodies.
+//! The sender collects entries during a turn. At the end of the turn, `flush` pushes them and rings
+//! the receiver's doorbell. Consecutive published messages are serialized into one buffer, a
+//! `MessageBatch`, so 500 small messages take one entry of the queue. Within a batch, messages that
+//! differ only in their bodies can be stored as one [`Run`]: the subject once, and then all the
+//! bodies.
 //!
 //! Nothing is dropped. If the queue has no room, the sender keeps the entries and tries again in
 //! the next turn. Above 8 MiB of undelivered messages a mailbox [is full](Mailboxes::is_full), and
@@ -272,7 +272,8 @@ pub struct MessageBatch {
     pub bodies_read: usize,
 }
 
-/// The messages of one entry of a batch. Their bodies have the same length.
+/// The messages of one entry of a batch. They differ only in their bodies, which have the same
+/// length.
 #[derive(Clone, Copy)]
 pub struct Run<'a> {
     /// The entry's encoded fields, without the message count, the publisher's token and the bodies.
@@ -303,8 +304,7 @@ pub struct MessageSource {
     pub no_echo: bool,
     /// The request id, if a lack of responders must be reported.
     pub request_id: Option<RequestId>,
-    /// The message was *redirected*: the member of a queue group for which it was meant had left,
-    /// so it was sent on. It is only for the named queue groups.
+    /// The message was redirected, and so is only for the named queue groups.
     pub is_redirected: bool,
     /// This server is the first to redirect the message. A message that another server has
     /// redirected is not sent on in search of a better member, or it could go round in circles.

@@ -5,9 +5,9 @@
 //! stands for 128 KiB, which are attributed to the first few messages of the segment that the
 //! sample falls into.
 //!
-//! A queue is a list of byte ranges, its *segments*. A segment either starts with a control line,
-//! so that parsing can start there, or is a payload whose control line ends the previous segment. A
-//! *shared* segment is in several queues, and can be of either kind.
+//! A segment of a queue either starts with a control line, so that parsing can start there, or is a
+//! payload whose control line ends the previous segment. A shared segment is in several queues, and
+//! can be of either kind.
 
 use std::collections::BTreeMap;
 

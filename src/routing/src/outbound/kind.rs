@@ -1,14 +1,7 @@
 //! What the router needs to know about the peer of a link to encode messages for it.
 //!
 //! For example, a route usually wants the account's name in each `RMSG`, a leaf node never does,
-//! and only some servers understand Ringmesh's protocol extensions. A *link* is one connection's
-//! socket and outbound queue. A *hub* is a server to which this server connects as a leaf node.
-//!
-//! A stream's newly elected leader must not store a message that an earlier leader has stored
-//! already. So the new leader subscribes in a *fence group*, a queue group with a random name. A
-//! message that names the group was routed after the election, so no earlier leader can have stored
-//! it. A peer that does not understand fence groups gets a PING instead, and the messages that
-//! follow its PONG count as routed after the election (see `router::fence`).
+//! and only some servers understand Ringmesh's protocol extensions.
 
 use std::collections::VecDeque;
 

@@ -1,24 +1,22 @@
 //! The socket, the outbound queue and the flow control state of each connection.
 //!
 //! A [`Link`] tracks the operations in flight on one socket, the output that waits to be sent, and
-//! whether the peer keeps up. It does no I/O itself. A shard's links live in a [`LinkTable`]. The
-//! index in that table is the connection's *slot*. The slot and a generation together are its
-//! *token*, which becomes stale when the connection is removed, so that a late completion cannot
-//! reach the slot's next user.
+//! whether the peer keeps up. It does no I/O itself. A shard's links live in a [`LinkTable`], by
+//! slot. A connection's token becomes stale when the connection is removed, so that a late
+//! completion cannot reach the slot's next user.
 //!
-//! A *turn* is one iteration of the shard's event loop. Output takes four steps:
+//! Output takes four steps:
 //!
 //! 1. The router gets the link from `LinkTable::writer` and appends to its queue. That marks the
 //!    link *dirty*, which puts it on the list to flush.
-//! 2. At the end of the turn, the shard calls `refill` for each dirty link. `refill` *seals* the
-//!    next part of the output: it passes the bytes through the connection's [`Transport`], for
-//!    compression, WebSocket framing and TLS.
+//! 2. At the end of the turn, the shard calls `refill` for each dirty link. `refill` seals the next
+//!    part of the output with the connection's [`Transport`], for compression, WebSocket framing
+//!    and TLS.
 //! 3. `take_batch` returns the bytes for one send.
 //! 4. When the send completes, the queue keeps whatever the socket did not accept.
 //!
 //! A route has a queue per account in front of step 2, so that accounts take turns. A connection to
-//! another Ringmesh server may also have a *resumable session*, which keeps sent bytes until the
-//! peer acknowledges them, and sends them again on a new socket after a fault.
+//! another Ringmesh server may also have a resumable session.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -192,8 +190,8 @@ impl ReceiveMode {
         }
     }
 
-    /// Adapts the size of bulk receives to what the connection may process in one turn, its
-    /// *budget*. Of the `len` bytes of the last receive, `rest` were left when the budget ran out.
+    /// Adapts the size of bulk receives to the connection's budget for one turn. Of the `len` bytes
+    /// of the last receive, `rest` were left when the budget ran out.
     #[must_use]
     pub fn adapted(self, len: usize, rest: usize) -> Self {
         let Self::Bulk(max) = self else { return self };
@@ -255,10 +253,9 @@ pub struct Link {
     pub unacked: Option<Box<Unacked>>,
     /// Keeps a newly elected stream leader from storing a delayed message a second time.
     ///
-    /// Each new leader subscribes in a queue group with a random name, its *fence*. These are the
-    /// fences of the leaders that were elected since the last PING that this peer has answered. A
-    /// message that the peer sends to such a group may be a late copy of a message that an earlier
-    /// leader has stored. See `router::fence`.
+    /// The fence groups of the leaders that were elected since the last PING that this peer has
+    /// answered. A message that the peer sends to such a group may be a late copy of a message that
+    /// an earlier leader has stored. See `router::fence`.
     pub unconfirmed_fences: Unconfirmed,
     /// The kind of peer, which decides how messages are encoded for it.
     pub kind: LinkKind,

@@ -8,9 +8,9 @@
 //! because it is probably still in the CPU cache. The free lists are bounded, and surplus blocks
 //! are deallocated.
 //!
-//! A large payload may instead get a *registered* block, in memory that is registered with io_uring
-//! for zero-copy sends. An ordinary block can be *frozen*, which makes it shared without a copy,
-//! for as long as a send or a retransmission may need it. It is *thawed* afterwards.
+//! A large payload may instead get a block from the registered pool, for zero-copy sends. An
+//! ordinary block can be *frozen*, which makes it shared without a copy, for as long as a send or a
+//! retransmission may need it. It is *thawed* afterwards.
 
 use std::sync::Arc;
 
@@ -47,7 +47,7 @@ pub struct Pool {
     medium: Vec<Vec<u8>>,
     large: Vec<Vec<u8>>,
     shared: Vec<Arc<Block>>,
-    /// Empty vectors for the *segments* of a `Batch`: the pieces of memory that one send writes.
+    /// Empty vectors for the segments of a `Batch`.
     lists: Vec<Vec<Segment>>,
     /// The emptied `Arc`s of thawed blocks. `freeze` reuses them, and so need not allocate.
     thawed: Vec<Arc<Block>>,

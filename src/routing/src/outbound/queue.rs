@@ -1,6 +1,6 @@
 //! The outbound byte queue of one connection.
 //!
-//! A queue holds encoded protocol data as a list of *segments*. Small messages are copied one after
+//! A queue holds encoded protocol data as a list of segments. Small messages are copied one after
 //! another into the last block, the *tail*. A payload of 2 KiB or more can instead be a reference
 //! to a shared block, so 100 subscribers of a 1 MiB message cost 100 control lines and no copy of
 //! the payload.
@@ -139,7 +139,7 @@ impl Queue {
 
     /// Copies the queued payloads from the ring's registered buffers to the heap.
     ///
-    /// The ring has a limited number of those buffers, and this *eviction* keeps slow connections
+    /// The ring has a limited number of those buffers, and this eviction keeps slow connections
     /// from holding them all. Segments that are already in a batch are not copied.
     pub fn evict(&mut self, pool: &mut Pool, eviction: &mut Eviction) {
         let appended = std::mem::take(&mut self.appended) as usize;

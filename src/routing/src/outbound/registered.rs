@@ -1,5 +1,4 @@
-//! Blocks (buffers) for large payloads in the *registered pool*: a fixed amount of memory that is
-//! registered with the shard's io_uring, and from which zero-copy sends are cheapest.
+//! Blocks for large payloads in the registered pool, from which zero-copy sends are cheapest.
 //!
 //! A payload's block is chosen before its recipients are known, so the pool is used whenever the
 //! shard has a connection that uses zero-copy sends. Other recipients treat such a block like any

@@ -1,12 +1,11 @@
 //! The output of a session that the peer has not acknowledged.
 //!
-//! A *session* is a byte stream between two servers that can continue on a new TCP connection. The
-//! peer then says how many bytes it has received, and this buffer supplies the rest again. The four
-//! offsets below count bytes from the beginning of the session.
+//! When a session continues on a new TCP connection, the peer says how many bytes it has received,
+//! and this buffer supplies the rest again. The four offsets below count bytes from the beginning
+//! of the session.
 //!
-//! Output arrives as *segments*, each of which is a range of a memory *block*. Bulk data is not
-//! copied: this buffer and the socket's send share the block. Small segments are copied, because
-//! each would keep a mostly empty block from being reused.
+//! Bulk data is not copied: this buffer and the socket's send share its block. Small segments are
+//! copied, because each would keep a mostly empty block from being reused.
 //!
 //! ```text
 //!   start        acknowledged            sent              end

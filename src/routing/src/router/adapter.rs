@@ -1,9 +1,9 @@
 //! Delivery to clients that speak a protocol other than NATS, such as MQTT.
 //!
-//! The *link* of such a client, which is the sending side of its connection, has an [`Adapter`].
-//! The router matches its subscriptions like any others, and then lends the adapter an [`Outlet`],
-//! through which the adapter writes the message in its own format. The limits on pending bytes,
-//! backpressure and the statistics stay with the router.
+//! The link of such a client has an [`Adapter`]. The router matches its subscriptions like any
+//! others, and then lends the adapter an [`Outlet`], through which the adapter writes the message
+//! in its own format. The limits on pending bytes, backpressure and the statistics stay with the
+//! router.
 
 use std::any::Any;
 

@@ -6,9 +6,6 @@
 //! `orders.*` and `orders.>`, and was also drawn for the group `workers`, it gets one `RMSG` that
 //! names `workers`. So the router first selects all servers, and `publish_to_servers` sends the
 //! copies at the end.
-//!
-//! A *plain* subscriber is a subscriber outside any queue group. A *hub* is a server to which this
-//! server connects as a leaf node.
 
 use ringmesh_auth::permissions::{Principal, namespace};
 use ringmesh_base::ids::ConnSlot;
@@ -314,8 +311,7 @@ pub(super) fn may_go_to_leaf(
         return false;
     }
     let subject = message.subject;
-    // A stream's leader subscribes in an internal queue group, a *fence*. For permissions, that
-    // counts as a plain subscription.
+    // For permissions, a subscription in a fence group counts as a plain subscription.
     let queue = fence::for_permissions(queue);
     // As in nats-server, the subjects that we may not receive from a hub can also be withheld from
     // that hub. `DeniedImports` says when.

@@ -1,16 +1,14 @@
 //! Adding and removing subscriptions, and the interest of other shards and servers.
 //!
-//! *Interest* says that an `Owner`, such as a route or another shard, has subscribers for a filter.
-//! For a queue group, its *weight* is the number of members. The interest of this shard's routes,
-//! leaf nodes and gateways is stored as one `Subscription` per owner, account, filter and queue
-//! group.
+//! The interest of this shard's routes, leaf nodes and gateways is stored as one `Subscription` per
+//! `Owner`, account, filter and queue group.
 //!
 //! The interest of other shards is stored differently, because every shard has a copy of it: with 8
-//! shards, 100,000 subjects would become 700,000 further subscriptions. Each account's `Sublist`,
-//! its index of filters, keeps that interest in compact entries, which this file calls *shared*. To
-//! route a message we need to know only an entry's owner. So each such owner has a single
-//! subscription per account, its *proxy*. The proxy is in no sublist, but a match reports the
-//! proxy's id for every entry of that owner.
+//! shards, 100,000 subjects would become 700,000 further subscriptions. Each account's `Sublist`
+//! keeps that interest in compact entries, which this file calls *shared*. To route a message we
+//! need to know only an entry's owner. So each such owner has a single subscription per account,
+//! its *proxy*. The proxy is in no sublist, but a match reports the proxy's id for every entry of
+//! that owner.
 
 use std::sync::Arc;
 

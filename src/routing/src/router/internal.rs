@@ -4,10 +4,9 @@
 //! router copies each message for them into a [`Delivered`](super::Delivered), together with the
 //! [`InternalId`] of the subscription, by which the shard finds the handler.
 //!
-//! The ids carry no logic, and the handlers are in other crates. A *slot* is an index into one of
-//! JetStream's tables on this shard: of streams, of *jobs* (snapshots and restores in progress), or
-//! of the links from mirrors and sources to their upstreams. A slot is reused after its entry has
-//! ended.
+//! The ids carry no logic, and the handlers are in other crates. Their slots refer to one of
+//! JetStream's tables on this shard: of streams, of jobs, or of the links from mirrors and sources
+//! to their upstreams.
 
 use ringmesh_base::jetstream::AckFormat;
 

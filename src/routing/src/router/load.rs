@@ -8,9 +8,8 @@
 //! - how much the publisher added to links to other servers that have a backlog. Such a link is
 //!   never closed for being slow, so its publishers wait even if other recipients keep up.
 //!
-//! A recipient is *slow* while it has a backlog that its socket does not take. It goes on *lagging*
-//! for a while after it has caught up, and *keeps up* otherwise. A link to a server *sheds* (drops)
-//! messages only as a last resort.
+//! A recipient is *slow* while it has a backlog that its socket does not take. A link to a server
+//! sheds messages only as a last resort.
 
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_proto::route::Recipients;
@@ -169,8 +168,8 @@ impl RecipientLoad {
         }
     }
 
-    /// Records a delivery to a route, gateway or leaf node. Returns false if the link must drop
-    /// (*shed*) the message.
+    /// Records a delivery to a route, gateway or leaf node. Returns false if the link must shed the
+    /// message.
     #[inline]
     pub(super) fn admit_to_server(
         &mut self,

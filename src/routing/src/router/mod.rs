@@ -1,10 +1,10 @@
 //! Subject matching and fan-out.
 //!
-//! The `Router` holds the subscriptions that one shard knows, in one *sublist* (a subject trie) per
-//! account. Given a `Message`, the router finds the matching subscriptions and appends the encoded
-//! message to the outbound queues of their connections. It does no I/O. It has two paths with the
-//! same result: [`publish`](Router::publish) for one message, and [`repeat`] for consecutive
-//! messages with the same control line.
+//! The `Router` holds the subscriptions that one shard knows, in one sublist per account. Given a
+//! `Message`, the router finds the matching subscriptions and appends the encoded message to the
+//! outbound queues of their connections. It does no I/O. It has two paths with the same result:
+//! [`publish`](Router::publish) for one message, and [`repeat`] for consecutive messages with the
+//! same control line.
 //!
 //! The `Origin` of a message decides where the message may go next. In a cluster a message takes
 //! one hop: if server A sends it to B, then B does not pass it on to C, because A has sent C a copy
@@ -12,10 +12,10 @@
 //!
 //! The first shard or server also chooses who serves each queue group, and names those groups in
 //! the copy that it sends. If the group's last member there has left in the meantime, the receiver
-//! *redirects* the message: it sends the message on, for that group only.
+//! redirects the message.
 //!
 //! Invariant: a subscription is in its account's sublist exactly while it is in `subscriptions`.
-//! The exception is a *proxy*, which stands for the interest of another shard (see `interest`).
+//! The exception is a proxy (see `interest`).
 
 mod adapter;
 mod balanced;
@@ -173,8 +173,7 @@ pub enum Origin<'a> {
         fencing: fence::Fencing,
     },
     /// A hub connected to this shard sent a request, and a service import has republished the
-    /// request in another account. A *hub* is a server to which this server connects as a leaf
-    /// node.
+    /// request in another account.
     HubRequest {
         /// The slot of the connection's link.
         slot: ConnSlot,
@@ -443,7 +442,7 @@ pub struct Router {
     pub overflowed: Vec<ConnSlot>,
     /// The `Outcome` of an earlier message, kept so that the next message can reuse its buffers.
     spare: Option<Box<Outcome>>,
-    /// When the current *turn*, or iteration, of the shard's event loop began.
+    /// When the current turn began.
     pub now: ringmesh_ring::Time,
     /// Whether to record deliveries for protocol tracing.
     pub trace: bool,

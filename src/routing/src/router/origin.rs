@@ -6,8 +6,7 @@
 //! twice. So each leaf node connection has an *origin cluster*, here `edge`, and neither messages
 //! nor interest return to the origin cluster that they came from.
 //!
-//! A *hub* is a server to which this server connects as a leaf node. All hubs count as one origin
-//! cluster.
+//! All hubs count as one origin cluster.
 //!
 //! Each shard numbers the origin clusters by itself, so messages and interest cross shards with the
 //! cluster's name instead of its id.

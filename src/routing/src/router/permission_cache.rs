@@ -1,12 +1,10 @@
 //! Caching of permission checks.
 //!
-//! A check costs about as much as delivering a small message. Each account's *sublist* (its table
-//! of subscriptions) has a bounded cache of matches by subject, and that cache therefore also
-//! records who may publish to a subject and which subscribers may receive it. Denials are not
-//! cached.
+//! A check costs about as much as delivering a small message. Each account's sublist has a bounded
+//! cache of matches by subject, and that cache therefore also records who may publish to a subject
+//! and which subscribers may receive it. Denials are not cached.
 //!
-//! A *link* is the router's record of a connection, and its *guard* enforces the permissions of the
-//! connection's user. A link without a guard may do anything.
+//! A link without a guard may do anything.
 //!
 //! Invariant: a change of permissions calls [`Router::invalidate`] before the next message.
 

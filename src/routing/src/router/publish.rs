@@ -1,13 +1,13 @@
 //! The publication of one message: match its subject, select the recipients, and deliver to them.
 //!
-//! 1. The account's sublist finds the *plain* subscriptions (outside any queue group) and the queue
-//!    groups that match the subject.
+//! 1. The account's sublist finds the plain subscriptions and the queue groups that match the
+//!    subject.
 //! 2. Each plain subscriber on this shard gets the message at once. For the interest of another
 //!    shard or server, the router only notes that the shard or server needs a copy.
 //! 3. Each queue group gets one member drawn (`queue_group`), which is treated in the same way.
 //! 4. Each noted server gets one copy, which names the groups that it must serve (`forward`).
 //! 5. The caller gets an `Outcome` with the rest: the other shards that need the message, and the
-//!    copies for *internal* subscriptions, which belong to JetStream and the server's own services.
+//!    copies for internal subscriptions.
 
 use ringmesh_auth::permissions::namespace::Namespace;
 use ringmesh_base::ids::{AccountId, ConnSlot, SubscriptionId};

@@ -1,8 +1,8 @@
 //! Picks the member of a queue group that gets a message.
 //!
-//! A *member* is a subscription on this shard, or another shard or server, whose *weight* is the
-//! number of subscribers behind it. With one client here and a route that leads to three, the route
-//! is picked for three messages in four.
+//! A *member* is a subscription on this shard, or another shard or server, which counts by its
+//! weight. With one client here and a route that leads to three, the route is picked for three
+//! messages in four.
 //!
 //! Members are divided into *tiers* (`Rank`): this cluster's clients, then its leaf nodes, then
 //! other clusters. A tier is used only if no member of an earlier tier takes the message. Within a
@@ -15,12 +15,6 @@
 //! of the same tier.
 //!
 //! The last tier is the members behind [suspected](LinkHealth::Suspected) links.
-//!
-//! A message is *redirected* if it arrives for a member that has left, and is passed on to another
-//! shard or server for that queue group only.
-//!
-//! A *fence group* is a queue group whose only member is a stream's leader. Its name is new for
-//! each election, so that the leader takes no message that an earlier leader may have stored.
 
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::report::LinkHealth;

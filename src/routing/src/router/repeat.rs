@@ -5,7 +5,7 @@
 //! once, and encodes the control line that each will get, its *head*, such as `MSG ticks 1 64`. The
 //! result is cached until the account's subscriptions change.
 //!
-//! `publish_repeated` then delivers the whole *run* of 200 messages. Recipients with the same head,
+//! `publish_repeated` then delivers the whole run of 200 messages. Recipients with the same head,
 //! such as clients that use the same sid, form a group. The run is encoded once per group, and the
 //! group's members share those bytes. The run also crosses to another shard in one piece, and takes
 //! the same path there.
@@ -140,8 +140,7 @@ impl Router {
         let matches = self.sublists[template.account].matches(template.subject);
         // A client's message needs a member drawn for each queue group. A message from a route or
         // another shard goes only to the queue groups that it names, and here it names none. The
-        // exception is a *fence group*, the queue group in which a stream's leader subscribes: it
-        // may take a message that does not name it.
+        // exception is a fence group: it may take a message that does not name it.
         if matches
             .queues
             .iter()

@@ -112,10 +112,9 @@ impl Router {
         let own = self.subscriptions.get(of.index())?;
         let subject = import.wanted_by(&own.subject)?;
         let account = self.accounts.find(import.exporter.as_bytes())?;
-        // A stream subscribes in a *fence group*, a queue group of which its leader is the only
-        // member. A group gets a message only once, but a stream that imports the message under two
-        // subjects must store it twice. So each import gets a group of its own. The same goes for a
-        // stream behind a leaf node.
+        // A stream subscribes in a fence group. A queue group gets a message only once, but a
+        // stream that imports the message under two subjects must store it twice. So each import
+        // gets a group of its own. The same goes for a stream behind a leaf node.
         let queue = own.queue.as_deref().map(|name| match importer {
             Importer::Stream(_) => fence::imported_group(name, import),
             Importer::Leaf(..) if fence::is_group(name) => fence::imported_group(name, import),

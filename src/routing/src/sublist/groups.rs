@@ -1,4 +1,4 @@
-//! The queue groups of a *sublist* (a trie of subscriptions), and the choice of a member.
+//! The queue groups of a sublist, and the choice of a member.
 //!
 //! To NATS, the subscriptions `orders.* workers` and `orders.> workers` are in the same queue
 //! group: a message to `orders.new` goes to only one of them. Here, a `Group` holds the members

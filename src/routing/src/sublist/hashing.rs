@@ -1,7 +1,6 @@
 //! The hash functions of a sublist.
 //!
-//! A *sublist* is one account's table of subscriptions. It hashes subjects, their single tokens,
-//! and the prefixes of filters.
+//! A sublist hashes subjects, their single tokens, and the prefixes of filters.
 //!
 //! Clients choose their subjects, and could choose thousands that collide to make every lookup
 //! slow. So each sublist hashes with a seed that clients do not know.

@@ -1,8 +1,5 @@
 //! The members of one filter, or of one queue group of one filter.
 //!
-//! A *member* is a subscription as the subject trie stores it: its id, and its *weight*, the number
-//! of subscribers that it stands for.
-//!
 //! A single member, the common case, is stored inline. Large sets are indexed, so that removal
 //! takes constant time.
 

@@ -2,15 +2,15 @@
 //!
 //! A [`Sublist`] answers one question: which subscriptions match this subject? It is a trie of
 //! filter tokens (`trie`) behind a bounded cache of results (`cache`). For `orders.new`, the
-//! `Matches` might list two *plain* subscriptions (outside any queue group), on `orders.*` and `>`,
-//! and the queue group `workers`. `Groups` then picks one member of the group by weight.
+//! `Matches` might list two plain subscriptions, on `orders.*` and `>`, and the queue group
+//! `workers`. `Groups` then picks one member of the group by weight.
 //!
 //! The sublist stores only subscription [ids](SubscriptionId), each as a `Member`. The caller maps
 //! the ids to clients, shards and servers.
 //!
 //! The interest of other shards is not in the trie, but in a more compact table (`shared`) whose
-//! entries have no ids of their own. A match reports such an entry with the id of a *proxy*: one
-//! subscription that stands for all the interest of the entry's owner in the account.
+//! entries have no ids of their own. A match reports such an entry with the id of its owner's
+//! proxy.
 //!
 //! Invariant: an insertion, removal or weight change invalidates every cached result that its
 //! filter matches.

@@ -1,8 +1,7 @@
 //! A compact table of the filters for which other shards have subscribers.
 //!
 //! An entry belongs to an *owner*, such as the clients of shard 2 or the routes of shard 3. It
-//! names that owner by the id of its *proxy*: one subscription that stands for all the owner's
-//! interest in the account.
+//! names that owner by the id of its proxy.
 //!
 //! Every shard must know the interest of all others, so the size of an entry is multiplied by the
 //! number of shards. An entry here takes about 40 bytes, however long its filter is: the entry
@@ -55,7 +54,7 @@ pub(super) struct SharedInterest {
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) key: SharedKey,
-    /// The owner's proxy, and the *weight*: how many members of the queue group the owner has.
+    /// The owner's proxy, and the owner's weight in the queue group.
     pub(super) member: Member,
     /// The entries of one filter form a list, so that a search compares that filter once.
     next: u32,

@@ -4,10 +4,8 @@
 //! which it may have to forward a message: other servers, and other shards. The `Owner` says which
 //! of these a subscription belongs to.
 //!
-//! An *origin cluster* is the cluster that a leaf node belongs to. A leaf node's subscriptions
-//! record its origin cluster, so that a message never returns to the cluster that it came from. A
-//! *shadow* is the copy of a subscription in an account from which the subscriber imports. A *link*
-//! is a connection's socket and outbound queue.
+//! A leaf node's subscriptions record its origin cluster, so that a message never returns to the
+//! cluster that it came from.
 
 use std::sync::Arc;
 

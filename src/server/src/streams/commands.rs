@@ -1,12 +1,7 @@
 //! The `ringmesh store` subcommands.
 //!
 //! `import` converts the store of a nats-server. `verify` reads a stopped server's store and
-//! reports damage by *partition*, the storage of one stream. `list`, `restore` and `discard` handle
-//! *abandoned replicas*: replicas that a server can no longer use, but keeps because they may hold
-//! the only copy of some messages.
-//!
-//! Ringmesh's files are in a directory called the *home*. That is `<store_dir>/jetstream`, or
-//! `<store_dir>/jetstream/$G/ringmesh` if a nats-server store was converted.
+//! reports damage by partition. `list`, `restore` and `discard` handle abandoned replicas.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

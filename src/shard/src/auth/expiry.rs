@@ -1,8 +1,7 @@
 //! Expiry of user and account JWTs.
 //!
-//! A connection is closed when the JWT of its user or account expires. Its *session*, the
-//! connection's protocol state, has the time of the expiry. A reload can change that time, so the
-//! timer's handler checks it again.
+//! A connection is closed when the JWT of its user or account expires. Its session has the time of
+//! the expiry. A reload can change that time, so the timer's handler checks it again.
 
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::ConnSlot;

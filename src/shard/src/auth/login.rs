@@ -2,8 +2,8 @@
 //!
 //! Every accepted connection except a route logs in here, whatever its listener and protocol.
 //! `check_credentials` gives a `Verdict`. If that is an acceptance, `open_session` binds the
-//! connection to its account and permissions. A *session* is a connection's protocol state. It
-//! exists before the login, but handles traffic only once it is *open*.
+//! connection to its account and permissions. A session exists before the login, but handles
+//! traffic only once it is *open*.
 //!
 //! Three things can make a login wait, with the connection paused: a bcrypt check on a worker
 //! thread, an auth callout, and the lookup of an unknown account. Where no credentials are

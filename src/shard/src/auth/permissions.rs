@@ -1,7 +1,7 @@
 //! Publish and subscribe permissions.
 //!
-//! A connection whose user has permissions gets a *guard*, which enforces them. The guard is kept
-//! in the *link*, the connection's output side, because it also filters deliveries.
+//! A connection whose user has permissions gets a guard. The guard is kept in the link, because the
+//! guard also filters deliveries.
 //!
 //! A client that repeats a control line such as `PUB ticks 64` takes a *fast path*, which caches
 //! that line and skips authorization. So the cache must be cleared whenever the same line could get

@@ -1,8 +1,7 @@
 //! Reauthentication after a configuration reload.
 //!
 //! A reload can remove a user or change its password, account or limits. So the credentials of
-//! every open connection are checked again, and its *session*, the state of its login, is updated
-//! or closed.
+//! every open connection are checked again, and its session is updated or closed.
 //!
 //! A bcrypt check takes long, and runs on a worker thread. Meanwhile the client stays connected and
 //! is not paused: nearly all checks succeed, and a pause would stall the last of 1,000 clients

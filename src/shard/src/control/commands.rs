@@ -1,7 +1,6 @@
 //! Executes control plane commands, including reloads.
 //!
-//! The *control plane* is the thread for configuration, monitoring and cluster membership. It owns
-//! no connections, so it sends a `ShardCommand` to a *shard*, a thread that does. `on_command`
+//! The control plane owns no connections, so it sends a `ShardCommand` to a shard. `on_command`
 //! passes each command to the part of the shard that handles it.
 
 use std::sync::Arc;
@@ -132,8 +131,8 @@ impl Reloader<'_> {
         self.routing.incoming.invalidate_publish_cache();
         self.route().on_reload(&before.routes);
         self.jetstream().update_jetstream_accounts();
-        // Imports may have changed. Rebuild the *shadows*, the subscriptions that stream imports
-        // make in the exporting accounts, and the interest that leaf nodes are sent for imports.
+        // Imports may have changed. Rebuild the shadows, and the interest that leaf nodes are sent
+        // for imports.
         self.subscriptions().renew_shadows(&before);
         crate::protocols::leaf::refresh_imports(&mut self.subscriptions());
         self.subscriptions().end_requests_of_removed_accounts(&before.accounts);

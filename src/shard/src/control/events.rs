@@ -1,8 +1,7 @@
 //! Events for the control plane, batched per turn: messages for internal subscriptions, changed
 //! connection counts, and client connects and disconnects.
 //!
-//! The control plane is the thread that serves `$SYS`. The shard collects the events during a
-//! *turn*, one iteration of its event loop, and `emit_events` sends them at its end. An account
+//! The shard collects the events during a turn, and `emit_events` sends them at its end. An account
 //! whose connection count changed 100 times in the turn is reported once.
 //!
 //! Describing a client is costly, so a connect or disconnect event is generated only if somebody

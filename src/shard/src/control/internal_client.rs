@@ -2,7 +2,7 @@
 //!
 //! The control plane is a thread without a router, but must answer requests such as
 //! `$SYS.REQ.SERVER.PING`. So it sends `InternalCommand`s to a shard, which subscribes and
-//! publishes on its behalf. An *internal* subscription has a number instead of a connection.
+//! publishes on its behalf. An internal subscription has a number instead of a connection.
 //! `dispatch_internal` uses that number to hand each matching message to JetStream, to MQTT, to the
 //! code for service imports, or to the control plane.
 

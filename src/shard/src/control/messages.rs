@@ -1,10 +1,4 @@
 //! Commands from the control plane, and work that a shard offloads.
-//!
-//! A *shard* is a thread that serves connections, and the *control plane* is the thread for
-//! configuration, monitoring and cluster membership.
-//!
-//! Several commands concern a *resumable session*: a link to another Ringmesh server that survives
-//! the failure of its TCP connection.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

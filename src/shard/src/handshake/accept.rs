@@ -1,10 +1,9 @@
 //! Accepted connections, up to the start of their session.
 //!
 //! One shard accepts a listener's connections, and `assign_connection` passes each to the shard
-//! that will serve it. There, `adopt_client` creates the *link* (the socket and its outbound queue)
-//! and the *session* (the protocol state), and normally sends INFO. After the TLS handshake and the
-//! WebSocket upgrade, if the listener has those, `begin_session` starts the timers for the login
-//! and for PINGs.
+//! that will serve it. There, `adopt_client` creates the link and the session, and normally sends
+//! INFO. After the TLS handshake and the WebSocket upgrade, if the listener has those,
+//! `begin_session` starts the timers for the login and for PINGs.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;

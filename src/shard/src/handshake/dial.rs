@@ -4,8 +4,7 @@
 //! operation with a timeout, and either starts the protocol on the new socket or reports the
 //! failure.
 //!
-//! A *resumable session* is a link to another Ringmesh server that survives the failure of its TCP
-//! connection. Such a session dials by itself, and gets the failure of a dial directly.
+//! A resumable session dials by itself, and gets the failure of a dial directly.
 //!
 //! A `Token` names the owner of an I/O operation or a timer, normally by its connection slot. A
 //! dial has no slot yet, so its token has an index from `DIALS` upwards.

@@ -6,9 +6,8 @@
 //!                           └── other input, if TLS is optional ───────────▲
 //! ```
 //!
-//! `0x16` is the first byte of a TLS handshake, and the *session* is the connection's own protocol,
-//! such as NATS or MQTT. With `ocsp_peer`, a complete handshake is `Checking` until
-//! [`revocation`](super::revocation) has accepted the client's certificates.
+//! `0x16` is the first byte of a TLS handshake. With `ocsp_peer`, a complete handshake is
+//! `Checking` until [`revocation`](super::revocation) has accepted the client's certificates.
 //!
 //! One handshake costs as much CPU time as hundreds of messages. Its steps therefore run on worker
 //! threads, so that a connection storm delays no message. Without workers, as in simulations, they
@@ -480,7 +479,7 @@ impl Handshaker<'_> {
     ) -> TlsProgress {
         let slot = ConnSlot::of(token);
         self.logins.handshakes.remove(slot);
-        // A reload may have changed `pinned_certs` (the *pins*) during the handshake.
+        // A reload may have changed `pinned_certs` during the handshake.
         if self.tls_at(slot).is_some_and(|options| !satisfies_pins(&tls, &options.pins)) {
             return self.fail_handshake(slot, &TlsError::NotPinned);
         }

@@ -52,8 +52,7 @@ pub(super) struct DeferredRequests {
 /// Whether a subject is forwarded to the JetStream API in the system account.
 ///
 /// Administrative requests are not: forwarding them would lend an ordinary account the system
-/// account's rights. Nor are the three kinds of request that the *asset*, the stream or consumer,
-/// answers itself.
+/// account's rights. Nor are the three kinds of request that the stream or consumer answers itself.
 pub(crate) fn is_imported(subject: &[u8]) -> bool {
     tenant_operation(subject).is_some_and(|op| !op.is_served_by_asset())
 }

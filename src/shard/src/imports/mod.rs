@@ -5,8 +5,8 @@
 //! subscribes and sets timers.
 //!
 //! A request to an imported service is published again in the exporting account, with a generated
-//! reply subject that maps the response back. A stream import instead adds a *shadow* subscription
-//! to the exporting account, which propagates like any other interest.
+//! reply subject that maps the response back. A stream import instead adds a shadow subscription to
+//! the exporting account, which propagates like any other interest.
 
 mod driver;
 pub(crate) mod jetstream_import;

@@ -6,10 +6,10 @@
 //! requester's account and inbox.
 //!
 //! Each shard receives the responses through one wildcard subscription per responding account,
-//! `_R_.<shard>.>`. JetStream pull requests (*pulls*) are the exception; see
-//! [`pulls`](super::pulls). A request ends with its first response, unless the export allows a
-//! stream of responses. Such a stream ends with an empty message, or when the export's response
-//! threshold passes without a response.
+//! `_R_.<shard>.>`. JetStream pull requests are the exception; see [`pulls`](super::pulls). A
+//! request ends with its first response, unless the export allows a stream of responses. Such a
+//! stream ends with an empty message, or when the export's response threshold passes without a
+//! response.
 //!
 //! Bounds: an importer's pending requests have a limit in bytes. At that limit, the oldest request
 //! to the exporter that holds the most is *evicted*, and its client gets status 503. A service that

@@ -90,9 +90,9 @@ impl<'a> ServiceChain<'a> {
 
 /// The origin of a request in the exporting account.
 ///
-/// A *hub* is a server to which this server connects as a leaf node. The hub sends its request to
-/// every member of this cluster, and each member imports it. The origin `HubRequest` keeps the
-/// imported copy from crossing routes, or the service would get the request several times.
+/// A hub sends its request to every member of this cluster, and each member imports it. The origin
+/// `HubRequest` keeps the imported copy from crossing routes, or the service would get the request
+/// several times.
 pub(super) fn origin_in_exporter<'a>(
     slot: ConnSlot,
     request: &Message<'_>,

@@ -1,7 +1,4 @@
 //! Stream imports: which subscriptions get shadows in the exporting account.
-//!
-//! A *shadow* is a second subscription, in the account from which a subscriber imports. It receives
-//! the exporter's messages on behalf of the original subscription.
 
 use ringmesh_auth::account::Accounts;
 use ringmesh_base::ids::{AccountId, SubscriptionId};

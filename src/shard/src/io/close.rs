@@ -5,16 +5,15 @@
 //!   └── socket error or slow consumer ───────────────────────────────────────▲
 //! ```
 //!
-//! A connection has a *session*, its protocol state, and a *link*, its socket and outbound queue.
-//! `close` removes the session at once, and the diagram shows the link's `Closing` state from then
-//! on. Closing a socket with unread input makes the kernel send a reset, and the peer may then
-//! never see our final `-ERR`. So we first flush the output (`Draining`). Then we shut down only
-//! the write side, and discard input until EOF or a timeout (`Lingering`). The module `drain`
+//! `close` removes a connection's session at once, and the diagram shows the link's `Closing` state
+//! from then on. Closing a socket with unread input makes the kernel send a reset, and the peer may
+//! then never see our final `-ERR`. So we first flush the output (`Draining`). Then we shut down
+//! only the write side, and discard input until EOF or a timeout (`Lingering`). The module `drain`
 //! decides how long both states may last.
 //!
 //! `Ending` waits for the sends and receives that are still in flight on the socket. After that the
-//! socket is closed (`Gone`). The connection's *slot*, its index in the shard's tables, is freed
-//! once the connection's subscriptions have been removed.
+//! socket is closed (`Gone`). The connection's slot is freed once the connection's subscriptions
+//! have been removed.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Decoding of TLS, WebSocket and compressed input, before the protocol parser sees it.
 //!
-//! Input passes through the connection's *transport*, which decrypts, unframes and decompresses it,
-//! and then goes to `read` like plaintext. A few compressed bytes can expand to megabytes, so the
-//! transport decodes a bounded chunk at a time, and returns `Progress::Paused` if it has more.
+//! Input passes through the connection's transport, and then goes to `read` like plaintext. A few
+//! compressed bytes can expand to megabytes, so the transport decodes a bounded chunk at a time,
+//! and returns `Progress::Paused` if it has more.
 //!
 //! For most connections we decode chunk after chunk, unless the connection itself is paused, for
 //! example by backpressure. A route decodes one chunk per iteration of the event loop, and is

@@ -1,7 +1,6 @@
 //! Takes the registered pool back from slow consumers and slow publishers.
 //!
-//! The *registered pool* is a fixed amount of memory that is registered with io_uring, from which
-//! zero-copy sends are cheapest. Large payloads are received into it. A consumer that stops
+//! Large payloads are received into the registered pool, whose size is fixed. A consumer that stops
 //! reading, or a publisher that stops in the middle of a payload, would hold its blocks
 //! indefinitely. So when the pool runs out, an *eviction* copies all such payloads to the heap.
 

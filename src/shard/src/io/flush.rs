@@ -1,17 +1,16 @@
 //! Flushing: at the end of a turn, each connection with new output gets one send.
 //!
-//! A *turn* is one iteration of the event loop, and a *link* is a connection's socket and outbound
-//! queue. Delivering a message only appends to the recipient's queue, and marks its link *dirty*.
-//! `flush` then starts one send per dirty link, so 100 messages for a subscriber in one turn cost
-//! one send. A link has at most one send in flight. When that send completes, `sent` marks the link
-//! dirty again if output remains.
+//! Delivering a message only appends to the recipient's queue, and marks its link dirty. `flush`
+//! then starts one send per dirty link, so 100 messages for a subscriber in one turn cost one send.
+//! A link has at most one send in flight. When that send completes, `sent` marks the link dirty
+//! again if output remains.
 //!
 //! The flush is also where a link's backlog is examined: whether the recipient has fallen behind or
 //! overflowed, and how much it adds to the server's total of pending bytes.
 //!
-//! A link is `refused` while its socket is the bottleneck, because the socket did not take
-//! all of the last send. The kernel reads the memory of a zero-copy send after that send has
-//! completed, so the memory stays in use until a second completion *releases* it.
+//! A link is `refused` while its socket is the bottleneck, because the socket did not take all of
+//! the last send. The kernel reads the memory of a zero-copy send after that send has completed, so
+//! the memory stays in use until a second completion releases it.
 
 use std::sync::atomic::Ordering;
 
@@ -158,8 +157,7 @@ impl Writer<'_> {
         } else if self.cx.options.is_behind(link) {
             incidents.on_stall(Recipient { slot, link, sessions, accounts }, self.cx.now);
         }
-        // A link to another server *sheds* when it drops messages because its peer does not keep
-        // up. Report the drops, if a report is due.
+        // Report the messages that the link has shed, if a report is due.
         if let Some(shedding) = &mut link.shedding
             && let Some((account, messages)) = shedding.take_report(self.cx.now)
         {

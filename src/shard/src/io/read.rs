@@ -8,13 +8,13 @@
 //!   and continues from its own buffer.
 //! - A large payload is incomplete. It is assembled directly in the shared block from which it will
 //!   be sent to the subscribers.
-//! - The connection is *paused*: it has used up its share of this turn of the event loop, or it
+//! - The connection is paused: it has used up its share of this turn of the event loop, or it
 //!   waits, say for a slow recipient, for its login, or for other shards to catch up before its
 //!   PONG. Its remaining input is buffered until it is resumed. If much input piles up, we stop
 //!   receiving, and TCP holds the peer back.
 //!
-//! Each turn has a *budget* of work, of which one connection may use only a *share*, so that a busy
-//! connection cannot delay the others.
+//! One connection may use only a share of a turn's budget, so that a busy connection cannot delay
+//! the others.
 //!
 //! Here a `Publisher` is the input side of any connection, including a route.
 

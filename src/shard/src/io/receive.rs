@@ -2,10 +2,10 @@
 //!
 //! A connection has at most one receive in flight; to *arm* it is to submit that receive. A quiet
 //! connection has a multishot receive (`ReceiveMode::Light`), which keeps delivering input. A busy
-//! connection has one-shot *bulk* receives, and is armed again only when its previous input has
-//! been executed, so that TCP holds back a peer that we cannot keep up with. A receive ends early
-//! if the ring has no free buffer. The connection is then *starved*, and is armed again at the end
-//! of a *turn*, one iteration of the event loop.
+//! connection has one-shot bulk receives, and is armed again only when its previous input has been
+//! executed, so that TCP holds back a peer that we cannot keep up with. A receive ends early if the
+//! ring has no free buffer. The connection is then *starved*, and is armed again at the end of a
+//! turn.
 
 use std::collections::VecDeque;
 

@@ -1,9 +1,8 @@
 //! Protocol responses: PONG, `+OK`, `-ERR` and status 503.
 //!
 //! A PONG promises that the client's earlier operations have taken effect. If they have affected
-//! other *shards*, the server's other event loop threads, then a *barrier* is posted to those
-//! shards behind the operations. The client is paused, and gets its PONG once all of those shards
-//! have acknowledged the barrier.
+//! other shards, then a barrier is posted to those shards behind the operations. The client is
+//! paused, and gets its PONG once all of those shards have acknowledged the barrier.
 
 use ringmesh_base::close::ErrorText;
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet};

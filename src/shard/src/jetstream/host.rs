@@ -1,5 +1,5 @@
-//! Hosts JetStream on a shard: feeds it queued messages at the end of each *turn* of the event
-//! loop, and publishes its output.
+//! Hosts JetStream on a shard: feeds it queued messages at the end of each turn, and publishes its
+//! output.
 //!
 //! JetStream is a subscriber inside the shard. A message that matches its subscriptions is not
 //! handled at once, but queued in the `Inbox`. At the end of the turn, `run_jetstream` passes the
@@ -156,9 +156,8 @@ impl JetStreamHost {
             || !self.is_idle(holds)
     }
 
-    /// Whether JetStream must run even in a turn that *yields*, that is, puts off its bulk work to
-    /// flush core NATS traffic first. On a busy machine turns are far apart, and skipping one turn
-    /// would double the gap between Raft heartbeats.
+    /// Whether JetStream must run even in a turn that yields. On a busy machine turns are far
+    /// apart, and skipping one turn would double the gap between Raft heartbeats.
     pub(crate) fn is_overdue(&self, now: Time) -> bool {
         now.since(self.ran_at) >= OVERDUE_AFTER
             && self.jetstream.as_deref().is_some_and(JetStream::is_clustered)

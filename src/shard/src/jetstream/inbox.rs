@@ -14,10 +14,9 @@
 //!
 //! When a dequeued message is for a stream that cannot take it yet, the stream keeps it in a
 //! [`StreamBacklog`] of its own. The same thresholds apply to that backlog, but only for publishes
-//! to that stream. While a stream is *stuck*, which means that it has made no progress for seconds,
-//! a publish with a reply subject is rejected at the limit instead of throttled. Throttling would
-//! also stop the connection's publishes to healthy streams. A rejection is safe here, because the
-//! reply tells the publisher about it.
+//! to that stream. While a stream is stuck, a publish with a reply subject is rejected at the limit
+//! instead of throttled. Throttling would also stop the connection's publishes to healthy streams.
+//! A rejection is safe here, because the reply tells the publisher about it.
 //!
 //! Replication messages and rejected messages have separate queues, which every run of JetStream
 //! drains completely.

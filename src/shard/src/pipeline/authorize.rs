@@ -17,9 +17,8 @@
 //! the server's APIs. A sender's `Trust` says whether it is a client, a leaf node, a hub, or a peer
 //! (a route or gateway).
 //!
-//! A *dead letter* is a message that a consumer has given up on and passes to another stream. The
-//! consumer removes the original once that stream confirms the copy, so the subjects of those
-//! confirmations are protected too.
+//! A consumer removes a message once another stream confirms its dead letter, so the subjects of
+//! those confirmations are protected too.
 
 use ringmesh_auth::permissions::namespace::{self, Namespace};
 use ringmesh_auth::permissions::stream_access::StreamAccess;

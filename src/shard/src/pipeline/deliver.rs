@@ -132,9 +132,8 @@ impl Pipeline<'_> {
         })
     }
 
-    /// The fast path for a *run* from another shard: messages that differ only in their bodies.
-    /// Delivers as many of them as the budget allows. `message` is the first, and `last` caches the
-    /// recipients of the previous run.
+    /// The fast path for a run from another shard. Delivers as many of its messages as the budget
+    /// allows. `message` is the first, and `last` caches the recipients of the previous run.
     ///
     /// Returns the bytes of bodies consumed, or 0 if the first message needs
     /// [`deliver`](Self::deliver).
@@ -232,9 +231,8 @@ impl Pipeline<'_> {
                     groups: &[],
                     is_redirected: false,
                     leaf_cluster,
-                    // This value has no effect. It concerns only *fence groups*, the queue groups
-                    // in which the leaders of streams subscribe, and the fast path declines every
-                    // subject that has such a group.
+                    // This value has no effect. It concerns only fence groups, and the fast path
+                    // declines every subject that has such a group.
                     fencing: Fencing::ByPing(slot),
                 };
                 Some(PublishTemplate { account, subject, reply, origin })
@@ -298,8 +296,8 @@ impl Pipeline<'_> {
         wants_responders: bool,
         message: &Message<'_>,
     ) -> Box<Outcome> {
-        // Some subjects are reserved for certain kinds of publisher (*principals*). For example, a
-        // NATS client must not write the state of MQTT sessions. Such a message reaches nobody.
+        // Some subjects are reserved for certain principals. For example, a NATS client must not
+        // write the state of MQTT sessions. Such a message reaches nobody.
         if !message.principal.may_address(message.account, message.subject) {
             return Box::default();
         }

@@ -8,7 +8,7 @@
 //!
 //! | stage | what it does |
 //! |---|---|
-//! | headers | handles *directives*: headers that servers act on, such as `Nats-Trace-Dest` |
+//! | headers | handles directives, such as `Nats-Trace-Dest` |
 //! | map | applies the account's subject mappings |
 //! | authorize | checks permissions, and refuses reserved subjects |
 //! | import | sends a copy to each service of another account that is imported on the subject |

@@ -2,8 +2,8 @@
 //!
 //! Most connections need few of the publish pipeline's stages: their account has no mappings or
 //! imports, and their user has no permissions. `Stages` collects those facts as flags, so that 100
-//! messages from one socket read look up the connection's state (its *session*) and the account
-//! once instead of 100 times.
+//! messages from one socket read look up the connection's session and the account once instead of
+//! 100 times.
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::{HeaderSupport, Sender, Session};

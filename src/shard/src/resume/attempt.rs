@@ -1,13 +1,12 @@
 //! The connections that a resumable session dials: to continue on them, or to probe its peer.
 //!
-//! A *resumable session* is a route, leaf node or gateway link between Ringmesh servers that
-//! outlives its TCP connection. After a fault it dials again, and each such connection is an
-//! *attempt*, with its own *slot* in the table of connections.
+//! After a fault a resumable session dials again, and each attempt has its own slot in the table of
+//! connections.
 //!
 //! An attempt reads the INFO, and checks that the same server has answered. It then sends CONNECT
-//! with the *claim*, which names the session and has its secret. If the peer answers `+OK RESUMED`,
-//! the attempt's socket is handed to the session. The side that accepted a route only *probes*: it
-//! dials to learn whether its peer is gone, and sends no claim.
+//! with the claim. If the peer answers `+OK RESUMED`, the attempt's socket is handed to the
+//! session. The side that accepted a route only *probes*: it dials to learn whether its peer is
+//! gone, and sends no claim.
 
 use std::net::SocketAddr;
 use std::time::Duration;

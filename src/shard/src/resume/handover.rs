@@ -1,11 +1,9 @@
 //! Gives the socket of a new connection to the interrupted session that it resumes.
 //!
-//! A *resumable session* lets a link to another Ringmesh server, with its queues and interest,
-//! outlive its TCP connection. The replacement begins as an ordinary connection, with a link and a
-//! *protocol session* of its own: the state of a route, gateway or leaf node connection. "Session"
-//! alone means the resumable session here. The replacement's CONNECT has a *claim*, which names the
-//! session and has its secret. Once the connection is authenticated, only its socket and transport
-//! are kept.
+//! The replacement for a failed connection begins as an ordinary connection, with a link and a
+//! protocol session of its own. "Session" alone means the resumable session here. The replacement's
+//! CONNECT has a claim. Once the connection is authenticated, only its socket and transport are
+//! kept.
 //!
 //! Both servers do this. The server that has dialled already knows the session, and learns from its
 //! peer the *offset*: how many bytes of the session's output have arrived. The server that has

@@ -1,9 +1,5 @@
 //! The driver of resumable sessions, for routes, leaf nodes and gateways alike.
 //!
-//! A *resumable session* lets a link between two Ringmesh servers outlive its TCP connection. Each
-//! side keeps its output until the other acknowledges it, and sends the rest again on a new
-//! connection. The *claim* names the session to continue, and has its secret.
-//!
 //! The state machine is [`Resumable`], which belongs to a link. This module feeds it, and finds it
 //! a new connection after a fault:
 //!

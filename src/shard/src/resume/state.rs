@@ -1,10 +1,8 @@
 //! What a shard knows about resumable sessions, besides the state in their links.
 //!
-//! A *resumable session* lets a *link*, the state and queued output of a connection to another
-//! Ringmesh server, outlive its TCP connection. After a fault, one side dials a new connection, an
-//! *attempt*. The attempt's CONNECT has a *claim*, which names the session and has its secret. Once
-//! the peer has admitted the claim, the new socket moves to the session's link, and passes through
-//! `leaving`, `detaching` and `arriving` on the way.
+//! After a fault, one side makes an attempt, whose CONNECT has a claim. Once the peer has admitted
+//! the claim, the new socket moves to the session's link, and passes through `leaving`, `detaching`
+//! and `arriving` on the way.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,9 +1,7 @@
 //! The start of a resumable session, and its input.
 //!
-//! A *resumable session* lets a link between two Ringmesh servers outlive its TCP connection. The
-//! dialling side asks for a session in its CONNECT. The accepting side answers `+OK SESSION` with a
-//! *ticket*: the session's shard and slot, and a secret with which the peer can resume it later.
-//! The dialling side then sends its own `+OK SESSION`.
+//! The dialling side asks for a session in its CONNECT. The accepting side answers `+OK SESSION`
+//! with a ticket. The dialling side then sends its own `+OK SESSION`.
 //!
 //! After that line, each side wraps the route, leaf node or gateway protocol in *frames*, whose
 //! headers acknowledge the bytes received so far. `next_data` removes those headers from the input.

@@ -1,9 +1,8 @@
 //! Decides which publishers must wait for their recipients. docs/back-pressure.md has the rule for
 //! users.
 //!
-//! The only way to slow a publisher is to *pause* its connection: to stop reading from it. That
-//! delays everything that the connection sends, to anyone. So a publisher is paused in only two
-//! cases:
+//! The only way to slow a publisher is to pause its connection. That delays everything that the
+//! connection sends, to anyone. So a publisher is paused in only two cases:
 //!
 //! - It keeps filling a link to another server. Many clients depend on that link, so we cannot
 //!   close it instead.
@@ -31,8 +30,7 @@
 //! Two more [reasons](PauseReason) for a pause are handled here. In both, the publisher waits for
 //! this server rather than for a peer:
 //!
-//! - The publisher has filled a *mailbox*, the queue from this shard to another shard, and waits
-//!   until the mailbox has room again.
+//! - The publisher has filled a mailbox, and waits until the mailbox has room again.
 //! - The publisher has subscribed or unsubscribed while a mailbox has a backlog. Each such change
 //!   is posted to the other shards, so a flood of SUBs would grow that backlog without limit.
 //!

@@ -1,10 +1,10 @@
 //! Fair scheduling of a turn's work among connections.
 //!
-//! A *turn* is one iteration of the event loop, and output is sent only at its end. If one
-//! publisher's megabyte of input were always executed in full, a small request in the same turn
-//! would wait for all of it. So a turn has a *budget* of [`work`], an estimate of CPU time, and
-//! each connection gets a *share* of the budget. When a connection has used up its share, the rest
-//! of its input stays buffered, and the connection joins the *run queue*.
+//! Output is sent only at the end of a turn. If one publisher's megabyte of input were always
+//! executed in full, a small request in the same turn would wait for all of it. So a turn has a
+//! *budget* of [`work`], an estimate of CPU time, and each connection gets a *share* of the budget.
+//! When a connection has used up its share, the rest of its input stays buffered, and the
+//! connection joins the *run queue*.
 //!
 //! A turn serves input in this order:
 //!
@@ -14,15 +14,14 @@
 //!
 //! Steps 2 and 3 together get at least half a budget, even if step 1 has used all of it.
 //!
-//! Two more rules protect *low-rate* connections, which send little and care about latency. While
-//! any is active, a [`BulkLimit`] lowers the amounts above. It also limits the other long jobs:
-//! teardowns, mailboxes, JetStream, pages of monitoring reports and [connection
-//! churn](super::churn). And a turn that has delivered messages or seen low-rate input by the end
-//! of step 1 *yields*: it flushes at once, and leaves steps 2 and 3 to the next turn, which starts
-//! immediately and does not yield.
+//! Two more rules protect low-rate connections, which care about latency. While any is active, a
+//! [`BulkLimit`] lowers the amounts above. It also limits the other long jobs: teardowns,
+//! mailboxes, JetStream, pages of monitoring reports and [connection churn](super::churn). And a
+//! turn that has delivered messages or seen low-rate input by the end of step 1 *yields*: it
+//! flushes at once, and leaves steps 2 and 3 to the next turn, which starts immediately and does
+//! not yield.
 //!
-//! A *session* is a connection's protocol state, and its *operations* are the commands in its
-//! input, such as `PUB`. A *chunk* is the buffer of one bulk read.
+//! A *chunk* is the buffer of one bulk read.
 //!
 //! Invariant: a session's operations run in order, and the head of the run queue advances by at
 //! least one operation.

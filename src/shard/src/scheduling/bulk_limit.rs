@@ -1,11 +1,10 @@
 //! How much *bulk work*, the handling of large inputs, the event loop may do before it sends its
 //! output and looks for new input.
 //!
-//! A *turn* is one iteration of the event loop. A small message has to wait for the turn in
-//! progress, so it needs short turns. Bulk traffic needs long turns, which spread the cost of each
-//! send over more messages. So the limit is short only while a *low-rate* source is active. A
-//! source is a connection, or the mailboxes from other shards. It is low-rate if none of its inputs
-//! in the last 100 ms had 8 KiB or more.
+//! A small message has to wait for the turn in progress, so it needs short turns. Bulk traffic
+//! needs long turns, which spread the cost of each send over more messages. So the limit is short
+//! only while a *low-rate* source is active. A source is a connection, or the mailboxes from other
+//! shards. It is low-rate if none of its inputs in the last 100 ms had 8 KiB or more.
 //!
 //! Work is counted in estimated nanoseconds, and the short limit is 100 µs. But every socket that a
 //! turn touches costs a send or a receive, however short the turn is. So the limit grows with the

@@ -1,9 +1,8 @@
-//! Paces the opening and closing of connections.
+//! Paces *churn*, the opening and closing of connections.
 //!
 //! Greeting a connection, handling its CONNECT and closing its socket each cost as much as about a
 //! hundred messages, mostly in the kernel. When a thousand clients come or go at once, these
-//! *steps* are spread over many *turns* (iterations of the event loop), so that established
-//! connections are served in between.
+//! *steps* are spread over many turns, so that established connections are served in between.
 //!
 //! A waiting CONNECT overtakes the sockets that wait to be greeted or closed. A client's
 //! authentication timeout starts when we greet it with INFO. If its CONNECT then had to queue

@@ -56,8 +56,7 @@ pub(super) struct Feed {
     /// them keeps up. The report goes to the publisher's shard or, if the publisher is another
     /// server's connection, to that server.
     pub(super) told: Recipients,
-    /// When the publisher was last paused by a *hold*: a shard's request that it wait for a full
-    /// queue.
+    /// When the publisher was last paused by a hold.
     pub(super) held_at: Option<Time>,
 }
 

@@ -1,18 +1,17 @@
 //! Enforces `max_pending_total`, the limit on the output that all connections together have queued.
 //!
-//! Publishers are already slowed when half of the limit is used. A *resumable session*, a link to
-//! another Ringmesh server that outlives its TCP connection, *retains* its sent output until the
-//! peer acknowledges it. A peer that reads but never acknowledges could keep the server above half
-//! of the limit, and so slow other accounts. So above half of the limit, such a link forgets what
-//! it has retained.
+//! Publishers are already slowed when half of the limit is used. A resumable session *retains* its
+//! sent output until the peer acknowledges it. A peer that reads but never acknowledges could keep
+//! the server above half of the limit, and so slow other accounts. So above half of the limit, such
+//! a link forgets what it has retained.
 //!
 //! Above the limit, the connections with the largest backlogs *pay*: they give up their memory.
 //! With a limit of 1 GiB and 1.1 GiB in use, clients with backlogs of 60 and 50 MiB are closed, and
 //! a client with 1 MiB is left alone. How a connection pays depends on its kind:
 //!
 //! - A client is closed.
-//! - A link to another server *sheds*: it drops new messages while the total is above the limit. It
-//!   is closed only if the total still reaches one and a half times the limit.
+//! - A link to another server sheds new messages while the total is above the limit. It is closed
+//!   only if the total still reaches one and a half times the limit.
 //! - A resumable session that is waiting for a new connection is closed.
 //! - A resumable session whose backlog is mostly sent output, kept in case it must be sent again,
 //!   forgets that output.

@@ -1,5 +1,5 @@
 //! A read-only view of the queues that publishers wait for: the output queues of sockets, and the
-//! *mailboxes* that carry messages to other shards.
+//! mailboxes.
 //!
 //! Backpressure asks how urgently a queue needs a publisher to slow down: the queue's `Pressure`.
 //! The answer depends on why the publisher would wait. A connection to another server slows all

@@ -3,11 +3,11 @@
 //! A client subscribes on server A, flushes, and then tells a client of server B to publish.
 //! Normally B may not know the subscription yet, and the message is lost. With this option, A
 //! withholds the client's PONG until every route has answered a PING that A sent behind the
-//! subscription. That wait is the *barrier*.
+//! subscription.
 //!
 //! Each shard pings only its own routes, so a client may have to wait for several shards. On one
-//! shard, all the clients that begin to wait in one iteration of the event loop (a *turn*) form a
-//! *round*. A round costs one PING per route, however many clients wait.
+//! shard, all the clients that begin to wait in one turn form a *barrier round*. A round costs one
+//! PING per route, however many clients wait.
 //!
 //! A round stops waiting for a route that closes, or takes more than 2 s. Timeouts are counted and
 //! logged. A route that has too many unanswered PINGs gets no more, and counts as timed out at

@@ -7,11 +7,10 @@
 //! | leaf nodes | routes, leaf nodes of other origin clusters, gateways |
 //! | gateways | leaf nodes |
 //!
-//! *Interest* says that there are subscribers for a subject, and for a queue group, how many. For
-//! example, a client of shard 0 subscribes to `orders`. Shard 0 tells its own routes, leaf nodes
-//! and gateways, and posts the change to shard 1, which tells the connections that it has. A leaf
-//! node's *origin cluster* is the cluster that it belongs to. Interest does not go back there,
-//! because that cluster's servers reach each other directly.
+//! Say a client of shard 0 subscribes to `orders`. Shard 0 tells its own routes, leaf nodes and
+//! gateways, and posts the change to shard 1, which tells the connections that it has. Interest
+//! does not go back to a leaf node's origin cluster, because that cluster's servers reach each
+//! other directly.
 //!
 //! Each protocol filters and encodes what it sends; the tables are in [`ringmesh_conn::peer`].
 //!
@@ -75,7 +74,7 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Sends the other shards the new *weight* of an interest: this shard's total count for `key`.
+    /// Sends the other shards the new weight of an interest: this shard's total count for `key`.
     fn post_interest(&mut self, side: Side, key: &SharedKey, weight: u32) {
         self.flow.backpressure.note_interest();
         let message = || ShardMessage::Interest(side, key.share(), weight);
@@ -286,9 +285,8 @@ impl Subscriptions<'_> {
         source: InterestSource,
     ) {
         let key = stored.as_key();
-        // A stream's new leader subscribes in a *fence* group, a queue group with a random name, so
-        // that it gets only messages that were routed after its election. A nats-server peer does
-        // not name such groups in its messages, so the connection to that peer needs extra care.
+        // A nats-server peer does not name fence groups in its messages, so the connection to that
+        // peer needs extra care.
         if let (InterestSource::Clients, Some(group)) = (source, key.queue)
             && key.is_fence()
         {

@@ -1,9 +1,9 @@
-//! Adds and removes the subscriptions of this shard's clients, and *internal* subscriptions, which
-//! belong to the server itself, such as JetStream's.
+//! Adds and removes the subscriptions of this shard's clients, and internal subscriptions, such as
+//! JetStream's.
 //!
 //! A client's subscription goes into the router and into the session's index by sid. It is
-//! *announced* to other shards and servers. It also gets a *shadow*, a copy in the exporting
-//! account, for each stream import that it overlaps. Ending the subscription undoes all four.
+//! announced to other shards and servers. It also gets a shadow for each stream import that it
+//! overlaps. Ending the subscription undoes all four.
 
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_conn::Session;

@@ -1,12 +1,12 @@
 //! Barriers between shards, and how they follow redirected messages.
 //!
-//! A *barrier* is a marker in the FIFO mailbox from one shard to another. Its acknowledgement
-//! proves that all earlier messages have been delivered; a client's PONG waits for that.
+//! The acknowledgement of a barrier must prove that all earlier messages have been delivered; a
+//! client's PONG waits for that.
 //!
-//! Say shard 0 posts a queue message to shard 1, whose last member has just left. Shard 1
-//! *redirects* the message to shard 2. If shard 1 acknowledged the barrier of shard 0 at once, the
-//! PONG could overtake the message. So shard 1 *relays* the barrier to shard 2, and acknowledges
-//! only after shard 2 has.
+//! Say shard 0 posts a queue message to shard 1, whose last member has just left. Shard 1 redirects
+//! the message to shard 2. If shard 1 acknowledged the barrier of shard 0 at once, the PONG could
+//! overtake the message. So shard 1 *relays* the barrier to shard 2, and acknowledges only after
+//! shard 2 has.
 //!
 //! Shards 1 and 2 may be redirecting to each other, and their relays must not wait for each other.
 //! So a barrier has a hop count, as a message does. A barrier with 0 hops covers the messages that

@@ -1,9 +1,9 @@
 //! Incremental removal of the subscriptions of closed connections.
 //!
 //! Removing a million subscriptions at once would stall every other client of the shard. So a
-//! closed connection's subscriptions are removed a few per *turn* (iteration of the event loop),
-//! within the turn's work budget. We call this the connection's *teardown*. Teardowns run at least
-//! as fast as new subscriptions are added, so they cannot pile up.
+//! closed connection's subscriptions are removed a few per turn, within the turn's work budget. We
+//! call this the connection's *teardown*. Teardowns run at least as fast as new subscriptions are
+//! added, so they cannot pile up.
 //!
 //! The teardown then *reports* the client's [unacknowledged deliveries](super::unacked) to their
 //! JetStream consumers, so that these can redeliver at once.

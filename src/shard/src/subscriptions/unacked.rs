@@ -2,11 +2,11 @@
 //! unacknowledged, so that they can redeliver at once instead of after the ack wait.
 //!
 //! A consumer that wants this marks its deliveries with a header. The router stores the ack subject
-//! of each marked delivery in the *link* (the outbound state) of the client that asked for it, and
-//! `note_ack` removes the subject when the client acknowledges. When the client has closed, the
-//! shard first removes its subscriptions, so that no redelivery can go to it. Then the shard
-//! publishes `-GONE` to each remaining ack subject. That message travels like the client's own
-//! acknowledgements, so it reaches a consumer on any shard, server or account.
+//! of each marked delivery in the link of the client that asked for it, and `note_ack` removes the
+//! subject when the client acknowledges. When the client has closed, the shard first removes its
+//! subscriptions, so that no redelivery can go to it. Then the shard publishes `-GONE` to each
+//! remaining ack subject. That message travels like the client's own acknowledgements, so it
+//! reaches a consumer on any shard, server or account.
 
 use ringmesh_auth::permissions::Publishing;
 use ringmesh_auth::permissions::namespace::Namespace;

@@ -2,7 +2,7 @@
 //!
 //! The control plane builds `/varz`, `/connz` and the other monitoring responses from one report
 //! per shard. A request selects the sections that it needs. Long tables are read in pages, each a
-//! range of *slots* (indexes into the table), so that one report does not stall the shard.
+//! range of slots, so that one report does not stall the shard.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot};

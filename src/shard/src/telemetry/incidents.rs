@@ -1,10 +1,10 @@
 //! The latest stalls, slow consumers and shed messages, for `/slowz`.
 //!
 //! An *incident* is a recipient that has fallen behind (a *stall*), a slow consumer that is being
-//! closed, or a link to a server that drops (*sheds*) messages. The incident is recorded at once,
-//! while the queue still exists, so that we can *scan* the queue for the subjects that fill it. The
-//! TCP statistics of the socket need a system call. The event loop adds them at the end of the
-//! turn, before it submits the operation that shuts the socket down.
+//! closed, or a link to a server that sheds messages. The incident is recorded at once, while the
+//! queue still exists, so that we can *scan* the queue for the subjects that fill it. The TCP
+//! statistics of the socket need a system call. The event loop adds them at the end of the turn,
+//! before it submits the operation that shuts the socket down.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

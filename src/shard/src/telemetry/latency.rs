@@ -8,9 +8,8 @@
 //! | turn | the start of a turn | its end |
 //! | mailbox | the turn that posted a message | the turn of the other shard that reads it |
 //!
-//! A *turn* is one iteration of the event loop. The exact arrival time of input is unknown. A busy
-//! shard assumes that the input arrived when the previous turn ended, which overestimates the
-//! latency.
+//! The exact arrival time of input is unknown. A busy shard assumes that the input arrived when the
+//! previous turn ended, which overestimates the latency.
 //!
 //! A shard that goes to sleep sees that its sends have completed only when it wakes up, perhaps
 //! much later, so those sends are *untimed*. After 16 untimed sends, the shard times one send at

@@ -1,7 +1,6 @@
 //! Describes a shard's connections and subscriptions for monitoring, as in `/connz` and `/subsz`.
 //!
-//! A connection's figures come from its *session*, the protocol state, and from its *link*, the
-//! socket and outbound queue.
+//! A connection's figures come from its session and from its link.
 
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_base::report::{
@@ -160,8 +159,8 @@ impl<'a> Reporter<'a> {
     }
 
     /// The report of the router's subscription `id`, if it belongs to a client, a leaf node or a
-    /// stream. A stream has the connection id 0, and its subscription in the internal queue group
-    /// that identifies its leader (a *fence*) is omitted.
+    /// stream. A stream has the connection id 0, and its subscription in its fence group is
+    /// omitted.
     pub(super) fn subscription_at(&self, id: usize) -> Option<SubscriptionReport> {
         let subscription = self.router.subscriptions.get(id)?;
         if subscription.key().is_fence() {

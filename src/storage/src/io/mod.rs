@@ -1,8 +1,7 @@
 //! How a shard starts file operations and background jobs without waiting for them.
 //!
-//! [`Io`] queues an operation for the ring, and returns a [`Task`] that will hold the result. A
-//! *job* is a closure that runs on a worker thread, where it may use the blocking [`Fs`] and
-//! [`File`].
+//! [`Io`] queues an operation for the ring, and returns a [`Task`] that will hold the result. A job
+//! may use the blocking [`Fs`] and [`File`].
 //!
 //! When an operation completes, the partition that started it becomes ready, and the store polls
 //! it.

@@ -1,8 +1,7 @@
 //! Decodes an S2 stream as its bytes arrive.
 //!
-//! A stream is a series of *chunks*, each a 4-byte header and a body. Complete chunks are decoded
-//! directly from the input. Only a partial chunk is buffered, after its declared size has been
-//! checked.
+//! Each chunk has a 4-byte header and a body. Complete chunks are decoded directly from the input.
+//! Only a partial chunk is buffered, after its declared size has been checked.
 //!
 //! A few bytes from a peer can expand to megabytes, so the output has two limits. A call *pauses*
 //! after about 1 MiB, so that the caller can consume that first. And the *budget* limits the total,

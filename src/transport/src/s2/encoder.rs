@@ -2,9 +2,9 @@
 //! between each other.
 //!
 //! Each *flush*, the bytes that a connection sends at one time, becomes a complete S2 stream: a
-//! stream identifier, and then a checksummed *chunk* for each *block* of up to 1 MiB of input.
-//! Tables and buffers are reused but carry no stream state between flushes, so one encoder serves
-//! any number of connections.
+//! stream identifier, and then a checksummed chunk for each block of up to 1 MiB of input. Tables
+//! and buffers are reused but carry no stream state between flushes, so one encoder serves any
+//! number of connections.
 
 use super::best::Best;
 use super::better::Better;

@@ -1,10 +1,9 @@
 //! S2 compression, used by routes and leaf nodes.
 //!
 //! A *stream* is an identifier followed by *chunks*, and a chunk holds one checksummed *block*. A
-//! block is a series of *literals*, which are bytes as they are, and *copies*, which repeat earlier
-//! output of the same block. For example, `abcabcabc` is the literal `abc` and a copy of 6 bytes
-//! from 3 bytes back. The encoder's three *match finders*, `fast`, `better` and `best`, differ in
-//! how hard they search for copies.
+//! block is a series of literals and copies. For example, `abcabcabc` is the literal `abc` and a
+//! copy of 6 bytes from 3 bytes back. The encoder's three *match finders*, `fast`, `better` and
+//! `best`, differ in how hard they search for copies.
 //!
 //! S2 extends the Snappy framing format in two ways that Snappy decoders reject: blocks of up to 4
 //! MiB, and copies that repeat the last offset. Every flush is a complete stream, so stream

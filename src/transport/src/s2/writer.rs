@@ -1,10 +1,10 @@
 //! Writes the elements of one S2 block, and gives up if the block would exceed a size limit.
 //!
-//! Each element starts with a *tag* byte, whose low two bits give its kind:
+//! Each element starts with a tag byte, whose low two bits give its kind:
 //!
-//! - 0: a *literal*, with its length and then its bytes.
-//! - 1: a *copy* of 4 to 11 bytes from an offset below 2,048, in 2 bytes. With offset 0 it is a
-//!   *repeat*: a copy from the same offset as the previous copy, which can be much longer.
+//! - 0: a literal, with its length and then its bytes.
+//! - 1: a copy of 4 to 11 bytes from an offset below 2,048, in 2 bytes. With offset 0 it is a
+//!   repeat, which can be much longer.
 //! - 2: a copy of up to 64 bytes from an offset below 65,536, in 3 bytes.
 //! - 3: a copy of up to 64 bytes from any offset, in 5 bytes.
 //!

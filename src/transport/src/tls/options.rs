@@ -172,7 +172,7 @@ impl TlsOptions {
     }
 
     /// Loads the trusted CAs in two forms: as roots at which a certification path may end, and as
-    /// *anchors*, which a peer may present as its own certificate.
+    /// anchors.
     fn roots(&self) -> Result<(Roots, Anchors), TlsFileError> {
         let mut roots = Roots::empty();
         let mut anchors = Anchors::default();

@@ -231,7 +231,7 @@ impl ClientPaths {
         now: UnixTime,
     ) -> Result<(), Error> {
         // webpki refuses some certificates that nats-server accepts, such as X.509 version 1. For
-        // those we validate a *stand-in*, a copy that is rewritten into a form that webpki accepts.
+        // those we validate a stand-in.
         let stand_in = StandIn::parse(leaf);
         self.roots.verify(now, |roots| {
             if let Some(leaf) = &stand_in {

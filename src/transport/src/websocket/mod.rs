@@ -5,8 +5,7 @@
 //! frame. A compressed message is collected first and then inflated at once, so that a connection
 //! needs no decompressor of its own. Pings and Close frames are answered here.
 //!
-//! As with TLS, to *open* is to decode received bytes, and to *seal* is to encode bytes for
-//! sending. `wire` always holds the encoded form.
+//! `wire` always holds the encoded form.
 //!
 //! Invariant: at most one compressed message is buffered, no message inflates beyond
 //! [`Limits::message_max`], and the output of one call is bounded.

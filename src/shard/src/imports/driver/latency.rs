@@ -2,7 +2,7 @@
 //!
 //! An exporter can ask for the latency of a sample of its service's requests. The requester's shard
 //! starts the measurement, and marks the request's reply subject. The responder may be on another
-//! shard or server. When it publishes to a marked subject, its shard sends a *report* with the
+//! shard or server. When it publishes to a marked subject, its shard sends a report with the
 //! responder's side of the timing, through the system account. The requester's shard combines both
 //! sides into one *metric*, and publishes that in the exporter's account. `imports::latency` keeps
 //! the state.

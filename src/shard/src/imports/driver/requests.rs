@@ -6,8 +6,8 @@
 //! header tells the service who is asking. `responses` handles the way back.
 //!
 //! A may import the service from a third account in turn, so a request follows a *chain* of
-//! imports, one *hop* per account. A JetStream API request may be forwarded to the system account
-//! in a similar way.
+//! imports, one hop per account. A JetStream API request may be forwarded to the system account in
+//! a similar way.
 
 use std::sync::Arc;
 

@@ -5,8 +5,8 @@
 //! `_R_.<shard>.<request>`. This shard has an internal subscription to `_R_.<shard>.>` in A. When
 //! the response arrives there, `forward_response` publishes it to `_INBOX.1` in B.
 //!
-//! A JetStream pull request (a *pull*) gets a subscription of its own, which ends when the
-//! requester unsubscribes from its inbox. That is how the consumer learns to stop delivering; see
+//! A JetStream pull request gets a subscription of its own, which ends when the requester
+//! unsubscribes from its inbox. That is how the consumer learns to stop delivering; see
 //! `imports::pulls`.
 
 use ringmesh_auth::account::Accounts;

@@ -2,9 +2,9 @@
 //! imported messages to JetStream.
 //!
 //! Say account B imports `orders.>` from account A, and a client of B subscribes to `orders.new`.
-//! That subscription gets a *shadow*: a second subscription in A, whose messages go to the same
-//! client. The shadow is announced to other shards and servers like any subscription in A, so they
-//! forward the matching messages here.
+//! That subscription gets a shadow in A, whose messages go to the same client. The shadow is
+//! announced to other shards and servers like any subscription in A, so they forward the matching
+//! messages here.
 
 use std::sync::Arc;
 

@@ -9,8 +9,7 @@ use ringmesh_routing::router::{InterestKey, fence};
 
 use crate::drivers::ClientDriver;
 
-/// Whether only servers may join a queue group. That includes the *fence groups*, in which the
-/// leaders of streams receive their messages.
+/// Whether only servers may join a queue group. That includes the fence groups.
 fn is_reserved_group(name: &[u8]) -> bool {
     [subject::RESERVED_QUEUE, subject::API_QUEUE].iter().any(|group| name == group.as_bytes())
         || fence::is_group(name)

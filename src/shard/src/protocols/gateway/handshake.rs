@@ -1,15 +1,13 @@
 //! Connection setup of gateways.
 //!
-//! Two clusters are connected by a pair of one-way connections. An *outbound* gateway, which we
-//! dial, carries our messages to the other cluster and brings back its interest. An *inbound*
-//! gateway brings the other cluster's messages, and we send it our interest.
+//! Two clusters are connected by a pair of one-way connections. An outbound gateway carries our
+//! messages to the other cluster and brings back its interest. An inbound gateway brings the other
+//! cluster's messages, and we send it our interest.
 //!
 //! The [`Handshake`] state machine of each connection decides what to do with a CONNECT or INFO,
 //! and returns `Action`s. This module feeds the machine, and carries out the actions.
 //!
-//! A plain *session* is the protocol state of one connection. Between Ringmesh servers, a gateway
-//! can also have a *resumable session*, managed by `keeper()`, which survives a network fault by
-//! continuing on a new connection.
+//! Between Ringmesh servers, a gateway can also have a resumable session, managed by `keeper()`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -2,8 +2,8 @@
 //!
 //! On an outbound gateway we receive the other cluster's interest (`RS+`, `RS-`), and store it in
 //! the router. On an inbound gateway we send this cluster's interest. A new inbound gateway first
-//! gets a *sync*: all existing interest, one batch per *turn* of the event loop, so that a million
-//! subjects do not stall the shard. After that it gets each change.
+//! gets a sync, one batch per turn, so that a million subjects do not stall the shard. After that
+//! it gets each change.
 
 use std::collections::BTreeSet;
 
@@ -190,9 +190,8 @@ pub(crate) fn send_interest(
     }
 }
 
-/// Queues `RS+` or `RS-`. The first update of an account is preceded by the switch to
-/// *interest-only mode*, in which the other cluster sends only the messages that match our
-/// interest.
+/// Queues `RS+` or `RS-`. The first update of an account is preceded by the switch to interest-only
+/// mode.
 fn write_interest(
     links: &mut LinkTable,
     options: &EngineOptions,

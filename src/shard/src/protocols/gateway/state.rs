@@ -1,7 +1,6 @@
 //! Per-shard gateway state.
 //!
-//! Each *shard*, an event loop thread, tells its own inbound gateways which subjects this cluster
-//! has subscribers for. A new gateway first gets a *sync*: all existing interest, in batches.
+//! Each shard tells its own inbound gateways which subjects this cluster has subscribers for.
 
 use std::collections::{BTreeSet, VecDeque};
 

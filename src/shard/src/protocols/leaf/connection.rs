@@ -1,12 +1,10 @@
 //! The events in the life of a leaf node connection, other than its input.
 //!
-//! An *inbound* connection comes from a leaf node. An *outbound* connection goes to a *hub*, to
-//! which this server is the leaf node. Each function here passes one event, such as a new socket, a
-//! timeout or a finished login, to the connection's state machine.
+//! Each function here passes one event, such as a new socket, a timeout or a finished login, to the
+//! connection's state machine.
 //!
-//! A *session* is the protocol state of a connection. Between Ringmesh servers, a session survives
-//! the failure of its TCP connection: the leaf node dials again, and asks in its CONNECT to
-//! *resume* the session.
+//! Between Ringmesh servers, a connection can have a resumable session. After a fault, the leaf
+//! node dials again, and asks in its CONNECT to resume the session.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -163,9 +161,8 @@ impl LeafDriver<'_> {
 
     /// Applies the current state of this server's JetStream to the connections of this shard.
     ///
-    /// A leaf node can *extend* its hub, that is, join the hub's JetStream cluster, and `status`
-    /// decides when JetStream's subjects may cross. This is called after each run of JetStream, and
-    /// visits connections only if the state has changed.
+    /// If a leaf node extends its hub, `status` decides when JetStream's subjects may cross. This
+    /// is called after each run of JetStream, and visits connections only if the state has changed.
     pub(crate) fn set_extension_status(&mut self, status: ExtensionStatus) {
         if std::mem::replace(&mut self.peers.leafs.extension_status, status) == status {
             return;
@@ -183,8 +180,8 @@ impl LeafDriver<'_> {
     }
 }
 
-/// Forgets a closing leaf node connection. If it is outbound, notifies the *control plane*, the
-/// thread that dials hubs. Does nothing for other kinds of connections.
+/// Forgets a closing leaf node connection. If it is outbound, notifies the control plane. Does
+/// nothing for other kinds of connections.
 pub(crate) fn on_closing(closer: &mut Closer<'_>, slot: ConnSlot, reason: CloseReason) {
     let session = closer.conns.sessions.get(slot);
     let Some(session) = session.filter(|session| session.kind.is_leaf()) else { return };

@@ -1,9 +1,8 @@
 //! Interest to and from leaf node connections.
 //!
 //! Each side tells the other which subjects it has subscribers for, with `LS+` and `LS-`. For a
-//! queue group the line has a *weight*, the number of members. A new connection first gets a
-//! *sync*: all existing interest of its account, one batch per *turn* (event loop iteration). After
-//! that it gets each change.
+//! queue group the line has a weight. A new connection first gets a sync of its account's interest,
+//! one batch per turn. After that it gets each change.
 //!
 //! We also advertise *implicit* interest in the subjects of mappings and service imports. They have
 //! no subscription, but their messages must come here to be mapped or imported.

@@ -1,11 +1,11 @@
 //! Messages from leaf nodes and hubs.
 //!
-//! A *hub* is a server to which this server connects as a leaf node. Hubs and this server's own
-//! leaf nodes both send `LMSG`, but they are trusted differently, which the message's `Policy`
-//! expresses. A leaf node that violates its publish permissions is disconnected.
+//! Hubs and this server's own leaf nodes both send `LMSG`, but they are trusted differently, which
+//! the message's `Policy` expresses. A leaf node that violates its publish permissions is
+//! disconnected.
 //!
-//! A leaf node can *extend* its hub's JetStream, that is, join the hub's JetStream cluster. Its
-//! connection then also carries replication traffic, to which `max_payload` does not apply.
+//! The connection of a leaf node that extends its hub's JetStream also carries replication traffic,
+//! to which `max_payload` does not apply.
 
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::ConnSlot;
@@ -60,10 +60,8 @@ impl LeafDriver<'_> {
             return Ok(());
         };
         let cluster = leaf.cluster_name.clone();
-        // A stream's leader subscribes in a *fence group*, a queue group with a new name for each
-        // election, so that it gets no message that was routed before its election. Only a hub
-        // names fence groups in its messages. `cluster` is the name of a leaf node's cluster, and
-        // is `None` exactly if the peer is a hub.
+        // Only a hub names fence groups in its messages. `cluster` is the name of a leaf node's
+        // cluster, and is `None` exactly if the peer is a hub.
         let fencing = Fencing::of(slot, leaf.supports_fences && cluster.is_none());
         // Servers take API requests and direct gets in queue groups. A leaf node that was offered
         // only `$JS.API.>` cannot name those groups, so its request is for all of them.

@@ -1,4 +1,4 @@
-//! Parsing and dispatch of a leaf node's protocol *operations*, such as `LMSG`, `LS+` and `PING`.
+//! Parsing and dispatch of a leaf node's protocol operations, such as `LMSG`, `LS+` and `PING`.
 //!
 //! Until the login is complete, every operation goes to the handshake's state machine. After that,
 //! only INFO, CONNECT and `-ERR` do.
@@ -89,10 +89,9 @@ impl LeafDriver<'_> {
             RouteOp::Ping => self.barriers().on_ping(slot),
             RouteOp::Pong => {
                 // A newly elected stream leader must not store a delayed message that the previous
-                // leader may have stored already. To tell old messages from new ones (*fencing*),
-                // we may send an extra PING to a *hub*, a server that we connect to as a leaf node:
-                // what the hub sends after its PONG was routed after the election. Such a PONG must
-                // not count as the answer to a keepalive.
+                // leader may have stored already. To tell old messages from new ones, we may send
+                // an extra PING to a hub: what the hub sends after its PONG was routed after the
+                // election. Such a PONG must not count as the answer to a keepalive.
                 let is_for_fences = self.conns.confirm_hub_fences(self.cx, slot);
                 if !is_for_fences {
                     self.responder().on_pong(slot);

@@ -2,13 +2,11 @@
 //!
 //! MQTT keeps its sessions, retained messages and QoS 1 and 2 messages in streams. It uses them as
 //! a client would, by publishing requests, so the streams may be on any shard or server. A request
-//! belongs either to a connection's session or to a *job*. A job is a request that no connection
-//! waits for, such as storing the will of a client that has gone. The shard repeats a job until
-//! JetStream answers, or gives up with a warning.
+//! belongs either to a connection's session or to a job, such as storing the will of a client that
+//! has gone. The shard repeats a job until JetStream answers, or gives up with a warning.
 //!
 //! Responses arrive on internal subscriptions, possibly in the middle of a publish. They are
-//! queued, and `process_responses` handles them at the end of the *turn*, the current iteration of
-//! the event loop.
+//! queued, and `process_responses` handles them at the end of the turn.
 
 use ringmesh_auth::account::imports::ResponsePolicy;
 use ringmesh_auth::permissions::Principal;

@@ -1,10 +1,9 @@
 //! The events in the life of an MQTT connection, other than its packets.
 //!
-//! An MQTT *session* is the state machine of one client id, and `drive` passes it an event and
-//! carries out its actions. (`conns.sessions` is something else: the table of connections of every
-//! protocol.) The *registry*, which all shards share, records which connection holds each client
-//! id. When a second connection uses the same id, it *takes over* the session, and the first
-//! connection is closed.
+//! `drive` passes an MQTT session an event and carries out its actions. (`conns.sessions` is
+//! something else: the table of connections of every protocol.) The *registry*, which all shards
+//! share, records which connection holds each client id. When a second connection uses the same id,
+//! it *takes over* the session, and the first connection is closed.
 
 use std::sync::Arc;
 
@@ -32,8 +31,7 @@ impl MqttDriver<'_> {
         Ok(())
     }
 
-    /// Handles a shard's acknowledgement of a *barrier*, which proves that the shard has processed
-    /// the client's earlier operations.
+    /// Handles a shard's acknowledgement of a barrier.
     pub(crate) fn on_barrier_done(&mut self, slot: ConnSlot) {
         self.drive(slot, Session::on_barrier);
         self.resume_if_unblocked(slot);

@@ -15,8 +15,6 @@
 //! as a SUBSCRIBE, and the session pushes `Action`s: send this packet, add this subscription, make
 //! this JetStream request. An action can close the connection, so the session is borrowed only
 //! during the call, and is looked up again for each action.
-//!
-//! A *turn* is one iteration of the shard's event loop.
 
 mod authorize;
 mod jetstream;

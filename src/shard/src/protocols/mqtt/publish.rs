@@ -4,13 +4,9 @@
 //! delivers it to NATS subscribers and QoS 0 subscriptions. With QoS 1 or 2 it is then stored in a
 //! stream, from which the subscriptions of those levels receive it. With the retain flag it is also
 //! stored as the topic's retained message. A QoS 2 message does all this only after its PUBREL;
-//! until then it is *staged* in another stream.
+//! until then it is staged in another stream.
 //!
-//! A *birth* and a *death* are the Sparkplug B messages with which a device announces that it is
-//! online or offline. A birth is also retained under another topic, as its *certificate*.
-//!
-//! A *session* is the state machine of one MQTT connection. A *job* is a write to JetStream for
-//! which no session waits, and which the shard repeats by itself if it gets no response.
+//! A Sparkplug B birth is also retained under another topic, as its certificate.
 
 use std::rc::Rc;
 

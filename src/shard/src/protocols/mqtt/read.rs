@@ -2,8 +2,7 @@
 //!
 //! Most packets become an event for the connection's `Session`, a state machine without I/O.
 //! `drive` calls the session, and then carries out its actions, such as sending a packet. Sessions
-//! are stored in JetStream, and while a session waits for JetStream, its connection is *paused*: no
-//! further packet is read.
+//! are stored in JetStream, and while a session waits for JetStream, its connection is paused.
 
 use std::fmt;
 

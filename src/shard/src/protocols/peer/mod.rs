@@ -14,8 +14,8 @@ use crate::owners::{Connections, Context};
 
 /// Sets a connection's entry in the directory of every shard, or removes it if `peer` is `None`.
 ///
-/// The *directory* lists the routes and outbound gateways of all shards, so that a reply from
-/// another cluster can be sent to the server that it names. Only a server with gateways needs it.
+/// The directory is there so that a reply from another cluster can be sent to the server that it
+/// names. Only a server with gateways needs it.
 pub(crate) fn set_peer(subscriptions: &mut Subscriptions<'_>, slot: ConnSlot, peer: Option<Peer>) {
     let shard = subscriptions.cx.mail.shard;
     if subscriptions.cx.options.has_gateways()

@@ -1,8 +1,6 @@
 //! Connection setup that routes, gateways and leaf nodes share: TLS, compression and rejection.
 //!
-//! A connection has a *link*, which is its socket and outbound queue, and a *session*, which is its
-//! protocol state. Its *slot* is the index of both. `links.touch` has the link flushed at the end
-//! of this turn of the event loop.
+//! `links.touch` has the link flushed at the end of this turn.
 
 use std::net::SocketAddr;
 use std::time::Duration;

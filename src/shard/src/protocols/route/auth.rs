@@ -1,11 +1,10 @@
 //! Authentication of routes.
 //!
-//! CONNECT and INFO are checked by the *control plane*, the thread that manages the cluster's
-//! membership (`ringmesh-mesh`). The shard, which owns the socket, parses nothing that follows them
-//! until the control plane responds.
+//! CONNECT and INFO are checked by the control plane (`ringmesh-mesh`). The shard, which owns the
+//! socket, parses nothing that follows them until the control plane responds.
 //!
 //! An inbound route is `Greeted` until it sends CONNECT, and then `Introduced` until the control
-//! plane *registers* it, which completes the handshake.
+//! plane registers it.
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::route::{RouteEvent, RoutePhase};

@@ -2,8 +2,8 @@
 //!
 //! A client that subscribes and then sends a PING expects the subscription to be in effect once it
 //! gets the PONG. With `sub_barrier: cluster`, that PONG waits until every route has answered a
-//! PING of ours. The clients that wait for the same PINGs form a *barrier round*. A route that
-//! closes will not answer, so its rounds must stop waiting for it.
+//! PING of ours. A route that closes will not answer, so its barrier rounds must stop waiting for
+//! it.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;

@@ -1,12 +1,11 @@
 //! Route setup: TLS, compression and registration.
 //!
-//! `on_connected` creates the route's *link* (socket and outbound queue) and *session* (protocol
-//! state), starts TLS, and tells the control plane, which runs the exchange of CONNECT and INFO. If
-//! the control plane keeps the route, it *registers* it. From then on the route carries messages,
-//! and `register` starts sending it this server's interest.
+//! `on_connected` creates the route's link and session, starts TLS, and tells the control plane,
+//! which runs the exchange of CONNECT and INFO. If the control plane keeps the route, it registers
+//! it. From then on the route carries messages, and `register` starts sending it this server's
+//! interest.
 //!
-//! A route between Ringmesh servers can also have a *resumable session*, which survives a network
-//! fault by continuing on a new connection.
+//! A route between Ringmesh servers can also have a resumable session.
 
 use std::net::SocketAddr;
 

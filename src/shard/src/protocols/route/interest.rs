@@ -1,9 +1,8 @@
 //! Interest updates sent and received over routes.
 //!
-//! *Interest* says that a server has subscribers for a subject. `RS+` and `RS-` carry the interest
-//! of the server's clients, and `LS+` and `LS-` the interest of its leaf nodes. For a queue group
-//! the line has a *weight*, the number of members. We store a peer's interest in the router, and
-//! pass it on to the other shards.
+//! `RS+` and `RS-` carry the interest of the server's clients, and `LS+` and `LS-` the interest of
+//! its leaf nodes. For a queue group the line has a weight. We store a peer's interest in the
+//! router, and pass it on to the other shards.
 
 use ringmesh_auth::account::Accounts;
 use ringmesh_base::close::ErrorText;

@@ -4,13 +4,12 @@
 //! so that each PONG can be matched with its reason.
 //!
 //! - The *keepalive* closes a route that has left `ping_max` PINGs unanswered.
-//! - The *heartbeat* probes a quiet route each second. A route that stays silent is *suspected*: it
-//!   remains open, but queue groups prefer their other members.
-//! - A *barrier round* is a set of clients that wait until every route has their subscriptions. The
-//!   PING follows that interest, so its PONG proves that the peer has the interest.
-//! - A stream's new leader subscribes in a new queue group, its *fence group*. A PONG *confirms*
-//!   the group: whatever the peer sends after that PONG was routed after the election, so the
-//!   former leader cannot have stored it too.
+//! - The *heartbeat* probes a quiet route each second. A route that stays silent is suspected, but
+//!   remains open.
+//! - The PING of a barrier round follows the interest of the round's clients, so its PONG proves
+//!   that the peer has the interest.
+//! - A PING for a new fence group lets the PONG confirm that group: whatever the peer sends after
+//!   that PONG was routed after the election, so the former leader cannot have stored it too.
 //!
 //! Only keepalives count towards `ping_max`. A *probe* is a heartbeat, a PING for a fence group, or
 //! a PING with which monitoring refreshes the round-trip time.

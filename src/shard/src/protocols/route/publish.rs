@@ -33,9 +33,7 @@ impl RouteDriver<'_> {
         self.telemetry.accounts.of(account).from_routes.count(1, routed.size.into());
         let groups = routed.queues.raw();
         let leaf_cluster = routed.origin.and_then(|name| Name::new(name).ok());
-        // A stream's leader subscribes in a *fence group*, a queue group with a new name for each
-        // election, so that it does not store a delayed message that was meant for an earlier
-        // leader. A Ringmesh peer names that group in its messages. A nats-server does not, so its
+        // A Ringmesh peer names fence groups in its messages. A nats-server does not, so its
         // messages count as delayed until it has answered a PING that followed the election.
         let names_fences =
             self.conns.links.known(slot).is_some_and(|link| link.kind.supports_fences());

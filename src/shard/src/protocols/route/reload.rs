@@ -1,10 +1,8 @@
-//! Changes to the accounts and permissions of *registered* routes, which have completed their
-//! handshake.
+//! Changes to the accounts and permissions of registered routes.
 //!
-//! Two servers have a pool of routes between them, and each account uses one route of the pool,
-//! unless it is *pinned* to a dedicated route. A reload can move accounts between routes. It can
-//! also change the `import` permission, which limits the interest that we send, and the `export`
-//! permission, which limits the interest that we accept.
+//! A reload can move accounts between routes. It can also change the `import` permission, which
+//! limits the interest that we send, and the `export` permission, which limits the interest that we
+//! accept.
 
 use std::sync::Arc;
 

@@ -32,8 +32,7 @@ pub(crate) fn subscription_count(monitor: &Monitor<'_>) -> u64 {
     routes.map(|route| u64::from(route.subscriptions)).sum()
 }
 
-/// Reports the subscription with this id, if it belongs to a route. The internal queue groups of
-/// stream leaders (*fence groups*) are not reported.
+/// Reports the subscription with this id, if it belongs to a route. Fence groups are not reported.
 pub(crate) fn subscription_report(monitor: &Monitor<'_>, id: usize) -> Option<SubscriptionReport> {
     let subscription =
         monitor.routing.router.subscriptions.get(id).filter(|entry| !entry.key().is_fence())?;

@@ -1,8 +1,7 @@
 //! Per-shard route state.
 //!
-//! A *shard* is one thread's event loop, and a *turn* is one iteration of that loop. Two jobs of a
-//! route can be too long for one turn, and are queued here to be continued: decoding compressed
-//! input, and the *sync*, which sends all existing interest to a new route.
+//! Two jobs of a route can be too long for one turn, and are queued here to be continued: decoding
+//! compressed input, and the sync.
 
 use std::collections::VecDeque;
 

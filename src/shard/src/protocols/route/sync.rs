@@ -1,12 +1,11 @@
-//! Sends all of this server's interest to a newly registered route: the *sync*.
+//! The sync of this server's interest to a newly registered route.
 //!
 //! There may be a million subjects, so each turn of the event loop sends one batch, and the routes
 //! are served in rotation.
 //!
 //! Two things wait until the sync is complete. One is our PONG to the peer's PING, which the peer
-//! takes as proof that it has all our earlier interest. The other is the PING of a *barrier round*,
-//! with which this server waits until its peers know of its subscriptions. If that PING overtook
-//! the sync, the peer's PONG would end the wait too early.
+//! takes as proof that it has all our earlier interest. The other is the PING of a barrier round.
+//! If that PING overtook the sync, the peer's PONG would end the wait too early.
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::peer::SYNC_BATCH_SIZE;

@@ -1,9 +1,8 @@
 //! Pauses and resumes publishers, passes their holds on to their shards and servers, and closes
 //! slow consumers.
 //!
-//! `scheduling::backpressure` has the rules; this module applies them. A *hold* is a shard's
-//! request that a publisher wait for one of the shard's queues. For example, client P on shard 0
-//! floods a slow client S on shard 1:
+//! `scheduling::backpressure` has the rules; this module applies them. For example, client P on
+//! shard 0 floods a slow client S on shard 1:
 //!
 //! 1. Shard 1 delivers P's messages, and `report_load` charges P for what it added to the queue of
 //!    S. It tells shard 0 that none of P's recipients there keeps up, and once P is too fast, sends
@@ -14,9 +13,8 @@
 //!    shard 0 resumes P (`resume_paused`).
 //!
 //! The router's `load` collects what the current publisher's messages have done to the queues on
-//! this shard. A *link* is the outbound side of a connection. A hold has one of three causes: the
-//! publisher's slowest recipient, a full link to another server, or the queue in which an account's
-//! messages wait for JetStream.
+//! this shard. A hold has one of three causes: the publisher's slowest recipient, a full link to
+//! another server, or the queue in which an account's messages wait for JetStream.
 //!
 //! The token `NO_PUBLISHER` stands for this server's own messages, which are mostly JetStream's.
 

@@ -1,11 +1,10 @@
-//! Divides the work budget of one *turn*, an iteration of the event loop, among the connections.
+//! Divides the work budget of one turn among the connections.
 //!
-//! Each connection gets a *share* of a turn's work. A connection with input left after its share
-//! waits in the *run queue*. *Bulk* input is a large read of a connection that sends a lot; it is
-//! put aside when it arrives, so that small reads go first. At the end of the turn, `serve_waiting`
-//! divides the remaining budget among the run queue, and then among the bulk input. If
-//! `should_yield` finds that output is waiting, both are left to the next turn instead.
-//! `scheduling::budget` has the reasons.
+//! A connection with input left after its share waits in the run queue. Bulk input is put aside
+//! when it arrives, so that small reads go first. At the end of the turn, `serve_waiting` divides
+//! the remaining budget among the run queue, and then among the bulk input. If `should_yield` finds
+//! that output is waiting, both are left to the next turn instead. `scheduling::budget` has the
+//! reasons.
 
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::work;
@@ -26,8 +25,8 @@ impl FlowControl<'_> {
         self.flow.budget.is_share_used()
     }
 
-    /// Whether a connection can count as a *low-rate source*: a connection that sends little. While
-    /// such a source is active, turns are kept short so that its messages do not wait long.
+    /// Whether a connection can count as a low-rate source. While such a source is active, turns
+    /// are kept short so that its messages do not wait long.
     ///
     /// A client that has not sent CONNECT cannot, because a storm of new connections would keep the
     /// turns short for its whole duration. Nor can the route of the system account, where the
@@ -59,8 +58,8 @@ impl FlowControl<'_> {
         }
     }
 
-    /// Pauses a client for a *cooldown* if matching its last message took more work than a short
-    /// turn allows. This happens only while turns are kept short for a low-rate source.
+    /// Pauses a client for a cooldown if matching its last message took more work than a short turn
+    /// allows. This happens only while turns are kept short for a low-rate source.
     #[inline]
     pub(crate) fn pause_if_expensive(&mut self, slot: ConnSlot) {
         let work = self.routing.router.load.excess_work;

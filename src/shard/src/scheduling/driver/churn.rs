@@ -1,9 +1,8 @@
 //! Runs the steps of opening and closing connections, at once or in a later turn.
 //!
-//! The *steps* are greeting an accepted socket, reading its CONNECT, and closing a socket. Each is
-//! expensive, so `scheduling::churn` allows only a few per *turn*, one iteration of the event loop.
-//! When a thousand clients connect at once, the other steps wait, and established connections are
-//! served in between.
+//! Each step is expensive, so `scheduling::churn` allows only a few per turn. When a thousand
+//! clients connect at once, the other steps wait, and established connections are served in
+//! between.
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::ReadState;

@@ -1,9 +1,8 @@
 //! Enforces `max_pending_total`, the limit on the output that all connections together have queued.
 //!
 //! `scheduling::memory_limit` picks the connections with the largest backlogs, and says how each
-//! must *pay*, that is, give up memory. This module carries that out: it closes the connection,
-//! makes a link to a server drop new messages (`Shed`), or forgets what a resumable session has
-//! kept for retransmission (`Trim`).
+//! must pay. This module carries that out: it closes the connection, makes a link to a server drop
+//! new messages (`Shed`), or forgets what a resumable session has kept for retransmission (`Trim`).
 
 use std::sync::atomic::Ordering;
 

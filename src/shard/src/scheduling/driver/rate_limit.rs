@@ -1,8 +1,8 @@
 //! Pauses connections that exceed their publish rate limit.
 //!
 //! A message is never refused for the limit. It is delivered and charged, which can put the
-//! connection in *debt*. At 100 messages per second, a connection that is 10 messages over its
-//! limit has a debt of 100 ms, and is not read for that long.
+//! connection in debt. At 100 messages per second, a connection that is 10 messages over its limit
+//! has a debt of 100 ms, and is not read for that long.
 //!
 //! The debt is checked before the next operation, not after the message that caused it. So a
 //! connection with nothing more to send is never paused. And a connection that is paused for
