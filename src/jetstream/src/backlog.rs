@@ -354,7 +354,7 @@ impl Streams {
                 // a series of tasks would starve them.
                 return core.busy.push_back(slot);
             } else if let Some(deferred) = backlog.queue.pop_front() {
-                core.charge(if backlog.queue.len() > LONG_BACKLOG {
+                core.spend_work(if backlog.queue.len() > LONG_BACKLOG {
                     1
                 } else {
                     2 * MESSAGE_VISITS
@@ -416,7 +416,7 @@ impl Streams {
         let queue = std::mem::take(&mut backlog.queue);
         for deferred in queue.iter().take(PREFETCHED_MAX) {
             if let Deferred::Message { message, .. } = deferred {
-                self.core.charge(1);
+                self.core.spend_work(1);
                 _ = self.prefetch(slot, message);
             }
         }
@@ -471,7 +471,7 @@ impl Streams {
                 break;
             }
             let Some(Deferred::Message { message, .. }) = backlog.queue.pop_front() else { break };
-            self.core.charge(4 * MESSAGE_VISITS);
+            self.core.spend_work(4 * MESSAGE_VISITS);
             self.handle(message, bus);
         }
         if !backlog.queue.is_empty() {

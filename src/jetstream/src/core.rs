@@ -6,8 +6,9 @@
 //! unique id.
 //!
 //! `Core` also meters work, so that JetStream cannot hold up the shard's other clients. Code calls
-//! `Core::charge` for what it does, and long loops stop for this turn once `Core::is_budget_spent`.
-//! Sending a message costs 4 visits, for example, and the default budget is 20,000.
+//! `Core::spend_work` for what it does, and long loops stop for this turn once
+//! `Core::is_budget_spent`. Sending a message costs 4 visits, for example, and the default budget
+//! is 20,000.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -169,14 +170,15 @@ impl Core {
         self.visited.get() > self.visits_max
     }
 
-    /// Charges work to the current turn. The unit is one subject visit,
+    /// Spends some of the current turn's work budget. The unit is one subject visit,
     /// [`ringmesh_base::work::SUBJECT`].
-    pub(crate) fn charge(&self, visits: usize) {
+    pub(crate) fn spend_work(&self, visits: usize) {
         self.visited.set(self.visited.get() + visits as u64);
     }
 
-    /// Like [`charge`](Self::charge), in the unit of [`ringmesh_base::work`].
-    pub(crate) fn charge_work(&self, work: u64) {
+    /// Like [`spend_work`](Self::spend_work), in the estimated nanoseconds of
+    /// [`ringmesh_base::work`].
+    pub(crate) fn spend_work_nanos(&self, work: u64) {
         self.visited.set(self.visited.get() + work / ringmesh_base::work::SUBJECT);
     }
 

@@ -229,7 +229,7 @@ impl Consumers {
         // do not count against `limit`, so reaching it only means that we must look closer.
         let total = self.len();
         if total >= limit {
-            core.charge(total);
+            core.spend_work(total);
             let ordinary = self.iter().filter(|consumer| !consumer.config.is_sourcing());
             // A sourcing consumer may exceed the limit if a server has requested it, but not if a
             // user has. An ordinary consumer is rejected only if the ordinary consumers alone have
@@ -284,7 +284,7 @@ impl Consumers {
             if *tier == tier_of(config) {
                 return max;
             }
-            core.charge(self.len());
+            core.spend_work(self.len());
             let count = self.iter().filter(|consumer| tier_of(&consumer.config) == *tier).count();
             Some(max.map_or(count, |max| max.min(count)))
         };

@@ -626,7 +626,7 @@ impl Streams {
         while !self.core.is_budget_spent()
             && let Some(due) = self.core.expired.pop_front()
         {
-            self.core.charge(MESSAGE_VISITS);
+            self.core.spend_work(MESSAGE_VISITS);
             if let Some(due) = self.defer_timer(due) {
                 self.on_timer(due, bus);
             }
@@ -697,7 +697,7 @@ impl Streams {
     }
 
     fn bind_push_consumers(&mut self, slots: Vec<(u32, u32)>, bus: &mut dyn MessageBus) {
-        self.core.charge(slots.len());
+        self.core.spend_work(slots.len());
         for (stream_slot, slot) in slots {
             self.apply(stream_slot, bus, |stream, core, bus| {
                 stream.consumers[slot].bind(core, bus, stream.log.account, stream_slot);
@@ -712,7 +712,7 @@ impl Streams {
         while !self.core.is_budget_spent()
             && let Some(reader) = self.core.ready_readers.pop_front().map(|waiting| waiting.reader)
         {
-            self.core.charge(1);
+            self.core.spend_work(1);
             match reader {
                 Reader::Consumer(stream_slot, slot, wait) => {
                     let stream = self.streams.get_mut(stream_slot as usize);

@@ -210,7 +210,7 @@ impl MqttAdapter {
         let qos = if has_qos2_id { Qos::ExactlyOnce } else { qos };
         let numbered = match qos {
             Qos::AtMostOnce => Some((0, false)),
-            Qos::AtLeastOnce | Qos::ExactlyOnce => self.link.number(ack.unwrap_or_default(), qos),
+            Qos::AtLeastOnce | Qos::ExactlyOnce => self.link.number(ack, qos),
         };
         // Without a packet id, the message cannot be sent now. Its consumer will redeliver it,
         // unless it has been acknowledged by then.
@@ -250,7 +250,7 @@ impl MqttAdapter {
         // Anyone in the account can forge this header, and the link keeps its value in memory.
         // Accept only a valid subject, which bounds the length.
         let message_ack = headers::value(block, ACK_HEADER.as_bytes());
-        let message_ack = message_ack.filter(|ack| Subject::parse(ack).is_ok()).unwrap_or_default();
+        let message_ack = message_ack.filter(|ack| Subject::parse(ack).is_ok());
         match self.link.on_release(packet, ack, message_ack) {
             OnRelease::AckMessage => {
                 self.follow_ups.push(FollowUp::Release { conn: outlet.token, packet });

@@ -82,7 +82,8 @@ impl Session {
 
     /// Acknowledges a message whose PUBREL is stored.
     pub(crate) fn ack_message(&mut self, env: &mut Env<'_>, packet: u16, repeats: u8) {
-        let Some(ack) = env.link.as_ref().and_then(|link| link.acking(packet)) else { return };
+        let Some(link) = env.link.as_ref().filter(|link| link.is_acking(packet)) else { return };
+        let Some(ack) = link.ack_subject(packet) else { return release(env, packet) };
         // Acknowledge only to one of the session's current consumers. A deleted consumer would
         // never respond, but will not redeliver either. And anyone in the account can forge a
         // stored PUBREL with any ack subject.
@@ -102,8 +103,10 @@ impl Session {
     /// If the stream has lost the message, no confirmation will ever come, and PUBREL can be sent.
     /// If the stream is only unavailable, PUBREL must wait, or a redelivery could follow it.
     pub(crate) fn find_unconfirmed(&mut self, env: &mut Env<'_>, packet: u16) {
-        let Some(ack) = env.link.as_ref().and_then(|link| link.acking(packet)) else { return };
-        let Some(seq) = sequence_of_ack(ack) else { return release(env, packet) };
+        let Some(link) = env.link.as_ref().filter(|link| link.is_acking(packet)) else { return };
+        let Some(seq) = link.ack_subject(packet).and_then(sequence_of_ack) else {
+            return release(env, packet);
+        };
         let request =
             Request::api(format!("STREAM.MSG.GET.{MESSAGES}"), json!({ "seq": seq }).to_string());
         self.requests.send(env, Purpose::FindUnconfirmed(packet), request);

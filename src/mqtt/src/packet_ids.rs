@@ -219,7 +219,7 @@ impl Session {
         // consumer's name and the stream sequence.
         let reserve = |(is_released, id, name, seq): (bool, u16, Option<&&String>, u64)| {
             let ack = name.map(|name| format!("$JS.ACK.{MESSAGES}.{name}.1.{seq}.0.0.0"));
-            Reservation { id, ack: ack.unwrap_or_default().into_bytes().into(), is_released }
+            Reservation { id, ack: ack.map(|ack| ack.into_bytes().into()), is_released }
         };
         let reservations = ids.into_iter().take(limit).map(reserve).collect();
         let positions =

@@ -498,7 +498,7 @@ fn pubrel_waits_for_an_unavailable_stream_but_not_for_a_lost_message() {
     }
     let consumer = &rig.session.record.consumers.values().next().unwrap().durable_name;
     let ack = format!("$JS.ACK.$MQTT_msgs.{consumer}.1.7.1.0.0");
-    let (id, _) = rig.link.number(ack.as_bytes(), Qos::ExactlyOnce).unwrap();
+    let (id, _) = rig.link.number(Some(ack.as_bytes()), Qos::ExactlyOnce).unwrap();
     rig.call(|session, env| session.on_pubrec(env, id));
     rig.respond("$MQTT.out.pubrel", &json!({ "seq": 1 }));
     rig.sent.clear();
@@ -561,8 +561,8 @@ fn close_returns_deliveries_and_deletes_only_a_clean_session_that_is_still_held(
         let rig = Rig::open(connect, &mut registry);
         let key = rig.session.key(rig.account);
         let mut link = Box::<MqttLink>::default();
-        link.number(b"$JS.ACK.$MQTT_msgs.c.1.1.1.1.0", Qos::AtLeastOnce);
-        link.number(b"$JS.ACK.ORDERS.c.1.1.1.1.0", Qos::AtLeastOnce);
+        link.number(Some(b"$JS.ACK.$MQTT_msgs.c.1.1.1.1.0"), Qos::AtLeastOnce);
+        link.number(Some(b"$JS.ACK.ORDERS.c.1.1.1.1.0"), Qos::AtLeastOnce);
         let closed = rig.session.close(&mut registry, rig.account, closing, Some(link)).unwrap();
         assert!(matches!(closed.naks[..], [Request::Ack { body: b"-NAK\r\n", .. }]));
         assert_eq!(closed.jobs.len(), jobs);

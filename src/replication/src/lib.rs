@@ -86,7 +86,9 @@ pub use catalog::{
     Abandoned, Assignment, Catalog, DataLoss, Load, Loss, Origin, Profile, Replica, Server,
     ServerState, Spec, Stage, Standing,
 };
-pub use group::{Address, GroupId, Limits, Member, MemberStatus, NodeId, ReplicaId, Role, Status};
+pub use group::{
+    Address, GroupId, Limits, Member, MemberStatus, NodeId, ReplicaId, Role, Status, Voters,
+};
 pub use node::{
     Barrier, Create, Destination, Error, Event, FRAME_HEADER_BYTES, Frame, Levels, Node, OpenError,
     Options, ServerStatus, StopReason, Topology, Unhealthy, Usage,

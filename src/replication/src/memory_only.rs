@@ -18,7 +18,7 @@ use ringmesh_ring::Time;
 
 use crate::bootstrap;
 use crate::catalog::{Catalog, Phase, Server};
-use crate::group::ReplicaId;
+use crate::group::{ReplicaId, Voters};
 use crate::peers::Peers;
 use crate::protocol::Heartbeat;
 
@@ -60,12 +60,11 @@ pub(crate) fn absent_member<'a>(peers: &Peers, catalog: &'a Catalog) -> Option<&
 /// The takeover that this server, which knows no leader, has to carry out. `None` if none is needed
 /// or safe yet, or if another server ranks higher.
 ///
-/// `voters` is the Raft configuration of this server's metadata replica. During a change of members
-/// it has two halves, the old and the new voters, and a quorum needs a majority of each.
+/// `voters` is the Raft configuration of this server's metadata replica.
 pub(crate) fn takeover(
     peers: &Peers,
     catalog: &Catalog,
-    voters: &[Vec<ReplicaId>; 2],
+    voters: &Voters,
     now: Time,
 ) -> Option<Takeover> {
     let own = peers.own();
@@ -76,7 +75,7 @@ pub(crate) fn takeover(
     let is_lost = if own.has_catalog {
         // The quorum is lost for good if a majority no longer remembers its votes, for example
         // after two of three voters have restarted empty.
-        voters.iter().any(|half| !half.is_empty() && 2 * intact(peers, half) <= half.len())
+        voters.halves().any(|half| 2 * intact(peers, half) <= half.len())
     } else {
         // Without a catalog, this server has no list of members to wait for. It waits instead until
         // it hears from every server that it knows of. A gateway does not reveal the servers behind

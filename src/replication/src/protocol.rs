@@ -15,7 +15,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::{self, Assignment, Catalog, FORMAT, Ids, Loss, Phase, Profile};
-use crate::group::{Address, GroupId, Member, NodeId, ReplicaId};
+use crate::group::{Address, GroupId, Member, NodeId, ReplicaId, Voters};
 use crate::node::{Create, FRAME_HEADER_BYTES};
 
 /// The start of every frame.
@@ -217,9 +217,8 @@ pub(crate) struct Position {
     /// The term and the index of the replica's last entry.
     pub(crate) last: (u64, u64),
     pub(crate) applied: u64,
-    /// The incoming and the outgoing voters of Raft's joint consensus, as the replica knows them.
-    /// Both lists are empty if the replica is not running.
-    pub(crate) voters: [Vec<ReplicaId>; 2],
+    /// The voters, as the replica knows them. There are none if the replica is not running.
+    pub(crate) voters: Voters,
 }
 
 /// A message from shard 0 to a shard of the same server.

@@ -4,8 +4,7 @@
 //! message such as `409 Exceeded MaxWaiting`, not a JSON error. A reset moves the consumer to a
 //! given sequence or back to its ack floor, and responds with the consumer's info.
 //!
-//! `core.charge` counts work towards the budget of the current event loop turn, and a pull's
-//! `permit` counts its memory towards the account's quota.
+//! A pull's `permit` counts its memory towards the account's quota.
 
 use ringmesh_base::api::JsOp;
 use ringmesh_base::duration::show_signed;
@@ -136,7 +135,7 @@ impl Consumer {
         reply: &[u8],
     ) -> Option<Pull> {
         self.active_at = core.now;
-        core.charge(body.len() / 16);
+        core.spend_work(body.len() / 16);
         let rejected = match self.parse_pull(body) {
             Err(text) => Err(PullError::BadRequest(text)),
             Ok(request) => {
@@ -146,7 +145,7 @@ impl Consumer {
                     // The queue may be full of requests whose clients have gone. Only a delivery
                     // would otherwise notice that, and there may be nothing to deliver. So drop
                     // those requests and check again.
-                    core.charge(self.pulls.waiting.len());
+                    core.spend_work(self.pulls.waiting.len());
                     self.pulls.waiting.retain(|pull| pull.has_interest(bus, account, core.now));
                     checked = self.check_pull(core, &request);
                 }
@@ -216,7 +215,7 @@ impl Consumer {
         }
         self.check_group(core, request)?;
         if request.no_wait {
-            core.charge(self.pulls.waiting.len() / 8);
+            core.spend_work(self.pulls.waiting.len() / 8);
             let requested =
                 self.pulls.waiting.iter().map(|pull| pull.left).fold(0, u64::saturating_add);
             let available = self.state.available();

@@ -229,8 +229,8 @@ impl<'a> ConsumerInfo<'a> {
         let is_bound = consumer.has_push_interest(&**bus, stream.account);
         let mut info = consumer.info(core, &stream.config.name, is_bound);
         // Clients poll `num_waiting` after unsubscribing, so count only the pull requests whose
-        // reply subject still has a subscriber. `charge` bills the shard for the scan.
-        core.charge(consumer.pulls.waiting.len());
+        // reply subject still has a subscriber.
+        core.spend_work(consumer.pulls.waiting.len());
         let waiting = consumer.pulls.waiting.iter();
         info.num_waiting =
             waiting.filter(|pull| pull.has_interest(bus, stream.account, core.now)).count();

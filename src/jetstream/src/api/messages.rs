@@ -287,7 +287,7 @@ impl Stream {
         selected: Option<&Selected>,
     ) -> Result<(), NoResult> {
         let meta = self.find(params, selected)?.ok_or(NOT_FOUND)?;
-        core.charge(MESSAGE_VISITS);
+        core.spend_work(MESSAGE_VISITS);
         // The account's output has filled a route, so the response would only pile up in memory.
         if bus.is_backlogged(to.account) {
             core.send_status(bus, to, TOO_MANY_REQUESTS, "");
@@ -337,7 +337,7 @@ impl Stream {
             {
                 found.push_back(seq);
             }
-            self.messages.charge(found.len());
+            self.messages.spend_work(found.len());
             (found, self.messages.count_from(from)?)
         };
         if found.is_empty() {
@@ -424,7 +424,7 @@ impl Stream {
         while let Some(seq) = get.seqs.front().copied()
             && get.batch.bytes_left > 0
         {
-            core.charge(MESSAGE_VISITS);
+            core.spend_work(MESSAGE_VISITS);
             let may_send = !bus.is_backlogged(get.account);
             match may_send.then(|| self.send_next(core, bus, &mut get, seq)) {
                 Some(Ok(next)) => {

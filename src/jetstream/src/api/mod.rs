@@ -252,7 +252,7 @@ impl Streams {
     /// Dispatches an API request. Like nats-server, it ignores subjects that name no API operation.
     pub(crate) fn on_request(&mut self, message: &Delivered, bus: &mut GatedBus<'_>) {
         let Some((op, mut request)) = Request::parse(message) else { return };
-        self.core.charge(request.body.len() / JSON_BYTES_PER_VISIT);
+        self.core.spend_work(request.body.len() / JSON_BYTES_PER_VISIT);
         // Some get requests, such as `last_by_subj` with a wildcard, must first scan the stream's
         // subjects to select their messages. That scan is a task, and may take several turns.
         if let Some(selection) = self.start_selection(op, &request) {
@@ -329,7 +329,7 @@ impl Streams {
             return self.suspend_request(request, stream, completion);
         }
         let response = encode_response(response_type(op), &result);
-        self.core.charge(response.len() / JSON_BYTES_PER_VISIT);
+        self.core.spend_work(response.len() / JSON_BYTES_PER_VISIT);
         request.respond(bus, result.is_ok(), &response);
         // Send no audit advisory for a fetched message, because its subscribers may not be allowed
         // to read the stream. Resets are not audited either.

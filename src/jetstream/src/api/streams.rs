@@ -227,8 +227,7 @@ fn deleted(messages: &Messages) -> Vec<u64> {
         let (live, mut low, mut high) = (count_from(seq), seq, end);
         let mut step = 1;
         while low + 1 < high {
-            // Count each step towards the work limit of this turn.
-            messages.charge(4);
+            messages.spend_work(4);
             let middle = low.saturating_add(step).min(low.midpoint(high));
             if live - count_from(middle) == middle - seq {
                 (low, step) = (middle, step * 2);
@@ -387,7 +386,7 @@ pub(super) fn complete_purge(
     let first = stream.messages.last_seq() + 1;
     if purged > 0 && !filter.is_empty() {
         for consumer in stream.consumers.iter_mut() {
-            core.charge(1 + consumer.filters.len());
+            core.spend_work(1 + consumer.filters.len());
             let is_covered = !consumer.filters.is_empty()
                 && consumer.filters.iter().all(|own| subject::covers(filter.as_bytes(), own));
             if is_covered && consumer.state.is_drained() {

@@ -256,8 +256,7 @@ impl Snapshot {
                 copied >> 20
             );
         }
-        // Count the copying towards the shard's limit on work per iteration of its event loop.
-        core.charge(copied / 64);
+        core.spend_work(copied / 64);
         Self {
             _permit: core.quotas.charge(stream.account, Resource::Snapshots, 1),
             memory: core.quotas.charge(stream.account, Resource::BackupBytes, copied),

@@ -286,7 +286,7 @@ impl Consumer {
             let reason = Some("Unacknowledged message was deleted");
             self.send_ack_advisory(core, bus, stream, ack, reason);
         }
-        core.charge(count * MESSAGE_VISITS);
+        core.spend_work(count * MESSAGE_VISITS);
         self.terminated.drain(..count);
         if !self.terminated.is_empty() {
             self.wake(core, stream_slot);

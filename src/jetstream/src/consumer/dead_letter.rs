@@ -491,7 +491,7 @@ impl Consumer {
                 self.park(core, log, wait);
                 break;
             }
-            core.charge(4 * MESSAGE_VISITS);
+            core.spend_work(4 * MESSAGE_VISITS);
             if core.is_budget_spent() {
                 self.wake(core, log.slot);
                 break;
@@ -600,7 +600,7 @@ impl Consumer {
 impl Consumers {
     /// Repeats all attempts at once, because the stream in this slot has a new prefix.
     pub(crate) fn retry_dead_letters(&mut self, core: &mut Core, stream: u32) {
-        core.charge(self.len());
+        core.spend_work(self.len());
         for consumer in self.iter_mut() {
             if let Some(dead) = &mut consumer.state.dead_letters {
                 dead.retry_all();
@@ -630,7 +630,7 @@ impl Consumers {
             return None;
         }
         let payload = &message.body[message.header_len as usize..];
-        core.charge(payload.len() / 16);
+        core.spend_work(payload.len() / 16);
         match serde_json::from_slice(payload).unwrap_or_default() {
             PubAck { error: Some(refusal), .. } => {
                 match refusal {

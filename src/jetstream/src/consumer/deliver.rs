@@ -127,9 +127,9 @@ impl Consumer {
             let mut served = 0;
             while self.deliver_one(core, bus, log, &mut acked) == Flow::Continue {
                 served += 1;
-                core.charge_work(ringmesh_base::work::STREAM_DELIVERY);
+                core.spend_work_nanos(ringmesh_base::work::STREAM_DELIVERY);
                 // Choosing a recipient costs more of the budget the more pull requests wait.
-                core.charge(self.pulls.waiting.len() / 32);
+                core.spend_work(self.pulls.waiting.len() / 32);
                 if served == DELIVERIES_PER_TURN || core.is_budget_spent() {
                     self.wake(core, log.slot);
                     break;
@@ -664,7 +664,7 @@ impl Consumer {
             Change::Exhausted { seq: stream_seq }
         };
         self.record(core, change);
-        core.charge(4 * MESSAGE_VISITS);
+        core.spend_work(4 * MESSAGE_VISITS);
         let StreamRef { account, name: stream } = stream;
         let advisory = MessageAdvisory {
             stream,
@@ -681,7 +681,7 @@ impl Consumer {
 
     /// Schedules the consumer's timer for its earliest deadline.
     pub(crate) fn arm(&mut self, core: &mut Core, stream: u32) {
-        core.charge(self.pulls.waiting.len() / 8);
+        core.spend_work(self.pulls.waiting.len() / 8);
         if self.is_paused(core.date()) {
             self.was_paused = true;
             let until = self.config.pause_until.wall();
@@ -738,7 +738,7 @@ impl Consumer {
             if self.state.has_reached_max_deliver(seq) {
                 self.exhaust(core, bus, stream, seq);
             }
-            core.charge(MESSAGE_VISITS);
+            core.spend_work(MESSAGE_VISITS);
             if core.is_budget_spent() {
                 break;
             }

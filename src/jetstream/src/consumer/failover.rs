@@ -104,7 +104,7 @@ impl Consumer {
         }
         let (status, headers) = self.status_of_lost_pulls(LEADERSHIP_CHANGE);
         for subject in std::mem::take(&mut self.inboxes).subjects {
-            core.charge(MESSAGE_VISITS);
+            core.spend_work(MESSAGE_VISITS);
             let to = Destination::response(account, &subject);
             core.send_status_when_committed(bus, to, status, &headers);
         }
@@ -167,7 +167,7 @@ impl Consumer {
             codec::append(&mut value, &reply);
             persistence.table.extend(&key, &value);
         } else {
-            core.charge(self.pulls.waiting.len());
+            core.spend_work(self.pulls.waiting.len());
             let recorded = self.pulls.waiting.iter().rev().filter(|pull| pull.is_recorded());
             *subjects = recorded.take(INBOXES_MAX / 2).map(|pull| pull.reply.clone()).collect();
             for subject in subjects.iter() {

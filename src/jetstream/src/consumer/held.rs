@@ -412,7 +412,7 @@ impl Consumer {
     pub(super) fn drop_abandoned_pulls(&mut self, core: &Core) {
         if !self.window.abandoned.is_empty() {
             let abandoned = std::mem::take(&mut self.window.abandoned);
-            core.charge(self.pulls.waiting.len());
+            core.spend_work(self.pulls.waiting.len());
             self.pulls.waiting.retain(|pull| !abandoned.contains(&pull.reply));
         }
     }

@@ -310,7 +310,8 @@ impl Consumer {
 
     /// Whether the consumer's filters match a subject.
     pub(super) fn matches(&self, core: &Core, subject: &[u8]) -> bool {
-        self.filters.is_empty() || any_matches(&self.filters, subject, |visits| core.charge(visits))
+        self.filters.is_empty()
+            || any_matches(&self.filters, subject, |visits| core.spend_work(visits))
     }
 
     /// Selects the lowest undelivered message whose key is free. `Pick::Skipped` means that the
@@ -390,7 +391,7 @@ impl Consumer {
         let Some(keys) = &self.state.keys else { return Ok(false) };
         let Some((key, from)) = keys.searches.first_key_value() else { return Ok(false) };
         let key = Rc::clone(key);
-        core.charge(MESSAGE_VISITS);
+        core.spend_work(MESSAGE_VISITS);
         // Skipped messages are below the cursor, and count in `num_pending` (the undelivered
         // messages). Otherwise there is nothing to find.
         let scanned = if *from < self.state.cursor.next && self.state.cursor.num_pending > 0 {

@@ -77,7 +77,7 @@ impl Consumers {
                 return Err(WORKQUEUE_FILTERS);
             }
             // Count the comparison as work of the shard, because a stream may have many filters.
-            log.messages.charge(other.filters.len());
+            log.messages.spend_work(other.filters.len());
             if index.overlaps(&other.filters)? {
                 return Err(WORKQUEUE_FILTERS);
             }

@@ -266,8 +266,7 @@ impl Consumer {
         from: u64,
     ) -> Result<Option<u64>, ringmesh_storage::Pending> {
         let Some(seq) = self.state.first_tracked(from) else { return Ok(None) };
-        // Count this step against the work that one turn may do.
-        messages.charge(4);
+        messages.spend_work(4);
         // This pass also restores the state of `order_by`, under which an unacknowledged message
         // blocks later messages with the same key. State from a backup or from nats-server does not
         // record these keys, so take the key from the message's subject.

@@ -68,7 +68,7 @@ impl Persistence {
 
     fn checkpoint(&mut self, core: &Core, state: &AckState) {
         let value = codec::encode(&Checkpoint::from(state.progress(core.clocks())));
-        core.charge(value.len() / BYTES_PER_VISIT);
+        core.spend_work(value.len() / BYTES_PER_VISIT);
         self.table.put(&self.progress_key, &value);
         self.changes = Some(0);
     }
@@ -117,7 +117,7 @@ impl Consumer {
         let Some(persistence) = &mut self.persistence else { return };
         let mut value = codec::encode(&self.created.unix_nanos());
         crate::json::write(&mut value, &*self.config);
-        core.charge(value.len() / BYTES_PER_VISIT);
+        core.spend_work(value.len() / BYTES_PER_VISIT);
         persistence.table.put(&Key::Consumer(&self.name).encode(), &value);
         persistence.checkpoint(core, &self.state);
     }
@@ -167,7 +167,7 @@ impl Consumers {
     /// that do not fit in `bytes_max` are omitted, with one warning.
     pub(crate) fn encode(&mut self, core: &Core, log: &MessageLog, bytes_max: usize) -> String {
         let (mut lines, mut omitted) = (String::new(), 0);
-        core.charge(self.len());
+        core.spend_work(self.len());
         for consumer in self.by_name().filter(|consumer| consumer.config.is_backed_up()) {
             // This bounds the work for a stream with very many consumers.
             if omitted == OMITTED_MAX {
@@ -175,7 +175,7 @@ impl Consumers {
             }
             let line = serde_json::to_string(&(consumer.created.unix_nanos(), &*consumer.config));
             let line = line.expect("a configuration has only string keys") + "\n";
-            core.charge(line.len() / BYTES_PER_VISIT);
+            core.spend_work(line.len() / BYTES_PER_VISIT);
             if lines.len() + line.len() <= bytes_max {
                 lines += &line;
             } else {

@@ -394,7 +394,7 @@ impl Pulls {
         headers: &str,
         awaits_commit: bool,
     ) -> bool {
-        core.charge(self.waiting.len() * MESSAGE_VISITS);
+        core.spend_work(self.waiting.len() * MESSAGE_VISITS);
         let mut deadlines = self.waiting.iter().filter_map(Pull::deadline);
         let is_due = !awaits_commit && deadlines.any(|at| at <= core.now);
         let mut has_ended = false;

@@ -68,7 +68,7 @@ impl Redrive {
             }
             return Ok(ControlFlow::Break(self.result));
         };
-        core.charge(MESSAGE_VISITS);
+        core.spend_work(MESSAGE_VISITS);
         match messages.get(seq)? {
             Some(stored) => self.take(core, consumer, &stored),
             // The stream has removed the message. After a filter update, the consumer is not
@@ -141,7 +141,7 @@ impl Consumer {
         }
         // A message whose last allowed delivery got a NAK stays queued until a worker pulls. Mark
         // such messages as exhausted now, so that the redrive finds them.
-        core.charge(self.state.redeliveries().len());
+        core.spend_work(self.state.redeliveries().len());
         let queued = self.state.redeliveries().iter().copied();
         let spent: Vec<u64> =
             queued.filter(|seq| self.state.has_reached_max_deliver(*seq)).collect();

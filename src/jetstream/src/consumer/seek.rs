@@ -153,7 +153,7 @@ impl Seek {
                 }
                 Goal::Last(last) => *last = Some(state.last).max(*last),
                 Goal::LastPerSubject => {
-                    messages.charge(LIST_VISITS);
+                    messages.spend_work(LIST_VISITS);
                     consumer.state.cursor.edit_list(|listed| listed.insert(state.last));
                 }
                 Goal::AllMatches(count) => {

@@ -234,7 +234,7 @@ impl Consumers {
 
     /// The names and slots of all consumers except direct consumers, which are hidden.
     pub(crate) fn listed(&self, log: &MessageLog) -> impl Iterator<Item = (&str, u32)> {
-        log.messages.charge(self.len());
+        log.messages.spend_work(self.len());
         self.by_name()
             .filter(|consumer| !consumer.config.direct)
             .map(|consumer| (&*consumer.name, consumer.slot))
@@ -308,7 +308,7 @@ impl Consumers {
     /// purge.
     pub(crate) fn skip_purged(&mut self, core: &mut Core, messages: &Messages) {
         let first = messages.first_seq();
-        core.charge(self.len());
+        core.spend_work(self.len());
         let last = first.saturating_sub(1);
         for consumer in
             self.iter_mut().filter(|consumer| consumer.state.ack_floor.stream_seq < last)

@@ -113,7 +113,7 @@ impl Sources {
         let all_names = log.config.sources.iter().map(|source| &source.name);
         let repeated: BTreeSet<_> = all_names.filter(|name| !names.insert(*name)).collect();
         for (is_mirror, source) in wanted {
-            core.charge(MESSAGE_VISITS);
+            core.spend_work(MESSAGE_VISITS);
             if linked.contains(&source.key()) {
                 continue;
             }
@@ -204,7 +204,7 @@ impl Sources {
             upstream.seq = last_seq;
             upstream.rereads = has_other_history(&log.source_tracker, upstream);
         }
-        core.charge(REQUEST_VISITS);
+        core.spend_work(REQUEST_VISITS);
         upstream.inbox = format!("$JSC.R.{}", core.random_name(8));
         upstream.phase = Phase::Requested;
         upstream.due = core.now + REQUEST_TIMEOUT;
@@ -516,7 +516,7 @@ impl Sources {
                 return Err(ApiError::new(400, 10003, text));
             }
         };
-        core.charge(upstream.rules.len());
+        core.spend_work(upstream.rules.len());
         let transformed = upstream
             .rules
             .iter()

@@ -223,9 +223,8 @@ fn check_config(
     let config = config.check(pedantic, window_max, &|name| {
         let (_, definition) = find(ctx.account_name(account), name, ctx).ok()?;
         let config = &definition.config;
-        // The validation will walk this stream's sources and subjects. Count that towards the work
-        // that the shard may do in one iteration of its event loop.
-        ctx.streams.core.charge((1 + config.sources.len()) * (1 + config.subjects.len()));
+        // The validation will walk this stream's sources and subjects.
+        ctx.streams.core.spend_work((1 + config.sources.len()) * (1 + config.subjects.len()));
         Some(config)
     })?;
     if config.placement.as_ref().is_some_and(|placement| !placement.preferred.is_empty()) {
@@ -257,7 +256,7 @@ fn check_resources(
     check_memory(account, config, own, ctx)?;
     if let Some(streams) = ctx.index.account(ctx.account_name(account)) {
         // Comparing wildcard subjects can take long. The budget fails a search that takes too many
-        // steps, and `charge` counts the steps towards this iteration of the shard's event loop.
+        // steps.
         let budget = Budget::new();
         let old = own.and_then(|group| ctx.index.get(group));
         let kept: BTreeSet<_> = old.iter().flat_map(|old| &old.config.subjects).collect();
@@ -270,7 +269,7 @@ fn check_resources(
                 Err(SUBJECTS_OVERLAP)
             }
         });
-        ctx.streams.core.charge(budget.visits());
+        ctx.streams.core.spend_work(budget.visits());
         checked?;
     }
     // In a cluster, the room on each server is checked when the stream's servers are chosen.

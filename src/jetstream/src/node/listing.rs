@@ -67,8 +67,7 @@ fn select<'a>(
             ctx.node.catalog().list(account).map(|assignment| assignment.group).collect()
         }
     };
-    // Count the search towards the work of this iteration of the event loop.
-    ctx.streams.core.charge(groups.len() + budget.visits());
+    ctx.streams.core.spend_work(groups.len() + budget.visits());
     let named = |group| {
         Some((&*ctx.index.get(group).filter(|stream| !stream.is_restoring)?.config.name, group))
     };

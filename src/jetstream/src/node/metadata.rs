@@ -95,7 +95,7 @@ impl Metadata {
         let Some(parsed) = Parsed::new(&message) else {
             return ctx.finish(&message, Outcome::Unavailable);
         };
-        ctx.streams.core.charge(parsed.body.len() / JSON_BYTES_PER_VISIT);
+        ctx.streams.core.spend_work(parsed.body.len() / JSON_BYTES_PER_VISIT);
         let request = Request { account: message.account, cluster: &cluster, parsed };
         let decision =
             decide(request, is_checked, ctx).unwrap_or_else(|error| Decision::Respond(Err(error)));

@@ -99,7 +99,7 @@ pub(super) fn page(
             return report;
         };
         cursor = assignment.group.0.checked_add(1);
-        ctx.streams.core.charge(1);
+        ctx.streams.core.spend_work(1);
         if request.account.is_empty() || request.account == assignment.namespace {
             report.details.entry(assignment.namespace.clone()).or_default();
             add_details(&mut report, request, &assignment, replicas, ctx, bus);
@@ -219,7 +219,9 @@ fn add_details(
         };
         let Some(mut detail) = detail else { return };
         let consumers = detail.get("consumer_detail").and_then(Value::as_array).map_or(0, Vec::len);
-        ctx.streams.core.charge_work((1 + consumers as u64) * ringmesh_base::work::DESCRIPTION);
+        ctx.streams
+            .core
+            .spend_work_nanos((1 + consumers as u64) * ringmesh_base::work::DESCRIPTION);
         if request.raft && ctx.is_clustered() {
             view::add_group_names(&mut detail, assignment);
         }

@@ -171,7 +171,7 @@ pub(super) fn calls(pool: Pool, ctx: &Context) -> Vec<(Target, Method)> {
     let name = PoolName::new(pool, ctx);
     let mut shards: BTreeMap<Address, Vec<GroupId>> = BTreeMap::new();
     for assignment in ctx.node.catalog().list(&name.account) {
-        ctx.streams.core.charge(1);
+        ctx.streams.core.spend_work(1);
         if assignment.spec.durable != pool.is_durable {
             continue;
         }
@@ -190,7 +190,7 @@ pub(super) fn calls(pool: Pool, ctx: &Context) -> Vec<(Target, Method)> {
 /// This shard's reply to a survey.
 pub(super) fn holdings(name: &PoolName, groups: &[GroupId], ctx: &Context) -> Bytes {
     let core = &ctx.streams.core;
-    core.charge(groups.len());
+    core.spend_work(groups.len());
     let replica = |&group: &GroupId| {
         // A follower can have a stream object too, marked `is_reader`, to serve direct gets. Any
         // other stream object means that this shard is the leader. A follower's size is taken from

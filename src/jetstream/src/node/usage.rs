@@ -54,7 +54,7 @@ impl ShardUsage {
         };
         let core = &ctx.streams.core;
         for stream in ctx.streams.of_account(account) {
-            core.charge(1);
+            core.spend_work(1);
             // Without tiered limits, all consumers count towards their stream's replica count. With
             // them, a consumer may have a tier of its own, so we must visit each. Either way,
             // `direct` consumers are internal and do not count.
@@ -62,7 +62,7 @@ impl ShardUsage {
                 usage.consumers[replicas(&stream.config)] += stream.consumers.visible();
                 continue;
             }
-            core.charge(stream.consumers.len());
+            core.spend_work(stream.consumers.len());
             for consumer in stream.consumers.iter().filter(|consumer| !consumer.config.direct) {
                 let tier = core.ledger.tier_of(account, &stream.config, &consumer.config);
                 usage.consumers[usize::try_from(tier).unwrap_or(0).min(REPLICAS_MAX)] += 1;

@@ -190,7 +190,7 @@ impl MessageLog {
         core: &mut Core,
         meta: &Meta,
     ) -> Result<bool, Pending> {
-        core.charge(meta.body_len as usize / COPIED_BYTES_PER_VISIT);
+        core.spend_work(meta.body_len as usize / COPIED_BYTES_PER_VISIT);
         let is_found = self.messages.read_body(meta.seq, &mut core.body)?;
         // Check that the body ends with CR LF, which callers rely on. The storage engine and the
         // replicas treat bodies as opaque, so nothing else has checked it.

@@ -4,9 +4,6 @@
 //! and the storage ledger. `Contents` borrows them all, and updates them with each change. A
 //! removal that bypassed it would, for example, leave the message pending in a consumer and its
 //! bytes charged to the account.
-//!
-//! `core.charge` has nothing to do with the ledger. It counts CPU work, so that the shard can stop
-//! and serve its other connections in time.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -75,7 +72,7 @@ impl Contents<'_> {
         let (time, expires) = (time.unix_nanos(), expires.encode());
         self.log.messages.append(Message { seq, time, subject, header_len, expires, flags, body });
         let visits = self.consumers.on_stored(core, self.log.slot, seq, subject);
-        core.charge(1 + visits + header_len as usize / 16);
+        core.spend_work(1 + visits + header_len as usize / 16);
         self.expiry.index(self.log, seq, &message);
         self.schedules.index(self.log, seq, &message);
         let size = message_size(
@@ -134,7 +131,7 @@ impl Contents<'_> {
         core.ledger.remove(self.log.account, &self.log.config, size);
         self.log.charge_index(core);
         let visits = self.consumers.on_removed(core, self.log.slot, subject, seq, is_purged);
-        core.charge(REMOVAL_VISITS + visits);
+        core.spend_work(REMOVAL_VISITS + visits);
     }
 
     /// Like [`evict`](Self::evict), for the oldest message of a subject, whose sequence is `seq`.
@@ -172,7 +169,7 @@ impl Contents<'_> {
                     consumer.state.cursor.evicted = Some(Rc::clone(&evicted));
                 }
             });
-            core.charge(visits + evicted.body.len() / COPIED_BYTES_PER_VISIT);
+            core.spend_work(visits + evicted.body.len() / COPIED_BYTES_PER_VISIT);
         }
         true
     }
@@ -183,7 +180,7 @@ impl Contents<'_> {
         let (is_needed, visits) = self
             .consumers
             .any_matching(&meta.subject, |consumer| consumer.state.needs(meta.seq, &meta.subject));
-        core.charge(2 + visits);
+        core.spend_work(2 + visits);
         if !is_needed {
             self.take(core, meta.seq);
         }
@@ -221,7 +218,7 @@ impl Contents<'_> {
         let entries = self.log.messages.values_after(&[PER_MESSAGE], after, KEYS_PER_STEP);
         let has_more = entries.len() == KEYS_PER_STEP;
         for (key, value) in entries {
-            core.charge(4 + value.len() / 16);
+            core.spend_work(4 + value.len() / 16);
             if let Err(error) = self.load_entry(&key, &value) {
                 tracing::error!(
                     "Stream {} ignores a part of its state: {error}",

@@ -120,8 +120,7 @@ impl Validator<'_> {
         let meta = blocking(|| self.messages.get(state.last)).ok_or(COUNTER_BROKEN)?;
         let mut body = Vec::new();
         blocking(|| self.messages.read_body(state.last, &mut body));
-        // Count the parsing towards the work of this iteration of the event loop.
-        self.messages.charge(body.len() / 16);
+        self.messages.spend_work(body.len() / 16);
         let parts = body.split_at_checked(meta.header_len as usize);
         let count =
             parts.and_then(|(block, payload)| Count::of(&PublishHeaders::of(block), payload));

@@ -47,8 +47,7 @@ impl Budget {
         Ok(subject::overlap(one, other))
     }
 
-    /// The work so far, in the unit of [`Core::charge`](crate::core::Core::charge), which limits
-    /// how long JetStream runs in one iteration of the event loop.
+    /// The work so far, in the unit of [`Core::spend_work`](crate::core::Core::spend_work).
     pub(crate) fn visits(&self) -> usize {
         self.spent.get() / Self::OVERHEAD
     }

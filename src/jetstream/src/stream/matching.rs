@@ -60,8 +60,7 @@ impl SubjectPage {
     ) -> Result<(), Pending> {
         self.names.clear();
         self.entries.clear();
-        // `charge` adds to `messages.visited`, the work done in this iteration of the event loop.
-        messages.charge(1);
+        messages.spend_work(1);
         let Some(wildcard) = memchr2(b'*', b'>', filter) else {
             messages.subject(filter)?.into_iter().for_each(|state| self.push(filter, state));
             self.is_last = true;
@@ -76,7 +75,7 @@ impl SubjectPage {
             if !subject.starts_with(prefix) {
                 return Visit::Stop;
             }
-            messages.charge(1 + subject.len() / 64);
+            messages.spend_work(1 + subject.len() / 64);
             subject.clone_into(&mut self.after);
             let (is_match, visit) = skip.visit(filter, subject);
             if is_match {

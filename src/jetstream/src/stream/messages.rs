@@ -141,7 +141,7 @@ impl Messages {
     }
 
     /// Adds `visits` to the work of this iteration of the event loop.
-    pub(crate) fn charge(&self, visits: usize) {
+    pub(crate) fn spend_work(&self, visits: usize) {
         self.visited.set(self.visited.get() + visits as u64);
     }
 
@@ -323,7 +323,7 @@ impl Messages {
         work: &Cell<usize>,
     ) -> bool {
         any_matches(filters, subject, |visits| {
-            self.charge(visits);
+            self.spend_work(visits);
             work.set(work.get() + visits);
         })
     }
@@ -339,7 +339,7 @@ impl Messages {
     ) -> Scan {
         let mut is_match = false;
         let scanned = self.scan(seq, count, &mut |_, subject| {
-            self.charge(1);
+            self.spend_work(1);
             is_match = matches(subject);
             is_match || work.get() > MATCHING_VISITS_MAX
         });

@@ -376,7 +376,7 @@ impl Appender<'_> {
             return true;
         }
         let (has_match, visits) = self.contents.consumers.any_matching(subject, |_| true);
-        self.log().messages.charge(visits);
+        self.log().messages.spend_work(visits);
         has_match
     }
 

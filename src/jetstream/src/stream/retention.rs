@@ -215,7 +215,7 @@ impl<'a> Reaper<'a> {
         let visited_max = core.visited.get() + EXPIRY_VISITS_MAX;
         while core.visited.get() <= visited_max {
             match self.expire_one(core) {
-                Ok(true) => core.charge(1),
+                Ok(true) => core.spend_work(1),
                 Ok(false) => break,
                 Err(Pending { .. }) => {
                     self.contents.expiry.resumes_at = core.now + EXPIRY_RETRY_INTERVAL;

@@ -103,7 +103,7 @@ impl MessageScan {
     }
 
     pub(crate) fn step(&mut self, messages: &Messages) -> Result<Scanned, Pending> {
-        messages.charge(1);
+        messages.spend_work(1);
         if self.from >= self.below {
             return Ok(Scanned::Done);
         }

@@ -211,7 +211,7 @@ impl Schedules {
             return Ok(());
         }
         let config = &log.config;
-        log.messages.charge(config.subjects.len());
+        log.messages.spend_work(config.subjects.len());
         let is_ours = |name: &[u8]| {
             // Accept any subject during a restore (`!is_complete`), because a schedule in a backup
             // may be older than the stream's current subjects.
@@ -328,7 +328,7 @@ impl Schedules {
         let mut own = Vec::new();
         let Some(own_len) = load_message(log, schedule.seq, &mut own)? else { return Ok(None) };
         let block = &own[..own_len as usize];
-        core.charge(block.len() / 4);
+        core.spend_work(block.len() / 4);
         let headers = PublishHeaders::of(block);
         let pattern = Pattern::of(&headers).ok().flatten();
         let next = pattern
@@ -398,7 +398,7 @@ pub(super) fn fire(core: &mut Core, bus: &mut GatedBus<'_>, target: &mut Appende
                     break;
                 }
             };
-        core.charge(body.len() / 64);
+        core.spend_work(body.len() / 64);
         let arrival = Arrival {
             subject: &subject,
             header_len,

@@ -85,8 +85,7 @@ impl Selected {
                 while let Some(seq) = next
                     && (self.seqs.len() < max || self.seqs.last().is_some_and(|last| seq <= *last))
                 {
-                    // Count the lookup towards the work of this turn.
-                    messages.charge(2);
+                    messages.spend_work(2);
                     if self.seqs.insert(seq) && self.seqs.len() > max {
                         self.seqs.pop_last();
                     }

@@ -268,7 +268,7 @@ impl<'a> Runner<'a> {
 
     /// Removes what the consumers had acknowledged before the stream got interest retention.
     pub(super) fn release_acknowledged(&mut self, core: &mut Core) {
-        core.charge(self.contents.consumers.len());
+        core.spend_work(self.contents.consumers.len());
         let filters: BTreeSet<_> =
             self.contents.consumers.iter().flat_map(|consumer| &consumer.filters).collect();
         let covers_all = self.contents.consumers.iter().any(|consumer| consumer.filters.is_empty());
@@ -476,7 +476,7 @@ impl<'a> Runner<'a> {
             Task::Load(after) => self.step_load(core, after)?,
             Task::ApplyTtls(from) => self.step_apply_ttls(core, from)?,
             Task::Sweep(keys) => {
-                core.charge(4);
+                core.spend_work(4);
                 keys.pop().inspect(|key| self.contents.log.delete_key(*key)).is_none()
             }
             Task::Seek { slot, seek } => {
@@ -517,7 +517,7 @@ impl<'a> Runner<'a> {
     ) -> Result<Option<u64>, Pending> {
         match scan.step(&self.contents.log.messages)? {
             Scanned::Message(meta) => {
-                self.contents.log.messages.charge(2);
+                self.contents.log.messages.spend_work(2);
                 newest.push(Reverse(meta.seq));
                 if newest.len() as u64 > keep {
                     newest.pop();
@@ -562,14 +562,14 @@ impl<'a> Runner<'a> {
 
     fn step_release(&mut self, core: &mut Core, seqs: &mut VecDeque<u64>) -> Result<bool, Pending> {
         let Some(seq) = seqs.front() else { return Ok(true) };
-        core.charge(1);
+        core.spend_work(1);
         self.contents.log.messages.get(*seq)?.inspect(|meta| self.contents.release_one(core, meta));
         seqs.pop_front();
         Ok(false)
     }
 
     fn step_load(&mut self, core: &mut Core, after: &mut Option<Vec<u8>>) -> Result<bool, Pending> {
-        core.charge(1);
+        core.spend_work(1);
         if let Some(key) = after {
             if !self.contents.load_step(core, key) {
                 *after = None;
@@ -586,7 +586,7 @@ impl<'a> Runner<'a> {
     }
 
     fn step_apply_ttls(&mut self, core: &mut Core, from: &mut u64) -> Result<bool, Pending> {
-        core.charge(MESSAGE_VISITS);
+        core.spend_work(MESSAGE_VISITS);
         let Some(meta) = self.contents.log.messages.next_from(*from)? else {
             // The scan is over: expire what is due, as after loading.
             return self.step_load(core, &mut None);
@@ -636,7 +636,7 @@ impl<'a> Runner<'a> {
         subjects: &mut Option<SubjectScan>,
         subject: &mut Option<Box<[u8]>>,
     ) -> Result<bool, Pending> {
-        core.charge(1);
+        core.spend_work(1);
         if let Some(seq) = subject
             .as_ref()
             .map(|subject| excess_of_subject(self.contents.log, subject))

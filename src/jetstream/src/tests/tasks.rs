@@ -161,7 +161,7 @@ fn roll_up_in_batch(subjects: u64) -> Server {
     let stream = &mut server.process.jetstream.streams[0];
     stream.log.config.max_bytes = i64::try_from(stream.messages.bytes()).unwrap();
     // Leaves each roll-up only its minimum budget.
-    server.process.jetstream.core.charge(20_000);
+    server.process.jetstream.core.spend_work(20_000);
     for number in 1..=subjects {
         let commit = if number == subjects { "Nats-Batch-Commit: 1\r\n" } else { "" };
         let headers = format!(

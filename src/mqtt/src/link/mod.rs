@@ -67,8 +67,8 @@ pub struct Resumption {
 pub(crate) struct Reservation {
     /// The packet id.
     pub(crate) id: u16,
-    /// An ack subject with the message's consumer and stream sequence; empty if it has no consumer.
-    pub(crate) ack: Box<[u8]>,
+    /// An ack subject with the message's consumer and stream sequence, if it has a consumer.
+    pub(crate) ack: Option<Box<[u8]>>,
     /// Whether the message will not be delivered again, so that PUBREL follows CONNACK.
     pub(crate) is_released: bool,
 }
@@ -77,8 +77,8 @@ pub(crate) struct Reservation {
 #[derive(Debug)]
 struct InFlight {
     step: Step,
-    /// The ack subject of the message; empty for a retained message.
-    ack: Box<[u8]>,
+    /// The ack subject of the message. `None` if no consumer is known, as for a retained message.
+    ack: Option<Box<[u8]>>,
     /// The ack subject of the stored PUBREL, once its consumer has delivered it.
     release: Option<Box<[u8]>>,
 }
@@ -124,18 +124,18 @@ pub(crate) enum OnRelease {
 }
 
 impl MqttLink {
-    /// Assigns a packet id to the delivery with ack subject `ack`.
+    /// Assigns a packet id to the delivery with ack subject `ack`. A retained message has none.
     ///
     /// Returns the id and the DUP flag, or `None` if all ids are in use, the client has confirmed
     /// the message with PUBREC, or the delivery is outdated (see `is_stale`).
-    pub fn number(&mut self, ack: &[u8], qos: Qos) -> Option<(u16, bool)> {
-        let Ack { message, is_redelivery } = Ack::parse(ack);
+    pub fn number(&mut self, ack: Option<&[u8]>, qos: Qos) -> Option<(u16, bool)> {
+        let Ack { message, is_redelivery } = ack.map(Ack::parse).unwrap_or_default();
         let is_qos2 = qos == Qos::ExactlyOnce;
         // A redelivered message keeps its packet id, as MQTT requires. A QoS 2 message is looked up
         // even if it does not look like a redelivery, because a new leader may not know of the
         // first delivery.
-        let is_same = |pending: &InFlight| MessageId::of(&pending.ack) == message;
-        let mut known = if is_qos2 { self.qos2_id(ack) } else { None };
+        let is_same = |pending: &InFlight| pending.message() == message;
+        let mut known = if is_qos2 { ack.and_then(|ack| self.qos2_id(ack)) } else { None };
         if known.is_none() && is_redelivery {
             known = self.in_flight.iter().find(|(_, pending)| is_same(pending)).map(|(id, _)| *id);
         }
@@ -144,15 +144,17 @@ impl MqttLink {
             Some((id, Step::Received | Step::Acking | Step::Released)) => {
                 // The client has the message already, so send nothing. Only note the ack subject of
                 // this latest delivery.
-                self.in_flight.get_mut(&id)?.ack = ack.into();
+                self.in_flight.get_mut(&id)?.ack = ack.map(Box::from);
                 return None;
             }
-            Some((_, Step::Reserved)) | None if self.is_stale(ack, qos) => return None,
+            Some((_, Step::Reserved)) | None if ack.is_some_and(|ack| self.is_stale(ack, qos)) => {
+                return None;
+            }
             Some((id, Step::Reserved)) => id,
             None => self.next_id()?,
         };
         self.in_flight
-            .insert(id, InFlight { step: Step::Published, ack: ack.into(), release: None });
+            .insert(id, InFlight { step: Step::Published, ack: ack.map(Box::from), release: None });
         if is_qos2 && self.qos2.insert(qos2_key(id, ack), message.consumer.into()).is_none() {
             self.mark_ids_unsaved();
         }
@@ -188,34 +190,36 @@ impl MqttLink {
         None
     }
 
-    /// Handles PUBACK. Returns the ack subject of the message.
+    /// Handles PUBACK. Returns the ack subject of the message, if it has one.
     pub fn on_puback(&mut self, id: u16) -> Option<Box<[u8]>> {
-        self.remove(id, Step::Published).map(|pending| pending.ack)
+        self.remove(id, Step::Published)?.ack
     }
 
     /// Handles PUBREC.
     pub(crate) fn on_pubrec(&mut self, id: u16) -> OnPubrec {
         // Answer an unknown id too, because the client keeps an id until it gets the PUBREL.
         let Some(pending) = self.in_flight.get_mut(&id) else { return OnPubrec::Release };
-        match pending.step {
+        match (pending.step, &pending.ack) {
             // A retained message is not redelivered, so its PUBREL has nothing to wait for.
-            Step::Published if pending.ack.is_empty() => {
+            (Step::Published, None) => {
                 pending.step = Step::Released;
                 OnPubrec::Release
             }
-            Step::Published => {
+            (Step::Published, Some(ack)) => {
                 pending.step = Step::Received;
-                OnPubrec::Store(pending.ack.clone())
+                OnPubrec::Store(ack.clone())
             }
-            Step::Reserved | Step::Received | Step::Acking => OnPubrec::Wait,
-            Step::Released => OnPubrec::Release,
+            (Step::Reserved | Step::Received | Step::Acking, _) => OnPubrec::Wait,
+            (Step::Released, _) => OnPubrec::Release,
         }
     }
 
     /// Whether the message with ack subject `ack` waits for its PUBREL to be stored.
     pub(crate) fn is_received(&self, id: u16, ack: &[u8]) -> bool {
         let pending = self.in_flight.get(&id);
-        pending.is_some_and(|pending| pending.step == Step::Received && pending.is_for(ack))
+        pending.is_some_and(|pending| {
+            pending.step == Step::Received && pending.message() == MessageId::of(ack)
+        })
     }
 
     /// Notes that the PUBREL of a message is stored. Returns false if that was known.
@@ -223,10 +227,14 @@ impl MqttLink {
         self.is_received(id, ack) && self.advance(id, Step::Received, Step::Acking)
     }
 
-    /// The ack subject of a message whose PUBREL waits for its acknowledgement.
-    pub(crate) fn acking(&self, id: u16) -> Option<&[u8]> {
-        let pending = self.in_flight.get(&id)?;
-        (pending.step == Step::Acking).then_some(&pending.ack)
+    /// Whether the PUBREL of a message waits for the message's acknowledgement.
+    pub(crate) fn is_acking(&self, id: u16) -> bool {
+        self.in_flight.get(&id).is_some_and(|pending| pending.step == Step::Acking)
+    }
+
+    /// The ack subject of a message in flight, if it has one.
+    pub(crate) fn ack_subject(&self, id: u16) -> Option<&[u8]> {
+        self.in_flight.get(&id)?.ack.as_deref()
     }
 
     /// Notes that the consumer has confirmed the acknowledgement of a message.
@@ -234,10 +242,8 @@ impl MqttLink {
     /// If the consumer may have redelivered the message meanwhile, it reports its `consumer_seq`,
     /// so that `is_stale` can recognize that redelivery.
     pub(crate) fn on_confirmed(&mut self, id: u16, consumer_seq: Option<u64>) {
-        if let Some(pending) =
-            self.in_flight.get(&id).filter(|pending| pending.step == Step::Acking)
-        {
-            self.positions.on_confirmed(&pending.ack, consumer_seq);
+        if let Some(InFlight { step: Step::Acking, ack: Some(ack), .. }) = self.in_flight.get(&id) {
+            self.positions.on_confirmed(ack, consumer_seq);
         }
     }
 
@@ -247,19 +253,20 @@ impl MqttLink {
     }
 
     /// Handles the delivery of a stored PUBREL. `release` is the ack subject of the PUBREL itself.
-    /// `ack` is the ack subject of its message, and is empty if a nats-server stored the PUBREL.
-    pub(crate) fn on_release(&mut self, id: u16, release: &[u8], ack: &[u8]) -> OnRelease {
+    /// `ack` is the ack subject of its message, or `None` if a nats-server stored the PUBREL.
+    pub(crate) fn on_release(&mut self, id: u16, release: &[u8], ack: Option<&[u8]>) -> OnRelease {
+        let message = ack.map(MessageId::of).unwrap_or_default();
         let completed = self.completed.remove(&id);
-        if completed.is_some_and(|completed| MessageId::of(&completed) == MessageId::of(ack)) {
+        if completed.is_some_and(|completed| MessageId::of(&completed) == message) {
             return OnRelease::Discard;
         }
         match self.in_flight.get_mut(&id) {
-            Some(pending) if pending.is_for(ack) => {
+            Some(pending) if pending.message() == message => {
                 let is_repeated = pending.release.replace(release.into()).is_some();
                 match pending.step {
                     Step::Reserved | Step::Published | Step::Received => {
                         pending.step = Step::Acking;
-                        pending.ack = ack.into();
+                        pending.ack = ack.map(Box::from);
                         OnRelease::AckMessage
                     }
                     // The consumer has delivered the PUBREL a second time, and the client still has
@@ -270,7 +277,7 @@ impl MqttLink {
             }
             // The id now belongs to another message. Only a PUBCOMP frees an id, so the client has
             // completed this PUBREL already.
-            Some(_) if !ack.is_empty() => OnRelease::Discard,
+            Some(_) if ack.is_some() => OnRelease::Discard,
             // A nats-server stored this PUBREL, and another message with the same id is reserved or
             // past its PUBREC. The consumer repeats this PUBREL later.
             Some(pending) if pending.step != Step::Published => OnRelease::Wait,
@@ -280,7 +287,10 @@ impl MqttLink {
             // redeliver the message.
             Some(_) | None => {
                 let release = Some(release.into());
-                self.insert_qos2(id, InFlight { step: Step::Acking, ack: ack.into(), release });
+                self.insert_qos2(
+                    id,
+                    InFlight { step: Step::Acking, ack: ack.map(Box::from), release },
+                );
                 OnRelease::AckMessage
             }
         }
@@ -294,10 +304,11 @@ impl MqttLink {
             // every id in the last save.
             self.mark_ids_unsaved();
         }
-        // The stored PUBREL has yet to be delivered. A retained message, whose `ack` is empty, has
-        // no stored PUBREL.
-        if !pending.ack.is_empty() && pending.release.is_none() {
-            self.completed.insert(id, pending.ack);
+        // The stored PUBREL has yet to be delivered. A retained message has no stored PUBREL.
+        if pending.release.is_none()
+            && let Some(ack) = pending.ack
+        {
+            self.completed.insert(id, ack);
         }
         pending.release
     }
@@ -310,8 +321,8 @@ impl MqttLink {
         self.held = None;
         let mut acks = Vec::new();
         for pending in self.in_flight.values_mut() {
-            if !matches!(pending.step, Step::Reserved | Step::Released) && !pending.ack.is_empty() {
-                acks.push(pending.ack.clone());
+            if !matches!(pending.step, Step::Reserved | Step::Released) {
+                acks.extend(pending.ack.clone());
             }
             acks.extend(pending.release.take());
             pending.step = Step::Published;
@@ -340,7 +351,7 @@ impl MqttLink {
     fn take(&mut self, id: u16) -> Option<InFlight> {
         let pending = self.in_flight.remove(&id)?;
         if !self.qos2.is_empty() {
-            self.qos2.remove(&qos2_key(id, &pending.ack));
+            self.qos2.remove(&qos2_key(id, pending.ack.as_deref()));
         }
         Some(pending)
     }
@@ -348,7 +359,7 @@ impl MqttLink {
     /// Gives an id to a QoS 2 message, and drops any other message that had the id.
     fn insert_qos2(&mut self, id: u16, pending: InFlight) {
         self.take(id);
-        self.qos2.insert(qos2_key(id, &pending.ack), consumer_of_ack(&pending.ack).into());
+        self.qos2.insert(qos2_key(id, pending.ack.as_deref()), pending.message().consumer.into());
         self.in_flight.insert(id, pending);
     }
 }
@@ -421,9 +432,8 @@ impl MqttLink {
 }
 
 impl InFlight {
-    /// Whether `ack` belongs to any delivery of this message.
-    fn is_for(&self, ack: &[u8]) -> bool {
-        MessageId::of(&self.ack) == MessageId::of(ack)
+    fn message(&self) -> MessageId<'_> {
+        self.ack.as_deref().map(MessageId::of).unwrap_or_default()
     }
 }
 
@@ -438,8 +448,8 @@ pub(crate) fn sequence_of_ack(ack: &[u8]) -> Option<u64> {
 }
 
 /// The entry of a QoS 2 message in [`MqttLink::qos2`].
-fn qos2_key(id: u16, ack: &[u8]) -> (u64, u16) {
-    (sequence_of_ack(ack).unwrap_or(0), id)
+fn qos2_key(id: u16, ack: Option<&[u8]>) -> (u64, u16) {
+    (ack.and_then(sequence_of_ack).unwrap_or(0), id)
 }
 
 /// The tokens of `$JS.ACK.[domain.account.]stream.consumer.deliveries.sequence.…`, from the
@@ -452,8 +462,9 @@ fn fields_of_ack(ack: &[u8]) -> impl Iterator<Item = &[u8]> {
     tokens.skip(names)
 }
 
-/// What the ack subjects of all deliveries of a message have in common.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// What the ack subjects of all deliveries of a message have in common. All messages without an ack
+/// subject have the default id.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct MessageId<'a> {
     consumer: &'a [u8],
     /// The stream sequence, in decimal.
@@ -467,6 +478,7 @@ impl<'a> MessageId<'a> {
 }
 
 /// What an ack subject says about a delivery. Missing tokens are empty.
+#[derive(Default)]
 struct Ack<'a> {
     message: MessageId<'a>,
     is_redelivery: bool,
@@ -494,29 +506,30 @@ mod tests {
     fn redelivery_reuses_the_packet_id() {
         let mut link = MqttLink::default();
         let qos = Qos::AtLeastOnce;
-        assert_eq!(link.number(&ack(1, 7), qos), Some((1, false)));
-        assert_eq!(link.number(&ack(1, 8), qos), Some((2, false)));
-        assert_eq!(link.number(&ack(2, 7), qos), Some((1, true)));
+        assert_eq!(link.number(Some(&ack(1, 7)), qos), Some((1, false)));
+        assert_eq!(link.number(Some(&ack(1, 8)), qos), Some((2, false)));
+        assert_eq!(link.number(Some(&ack(2, 7)), qos), Some((1, true)));
         assert_eq!(link.on_puback(1).as_deref(), Some(&ack(2, 7)[..]));
-        assert_eq!(link.number(&ack(3, 7), qos), Some((3, true)), "the connection is new");
-        assert_eq!(link.number(b"$JS.ACK.D.A.S.C.2.8.1.1.0.x", qos), Some((2, true)));
+        assert_eq!(link.number(Some(&ack(3, 7)), qos), Some((3, true)), "the connection is new");
+        assert_eq!(link.number(Some(b"$JS.ACK.D.A.S.C.2.8.1.1.0.x"), qos), Some((2, true)));
     }
 
     #[test]
     fn in_flight_packet_ids_are_unique() {
         let mut link = MqttLink::default();
         for id in 1..=IDS {
-            assert_eq!(link.number(b"", Qos::AtLeastOnce), Some((id, false)));
+            assert_eq!(link.number(None, Qos::AtLeastOnce), Some((id, false)));
         }
-        assert_eq!(link.number(b"", Qos::AtLeastOnce), None);
+        assert_eq!(link.number(None, Qos::AtLeastOnce), None);
         link.on_puback(77);
-        assert_eq!(link.number(&ack(1, 5), Qos::ExactlyOnce), Some((77, false)));
+        assert_eq!(link.number(Some(&ack(1, 5)), Qos::ExactlyOnce), Some((77, false)));
     }
 
     /// A persistent link, whose earlier connection has given message 7 the id 1.
     fn resumed() -> MqttLink {
         let mut link = MqttLink::default();
-        let reservations = vec![Reservation { id: 1, ack: ack(1, 7).into(), is_released: false }];
+        let reservations =
+            vec![Reservation { id: 1, ack: Some(ack(1, 7).into()), is_released: false }];
         let position = ConsumerPosition { stream_seq: 7, consumer_seq: 0, time: 1 };
         link.resume(Resumption {
             positions: vec![("C".into(), position)],
@@ -528,7 +541,7 @@ mod tests {
 
     /// Delivers a message, and returns whether it is held. Its payload is its packet id.
     fn deliver(link: &mut MqttLink, ack: &[u8], qos: Qos) -> bool {
-        let (id, is_duplicate) = link.number(ack, qos).unwrap();
+        let (id, is_duplicate) = link.number(Some(ack), qos).unwrap();
         let head = PublishHead { topic: b"t", qos, is_retained: false, is_duplicate, id, size: 1 };
         link.hold(&head, &id.to_le_bytes()[..1])
     }
@@ -540,7 +553,7 @@ mod tests {
     #[test]
     fn a_reserved_id_is_only_for_a_current_delivery_of_its_message() {
         let mut link = resumed();
-        let mut number = |ack: &[u8]| link.number(ack, Qos::ExactlyOnce);
+        let mut number = |ack: &[u8]| link.number(Some(ack), Qos::ExactlyOnce);
         assert_eq!(number(b"$JS.ACK.S.OTHER.1.7.1.1.0"), Some((2, false)));
         assert_eq!(
             number(b"$JS.ACK.S.OTHER.1.7.1.1.0"),
@@ -581,29 +594,30 @@ mod tests {
     #[test]
     fn a_stored_pubrel_that_arrives_after_pubcomp_is_discarded() {
         let mut link = MqttLink::default();
-        link.number(&ack(1, 7), Qos::ExactlyOnce);
+        link.number(Some(&ack(1, 7)), Qos::ExactlyOnce);
         assert_eq!(link.on_pubrec(1), OnPubrec::Store(ack(1, 7).into()));
-        assert_eq!(link.number(&ack(2, 7), Qos::ExactlyOnce), None);
+        assert_eq!(link.number(Some(&ack(2, 7)), Qos::ExactlyOnce), None);
         assert!(link.on_pubrel_stored(1, &ack(1, 7)) && link.release(1));
         assert_eq!(link.on_pubcomp(1), None);
-        assert_eq!(link.on_release(1, b"release", &ack(1, 7)), OnRelease::Discard);
+        assert_eq!(link.on_release(1, b"release", Some(&ack(1, 7))), OnRelease::Discard);
         assert!(link.is_idle());
     }
 
     #[test]
     fn a_repeated_pubrel_does_not_release_the_next_message_with_its_id() {
         let mut link = MqttLink::default();
-        link.number(&ack(1, 70_000), Qos::ExactlyOnce);
-        assert_eq!(link.on_release(1, b"release", &ack(1, 7)), OnRelease::Discard);
+        link.number(Some(&ack(1, 70_000)), Qos::ExactlyOnce);
+        assert_eq!(link.on_release(1, b"release", Some(&ack(1, 7))), OnRelease::Discard);
         assert_eq!(link.on_pubrec(1), OnPubrec::Store(ack(1, 70_000).into()));
     }
 
     #[test]
     fn a_message_that_has_taken_an_unreleased_id_of_nats_server_is_not_acknowledged() {
         let mut link = MqttLink::default();
-        link.number(&ack(1, 7), Qos::ExactlyOnce);
-        assert_eq!(link.on_release(1, b"release", b""), OnRelease::AckMessage);
+        link.number(Some(&ack(1, 7)), Qos::ExactlyOnce);
+        assert_eq!(link.on_release(1, b"release", None), OnRelease::AckMessage);
         assert_eq!(link.on_pubrec(1), OnPubrec::Wait);
-        assert_eq!(link.acking(1), Some(&b""[..]));
+        assert!(link.is_acking(1));
+        assert_eq!(link.ack_subject(1), None);
     }
 }

@@ -292,7 +292,7 @@ impl Client {
     /// Sends a message with QoS 2, as the shard does.
     fn send(&mut self, ack: &[u8], payload: &[u8]) {
         let qos = Qos::ExactlyOnce;
-        let Some((id, is_duplicate)) = self.rig.link.number(ack, qos) else { return };
+        let Some((id, is_duplicate)) = self.rig.link.number(Some(ack), qos) else { return };
         let size = payload.len();
         let head = PublishHead { topic: b"a", qos, is_retained: false, is_duplicate, id, size };
         if self.rig.link.hold(&head, payload) {
@@ -341,7 +341,7 @@ impl Client {
         if let Some(id) = message.header(RELEASE_HEADER) {
             let id = id.parse().unwrap();
             let message_ack = message.header(ACK_HEADER).unwrap().as_bytes();
-            match self.rig.link.on_release(id, &ack, message_ack) {
+            match self.rig.link.on_release(id, &ack, Some(message_ack)) {
                 OnRelease::AckMessage => {
                     self.rig.call(|session, env| session.on_pubrel_delivered(env, id))
                 }
@@ -467,7 +467,7 @@ fn only_a_replaced_connection_yields_to_a_conflicting_save_of_ids() {
     client.connect(CONNECT);
     for is_replaced in [false, true] {
         // The earlier connection has not noticed the takeover, and saves an id.
-        earlier.link.number(b"", Qos::ExactlyOnce);
+        earlier.link.number(None, Qos::ExactlyOnce);
         earlier.call(Session::save_ids);
         while let Some((request, reply)) = earlier.requests.pop_front() {
             earlier.respond_to(&reply, &client.jetstream.apply(request));

@@ -271,11 +271,8 @@ fn judge(assignment: &Assignment, positions: &Positions, lost_servers: usize) ->
     // The intact replica that has applied the most entries knows the most recent set of voters.
     let latest = survivors().max_by_key(|(_, position)| position.applied);
     if let Some((_, Position { voters, .. })) = latest {
-        // During a membership change there are two sets of voters, the new and the old (`halves`),
-        // and a commit needs a majority of each. Otherwise the second set is empty.
-        let mut halves = voters.iter().filter(|voters| !voters.is_empty());
         // Each set of voters still has an intact majority, so Raft can recover alone.
-        if halves.clone().all(|voters| 2 * intact(voters) > voters.len()) {
+        if voters.halves().all(|voters| 2 * intact(voters) > voters.len()) {
             return Verdict::Wait;
         }
         // If at least half of a set's voters have survived, every majority includes a survivor. So
@@ -291,7 +288,7 @@ fn judge(assignment: &Assignment, positions: &Positions, lost_servers: usize) ->
             |id: &ReplicaId| assignment.target().any(|replica| replica.member.replica == *id);
         let staying = survivors().filter(|(id, _)| stays(id)).count();
         let size = assignment.spec.replicas;
-        if halves.all(|voters| 2 * complete(voters) >= voters.len())
+        if voters.halves().all(|voters| 2 * complete(voters) >= voters.len())
             && (2 * lost_servers <= size || 2 * staying >= size)
             && let Some((survivor, _)) = survivors().max_by_key(|(_, position)| position.last)
         {

@@ -17,7 +17,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Member, ReplicaId, Target};
+use super::{Member, ReplicaId, Target, Voters};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Membership {
@@ -165,17 +165,20 @@ impl Membership {
             return next.seats == self.leave_joint().seats;
         }
         // Our voters must be the outgoing half if `next` is joint, and otherwise its only voters.
-        let [incoming, outgoing] = next.halves();
+        let Voters { incoming, outgoing } = next.halves();
         let old_voters = if next.is_joint() { outgoing } else { incoming };
         old_voters.into_iter().eq(self.voters().map(|member| member.replica))
     }
 
     /// The incoming and the outgoing voters.
-    pub(super) fn halves(&self) -> [Vec<ReplicaId>; 2] {
+    pub(super) fn halves(&self) -> Voters {
         let half = |is_in_half: fn(&&Seat) -> bool| {
             self.seats.iter().filter(is_in_half).map(|seat| seat.member.replica).collect()
         };
-        [half(|seat| seat.role == Suffrage::Voter), half(|seat| seat.is_outgoing)]
+        Voters {
+            incoming: half(|seat| seat.role == Suffrage::Voter),
+            outgoing: half(|seat| seat.is_outgoing),
+        }
     }
 
     pub(super) fn is_valid(&self) -> bool {

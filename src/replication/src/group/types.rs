@@ -270,11 +270,28 @@ pub struct Status {
     pub last_index: u64,
     /// The term of the last log entry.
     pub last_term: u64,
-    /// The new and, during a membership change, the old voters. Both are empty while the replica is
-    /// joining.
-    pub voters: [Vec<ReplicaId>; 2],
+    /// The voters. There are none while the replica is joining.
+    pub voters: Voters,
     /// All members, including this replica.
     pub members: Vec<MemberStatus>,
+}
+
+/// The voters of a group, in the two halves of Raft's joint consensus.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Voters {
+    /// The current voters or, during a membership change, the new voters.
+    pub incoming: Vec<ReplicaId>,
+    /// The old voters. Empty unless a membership change is under way.
+    pub outgoing: Vec<ReplicaId>,
+}
+
+impl Voters {
+    /// The halves that are not empty. A quorum needs a majority of each.
+    pub(crate) fn halves(&self) -> impl Iterator<Item = &[ReplicaId]> {
+        [self.incoming.as_slice(), self.outgoing.as_slice()]
+            .into_iter()
+            .filter(|half| !half.is_empty())
+    }
 }
 
 /// One member as a local replica sees it.

@@ -242,9 +242,9 @@ impl Replicas {
             Run::Lost(_) => return Err(Unhealthy::Lost),
         };
         // A replica is healthy only once it counts toward the quorum. A rolling restart relies on
-        // that before it stops the next server. `voters[1]` has the outgoing voters, and is empty
-        // unless a membership change is under way.
-        let votes = status.voters[0].contains(&member.replica) && status.voters[1].is_empty();
+        // that before it stops the next server.
+        let votes =
+            status.voters.incoming.contains(&member.replica) && status.voters.outgoing.is_empty();
         // A replica that is joining has no leader if the stream is moving here and its old server
         // is down. This server is not at fault then, so it counts as healthy.
         let awaits_source = status.role == Role::Joining

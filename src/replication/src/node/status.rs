@@ -128,7 +128,7 @@ impl Node {
         let Some(Metadata { peers, usage, .. }) = &self.metadata else { return Vec::new() };
         let status = self.metadata_status();
         let (commit, voters) =
-            status.map(|status| (status.commit, status.voters.concat())).unwrap_or_default();
+            status.map(|status| (status.commit, status.voters)).unwrap_or_default();
         let servers = self.catalog().servers().map(|server| {
             let peer = peers.get(server.id);
             let heartbeat = peers.heartbeat(server.id);
@@ -145,7 +145,7 @@ impl Node {
                 connected: peers.topology().peers.contains(&server.profile.name),
                 writable: peers.is_writable(server.id),
                 silence: last_contact.map(|time| self.shard.now.since(time)),
-                voter: voters.contains(&server.metadata.replica),
+                voter: voters.halves().any(|half| half.contains(&server.metadata.replica)),
                 current: heartbeat.is_some_and(|heartbeat| heartbeat.is_current),
                 lag: commit.saturating_sub(applied),
                 report: if is_own { &usage.report } else { peer.map_or(&[], |peer| &peer.report) },

@@ -109,10 +109,9 @@ impl Io {
         task
     }
 
-    /// The disk, for a read that stalls the shard. Each call is counted.
-    pub(crate) fn blocking(&self) -> &Fs {
+    /// Counts a read that stalls the shard.
+    pub(crate) fn count_blocking_read(&self) {
         self.shared.blocking_reads.update(|count| count + 1);
-        &self.shared.fs
     }
 
     /// The disk, for recovery and for handing to other threads.

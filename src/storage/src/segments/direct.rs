@@ -68,7 +68,7 @@ impl SegmentList {
     }
 
     pub(super) fn read_reference(&mut self, reference: &Reference) -> Result<Referenced> {
-        self.io.blocking();
+        self.io.count_blocking_read();
         let fingerprint = self.shared.files.codec.fingerprint();
         reference.read(|file| self.writer.file_reader(file, fingerprint))
     }

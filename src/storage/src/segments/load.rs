@@ -229,8 +229,7 @@ impl SegmentList {
 
     /// Resolves a miss synchronously. An error means that the disk has failed.
     pub(super) fn resolve(&mut self, Miss { index, request }: Miss) -> Result<()> {
-        // This call only counts the blocking read.
-        self.io.blocking();
+        self.io.count_blocking_read();
         let Some(request) = request else { return self.salvage_now(index) };
         let key = self.segments[index].key;
         let summary = &self.segments[index].summary;

@@ -29,6 +29,13 @@ use super::segment::{Part, Phase};
 use super::state::SegmentList;
 use crate::{Lost, Message};
 
+/// The segment that takes a restored message, by its index in the list.
+#[derive(Clone, Copy)]
+enum Place {
+    Existing(usize),
+    New(usize),
+}
+
 impl SegmentList {
     /// Records a loss, merging it with the ranges that it touches. The bytes of a loss that is
     /// reported a second time count once.
@@ -73,17 +80,22 @@ impl SegmentList {
             // The message is already there.
             return Ok(1);
         }
-        let (index, is_new) = self.insertion_point(seq);
-        let next = self.segments.get(index + usize::from(!is_new));
+        let place = self.insertion_point(seq);
+        let next = match place {
+            Place::Existing(index) => self.segments.get(index + 1),
+            Place::New(index) => self.segments.get(index),
+        };
         let end = next.map_or(u64::MAX, |segment| segment.summary.first);
         let messages = &messages[..messages.partition_point(|message| message.seq < end)];
-        if !is_new {
-            return self.insert_into(index, messages);
+        match place {
+            Place::Existing(index) => self.insert_into(index, messages),
+            Place::New(index) => {
+                let segment = self.new_segment(seq, Phase::Sealed);
+                self.segments.insert(index, segment);
+                self.splice(index, 0..0, messages.iter().copied(), RoaringTreemap::new());
+                Ok(messages.len())
+            }
         }
-        let segment = self.new_segment(seq, Phase::Sealed);
-        self.segments.insert(index, segment);
-        self.splice(index, 0..0, messages.iter().copied(), RoaringTreemap::new());
-        Ok(messages.len())
     }
 
     /// Writes the changed directories to their files, and asks for a checkpoint that names them.
@@ -97,20 +109,24 @@ impl SegmentList {
         self.needs_checkpoint = true;
     }
 
-    /// The index of the segment for `seq`, and whether it must be created there.
+    /// The segment for `seq`.
     ///
     /// Segments must not overlap, so a segment whose range covers `seq` takes it, however full that
     /// segment is. A sequence between two segments joins the earlier segment if that segment has
     /// room and uses the current encryption key.
-    fn insertion_point(&mut self, seq: u64) -> (usize, bool) {
+    fn insertion_point(&mut self, seq: u64) -> Place {
         let next = self.segments.partition_point(|segment| segment.summary.first <= seq);
-        let Some(index) = next.checked_sub(1) else { return (0, true) };
+        let Some(index) = next.checked_sub(1) else { return Place::New(0) };
         self.seal(index);
         let segment = &self.segments[index];
         let has_capacity = segment.summary.fingerprint == self.shared.files.codec.fingerprint()
             && segment.phase == Phase::Sealed
             && segment.summary.len < self.segment_target();
-        if seq <= segment.summary.last || has_capacity { (index, false) } else { (next, true) }
+        if seq <= segment.summary.last || has_capacity {
+            Place::Existing(index)
+        } else {
+            Place::New(next)
+        }
     }
 
     /// Inserts the messages that belong in one batch, or between two.

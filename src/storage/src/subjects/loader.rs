@@ -184,7 +184,7 @@ impl Loader {
         // There is no snapshot after `discard`, which has woken the partitions to rebuild.
         let snapshot = self.snapshot.borrow().clone().ok_or(Pending::UNSPECIFIED)?;
         if is_blocking() {
-            self.io.blocking();
+            self.io.count_blocking_read();
             let row = snapshot.read(source.generation, &address).map_err(|error| {
                 self.discard(&error);
                 Pending::UNSPECIFIED

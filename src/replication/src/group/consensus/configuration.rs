@@ -12,8 +12,9 @@ use crate::group::membership::Membership;
 /// The library's form of a membership. An outgoing voter that will stay as a learner is listed in
 /// `learners_next`, because the library allows no replica to be both voter and learner.
 pub(super) fn state(membership: &Membership) -> ConfState {
-    let [voters, voters_outgoing] =
-        membership.halves().map(|half| half.into_iter().map(|id| id.0).collect::<Vec<_>>());
+    let halves = membership.halves();
+    let [voters, voters_outgoing] = [halves.incoming, halves.outgoing]
+        .map(|half| half.into_iter().map(|id| id.0).collect::<Vec<_>>());
     let ids = membership.members().map(|member| member.replica.0);
     let (learners_next, learners) =
         ids.filter(|id| membership.remains_learner(*id)).partition(|id| membership.is_voter(*id));

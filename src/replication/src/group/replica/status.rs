@@ -7,7 +7,7 @@
 use super::Replica;
 use crate::group::consensus::RaftRole;
 use crate::group::shard::Shard;
-use crate::group::{Member, MemberStatus, Role, Status};
+use crate::group::{Member, MemberStatus, Role, Status, Voters};
 
 impl Replica {
     pub(in crate::group) fn status(&self, shard: &Shard) -> Status {
@@ -26,7 +26,7 @@ impl Replica {
         // A replica that still waits for its snapshot reports neither half of a joint
         // configuration.
         let voters =
-            if self.needs_snapshot() { Default::default() } else { self.membership.halves() };
+            if self.needs_snapshot() { Voters::default() } else { self.membership.halves() };
         Status {
             last_term: self.consensus.last_term(),
             voters,

@@ -286,8 +286,7 @@ impl Metadata {
             self.leadership.as_mut().filter(|leadership| may_write && !leadership.is_draining);
         let Some(leadership) = leadership else { return };
         let status = shard.groups.status(METADATA);
-        leadership.voters =
-            status.map(|Status { voters: [voters, _], .. }| voters).unwrap_or_default();
+        leadership.voters = status.map(|status| status.voters.incoming).unwrap_or_default();
         let mut controller = leadership.with(&mut self.table, &self.peers, shard.now);
         let target = controller.poll().then(|| controller.metadata_target());
         let is_ready = controller.is_ready();
@@ -383,9 +382,8 @@ impl Leadership {
 /// Whether this server runs standalone although its metadata group has other voters, as when a
 /// cluster member is started without its cluster configuration.
 fn is_detached(shard: &Shard, status: Option<&Status>) -> bool {
-    // `voters[1]` has the old voters during a membership change.
     let is_alone = |status: &Status| {
-        status.voters[0] == [status.identity.replica] && status.voters[1].is_empty()
+        status.voters.incoming == [status.identity.replica] && status.voters.outgoing.is_empty()
     };
     !shard.options.clustered && status.is_some_and(|status| !is_alone(status))
 }

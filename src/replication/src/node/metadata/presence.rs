@@ -264,9 +264,10 @@ impl Metadata {
         let is_in_every_quorum = |Status { voters, identity, .. }| {
             let is_listed =
                 |id: &ReplicaId| catalog.servers().any(|server| server.metadata.replica == *id);
-            let mut halves = voters.iter().filter(|half| !half.is_empty());
-            voters.iter().any(|half| half.len() == 2)
-                && halves.all(|half| half.contains(&identity.replica) && half.iter().all(is_listed))
+            voters.halves().any(|half| half.len() == 2)
+                && voters
+                    .halves()
+                    .all(|half| half.contains(&identity.replica) && half.iter().all(is_listed))
         };
         self.has_replayed
             && self.table.is_loaded()
@@ -307,7 +308,7 @@ impl Metadata {
     fn has_lost_majority(&self, shard: &Shard) -> bool {
         let status = shard.groups.status(METADATA).filter(|status| status.leader.is_none());
         status.is_some_and(|status| {
-            bootstrap::has_lost_majority(&self.peers, self.table.catalog(), &status.voters[0])
+            bootstrap::has_lost_majority(&self.peers, self.table.catalog(), &status.voters.incoming)
         })
     }
 
@@ -366,7 +367,7 @@ impl Metadata {
 /// Whether the metadata replica is current and has its vote. It needs no vote if it is an observer,
 /// or if the group already has the most voters.
 fn is_full_member(shard: &Shard, status: &Status) -> bool {
-    let voters = &status.voters[0];
+    let voters = &status.voters.incoming;
     let needs_no_vote = shard.view.is_observer || voters.len() >= VOTERS_MAX;
     status.current && (voters.contains(&status.identity.replica) || needs_no_vote)
 }

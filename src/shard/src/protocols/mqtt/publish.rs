@@ -270,10 +270,8 @@ impl MqttDriver<'_> {
         }
         let id = match MqttAdapter::link_of(link) {
             Some(ids) if *qos > Qos::AtMostOnce => {
-                // `number` assigns a packet id. Its first argument is empty, because a retained
-                // message has no JetStream ack subject. If all ids are in use, the message is
-                // dropped.
-                let Some((id, _)) = ids.number(b"", *qos) else { return };
+                // If all packet ids are in use, the message is dropped.
+                let Some((id, _)) = ids.number(None, *qos) else { return };
                 id
             }
             Some(_) | None => 0,

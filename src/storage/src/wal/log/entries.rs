@@ -157,7 +157,7 @@ impl Log {
             }
         }
         if is_blocking() {
-            wal.io.blocking();
+            wal.io.count_blocking_read();
             self.install(state, &wanted, plan.run(&wal.codec));
             return Ok(());
         }
