@@ -144,6 +144,20 @@ impl ConnSlot {
     }
 }
 
+/// Returns `found`, the result of looking up `slot`, for a caller that knows it to be `Some`.
+///
+/// # Panics
+///
+/// In a debug build, if `found` is `None`. A release build carries on without the connection,
+/// because a panic would disconnect every other client too.
+#[must_use]
+#[inline]
+#[track_caller]
+pub fn known<T>(found: Option<T>, slot: ConnSlot) -> Option<T> {
+    debug_assert!(found.is_some(), "{slot:?} has no {}", std::any::type_name::<T>());
+    found
+}
+
 /// A bit set of up to 64 shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShardSet(u64);

@@ -12,7 +12,7 @@
 //! the cause. A release build returns `None`, because a panic would disconnect every other client
 //! too.
 
-use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::ids::{ConnSlot, known};
 
 use super::publisher::Publisher;
 use super::route::Route;
@@ -220,13 +220,6 @@ impl SessionTable {
     pub const fn slots(&self) -> usize {
         self.slots.len()
     }
-}
-
-/// Asserts in debug builds that a lookup has succeeded.
-#[track_caller]
-fn known<T>(found: Option<T>, slot: ConnSlot) -> Option<T> {
-    debug_assert!(found.is_some(), "{slot:?} has no session of this kind");
-    found
 }
 
 #[cfg(test)]

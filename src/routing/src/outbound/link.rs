@@ -22,7 +22,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use ringmesh_auth::permissions::Guard;
-use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::ids::{AccountId, ConnSlot, known};
 use ringmesh_base::report::LinkHealth;
 use ringmesh_proto::resume::SessionLine;
 use ringmesh_ring::{
@@ -982,12 +982,4 @@ impl LinkTable {
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
-}
-
-/// Asserts in debug builds that a lookup has succeeded. A release build carries on without the
-/// connection, because a panic would disconnect every other client too.
-#[track_caller]
-fn known<T>(found: Option<T>, slot: ConnSlot) -> Option<T> {
-    debug_assert!(found.is_some(), "{slot:?} has no link");
-    found
 }

@@ -29,7 +29,7 @@ use std::time::Duration;
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
 use ringmesh_base::close::{CloseReason, ErrorText};
-use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::ids::{ConnSlot, known};
 use ringmesh_conn::{
     ClientTls, ConnectionKind, Disconnect, EngineOptions, PauseReason, ReadState, Timer,
 };
@@ -195,13 +195,10 @@ impl Handshakes {
         self.entries.contains_key(&slot)
     }
 
-    /// The state of a connection that the caller knows to be in its handshake. Asserts that in
-    /// debug builds.
+    /// The state of a connection that the caller knows to be in its handshake.
     #[track_caller]
     fn known_mut(&mut self, slot: ConnSlot) -> Option<&mut Entry> {
-        let entry = self.entries.get_mut(&slot);
-        debug_assert!(entry.is_some(), "{slot:?} is not in a TLS handshake");
-        entry
+        known(self.entries.get_mut(&slot), slot)
     }
 
     /// Drops the state of a connection.

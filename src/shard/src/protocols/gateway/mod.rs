@@ -13,7 +13,7 @@ mod reply;
 mod report;
 mod state;
 
-use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::ids::{ConnSlot, known};
 use ringmesh_conn::SessionTable;
 use ringmesh_conn::gateway::Gateway;
 
@@ -30,11 +30,8 @@ fn gateway_mut(sessions: &mut SessionTable, slot: ConnSlot) -> Option<&mut Gatew
     Some(session.state.init_gateway())
 }
 
-/// Like [`gateway_mut`], for a caller that knows the result to be `Some`. Asserts that in debug
-/// builds.
+/// Like [`gateway_mut`], for a caller that knows the result to be `Some`.
 #[track_caller]
 fn known_gateway_mut(sessions: &mut SessionTable, slot: ConnSlot) -> Option<&mut Gateway> {
-    let gateway = gateway_mut(sessions, slot);
-    debug_assert!(gateway.is_some(), "{slot:?} has no gateway");
-    gateway
+    known(gateway_mut(sessions, slot), slot)
 }
