@@ -126,7 +126,7 @@ fn the_next_server_starts_while_the_last_still_delivers() {
          leafnodes {{ listen: {{leaf}} }}\nwebsocket {{ listen: {{websocket}}, no_tls: true }}"
     ));
     let mut idle = old.client();
-    idle.js_ok("STREAM.CREATE.S", &json!({"name": "S", "subjects": ["s"]}));
+    idle.js_ok("STREAM.CREATE.S", json!({"name": "S", "subjects": ["s"]}));
     idle.store("s", 1, "old");
     let slow = subscribed(old.client());
     publish(&old, MANY);
