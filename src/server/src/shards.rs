@@ -47,6 +47,7 @@ use super::streams::StoreDir;
 
 /// How long the listeners wait for the streams to load. Connections queue in the kernel meanwhile.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const THREADS_REMEDY: &str = "Raise the limit on threads, or lower `shards`";
 
 /// The running shards.
 pub(super) struct Shards {
@@ -217,7 +218,10 @@ impl Shards {
                 }
             };
             let spawned = thread::Builder::new().name(name).spawn(run);
-            threads.push(spawned.map_err(|error| format!("A shard cannot start: {error}"))?);
+            threads.push(
+                spawned
+                    .map_err(|error| format!("A shard cannot start: {error}. {THREADS_REMEDY}"))?,
+            );
         }
         // Each shard reaches the gate after it has registered its doorbell or recorded a failure.
         start.gate.wait();
@@ -268,7 +272,7 @@ impl Shards {
     pub(super) fn start_disk_threads(&self) -> Result<(), String> {
         self.disk_threads
             .start(self.count())
-            .map_err(|error| format!("Cannot start thread: {error}"))
+            .map_err(|error| format!("Cannot start thread: {error}. {THREADS_REMEDY}"))
     }
 
     /// Lets the first shard accept clients. A server without configured routes does so anyway.
