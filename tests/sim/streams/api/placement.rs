@@ -263,8 +263,9 @@ fn a_leader_that_has_just_lost_its_quorum_names_the_offline_servers() {
     let mut cluster = Cluster::start(3, "");
     let leader = cluster.metadata_leader();
     (0..3).filter(|server| *server != leader).for_each(|server| cluster.kill(server));
-    // Its routes close, but its leadership has yet to time out.
-    cluster.run_for(20 * MILLISECOND);
+    // Its routes close, which takes 50 ms for a route that it has accepted. Its leadership has yet
+    // to time out.
+    cluster.run_for(70 * MILLISECOND);
     let response = cluster.call_as(("app", leader), "STREAM.CREATE.S", &named("S", replicas(3)));
     assert_eq!(response["error"]["description"], "no suitable peers for placement, peer offline");
 }
