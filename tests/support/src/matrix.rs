@@ -110,9 +110,10 @@ impl fmt::Display for Kind {
     }
 }
 
-/// Turns each `fn(Kind)` into one test per kind. Only a full run has the last two.
+/// Turns each `fn(Kind)` into one test per kind. The second is among the slow tests, and only a
+/// full run has the last two.
 ///
-/// An attribute before a name, such as `#[ignore = "slow"]`, goes to the first two tests.
+/// An attribute before a name, such as `#[ignore = "slow"]`, goes to the first test.
 #[macro_export]
 macro_rules! on_each_kind {
     ($($(#[$attribute:meta])? $test:ident)*) => {$(
@@ -124,7 +125,7 @@ macro_rules! on_each_kind {
             }
 
             #[test]
-            $(#[$attribute])?
+            #[ignore = "slow"]
             fn two_shards() {
                 super::$test($crate::Kind::SHARDED.with_backend_for(stringify!($test)));
             }
