@@ -115,46 +115,61 @@ impl Default for MemoryShare {
     }
 }
 
-/// The memory for one account's JetStream state on all shards: message ids, definitions, staged
-/// batches and so on. The default is unlimited.
+/// The memory for the JetStream state of all accounts on all shards: message ids, definitions,
+/// staged batches and so on. The default is unlimited.
 ///
-/// It is as large as the budget of the caches, a quarter of the process's memory. All kinds of
-/// state draw on it, but each kind may always have a sixteenth. An account whose message ids have
-/// taken all 64 MiB can therefore still have 4 MiB of pull requests, and drain its streams.
+/// The accounts share five eighths of the process's memory, which leaves a quarter for the caches
+/// and an eighth for the rest. An account may take four fifths of what the other accounts leave. So
+/// a lone account gets half of the memory, in which it holds what nats-server holds in all of it,
+/// and yet no account can take everything: with 1 GiB, a first account stops at 512 MiB, a second
+/// at 102 MiB and a third at 20 MiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AccountMemory {
-    bytes: usize,
+pub struct StateMemory {
+    /// A quarter of the process's memory.
+    quarter: usize,
 }
 
-impl AccountMemory {
-    /// An account's memory on a server whose caches have `budget` bytes; `None` is unlimited.
+impl StateMemory {
+    /// The memory on a server whose caches have `budget` bytes, which is a quarter of the process's
+    /// memory; `None` is unlimited.
     #[must_use]
     pub fn of(budget: Option<u64>) -> Self {
-        let bytes = budget.and_then(|bytes| usize::try_from(bytes).ok());
-        // Half of the range, so that a sum which overdraws the limit cannot overflow.
-        Self { bytes: bytes.unwrap_or(usize::MAX / 2) }
+        let quarter = budget.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(usize::MAX);
+        // A sum that overdraws a limit must not overflow.
+        Self { quarter: quarter.min(usize::MAX / 8) }
     }
 
-    /// The bytes for all kinds of state together.
+    /// The bytes that an account may have while the other accounts have `others` bytes.
     #[must_use]
-    pub const fn bytes(self) -> usize {
-        self.bytes
+    pub const fn account_limit(self, others: usize) -> usize {
+        (2 * self.quarter).saturating_sub(others / 5 * 4)
     }
 
-    /// The bytes that each kind of state may have, whatever the other kinds take.
+    /// The bytes that an account may always have of each kind of state: 1/256 of the memory.
+    /// Without this, a server whose memory is full of message ids would refuse the pull requests
+    /// that drain its streams.
     #[must_use]
     pub const fn guaranteed(self) -> usize {
-        self.bytes / 16
+        self.quarter / 64
     }
 
-    /// The bytes that one kind of state may have while the other kinds take `others` bytes.
+    /// The bytes that an account's definitions may take in the catalog. Every server of a cluster
+    /// holds the catalog in addition to the state of its own streams, so the limit is only a quarter
+    /// of the memory.
     #[must_use]
-    pub fn left_by(self, others: usize) -> usize {
-        self.bytes.saturating_sub(others).max(self.guaranteed())
+    pub const fn catalog_limit(self) -> usize {
+        self.quarter
+    }
+
+    /// The bytes for what an account holds only briefly, and so beside its state: 1/64 of the
+    /// memory.
+    #[must_use]
+    pub const fn transient_limit(self) -> usize {
+        self.quarter / 16
     }
 }
 
-impl Default for AccountMemory {
+impl Default for StateMemory {
     fn default() -> Self {
         Self::of(None)
     }

@@ -1,12 +1,10 @@
 //! Per-account limits on the memory and the table slots that JetStream allocates for tenants.
 //!
 //! Whatever occupies such a resource owns a [`Permit`], which releases it on drop, so no error path
-//! can leak quota. There is deliberately no server-wide pool, which one tenant could exhaust for
-//! all. The limits that operators configure are in [`limits`](super::limits).
+//! can leak quota. The limits that operators configure are in [`limits`](super::limits).
 //!
-//! State that stays, such as message ids, draws on the [`AccountMemory`], which follows the
-//! server's memory. Work that passes has a fixed limit per shard, at which its sender usually
-//! waits.
+//! State that stays, such as message ids, draws on the [`StateMemory`], which all accounts share.
+//! Work that passes has a fixed limit per account and shard, at which its sender usually waits.
 //!
 //! Only the server that admits a request checks a quota. What a replica copies, or a server loads
 //! from disk, is charged but never refused. Servers with different memory thus hold the same data.
@@ -27,7 +25,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use ringmesh_base::ids::AccountId;
-use ringmesh_base::memory::AccountMemory;
+use ringmesh_base::memory::StateMemory;
 
 /// The bytes of responses, and likewise of deliveries, that an account may have under way.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -101,7 +99,7 @@ pub(crate) enum Resource {
 impl Resource {
     const COUNT: usize = Self::HeldReplyBytes as usize + 1;
 
-    /// The resources that draw on the [`AccountMemory`].
+    /// The resources that draw on the [`StateMemory`].
     const STATE: [Self; 8] = [
         Self::BackupBytes,
         Self::StagedBytes,
@@ -166,11 +164,15 @@ type Grains = [AtomicUsize; Resource::COUNT];
 /// The state that each account has on all shards of a server. A shard takes the lock only when it
 /// first meets an account.
 #[derive(Debug, Default)]
-pub(crate) struct SharedQuotas(Mutex<Vec<Arc<Grains>>>);
+pub(crate) struct SharedQuotas {
+    accounts: Mutex<Vec<Arc<Grains>>>,
+    /// The sum of all accounts' grains.
+    total: AtomicUsize,
+}
 
 impl SharedQuotas {
     fn of(&self, account: AccountId) -> Arc<Grains> {
-        let mut accounts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut accounts = self.accounts.lock().unwrap_or_else(PoisonError::into_inner);
         if accounts.len() <= account.index() {
             accounts.resize_with(account.index() + 1, Arc::default);
         }
@@ -184,7 +186,8 @@ struct Usage {
     /// On this shard, by resource.
     amounts: [Cell<usize>; Resource::COUNT],
     grains: Arc<Grains>,
-    memory: AccountMemory,
+    shared: Arc<SharedQuotas>,
+    memory: StateMemory,
 }
 
 impl Usage {
@@ -197,6 +200,7 @@ impl Usage {
         let change = resource.grains(amount).wrapping_sub(resource.grains(before));
         if change != 0 && resource.is_state() {
             self.grains[resource as usize].fetch_add(change, Ordering::Relaxed);
+            self.shared.total.fetch_add(change, Ordering::Relaxed);
         }
     }
 
@@ -218,7 +222,7 @@ impl Usage {
             | R::PullBytes => self.state_limit(resource),
             // The account's queue cannot wait for these requests, because their stream may have no
             // leader. 16 MiB holds twice the 10,000 requests that nats-server queues.
-            R::ForwardedBytes => self.memory.guaranteed().max(16 << 20),
+            R::ForwardedBytes => self.memory.transient_limit().max(16 << 20),
             // Their number only paces their retries. `MetadataBytes` has their memory.
             R::Links => usize::MAX,
             // Tools back up and restore a few streams at a time.
@@ -240,14 +244,35 @@ impl Usage {
         }
     }
 
-    /// What the account's other state, and this resource on the other shards, leave.
-    fn state_limit(&self, resource: Resource) -> usize {
-        let grains = |resource: Resource| self.grains[resource as usize].load(Ordering::Relaxed);
-        let others = Resource::STATE.into_iter().filter(|other| *other != resource);
-        let left = self.memory.left_by(others.map(grains).sum::<usize>() * GRAIN_BYTES);
-        let elsewhere = grains(resource) - resource.grains(self.used(resource));
-        left.saturating_sub(elsewhere * GRAIN_BYTES) / resource.unit_bytes()
+    fn grains(&self, resource: Resource) -> usize {
+        self.grains[resource as usize].load(Ordering::Relaxed)
     }
+
+    fn state(&self) -> StateBytes {
+        let own: usize = Resource::STATE.into_iter().map(|kind| self.grains(kind)).sum();
+        // Another shard may be between its updates of the account and of the total.
+        let others = self.shared.total.load(Ordering::Relaxed).saturating_sub(own);
+        StateBytes { own: own * GRAIN_BYTES, others: others * GRAIN_BYTES }
+    }
+
+    /// What the other accounts, this account's other state, and this resource on the other shards
+    /// leave.
+    fn state_limit(&self, resource: Resource) -> usize {
+        let state = self.state();
+        let here = resource.grains(self.used(resource)) * GRAIN_BYTES;
+        let on_other_shards = self.grains(resource) * GRAIN_BYTES - here;
+        let left = self.memory.account_limit(state.others).saturating_sub(state.own - here);
+        let guaranteed = self.memory.guaranteed().saturating_sub(on_other_shards);
+        left.max(guaranteed) / resource.unit_bytes()
+    }
+}
+
+/// The state on all shards of a server, as one account sees it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StateBytes {
+    pub(crate) own: usize,
+    /// The sum of the other accounts.
+    pub(crate) others: usize,
 }
 
 /// Usage of every [`Resource`], indexed by account. By default, memory is unlimited.
@@ -256,15 +281,15 @@ pub(crate) struct Quotas {
     /// The `RefCell` lets a check add an account that so far has state only on other shards.
     accounts: RefCell<Vec<Option<Rc<Usage>>>>,
     shared: Arc<SharedQuotas>,
-    memory: AccountMemory,
+    memory: StateMemory,
 }
 
 impl Quotas {
-    pub(crate) fn new(memory: AccountMemory, shared: Arc<SharedQuotas>) -> Self {
+    pub(crate) fn new(memory: StateMemory, shared: Arc<SharedQuotas>) -> Self {
         Self { accounts: RefCell::default(), shared, memory }
     }
 
-    pub(crate) const fn memory(&self) -> AccountMemory {
+    pub(crate) const fn memory(&self) -> StateMemory {
         self.memory
     }
 
@@ -274,9 +299,13 @@ impl Quotas {
             accounts.resize(account.index() + 1, None);
         }
         Rc::clone(accounts[account.index()].get_or_insert_with(|| {
-            let grains = self.shared.of(account);
-            Rc::new(Usage { amounts: Default::default(), grains, memory: self.memory })
+            let (grains, shared) = (self.shared.of(account), Arc::clone(&self.shared));
+            Rc::new(Usage { amounts: Default::default(), grains, shared, memory: self.memory })
         }))
+    }
+
+    pub(crate) fn state(&self, account: AccountId) -> StateBytes {
+        self.usage(account).state()
     }
 
     /// The most that the account may now hold on this shard.
@@ -408,21 +437,44 @@ pub(crate) fn metadata_size(config: &impl serde::Serialize) -> usize {
 mod tests {
     use super::*;
 
+    /// The quotas of two shards in a process with `bytes` of memory.
+    fn two_shards(bytes: u64) -> [Quotas; 2] {
+        let (memory, shared) = (StateMemory::of(Some(bytes / 4)), Arc::default());
+        [(); 2].map(|()| Quotas::new(memory, Arc::clone(&shared)))
+    }
+
     #[test]
     fn all_shards_and_kinds_of_state_share_the_memory_of_an_account() {
-        let (memory, shared) = (AccountMemory::of(Some(64 << 20)), Arc::default());
-        let [mut one, other] = [(); 2].map(|()| Quotas::new(memory, Arc::clone(&shared)));
+        let [mut one, other] = two_shards(256 << 20);
         let (a, b) = (AccountId(2), AccountId(3));
-        let mut lists = one.acquire(a, Resource::StartListBytes, 48 << 20).unwrap();
+        let mut lists = one.acquire(a, Resource::StartListBytes, 112 << 20).unwrap();
         assert_eq!(other.free(a, Resource::StartListBytes), 16 << 20);
         assert_eq!(other.free(a, Resource::MessageIds), (16 << 20) / MESSAGE_ID_BYTES);
-        // A store from a larger host overdraws the memory, and its consumers can still pull.
-        lists.resize(100 << 20);
+        // A store from a larger host overdraws the memory, and all consumers can still pull.
+        lists.resize(200 << 20);
         assert_eq!(other.free(a, Resource::StartListBytes), 0);
-        assert_eq!(other.free(a, Resource::PullBytes), 4 << 20);
-        assert_eq!(other.free(b, Resource::StartListBytes), 64 << 20);
+        assert_eq!([a, b].map(|account| other.free(account, Resource::PullBytes)), [1 << 20; 2]);
         drop(lists);
-        assert_eq!(other.free(a, Resource::StartListBytes), 64 << 20);
+        assert_eq!(other.free(b, Resource::StartListBytes), 128 << 20);
+    }
+
+    #[test]
+    fn greedy_accounts_each_leave_memory_for_the_next() {
+        let (mut shards, resource) = (two_shards(1 << 30), Resource::MetadataBytes);
+        let permits = [2, 3, 4, 5].map(|number| {
+            let (account, quotas) = (AccountId(number), &mut shards[number as usize % 2]);
+            quotas.acquire(account, resource, quotas.free(account, resource)).unwrap()
+        });
+        assert_eq!(permits.each_ref().map(|permit| permit.amount() >> 20), [512, 102, 20, 4]);
+    }
+
+    #[test]
+    fn equal_accounts_together_get_more_memory_than_a_lone_account() {
+        let [mut quotas, _] = two_shards(1 << 30);
+        let accounts = (2..22).cycle().map(AccountId);
+        let take = |account| quotas.acquire(account, Resource::MetadataBytes, 1 << 20);
+        let permits: Vec<Permit> = accounts.map_while(take).collect();
+        assert_eq!(permits.len(), 632);
     }
 
     #[test]

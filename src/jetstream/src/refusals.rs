@@ -44,15 +44,17 @@ pub(crate) fn note(core: &Core, account: AccountId, resource: Resource) {
     if !core.refusals.count(account, resource, core.now) {
         return;
     }
-    let (account, what) = (core.accounts.name(account), resource.name());
+    let (name, what) = (core.accounts.name(account), resource.name());
     if resource.is_state() {
-        let mebibytes = core.quotas.memory().bytes() >> 20;
+        let state = core.quotas.state(account);
+        let (own, others) = (state.own >> 20, state.others >> 20);
         tracing::warn!(
-            "JetStream refuses requests of account {account:?}: no memory is left for {what}. \
-             An account may use {mebibytes} MiB, a quarter of the server's memory"
+            "JetStream refuses requests of account {name:?}: no memory is left for {what}. \
+             Its state takes {own} MiB here, and the state of other accounts {others} MiB. \
+             To allow more, give the server more memory"
         );
     } else {
-        tracing::warn!("JetStream refuses requests of account {account:?}: too many {what}");
+        tracing::warn!("JetStream refuses requests of account {name:?}: too many {what}");
     }
 }
 

@@ -14,7 +14,7 @@
 //! `BLOCK` is unrelated to message blocks: it is the 512 bytes of a tar header.
 
 use ringmesh_base::backup::legacy::{BLOCK, ConsumerFile, TarHeader, pax_path};
-use ringmesh_base::memory::AccountMemory;
+use ringmesh_base::memory::StateMemory;
 use serde::Deserialize;
 
 use super::archive::{
@@ -37,7 +37,7 @@ pub(crate) struct LegacyArchive {
     /// The creation time and configuration of the consumer whose state follows.
     consumer: Option<(u64, ConsumerConfig)>,
     is_finished: bool,
-    memory: AccountMemory,
+    memory: StateMemory,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -82,7 +82,7 @@ const ERASED: u64 = 1 << 63;
 const REMOVED: u64 = 1 << 62;
 
 impl LegacyArchive {
-    pub(crate) fn new(memory: AccountMemory) -> Self {
+    pub(crate) fn new(memory: StateMemory) -> Self {
         Self { memory, ..Self::default() }
     }
 
@@ -136,7 +136,9 @@ impl LegacyArchive {
         let max = match self.file {
             File::Messages | File::Other => return Ok(()),
             // The state is decoded before it is charged, so it must fit in any case.
-            File::Progress(_) => FILE_MAX.max((self.memory.guaranteed() / STATE_EXPANSION) as u64),
+            File::Progress(_) => {
+                FILE_MAX.max((self.memory.transient_limit() / STATE_EXPANSION) as u64)
+            }
             File::None | File::Attributes | File::Stream | File::Consumer | File::Errors => {
                 FILE_MAX
             }

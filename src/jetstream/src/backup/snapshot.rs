@@ -248,11 +248,11 @@ impl Snapshot {
             state.memory_size() + consumer.map_or(0, |consumer| consumer.permit.amount())
         });
         let copied: usize = copied.sum();
-        if copied > core.quotas.memory().bytes() {
+        if copied > core.quotas.memory().account_limit(0) {
             let account = &stream.account_name;
             tracing::warn!(
                 "Restoring the backup of '{account} > {name}' needs a server with more memory: \
-                 its consumers take {} MiB, and an account may use a quarter of the memory",
+                 its consumers take {} MiB, and an account may use half of the memory",
                 copied >> 20
             );
         }

@@ -7,7 +7,7 @@
 //! decompresses at most 5 MiB, and the buffer holds one entry plus one such step.
 
 use ringmesh_base::backup::MAGIC;
-use ringmesh_base::memory::AccountMemory;
+use ringmesh_base::memory::StateMemory;
 use ringmesh_transport::s2::{Decoder, Progress};
 
 use super::archive::{Archive, Entry};
@@ -26,7 +26,7 @@ pub(crate) struct Unpacker {
     received: usize,
     /// The longest message, in bytes of headers and payload.
     message_max: usize,
-    memory: AccountMemory,
+    memory: StateMemory,
 }
 
 /// The result of one [`Unpacker::step`].
@@ -50,7 +50,7 @@ const PREAMBLE_MAX: usize = 17 << 20;
 const COMPACT_AFTER: usize = 1 << 20;
 
 impl Unpacker {
-    pub(crate) fn new(message_max: usize, memory: AccountMemory) -> Self {
+    pub(crate) fn new(message_max: usize, memory: StateMemory) -> Self {
         let decoder = Decoder::new(usize::MAX);
         Self {
             decoder,
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn endless_padding_is_rejected() {
-        let mut unpacker = Unpacker::new(1000, AccountMemory::default());
+        let mut unpacker = Unpacker::new(1000, StateMemory::default());
         unpacker.feed(b"\xff\x06\x00\x00S2sTwO");
         let padding = [&[0xfe, 0, 0, 1][..], &vec![0; 1 << 16]].concat();
         let error = (0..300).find_map(|_| {
@@ -176,7 +176,7 @@ mod tests {
         Record::END.encode(&mut uncompressed);
         let mut sealed = Vec::new();
         Encoder::new().seal(Level::Fast, [&*uncompressed], &mut sealed);
-        let mut unpacker = Unpacker::new(1000, AccountMemory::default());
+        let mut unpacker = Unpacker::new(1000, StateMemory::default());
         let (mut messages, mut is_over) = (0, false);
         for chunk in sealed.chunks(7) {
             unpacker.feed(chunk);

@@ -156,6 +156,6 @@ fn admits(old: &Definition, bytes: usize, ctx: &Context) -> bool {
     let growth = bytes.saturating_sub(old.consumers.len());
     let used = ctx.index.account(&old.account).map_or(0, |account| account.metadata_bytes);
     growth == 0
-        || (used + growth <= ctx.streams.core.quotas.memory().bytes()
+        || (used + growth <= ctx.streams.core.quotas.memory().catalog_limit()
             && ctx.node.servers().iter().all(|server| server.writable || !server.online))
 }

@@ -311,7 +311,7 @@ fn check_memory(
     // The catalog also has the streams of other servers, and the streams that have yet to start.
     let streams = ctx.index.account(ctx.account_name(account));
     let in_catalog = streams.map_or(0, |streams| streams.metadata_bytes);
-    let free = core.quotas.memory().bytes().saturating_sub(in_catalog);
+    let free = core.quotas.memory().catalog_limit().saturating_sub(in_catalog);
     if growth > free.min(core.quotas.free(account, resource)) {
         return Err(refusals::refuse(core, account, resource, &ACCOUNT_MAX));
     }

@@ -60,7 +60,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 
 use bytes::Bytes;
-use ringmesh_base::memory::{AccountMemory, MemoryShare};
+use ringmesh_base::memory::{MemoryShare, StateMemory};
 use ringmesh_base::secrets::Secrets;
 use ringmesh_replication::{Limits, Node, OpenError, Profile, Topology};
 use ringmesh_ring::{Clocks, FileOutcome, Op, Time, Token};
@@ -231,9 +231,9 @@ impl JetStream {
         let is_reencrypting = options.is_encrypted;
         let mut node = Node::open(node_options, store, now)?;
         let extender = Extender::new(options.extends_hub, &mut node, now);
-        let account_memory = AccountMemory::of(options.memory_budget);
+        let state_memory = StateMemory::of(options.memory_budget);
         let mut streams = Streams::new(options, secrets.fork(), clocks);
-        streams.core.quotas = Quotas::new(account_memory, Arc::clone(&shared.quotas));
+        streams.core.quotas = Quotas::new(state_memory, Arc::clone(&shared.quotas));
         streams.core.ledger.share(Arc::clone(&shared.usage));
         let ctx = Context {
             now,

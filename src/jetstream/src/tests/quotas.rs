@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use ringmesh_base::ids::AccountId;
-use ringmesh_base::memory::AccountMemory;
+use ringmesh_base::memory::StateMemory;
 use ringmesh_ring::Ring;
 
 use super::*;
@@ -184,11 +184,11 @@ fn the_indexes_of_memory_streams_count_towards_the_memory_of_the_machine() {
     assert!((100..120).contains(&counts[0]) && (340..380).contains(&counts[1]), "{counts:?}");
 }
 
-/// A server whose accounts have `bytes` of memory each.
+/// A server on which a lone account has `bytes` of memory.
 fn with_memory(bytes: u64, stream: &Value) -> Server {
     let sim = SimWorld::with(SimOptions::default());
     let mut process = Process::start(&sim);
-    process.jetstream.core.quotas = Quotas::new(AccountMemory::of(Some(bytes)), Arc::default());
+    process.jetstream.core.quotas = Quotas::new(StateMemory::of(Some(bytes / 2)), Arc::default());
     let mut server = Server { sim, process };
     server.configure("CREATE", stream);
     server
