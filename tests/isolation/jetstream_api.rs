@@ -139,7 +139,7 @@ fn audit_advisories_do_not_disclose_stored_messages() {
 #[test]
 #[ignore = "slow"]
 fn lists_in_requests_are_bounded_only_by_the_size_of_the_request() {
-    let (_broker, mut client) = start(json!({"allow_direct": true}));
+    let (broker, mut client) = start(json!({"allow_direct": true}));
     client.js_ok("STREAM.CREATE.T", json!({"name": "T", "subjects": numbered("t.#", 4097)}));
     assert_error(&client.js("STREAM.CREATE.U", json!({"name": "U", "subjects": ["t.77"]})), 10065);
     let sources = Vec::from_iter((0..1001).map(|number| json!({"name": format!("O{number}")})));
@@ -155,6 +155,7 @@ fn lists_in_requests_are_bounded_only_by_the_size_of_the_request() {
     );
     let groups = json!({"priority_policy": "overflow", "priority_groups": numbered("g#", 65)});
     assert_error(&create_consumer(&mut client, &groups), 10003);
+    broker.await_log("exceeds the limit on the length of a request");
     let request = json!({"multi_last": filters}).to_string();
     assert_eq!(client.request("$JS.API.DIRECT.GET.S", &request).text(), "found");
 }

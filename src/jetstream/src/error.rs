@@ -38,6 +38,11 @@ pub(crate) enum Cause {
     /// The subject of a message cannot be stored.
     #[error("message subject {0}")]
     InvalidSubject(SubjectError),
+    /// A request, or a list or string in it, is longer than `max`.
+    #[error("bad request: {field:.64} is too long, maximum allowed is {max}")]
+    TooLong { field: String, max: usize },
+    #[error("too many subjects to check for overlap")]
+    TooManyComparisons,
 }
 
 impl From<Cause> for ApiError {
@@ -48,7 +53,8 @@ impl From<Cause> for ApiError {
             Cause::WrongLastSequence(_) => (400, 10071),
             Cause::Placement(_) => (400, 10005),
             Cause::RecordTooLarge => (503, 10077),
-            Cause::InvalidSubject(_) => (400, 10003),
+            Cause::InvalidSubject(_) | Cause::TooLong { .. } => (400, 10003),
+            Cause::TooManyComparisons => (500, 10052),
         };
         let description = cause.to_string().into();
         Self { code, err_code, description, cause: Some(Box::new(cause)) }
@@ -83,6 +89,15 @@ impl ApiError {
 
     pub(crate) fn cause(&self) -> Option<&Cause> {
         self.cause.as_deref()
+    }
+
+    /// The name of the bound that a request's validation has found exceeded, for the log.
+    pub(crate) fn exceeded_bound(&self) -> Option<&'static str> {
+        match self.cause() {
+            Some(Cause::TooLong { .. }) => Some("the length of a request or its fields"),
+            Some(Cause::TooManyComparisons) => Some("subject overlap checks"),
+            _ => None,
+        }
     }
 
     /// Whether a placement failed because servers are offline.

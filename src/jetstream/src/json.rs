@@ -10,13 +10,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
 
-use super::error::{ApiError, BAD_REQUEST};
+use super::error::{ApiError, BAD_REQUEST, Cause};
 use super::lenient::Lenient;
 use crate::date::Date;
 
 /// Bytes of a request body, whatever `max_payload` allows. A request is parsed and applied without
-/// yielding to other accounts. This is the default `max_payload`, and holds 50,000 subjects.
-const BODY_MAX: usize = 1 << 20;
+/// yielding to other accounts, and the tree of a hostile body such as `[{"a":0},…]` takes many
+/// times its size. This is the default `max_payload`, and holds 50,000 subjects.
+pub(crate) const BODY_MAX: usize = 1 << 20;
 /// Bytes of any string in a request, except metadata, which is bounded as a whole. The strings are
 /// names and subjects, and this is four times the default `max_control_line`.
 const STRING_MAX: usize = 16 << 10;
@@ -84,8 +85,7 @@ pub(crate) fn check_len(field: &str, len: usize, max: usize) -> Result<(), ApiEr
     if len <= max {
         return Ok(());
     }
-    let text = format!("bad request: {field:.64} is too long, maximum allowed is {max}");
-    Err(ApiError::new(400, 10003, text))
+    Err(Cause::TooLong { field: field.into(), max }.into())
 }
 
 /// The recursion is bounded by the nesting limit of `serde_json`.

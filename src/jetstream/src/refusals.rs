@@ -18,7 +18,7 @@ const INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(crate) struct Refusals {
     total: Cell<u64>,
-    quiet_until: RefCell<BTreeMap<(AccountId, Resource), Time>>,
+    quiet_until: RefCell<BTreeMap<(AccountId, &'static str), Time>>,
 }
 
 impl Refusals {
@@ -27,10 +27,10 @@ impl Refusals {
     }
 
     /// Counts a refusal, and returns whether to log it.
-    fn count(&self, account: AccountId, resource: Resource, now: Time) -> bool {
+    fn count(&self, account: AccountId, name: &'static str, now: Time) -> bool {
         self.total.set(self.total.get() + 1);
         let mut all = self.quiet_until.borrow_mut();
-        let quiet_until = all.entry((account, resource)).or_insert(now);
+        let quiet_until = all.entry((account, name)).or_insert(now);
         let is_due = *quiet_until <= now;
         if is_due {
             *quiet_until = now + INTERVAL;
@@ -41,7 +41,7 @@ impl Refusals {
 
 /// Counts and logs a refusal.
 pub(crate) fn note(core: &Core, account: AccountId, resource: Resource) {
-    if !core.refusals.count(account, resource, core.now) {
+    if !core.refusals.count(account, resource.name(), core.now) {
         return;
     }
     let (name, what) = (core.accounts.name(account), resource.name());
@@ -74,4 +74,12 @@ pub(crate) fn refuse(
 ) -> ApiError {
     note(core, account, resource);
     named(resource, error)
+}
+
+/// Counts and logs that a request was refused or cut short by a bound other than a quota.
+pub(crate) fn note_bound(core: &Core, account: AccountId, bound: &'static str) {
+    if core.refusals.count(account, bound, core.now) {
+        let account = core.accounts.name(account);
+        tracing::warn!("A JetStream request of account {account:?} exceeds the limit on {bound}");
+    }
 }

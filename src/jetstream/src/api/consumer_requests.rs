@@ -149,6 +149,11 @@ impl Consumer {
                     self.pulls.waiting.retain(|pull| pull.has_interest(bus, account, core.now));
                     checked = self.check_pull(core, &request);
                 }
+                if matches!(checked, Err(PullError::MaxWaiting))
+                    && self.pulls.waiting.len() >= WAITING_MAX
+                {
+                    refusals::note_bound(core, account, "pull requests per consumer");
+                }
                 match checked {
                     // Drop the request silently. A client that expects heartbeats would mistake the
                     // 409 status for a heartbeat.

@@ -118,8 +118,9 @@ struct MessageInfo<'a> {
 /// The default batch size, and the limit on subjects matched by `multi_last`.
 /// nats-server has the same limit.
 const RESULTS_MAX: usize = 1024;
-/// The maximum batch size.
-/// The end of a batch tells the client how many messages remain.
+/// The most messages of a batch, whose sequences are collected at once and kept while the get
+/// waits. nats-server also ends batches early, by bytes, so a client must continue in any case
+/// while the end of a batch reports pending messages.
 const BATCH_MAX: usize = 32_768;
 /// The default and maximum bytes per batch.
 const BYTES_MAX: usize = 64 << 20;

@@ -38,6 +38,7 @@ use super::core::Core;
 use super::error::{API_LEVEL, ApiError, NOT_ENABLED, UNAVAILABLE};
 use super::json::{self, is_default};
 use super::operation::GatedBus;
+use super::refusals;
 use super::stream::Stream;
 use super::stream::config;
 use super::stream::headers::has_level;
@@ -327,6 +328,9 @@ impl Streams {
         let message = request.message;
         if let Some((stream, completion)) = request.suspended.take() {
             return self.suspend_request(request, stream, completion);
+        }
+        if let Some(bound) = result.as_ref().err().and_then(ApiError::exceeded_bound) {
+            refusals::note_bound(&self.core, message.account, bound);
         }
         let response = encode_response(response_type(op), &result);
         self.core.spend_work(response.len() / JSON_BYTES_PER_VISIT);

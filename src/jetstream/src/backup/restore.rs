@@ -251,6 +251,7 @@ impl Streams {
             Some(reply) => {
                 restore.replies.push(reply);
                 if is_over_limit {
+                    refusals::note_bound(&self.core, restore.account, "unacknowledged chunks");
                     let error = failed("too many unacknowledged chunks");
                     return self.end_restore(slot, Err(error), bus);
                 }

@@ -155,7 +155,7 @@ const PIN_TIMEOUT: i64 = 120_000_000_000;
 const HEARTBEAT_OF_FLOW_ACKS: i64 = 1_000_000_000;
 const HEARTBEAT_MIN: i64 = 100_000_000;
 const MILLISECOND: i64 = 1_000_000;
-/// Every pull request searches the groups. Client libraries use a single group.
+/// Every pull request searches the groups. nats-server accepts more, but reports only the first.
 const PRIORITY_GROUPS_MAX: usize = 64;
 /// The characters of `sample_freq`, which is a percentage.
 const SAMPLE_FREQ_MAX: usize = 64;

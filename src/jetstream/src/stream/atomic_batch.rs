@@ -281,8 +281,7 @@ impl Batches {
         let memory = batch.memory.amount() + size_of::<Staged>() + bytes;
         if batch.bytes + bytes > BATCH_BYTES_MAX {
             let text = format!("atomic publish batch is too large: {} MiB", BATCH_BYTES_MAX >> 20);
-            let (account, stream) = (&log.account_name, &log.config.name);
-            tracing::warn!("JetStream refuses a batch for '{account} > {stream}': {text}");
+            refusals::note_bound(core, log.account, "the size of an atomic batch");
             batch.refusal = Some(ApiError::new(400, 10199, text));
         } else if !batch.memory.try_resize(memory) {
             let resource = Resource::StagedBytes;
@@ -374,6 +373,7 @@ fn commit(
         // Each wildcard in an expected-sequence header or a roll-up scans the subject index, and
         // `visited` counts the subjects scanned. Reject a batch that would block the shard.
         if core.visited.get() > visits_max {
+            refusals::note_bound(core, target.log().account, "wildcard scans of an atomic batch");
             let text = "insufficient resources: the batch's wildcards scan too many subjects";
             return Err(ApiError::new(INSUFFICIENT.code, INSUFFICIENT.err_code, text));
         }

@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 
 use ringmesh_base::subject;
 
-use crate::error::ApiError;
+use crate::error::{ApiError, Cause};
 
 /// Lists up to this length are faster to search linearly.
 const LINEAR_MAX: usize = 8;
@@ -36,7 +36,7 @@ impl Budget {
     pub(crate) fn spend(&self, bytes: usize) -> Result<(), ApiError> {
         self.spent.set(self.spent.get() + Self::OVERHEAD + bytes);
         if self.spent.get() > Self::MAX {
-            return Err(ApiError::config("too many subjects to check for overlap"));
+            return Err(Cause::TooManyComparisons.into());
         }
         Ok(())
     }

@@ -274,3 +274,11 @@ fn filters_that_nearly_match_are_searched_in_steps() {
     assert!(turns.iter().all(|visits| *visits < 100_000), "{turns:?}");
     assert_eq!(server.take_deliveries("in.pull."), [(501, 1)]);
 }
+
+#[test]
+fn a_request_that_is_too_long_is_counted() {
+    let mut server = Server::new(&json!({}));
+    let response = server.try_call("STREAM.PURGE.S", &json!({"filter": "x".repeat(20_000)}));
+    assert_eq!(response["error"]["err_code"], 10003);
+    assert_eq!(server.process.jetstream.core.refusals.total(), 1);
+}
