@@ -154,7 +154,9 @@ impl AccountIndex {
     ///
     /// The sorted subjects serve as a trie. For the filter `a.*.c`, the search looks up `>`, and
     /// follows the branches `a.` and `*.`. The filter's next token is a wildcard, so the search
-    /// then compares the filter with every subject in those two branches.
+    /// then compares the filter with every subject in those two branches. Only the subjects that
+    /// have `*` there too stay a branch, or two streams with 1,000 subjects like `a.*.<site>` each
+    /// would need a million comparisons.
     ///
     /// Fails if the search needs more comparisons than `budget` allows for one request.
     pub(super) fn overlapping(
@@ -170,8 +172,17 @@ impl AccountIndex {
             let mut tokens = rest.splitn(2, |byte| *byte == b'.');
             let (token, tail) = (tokens.next().unwrap_or_default(), tokens.next());
             if matches!(token, b"*" | b">") {
-                for (subject, group) in self.below(&prefix) {
+                // `/` is the byte after `.`, so the branch `*.` is the range from `start` to `end`.
+                let [start, end] = [b"*.", b"*/"].map(|bytes| [&prefix, &bytes[..]].concat());
+                let before = self.below(&prefix).take_while(|(subject, _)| *subject < start);
+                let resume = if tail.is_some() { end } else { start.clone() };
+                let after = self.subjects.range((resume, GroupId(0))..);
+                let after = after.take_while(|(subject, _)| subject.starts_with(&prefix));
+                for (subject, group) in before.chain(after) {
                     found.extend(budget.overlap(subject, filter)?.then_some(*group));
+                }
+                if self.below(&start).next().is_some() {
+                    paths.extend(tail.map(|tail| (start, tail)));
                 }
                 continue;
             }
@@ -209,11 +220,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn subjects_that_share_a_wildcard_are_not_compared_in_pairs() {
+        let subject = |site| format!("events.*.{site}").into_bytes();
+        let subjects = (0..2000).map(|site| (subject(site), GroupId(1))).collect();
+        let (index, budget) = (AccountIndex { subjects, ..AccountIndex::default() }, Budget::new());
+        for site in 1999..4000 {
+            assert_eq!(index.overlapping(&subject(site), &budget).unwrap().is_empty(), site > 1999);
+        }
+    }
+
+    #[test]
     fn the_search_finds_what_a_scan_finds() {
         let mut random = fastrand::Rng::with_seed(1);
         let mut filter = || {
             let mut tokens: Vec<_> =
-                (0..random.usize(1..4)).map(|_| ["a", "ab", "b", "*"][random.usize(..4)]).collect();
+                (0..random.usize(1..4)).map(|_| ["a", "ab", "$", "*"][random.usize(..4)]).collect();
             tokens.extend((random.u8(..4) == 0).then_some(">"));
             tokens.join(".").into_bytes()
         };
