@@ -161,8 +161,9 @@ fn lists_in_requests_are_bounded_only_by_the_size_of_the_request() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn deleted_details_of_a_huge_gap_are_capped() {
-    let (_broker, mut client) = start(json!({}));
+    let (broker, mut client) = start(json!({}));
     client.js_ok("STREAM.CREATE.M", json!({"name": "M", "mirror": {"name": "S"}}));
     for count in [1, 2] {
         client.request("s.a", "");
@@ -171,7 +172,10 @@ fn deleted_details_of_a_huge_gap_are_capped() {
     }
     let state = &client.js_ok("STREAM.INFO.M", json!({"deleted_details": true}))["state"];
     assert_eq!(state["num_deleted"], (1_u64 << 61) - 2);
-    assert_eq!(state["deleted"], json!((2..100_002).collect::<Vec<_>>()));
+    let deleted = state["deleted"].as_array().unwrap();
+    assert!((200_000..1_000_000).contains(&deleted.len()), "{}", deleted.len());
+    assert!(deleted.iter().zip(2_u64..).all(|(listed, seq)| *listed == seq));
+    broker.await_log("exceeds the limit on the length of deleted_details");
 }
 
 #[test]

@@ -125,17 +125,22 @@ impl ReadHandle<'_> {
     }
 
     /// Responds with the stream's info, and with a page of the subjects that match `filter` unless
-    /// that is empty.
+    /// that is empty. `lists_deleted` adds the deleted sequences.
     pub(crate) fn respond_with_info(
         &mut self,
         request: &Request<'_>,
         filter: &str,
         page: Range<usize>,
+        lists_deleted: bool,
         bus: &mut GatedBus<'_>,
     ) -> ApiResult {
+        let (stream, core) = self.0.get()?;
+        let bytes_max = super::streams::list_bytes_max(core);
+        if lists_deleted {
+            stream.runner().list_gaps(core, bytes_max);
+        }
         if !filter.is_empty() {
-            let (stream, core) = self.0.get()?;
-            stream.runner().list_subjects(core, filter.as_bytes(), page);
+            stream.runner().list_subjects(core, filter.as_bytes(), page, bytes_max);
         }
         self.0.complete(request, Completion::StreamInfo, bus)
     }

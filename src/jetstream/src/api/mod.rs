@@ -50,7 +50,8 @@ const JSON_BYTES_PER_VISIT: usize = 2;
 /// The longest `Nats-Request-Info` header that advisories repeat. It is limited because a snapshot
 /// or a restore keeps the header in memory while it runs.
 const DISCLOSED_BYTES_MAX: usize = 16 << 10;
-/// A page of a list response ends with the entry that reaches this size.
+/// A page of a list response ends with the entry that reaches this size. A full page of 256 infos
+/// fits unless they average 16 KiB, where about 1 KiB is usual.
 pub(crate) const PAGE_BYTES: usize = 4 << 20;
 
 /// A parsed API request.

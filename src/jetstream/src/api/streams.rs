@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use super::handle::{ReadHandle, StreamHandle};
 use super::messages::DeleteRequest;
-use super::{ApiResult, Completion, Page, Request, json_response};
+use super::{ApiResult, Completion, PAGE_BYTES, Page, Request, json_response};
 use crate::bus::MessageBus;
 use crate::consumer::Consumer;
 use crate::consumer::state::Change;
@@ -29,6 +29,7 @@ use crate::error::{ApiError, BAD_REQUEST, SEALED};
 use crate::json::{self, Stamp, is_default};
 use crate::mirror::upstream::SourceInfo;
 use crate::operation::GatedBus;
+use crate::refusals;
 use crate::stream::Stream;
 use crate::stream::config::StreamConfig;
 use crate::stream::messages::Messages;
@@ -38,9 +39,9 @@ use crate::streams::Streams;
 pub(crate) const NAMES_PER_PAGE: usize = 1024;
 pub(crate) const INFOS_PER_PAGE: usize = 256;
 const SUBJECTS_PER_PAGE: usize = 100_000;
-/// Sequences listed for `deleted_details`; `num_deleted` is always exact.
-/// The list is built at once, and a single gap can have 2^62 sequences.
-const DELETED_MAX: usize = 100_000;
+/// The longest list in a stream's info on any server, because the shard encodes a response at once.
+/// It holds a full page of subjects of 167 bytes, or two million deleted sequences.
+const LIST_BYTES_MAX: usize = 16 << 20;
 /// The most lost sequences that are listed.
 /// A single lost range can have more sequences than fit into a response.
 const LOST_MAX: usize = 10_000;
@@ -133,18 +134,16 @@ impl StreamState {
 
     /// The state of a replica, which need not be the leader.
     pub(crate) fn new(messages: &Messages, consumer_count: usize) -> Self {
-        let first_seq = messages.first_seq();
-        let span = if messages.is_empty() { 0 } else { messages.last_seq() + 1 - first_seq };
         Self {
             messages: messages.len(),
             bytes: messages.bytes(),
-            first_seq,
+            first_seq: messages.first_seq(),
             first_ts: Stamp(blocking(|| messages.first_time())),
             last_seq: messages.last_seq(),
             last_ts: Stamp(messages.last_time()),
             num_subjects: messages.recent_subject_count(),
             subjects: Vec::new(),
-            num_deleted: span - messages.len(),
+            num_deleted: messages.deleted_count(),
             deleted: Vec::new(),
             lost: lost_data(messages),
             consumer_count,
@@ -214,32 +213,12 @@ impl Consumers {
     }
 }
 
-/// The lowest deleted sequences after the first message, up to `DELETED_MAX`. It does not walk the
-/// sequences one by one, because a gap may span 2^63 of them.
-fn deleted(messages: &Messages) -> Vec<u64> {
-    let (mut deleted, mut seq, end) = (Vec::new(), messages.first_seq(), messages.last_seq() + 1);
-    let count_from = |seq| blocking(|| messages.count_from(seq));
-    // A gap remains as long as `seq..end` has fewer messages than sequences.
-    while deleted.len() < DELETED_MAX && !messages.is_empty() && count_from(seq) < end - seq {
-        // Search for the first deleted sequence at or after `seq`. The run of messages before it
-        // may be very long, so double the step and then bisect. All of `seq..low` exist, and some
-        // sequence in `seq..high` does not.
-        let (live, mut low, mut high) = (count_from(seq), seq, end);
-        let mut step = 1;
-        while low + 1 < high {
-            messages.spend_work(4);
-            let middle = low.saturating_add(step).min(low.midpoint(high));
-            if live - count_from(middle) == middle - seq {
-                (low, step) = (middle, step * 2);
-            } else {
-                high = middle;
-            }
-        }
-        // `low` is deleted, and so is every sequence from there to the next message.
-        seq = blocking(|| messages.next_seq(low)).unwrap_or(end).max(low + 1);
-        deleted.extend((low..seq).take(DELETED_MAX - deleted.len()));
-    }
-    deleted
+/// The bytes of subjects, and likewise of deleted sequences, that a stream's info may list.
+///
+/// These lists may exceed [`PAGE_BYTES`] if memory allows, because deleted sequences have no second
+/// page, and nats.py asks for only one page of subjects.
+pub(super) fn list_bytes_max(core: &Core) -> usize {
+    core.quotas.memory().guaranteed().clamp(PAGE_BYTES, LIST_BYTES_MAX)
 }
 
 /// Starts loading from disk what the response to a request will read, so that the handler does not
@@ -339,7 +318,7 @@ pub(crate) fn describe(stream: &Stream, core: &Core) -> ApiResult {
     json_response(&StreamInfo::new(stream, core))
 }
 
-/// Starts to serve `STREAM.INFO`. If the listing of subjects outlasts this turn, the result is
+/// Starts to serve `STREAM.INFO`. If a listing outlasts this turn, the result is
 /// empty, and `complete_info` builds the response later.
 pub(super) fn info(
     mut handle: ReadHandle<'_>,
@@ -349,23 +328,29 @@ pub(super) fn info(
     let params: InfoRequest = json::read_optional(request.body, handle.options())?;
     let offset = usize::try_from(params.offset).unwrap_or(0);
     let page = offset..offset.saturating_add(SUBJECTS_PER_PAGE);
-    handle.respond_with_info(request, &params.subjects_filter, page, bus)
+    handle.respond_with_info(request, &params.subjects_filter, page, params.deleted_details, bus)
 }
 
 pub(super) fn complete_info(stream: &mut Stream, core: &Core, request: &Request<'_>) -> ApiResult {
     let params: InfoRequest = json::read_optional_lenient(request.body)?;
     let listing = std::mem::take(&mut stream.tasks.listing);
+    let gaps = std::mem::take(&mut stream.tasks.gaps);
     let mut info = StreamInfo::new(stream, core);
     info.cluster = Some(&stream.view.cluster).filter(|cluster| !cluster.is_null());
     info.alternates = Some(&stream.view.alternates).filter(|alternates| !alternates.is_null());
     let mut page = Page { total: 0, offset: 0, limit: 0 };
     if params.deleted_details {
-        info.state.deleted = deleted(&stream.messages);
+        info.state.deleted = gaps.into_iter().flatten().collect();
+        // A short list serves better than an error: `nats stream gaps` finds the rest by itself.
+        if (info.state.deleted.len() as u64) < info.state.num_deleted {
+            refusals::note_bound(core, stream.account, "the length of deleted_details");
+        }
     }
     if !listing.subjects.is_empty() {
-        page = Page::new(listing.total, params.offset, SUBJECTS_PER_PAGE);
-        let subjects = listing.subjects.into_iter();
-        info.state.subjects = page.fill(subjects, |(name, _)| json::escaped_len(name));
+        let limit =
+            if listing.bytes_left == 0 { listing.subjects.len() } else { SUBJECTS_PER_PAGE };
+        page = Page::new(listing.total, params.offset, limit);
+        info.state.subjects = listing.subjects;
     }
     info.page = Some(page);
     json_response(&info)

@@ -431,7 +431,8 @@ fn response_size(
             streams.map_or(0, |streams| streams.info_bytes).min(PAGE_BYTES)
         }
         JsOp::StreamInfo if json::is_empty(body.trim_ascii()) => info(),
-        // The body may ask for subjects or deleted messages.
+        // The body may ask for subjects or deleted messages. Their lists can be longer than this,
+        // but only on a server that has more memory in proportion.
         JsOp::StreamInfo => info() + PAGE_BYTES,
         JsOp::StreamSnapshot => info(),
         JsOp::ConsumerList => PAGE_BYTES,

@@ -149,6 +149,11 @@ impl Messages {
         self.totals().messages
     }
 
+    /// The number of sequences after the first message that have no message.
+    pub(crate) fn deleted_count(&self) -> u64 {
+        if self.is_empty() { 0 } else { self.last_seq() + 1 - self.first_seq() - self.len() }
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }

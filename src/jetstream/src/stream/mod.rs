@@ -34,6 +34,7 @@ pub(super) mod dedup;
 pub(super) mod fast_batch;
 pub(super) mod features;
 pub(super) mod filters;
+mod gaps;
 pub(crate) mod get_flow;
 pub(super) mod headers;
 mod last_id;

@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::config::{Discard, Retention};
 use super::contents::{Contents, StaleKeys};
+use super::gaps::GapScan;
 use super::headers::PublishHeaders;
 use super::messages::Expires;
 use super::prefetch::has_lookups;
@@ -34,6 +35,7 @@ use crate::codec::{self, InvalidState};
 use crate::consumer::redrive::{Redrive, Redriven};
 use crate::consumer::seek::Seek;
 use crate::core::{Core, MESSAGE_VISITS};
+use crate::json;
 use crate::time::stored_at;
 
 /// The unfinished tasks of a stream.
@@ -58,6 +60,8 @@ pub(crate) struct Tasks {
     pub(crate) redriven: Redriven,
     /// The result of the last subject listing.
     pub(crate) listing: Listing,
+    /// The result of the last search for deleted sequences.
+    pub(crate) gaps: Vec<std::ops::Range<u64>>,
     /// The messages that the last get request with wildcards has found.
     pub(crate) selected: Selected,
     /// If the next publish expects the last sequence of a wildcard subject: that wildcard, and its
@@ -71,6 +75,8 @@ pub(crate) struct Listing {
     pub(crate) subjects: Vec<(Box<[u8]>, u64)>,
     /// The number of matching subjects, on all pages.
     pub(crate) total: usize,
+    /// The page ends early when its subjects have used up these bytes.
+    pub(crate) bytes_left: usize,
 }
 
 enum Task {
@@ -120,6 +126,7 @@ enum Task {
         redrive: Redrive,
     },
     Select(Selection),
+    Gaps(GapScan),
     List {
         scan: SubjectScan,
         page: std::ops::Range<usize>,
@@ -167,6 +174,7 @@ impl Task {
             | Self::Seek { .. }
             | Self::Redrive { .. }
             | Self::Select(_)
+            | Self::Gaps(_)
             | Self::List { .. } => None,
         }
     }
@@ -297,9 +305,16 @@ impl<'a> Runner<'a> {
         core: &mut Core,
         filter: &[u8],
         page: std::ops::Range<usize>,
+        bytes_max: usize,
     ) {
-        self.tasks.listing = Listing::default();
+        self.tasks.listing = Listing { bytes_left: bytes_max, ..Listing::default() };
         self.start(core, Task::List { scan: SubjectScan::new(vec![filter.into()]), page });
+    }
+
+    /// Collects in [`Tasks::gaps`] the lowest deleted sequences whose list fits into `bytes_max`.
+    pub(crate) fn list_gaps(&mut self, core: &mut Core, bytes_max: usize) {
+        self.tasks.gaps.clear();
+        self.start(core, Task::Gaps(GapScan::new(&self.contents.log.messages, bytes_max)));
     }
 
     /// Runs the scan of a get request, and leaves its result in [`Tasks::selected`].
@@ -503,6 +518,7 @@ impl<'a> Runner<'a> {
                 }
                 is_done
             }
+            Task::Gaps(scan) => scan.step(&self.contents.log.messages, &mut self.tasks.gaps)?,
             Task::List { scan, page } => self.step_list(scan, page)?,
         };
         Ok(if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
@@ -615,7 +631,8 @@ impl<'a> Runner<'a> {
     ) -> Result<bool, Pending> {
         let listing = &mut self.tasks.listing;
         scan.step::<()>(&self.contents.log.messages, |subject, state| {
-            if page.contains(&listing.total) {
+            if page.contains(&listing.total) && listing.bytes_left > 0 {
+                listing.bytes_left = listing.bytes_left.saturating_sub(json::escaped_len(subject));
                 listing.subjects.push((subject.into(), state.count));
             }
             listing.total += 1;

@@ -282,3 +282,16 @@ fn a_request_that_is_too_long_is_counted() {
     assert_eq!(response["error"]["err_code"], 10003);
     assert_eq!(server.process.jetstream.core.refusals.total(), 1);
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_page_of_subjects_follows_the_memory() {
+    for (memory, len, limit) in [(16 << 20, 699, 699), (4 << 30, 800, 100_000)] {
+        let mut server = with_memory(memory, &json!({"storage": "memory"}));
+        // A `<` takes six bytes in a response.
+        server.publish((0..800).map(|key| format!("s.{key:03}{}", "<".repeat(1000))));
+        let info = server.call("STREAM.INFO.S", &json!({"subjects_filter": ">"}));
+        assert_eq!(info["state"]["subjects"].as_object().unwrap().len(), len);
+        assert_eq!([&info["total"], &info["limit"]], [800, limit]);
+    }
+}

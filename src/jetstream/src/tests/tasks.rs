@@ -317,3 +317,22 @@ fn a_new_consumer_delivers_nothing_before_its_delayed_response() {
     assert_eq!([&response["delivered"]["stream_seq"], &response["num_pending"]], [59_990, 10]);
     assert_eq!(server.process.bus.delivered, 60_000);
 }
+
+#[test]
+#[ignore = "slow"]
+fn deleted_sequences_are_found_in_steps() {
+    // Many short runs of messages, then long runs, and a gap at the end.
+    let is_deleted = |seq: &u64| seq.is_multiple_of(if *seq < 12_000 { 50 } else { 5000 });
+    for storage in ["memory", "file"] {
+        let mut server = Server::new(&json!({"storage": storage}));
+        server.publish((1..=20_000).map(|seq| if is_deleted(&seq) { "s.gone" } else { "s.kept" }));
+        server.call("STREAM.PURGE.S", &json!({"filter": "s.gone"}));
+        let request = json!({"deleted_details": true, "subjects_filter": ">"});
+        let info = server.request("STREAM.INFO.S", &request);
+        assert!(is_busy(&server) && server.take_visits() < 25_000);
+        server.run_until_idle();
+        let state = &server.response(info).unwrap()["state"];
+        assert_eq!(state["deleted"], json!(Vec::from_iter((1..=20_000).filter(is_deleted))));
+        assert_eq!(state["subjects"]["s.kept"], state["messages"]);
+    }
+}
