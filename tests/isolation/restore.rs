@@ -176,7 +176,8 @@ fn a_mirrored_work_queue_can_be_restored() {
 fn a_schedule_for_a_former_subject_can_be_restored() {
     let broker = Broker::new(&config("", "enabled"));
     let headers =
-        b"NATS/1.0\r\nNats-Schedule: @at 2200-01-01T00:00:00Z\r\nNats-Schedule-Target: old\r\n\r\n";
+        b"NATS/1.0\r\nNats-Schedule: @at 2200-01-01T00:00:00Z\r\nNats-Schedule-Target: old\r\n\
+        Nats-Schedule-TTL: 5m\r\n\r\n";
     let header = vec![1, 2, 1, u8::try_from(headers.len()).unwrap(), 0, b'S'];
     let (stream, uncompressed) =
         (json!({"allow_msg_schedules": true}), archive(&[header, headers.into()]));
@@ -196,4 +197,32 @@ fn restored_sourcing_consumers_count_only_against_the_account() {
     assert!(response["error"].to_string().contains("maximum consumers"), "{response}");
     let response = restore(&mut client, &stream, &archive(&all[..2]));
     assert_eq!(response["state"]["consumer_count"], 2, "{response}");
+}
+
+#[test]
+fn origins_prevent_a_restore_only_by_a_cycle() {
+    let broker = Broker::new(&config("", "enabled"));
+    let mut client = broker.login("a", "p");
+    client.js_ok("STREAM.CREATE.A", json!({"name": "A", "max_msg_size": 200}));
+    client.js_ok("STREAM.CREATE.B", json!({"name": "B", "sources": [{"name": "A"}]}));
+    client.js_ok("STREAM.CREATE.C", json!({"name": "C", "sources": [{"name": "S"}]}));
+    let cycle = client.js("STREAM.RESTORE.S", json!({"config": {"mirror": {"name": "C"}}}));
+    assert_eq!(cycle["error"]["description"], "detected cycle");
+    let stream = json!({"max_msg_size": 100, "sources": [{"name": "A"}, {"name": "B"}]});
+    assert_eq!(restore(&mut client, &stream, &archive(&[message(1, 1)]))["state"]["messages"], 1);
+}
+
+#[test]
+fn defaults_neither_prevent_a_restore_nor_change_its_consumers() {
+    let broker = Broker::new("jetstream { store_dir: {dir}, limits { default_max_consumers: 1 } }");
+    let mut client = broker.client();
+    let stream = json!({
+        "allow_msg_counter": true, "allow_msg_ttl": true,
+        "subject_delete_marker_ttl": 1_000_000_000,
+        "consumer_limits": {"inactive_threshold": 2_000_000_000},
+    });
+    let consumers = [consumer("C", r#","durable_name":"C""#, ""), consumer("D", "", "")];
+    let response = restore(&mut client, &stream, &archive(&consumers));
+    assert_eq!(response["config"]["allow_msg_ttl"], true, "{response}");
+    assert!(client.js_ok("CONSUMER.INFO.S.C", "")["config"]["inactive_threshold"].is_null());
 }

@@ -220,9 +220,10 @@ impl Consumers {
         creator: Principal,
     ) -> Result<(), ApiError> {
         let of_account = self.account_consumers_max(core, log, config)?;
-        // Lowering `max_consumers` deletes no consumer, so a backup can have more than that.
-        let of_stream = positive(log.config.max_consumers);
-        let of_stream = of_stream.map(|max| if log.is_complete { max } else { usize::MAX });
+        // Lowering `max_consumers`, or resetting it to the default, deletes no consumer. So a
+        // backup can have more than either.
+        let of_stream =
+            if log.is_complete { positive(log.config.max_consumers) } else { Some(usize::MAX) };
         let limit = of_stream.into_iter().chain(of_account).min();
         let limit = limit.unwrap_or(core.options.stream_limits.default_max_consumers);
         // `total` includes the *sourcing* consumers, which mirrors and sources have created. They

@@ -41,7 +41,7 @@ use crate::operation::GatedBus;
 use crate::quotas::{Permit, Resource};
 use crate::refusals;
 use crate::stream::Stream;
-use crate::stream::config::StreamConfig;
+use crate::stream::config::{ConsumerLimits, StreamConfig};
 use crate::stream::headers::{PublishHeaders, Ttl, ttl};
 use crate::stream::log::MessageLog;
 use crate::stream::messages::{Expires, Incoming, message_size};
@@ -70,7 +70,9 @@ pub(crate) struct Restore {
     client: Client,
     pub(crate) subscription: Option<SubscriptionId>,
     /// The configuration against which the consumers are validated. It has no subjects, because an
-    /// update may have added a subject that covers a consumer's deliver subject.
+    /// update may have added a subject that covers a consumer's deliver subject. It has no
+    /// `consumer_limits` either, or an older durable consumer would inherit an `inactive_threshold`
+    /// and be deleted.
     parent: StreamConfig,
     state: StoredState,
     unpacker: Unpacker,
@@ -177,7 +179,11 @@ pub(crate) fn begin(
         stream: stream.slot,
         client,
         subscription: bus.subscribe(account, &inbox, None, Subscription::Restore(slot)),
-        parent: StreamConfig { subjects: Vec::new(), ..stream.config.clone() },
+        parent: StreamConfig {
+            subjects: Vec::new(),
+            consumer_limits: ConsumerLimits::default(),
+            ..stream.config.clone()
+        },
         state,
         // Allow more than `max_payload`, because servers add headers to the messages that they
         // store.
@@ -591,7 +597,7 @@ impl Consumers {
         // Put the name into the configuration, so that the checks below validate it and compare it
         // with `durable_name`.
         config.name.clone_from(&name);
-        core.ledger.limit_consumer(log.account, &log.config, &mut config).map_err(rejected)?;
+        core.ledger.limit_consumer(log.account, parent, &mut config).map_err(rejected)?;
         let config = config.check(parent, false).map_err(rejected)?;
         // The consumers of mirrors and sources are exempt from the stream's `max_consumers`, as
         // they were at their creation. They are not exempt from the account's limit, because a

@@ -174,7 +174,20 @@ pub(crate) fn begin(
     core.send_advisory(bus, stream.account, &subject, "advisory.v1.snapshot_create", &advisory);
     entry.insert(snapshot);
     jobs.wake(Job::Snapshot(slot));
-    json_response(&SnapshotResponse { config: &stream.config, state: StreamState::of(stream) })
+    let response = json_response(&SnapshotResponse {
+        config: &stream.config,
+        state: StreamState::of(stream),
+    })?;
+    // A restore request repeats this response.
+    let request_max = json::BODY_MAX.min(bus.max_payload() as usize);
+    if response.len() > request_max {
+        let (account, name) = (&stream.account_name, &stream.config.name);
+        tracing::warn!(
+            "To restore the backup of '{account} > {name}', shorten the stream's configuration in \
+             it: a request may have {request_max} bytes"
+        );
+    }
+    Ok(response)
 }
 
 impl Streams {

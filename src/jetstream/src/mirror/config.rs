@@ -217,10 +217,7 @@ impl StreamConfig {
         }
         self.check_prefixes(find)?;
         self.origins().try_for_each(Source::check_composed)?;
-        if self.has_cycle(find)? {
-            return Err(ApiError::config("detected cycle"));
-        }
-        Ok(())
+        self.check_cycles(find, |_| true)
     }
 
     fn check_mirror(&mut self, pedantic: bool, find: Lookup<'_>) -> Result<(), ApiError> {
@@ -346,13 +343,19 @@ impl StreamConfig {
         Ok(())
     }
 
-    /// Detects sourcing cycles with a breadth-first search. Fails if the search takes more work
+    /// Rejects sourcing cycles with a breadth-first search. Fails if the search takes more work
     /// than one validation may spend.
     ///
     /// A link to a stream that the search has already visited counts as a cycle, with one
     /// exception: a source whose filter matches none of the sourcing stream's own subjects. So A on
     /// `a.>` and B on `b.>` may source each other, if A takes only `b.>` and B takes only `a.>`.
-    fn has_cycle(&self, find: Lookup<'_>) -> Result<bool, ApiError> {
+    /// Only links to the streams for whose names `counts` holds can close a cycle.
+    pub(crate) fn check_cycles(
+        &self,
+        find: Lookup<'_>,
+        counts: impl Fn(&str) -> bool,
+    ) -> Result<(), ApiError> {
+        let cycle = || Err(ApiError::config("detected cycle"));
         let budget = Budget::new();
         let mut ahead = VecDeque::from([self]);
         let mut seen = BTreeSet::new();
@@ -367,24 +370,27 @@ impl StreamConfig {
                     ahead.extend(find(&source.name));
                     continue;
                 }
+                if !counts(&source.name) {
+                    continue;
+                }
                 if filter.is_empty() {
-                    return Ok(true);
+                    return cycle();
                 }
                 for subject in &stream.subjects {
                     if budget.overlap(subject.as_bytes(), filter)? {
-                        return Ok(true);
+                        return cycle();
                     }
                 }
             }
             if let Some(mirror) = stream.mirror.as_ref().filter(|mirror| mirror.external.is_none())
             {
-                if seen.contains(&*mirror.name) {
-                    return Ok(true);
+                if seen.contains(&*mirror.name) && counts(&mirror.name) {
+                    return cycle();
                 }
                 ahead.extend(find(&mirror.name));
             }
         }
-        Ok(false)
+        Ok(())
     }
 }
 
@@ -530,7 +536,7 @@ mod tests {
             stream(r#"{"name":"D","sources":[{"name":"E"},{"name":"E"}]}"#),
         ];
         let find = |name: &str| others.iter().find(|other| other.name == name);
-        let has_cycle = |json: &str| stream(json).has_cycle(&find).unwrap();
+        let has_cycle = |json: &str| stream(json).check_cycles(&find, |_| true).is_err();
         assert!(has_cycle(r#"{"name":"A","sources":[{"name":"B"}]}"#));
         assert!(has_cycle(r#"{"name":"A","mirror":{"name":"A"}}"#));
         assert!(!has_cycle(r#"{"name":"A","sources":[{"name":"D"}]}"#));

@@ -22,6 +22,7 @@ use crate::error::{
 };
 use crate::json;
 use crate::ledger::{bytes_max, replicas};
+use crate::mirror::config::Lookup;
 use crate::quotas::{Resource, metadata_size};
 use crate::refusals;
 use crate::stream::config::{Discard, REQUIRED_LEVEL, Storage, StreamConfig};
@@ -52,7 +53,7 @@ pub(super) fn create(request: Request<'_>, ctx: &mut Context) -> Result<GroupId,
     if config.mirror_direct && config.mirror.is_none() {
         return Err(ApiError::config("stream has no mirror but does have mirror direct"));
     }
-    let config = check_config(request.account, config, pedantic, ctx)?;
+    let config = check_config(config, pedantic, &|name| origin(request.account, name, ctx), ctx)?;
     if config.sealed {
         return Err(ApiError::config("stream configuration for create can not be sealed"));
     }
@@ -85,7 +86,12 @@ pub(super) fn restore(request: Request<'_>, ctx: &mut Context) -> Result<GroupId
     if config.sealed && (config.allow_msg_counter || config.allow_msg_schedules) {
         config.discard = Discard::Old;
     }
-    let mut config = check_config(request.account, config, false, ctx)?;
+    // Delete markers enable TTLs, but only after the check that a counter stream has none.
+    config.allow_msg_ttl &= config.subject_delete_marker_ttl == 0;
+    // The stream's origins may have changed since its creation, for example to a higher
+    // `max_msg_size`. They prevent the restore only if messages would then be copied in a circle.
+    let mut config = check_config(config, false, &|_| None, ctx)?;
+    config.check_cycles(&|name| origin(request.account, name, ctx), |name| name == config.name)?;
     if config.sealed {
         config.seal();
     }
@@ -142,7 +148,8 @@ pub(super) fn check_update(
     ctx: &Context,
 ) -> Result<(GroupId, Definition), ApiError> {
     let (config, pedantic) = read_config(request.parsed.body, ctx)?;
-    let mut config = check_config(request.account, config, pedantic, ctx)?;
+    let mut config =
+        check_config(config, pedantic, &|name| origin(request.account, name, ctx), ctx)?;
     check_name(request, &config)?;
     let (group, old) = find(ctx.account_name(request.account), &config.name, ctx)?;
     if view::is_offline(group, ctx) {
@@ -213,20 +220,22 @@ fn check_name(request: Request<'_>, config: &StreamConfig) -> Result<(), ApiErro
     if config.name == request.parsed.names[0] { Ok(()) } else { Err(STREAM_NAME_MISMATCH) }
 }
 
+/// Looks up the origin of a mirror or source for a validation.
+fn origin<'a>(account: AccountId, name: &str, ctx: &'a Context) -> Option<&'a StreamConfig> {
+    let (_, definition) = find(ctx.account_name(account), name, ctx).ok()?;
+    let config = &definition.config;
+    // The validation will walk this stream's sources and subjects.
+    ctx.streams.core.spend_work((1 + config.sources.len()) * (1 + config.subjects.len()));
+    Some(config)
+}
+
 fn check_config(
-    account: AccountId,
     config: StreamConfig,
     pedantic: bool,
+    origins: Lookup<'_>,
     ctx: &Context,
 ) -> Result<StreamConfig, ApiError> {
-    let window_max = ctx.options().stream_limits.duplicate_window;
-    let config = config.check(pedantic, window_max, &|name| {
-        let (_, definition) = find(ctx.account_name(account), name, ctx).ok()?;
-        let config = &definition.config;
-        // The validation will walk this stream's sources and subjects.
-        ctx.streams.core.spend_work((1 + config.sources.len()) * (1 + config.subjects.len()));
-        Some(config)
-    })?;
+    let config = config.check(pedantic, ctx.options().stream_limits.duplicate_window, origins)?;
     if config.placement.as_ref().is_some_and(|placement| !placement.preferred.is_empty()) {
         return Err(ApiError::config("preferred server not permitted in placement"));
     }

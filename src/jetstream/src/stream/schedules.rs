@@ -232,7 +232,8 @@ impl Schedules {
             if !matches!(headers.schedule_rollup, None | Some(b"" | b"sub")) {
                 return Err(SCHEDULE_ROLLUP);
             }
-            if own_ttl.is_some() && !config.allow_msg_ttl {
+            // The backup of a former mirror has the schedules that its origin allowed.
+            if own_ttl.is_some() && !config.allow_msg_ttl && log.is_complete {
                 return Err(TTL_DISABLED);
             }
             let is_other = |name: &[u8]| name != subject && subject::is_valid_literal(name);
