@@ -290,6 +290,18 @@ class Procedures(Stores):
             self.assertEqual((await call(server.a, "CONSUMER.NAMES.S"))["consumers"], ["kept"])
             await self.stop(server)
 
+    async def test_a_republish_destination_with_a_space_is_dropped(self):
+        store, server = self.home / "store", await self.start(PEER, self.home / "store")
+        for name, dest in ("S", "a b"), ("T", "a.{{ wildcard(1) }}"):
+            rule = {"src": f"{name}.*", "dest": dest}
+            config = {"name": name, "subjects": [rule["src"]], "republish": rule}
+            await call(server.a, f"STREAM.CREATE.{name}", config)
+        await self.stop(server)
+        server = await self.start(COMMAND, store)
+        self.assertIn(b"no longer republishes", server.log)
+        self.assertNotIn("republish", (await call(server.a, "STREAM.INFO.S"))["config"])
+        self.assertIn("republish", (await call(server.a, "STREAM.INFO.T"))["config"])
+
     async def test_every_start_names_a_skipped_stream_until_the_originals_are_removed(self):
         store = self.home / "store"
         await self.write(store)

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use data_encoding::HEXLOWER;
 use highway::HighwayHash;
 use ringmesh_base::subject::Subject;
+use ringmesh_base::subject::transform::Transform;
 use ringmesh_proto::mqtt;
 use roaring::RoaringTreemap;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -184,7 +185,7 @@ impl MemoryStream {
     ) -> Result<Self> {
         let label = label(asset, cluster);
         let (config, _) = parse_meta(&label, assignment.config.as_bytes())?;
-        let config = convert_stream_config(config, &label)?;
+        let config = convert_stream_config(config, &label, report)?;
         let mut consumers = String::new();
         for (name, assignment) in cluster.consumers(asset) {
             let asset = Asset { consumer: Some(name), ..asset };
@@ -281,7 +282,7 @@ impl SourceStream {
             )));
         }
         let (config, created) = read_stream_meta(&directory, name, &keyring)?;
-        let Some(config) = skip(convert_stream_config(config, &directory), report)? else {
+        let Some(config) = skip(convert_stream_config(config, &directory, report), report)? else {
             return Ok(None);
         };
         // Without cluster metadata, the directories are from standalone servers. Two streams of the
@@ -691,7 +692,11 @@ fn read_stream_meta(
     parse_meta(&meta, &plaintext(key.as_ref(), &meta, file)?)
 }
 
-fn convert_stream_config(mut config: StreamConfig, path: &Path) -> Result<StreamConfig> {
+fn convert_stream_config(
+    mut config: StreamConfig,
+    path: &Path,
+    report: &mut dyn FnMut(Progress),
+) -> Result<StreamConfig> {
     config.num_replicas = 1;
     config.placement.iter_mut().for_each(|placement| placement.preferred.clear());
     if let Some(subjects) = mqtt::import::subjects_of(&config.name) {
@@ -701,6 +706,17 @@ fn convert_stream_config(mut config: StreamConfig, path: &Path) -> Result<Stream
     config.subjects.iter_mut().for_each(|subject| *subject = subject.trim_ascii().into());
     if config.mirror.is_some() {
         config.subjects.clear();
+    }
+    // nats-server accepts a destination such as `a b`, which the protocol cannot carry. Spaces in a
+    // function such as `{{ wildcard(1) }}` are valid.
+    if let Some(rule) = config.republish.take_if(|rule| {
+        rule.dest.contains(char::is_whitespace) && Transform::new(&rule.src, &rule.dest).is_err()
+    }) {
+        report(Progress::Warning(format!(
+            "the stream of {} no longer republishes: its destination {:?} contains whitespace",
+            path.display(),
+            rule.dest
+        )));
     }
     let is_dead = is_dead_stream(&config);
     config.check(false, 0, &|_| None).map_err(|error| {
