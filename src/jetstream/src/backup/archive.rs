@@ -214,8 +214,8 @@ pub(super) struct ConsumerBody {
     pub(super) state: ConsumerState,
 }
 
-/// The largest stream state, in bytes. It has only a few numbers.
-const STATE_BYTES_MAX: usize = 16 << 20;
+/// The largest stream state, in bytes. It has only a few numbers, and each restore buffers it.
+const STATE_BYTES_MAX: usize = 1 << 20;
 /// Bytes of an entry's name, which for a message is its subject.
 pub(crate) const NAME_MAX: usize = 64 << 10;
 /// Restored sequences stay below this, so that incrementing them never overflows.
