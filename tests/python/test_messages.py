@@ -1,11 +1,14 @@
 """nats-py: publish, subscribe and request-reply."""
 
 import asyncio
+import re
+import tempfile
 import unittest
 
+import nats
 from nats.errors import NoRespondersError
 
-from broker import BrokerTest, collect, introduce, within
+from broker import LIMIT, Broker, BrokerTest, collect, introduce, within
 
 
 class Messages(BrokerTest):
@@ -186,6 +189,59 @@ class Messages(BrokerTest):
         client = await self.connect()
         self.assertIn("v2.15.1", str(client.connected_server_version))
         self.assertGreater(client.client_id, 0)
+
+
+class Boundaries(unittest.IsolatedAsyncioTestCase):
+    """A request and its response cross to another account or another server."""
+
+    async def serve(self, config):
+        with tempfile.NamedTemporaryFile("w", suffix=".conf") as file:
+            file.write(config)
+            file.flush()
+            broker = Broker("-c", file.name)
+            await broker.start()
+        self.addAsyncCleanup(broker.kill)
+        return broker
+
+    async def connect(self, broker, **options):
+        client = await nats.connect(broker.url, **options)
+        self.addAsyncCleanup(client.close)
+        return client
+
+    async def check_request(self, requester, responder, is_imported=False):
+        async def respond(request):
+            await request.respond(request.data.upper())
+
+        await responder.subscribe("shout", cb=respond)
+        # An import does not carry the inbox that `introduce` uses.
+        await introduce(responder if is_imported else requester, responder)
+        # The PONG confirms that every shard of the responder's server knows the subscription.
+        await responder.flush(LIMIT)
+        self.assertEqual((await requester.request("shout", b"hello", LIMIT)).data, b"HELLO")
+
+    async def test_a_service_import(self):
+        broker = await self.serve("""accounts {
+            A { users: [{ user: a, password: a }], exports: [{ service: shout }] }
+            B { users: [{ user: b, password: b }], imports: [{ service: { account: A, subject: shout } }] }
+        }""")
+        exporter, importer = [await self.connect(broker, user=name, password=name) for name in "ab"]
+        await self.check_request(importer, exporter, is_imported=True)
+
+    async def test_a_leaf_node(self):
+        hub = await self.serve('leafnodes { listen: "127.0.0.1:-1" }')
+        address = re.search(r"leafnode connections on (\S+)", hub.log.decode())[1]
+        leaf = await self.serve(f'leafnodes {{ remotes: [{{ url: "nats://{address}" }}] }}')
+        await self.check_request(await self.connect(leaf), await self.connect(hub))
+
+    async def test_a_gateway(self):
+        east = await self.serve('gateway { name: east, listen: "127.0.0.1:-1" }')
+        address = re.search(r"gateways connections on (\S+)", east.log.decode())[1]
+        remote = f'{{ name: east, url: "nats://{address}" }}'
+        west = await self.serve(f'gateway {{ name: west, listen: "127.0.0.1:-1", gateways: [{remote}] }}')
+        requester, responder = await self.connect(west), await self.connect(east)
+        # Each direction has its own connection.
+        await introduce(responder, requester)
+        await self.check_request(requester, responder)
 
 
 if __name__ == "__main__":
