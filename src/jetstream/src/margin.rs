@@ -1,7 +1,7 @@
 //! Limits what JetStream writes while the disk is full.
 //!
 //! Removing a message also takes a write, so a completely full disk could never be emptied. The
-//! store therefore reports the disk as full while some space is left: the *margin*. From then on
+//! store therefore reports the disk as full while its margin is still free. From then on
 //! new messages are rejected, but clients can still acknowledge, purge and create consumers,
 //! because that is how they drain the disk.
 //!

@@ -4,8 +4,8 @@
 //! SUBSCRIBE and UNSUBSCRIBE move it through phases in which input is paused. Most of these phases
 //! send some JetStream requests, called *steps*, and end when all have been answered.
 //!
-//! SUBACK, UNSUBACK and PINGRESP also wait for a *barrier*: each shard that the connection has sent
-//! something to confirms that it has processed it.
+//! SUBACK, UNSUBACK and PINGRESP also wait for a barrier through each shard that the connection
+//! has sent something to.
 //!
 //! This file dispatches responses and timeouts, and the handlers are in the modules of their
 //! features.

@@ -1,8 +1,7 @@
 //! Decides whether a leaf node joins the JetStream of its hub, or has its own.
 //!
-//! A leaf node that *extends* its hub becomes an *observer* in the hub's JetStream cluster, instead
-//! of forming its own cluster. An observer takes stream replicas, but has no vote in the metadata
-//! group.
+//! A leaf node that *extends* its hub becomes an observer in the hub's JetStream cluster, instead
+//! of forming its own cluster.
 //!
 //! The leaf node handshake, on any shard, records whether the hub accepts the extension. The first
 //! shard passes the answer to `Node`, this server's replication layer ("the node" below, which is

@@ -6,7 +6,7 @@
 //!
 //! With each release, the kernel reports whether it had to copy the bytes after all. That report is
 //! reliable only if no earlier send was unreleased, because Linux also reports a copy for a send
-//! that has joined its predecessor's packet. A *link* (one connection) therefore begins with one
+//! that has joined its predecessor's packet. A link therefore begins with one
 //! unreleased send at a time. If the kernel has copied, as it does for a veth pair, the link gives
 //! up zero-copy sends. If it has not, and the peer is near, the sends may overlap from then on.
 

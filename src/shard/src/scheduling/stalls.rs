@@ -5,8 +5,7 @@
 //! two halves:
 //!
 //! - The queue's shard keeps a `Stall` for each publisher that adds to a full queue, in [`Stalls`].
-//!   The stall tracks the publisher's rate, and gives the *verdict* whether the publisher is
-//!   *held*: asked to wait.
+//!   The stall tracks the publisher's rate, and gives the *verdict* whether the publisher is held.
 //! - Each change of a verdict goes to the publisher's shard, which stores it in [`Holds`] and
 //!   pauses the connection.
 //!
