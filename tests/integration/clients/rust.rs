@@ -5,6 +5,7 @@ use std::time::Duration;
 use async_nats::{Client, ConnectErrorKind, ConnectOptions, Event, HeaderMap, RequestErrorKind};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
+use ringmesh_test_support::jwt::Operator;
 use ringmesh_test_support::ports::Port;
 use ringmesh_test_support::{Broker, Kind, TIMEOUT};
 
@@ -25,6 +26,7 @@ async fn async_nats_works(kind: Kind) {
     info_reports_server_limits(&broker).await;
     clients_reconnect_after_a_restart(kind).await;
     only_valid_credentials_are_accepted(kind).await;
+    a_user_jwt_logs_in(kind).await;
     lame_duck_notifies_clients(kind).await;
 }
 
@@ -196,6 +198,20 @@ async fn only_valid_credentials_are_accepted(kind: Kind) {
         let error = within(options.connect(broker.url())).await.unwrap_err();
         assert_eq!(error.kind(), ConnectErrorKind::AuthorizationViolation, "{kind}");
     }
+}
+
+async fn a_user_jwt_logs_in(kind: Kind) {
+    let (tree, none) = (Operator::new(), serde_json::json!({}));
+    let config = tree.config(&[(&tree.account, tree.usual_account(&none))]);
+    let broker = Broker::with_config(kind, &config);
+    let user = tree.user_jwt(&tree.account, &none, &none);
+    let seed = tree.user.seed().unwrap();
+    let credentials = format!(
+        "-----BEGIN NATS USER JWT-----\n{user}\n------END NATS USER JWT------\n\n\
+         -----BEGIN USER NKEY SEED-----\n{seed}\n------END USER NKEY SEED------\n"
+    );
+    let options = ConnectOptions::with_credentials(&credentials).unwrap();
+    barrier(&within(options.connect(broker.url())).await.unwrap()).await;
 }
 
 async fn lame_duck_notifies_clients(kind: Kind) {

@@ -19,6 +19,13 @@ fn run(older: Option<&Path>, megabytes: &str, servers: &str, kills: &str) {
 }
 
 #[test]
+fn a_live_copy_catches_up() {
+    let peer = nats_server();
+    let more = [("PEER", peer.as_os_str())];
+    run_nats_py(Kind::DEFAULT, &["test_migrate.Migrate.test_catching_up"], &more);
+}
+
+#[test]
 #[ignore = "slow"]
 fn an_account_moves_in_and_back_under_load() {
     run(None, "1", "1", "0");

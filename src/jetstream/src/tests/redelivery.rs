@@ -150,6 +150,11 @@ fn run(seed: u64) {
 }
 
 #[test]
+fn one_seed() {
+    run_seeds(0..1, run);
+}
+
+#[test]
 #[ignore = "slow"]
 fn redeliveries_follow_the_model_across_restarts() {
     run_seeds(0..8, run);

@@ -30,6 +30,11 @@ struct Run {
 }
 
 #[test]
+fn one_seed() {
+    Run::new(0).run();
+}
+
+#[test]
 #[ignore = "slow"]
 fn segments_match_the_model() {
     for seed in ringmesh_ring::sim::seeds(0..40) {

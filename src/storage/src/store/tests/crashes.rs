@@ -43,6 +43,11 @@ struct World {
 }
 
 #[test]
+fn one_seed() {
+    assert!(!fails(0, |_| false));
+}
+
+#[test]
 #[ignore = "slow"]
 fn durable_writes_survive_crashes() {
     let seeds = ringmesh_ring::sim::seeds(0..60);

@@ -41,6 +41,11 @@ struct Simulation {
 }
 
 #[test]
+fn one_seed() {
+    Simulation::new(0).run();
+}
+
+#[test]
 #[ignore = "slow"]
 fn the_index_agrees_with_a_model_under_faults() {
     for seed in ringmesh_ring::sim::seeds(0..6) {
