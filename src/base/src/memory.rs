@@ -29,7 +29,7 @@ impl ProcessMemory {
             | Bound::ServiceRequests
             | Bound::ResponsePermissions
             | Bound::LatencySamples => 16,
-            Bound::Queries | Bound::Relays => 32,
+            Bound::Queries | Bound::Relays | Bound::ClosedSubscriptions => 32,
         };
         usize::try_from(self.0 / divisor).unwrap_or(usize::MAX)
     }
@@ -58,6 +58,8 @@ pub enum Bound {
     Queries,
     /// The system requests that this server passes on to all servers.
     Relays,
+    /// The subscriptions that `/connz` lists for closed connections.
+    ClosedSubscriptions,
 }
 
 impl Bound {
@@ -72,6 +74,7 @@ impl Bound {
             Self::LatencySamples => "latency samples",
             Self::Queries => "waiting system requests",
             Self::Relays => "relayed system requests",
+            Self::ClosedSubscriptions => "subscriptions of closed connections",
         }
     }
 }

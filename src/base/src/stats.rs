@@ -84,7 +84,8 @@ counters! {
     unrouted_msgs,
     /// Requests given up at the limit on pending service requests or response permissions.
     evicted_requests,
-    /// System requests, traces, latency samples and client events for which there was no room.
+    /// System requests, traces, latency samples, client events and subscriptions of closed
+    /// connections for which there was no room.
     unheard,
     /// WebSocket upgrade requests refused for their size.
     oversized_upgrades,

@@ -476,8 +476,9 @@ impl Connection {
         let until = lifetime_end(&report, clocks.now);
         let auth_fields = AuthFields::of(&report, params.auth);
         let tls = report.tls.map(|tls| *tls).unwrap_or_default();
+        let closed = report.closed_subscriptions.as_deref().map(Vec::as_slice).unwrap_or_default();
         let (subscriptions_list, subscriptions_list_detail) =
-            lists(open_subscriptions, report.closed_subscriptions, params.subs);
+            lists(open_subscriptions, closed, params.subs);
         Self {
             cid: report.cid,
             kind: report.kind.name(),
@@ -574,9 +575,10 @@ impl AuthFields {
 /// nats-server, includes the account only in the details of closed connections.
 fn lists(
     open: Vec<SubscriptionReport>,
-    closed: Vec<SubscriptionReport>,
+    closed: &[SubscriptionReport],
     subs: Subs,
 ) -> (Vec<String>, Vec<SubscriptionDetail>) {
+    let closed = closed.iter().cloned();
     match subs {
         Subs::No => (Vec::new(), Vec::new()),
         Subs::Subjects => {
@@ -584,7 +586,7 @@ fn lists(
         }
         Subs::Detail => {
             let open = open.into_iter().map(SubscriptionDetail::without_account);
-            (Vec::new(), open.chain(closed.into_iter().map(SubscriptionDetail::new)).collect())
+            (Vec::new(), open.chain(closed.map(SubscriptionDetail::new)).collect())
         }
     }
 }

@@ -550,7 +550,7 @@ fn publishes_client_advisories() {
         is_tls_first: false,
         is_isolated: false,
         is_websocket: false,
-        closed_subscriptions: Vec::new(),
+        closed_subscriptions: None,
     };
     let end = Some(End { at: world.now, reason: CloseReason::Kicked.as_str() });
     let events = |change, end| ClientEvent { change, client: client(end) };

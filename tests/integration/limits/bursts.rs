@@ -1,6 +1,6 @@
 //! Bursts of requests and events that a large deployment produces are served completely.
 
-use ringmesh_test_support::Broker;
+use ringmesh_test_support::{Broker, Kind, eventually};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 const CONFIG: &str = "
@@ -115,4 +115,29 @@ fn a_trace_lists_every_subscriber() {
     let headers = "NATS/1.0\r\nNats-Trace-Dest: trace\r\nNats-Trace-Only: true\r\n\r\n";
     client.send(format!("HPUB wide {0} {0}\r\n{headers}\r\n", headers.len()));
     assert_eq!(client.messages(1)[0].json()["events"].as_array().unwrap().len(), 1 + COUNT);
+}
+
+#[test]
+#[ignore = "slow"]
+fn closed_connections_list_their_subscriptions_while_there_is_room() {
+    let broker = Broker::with_config(Kind::Ringmesh { shards: 1 }, "http: \"127.0.0.1:-1\"");
+    let close = |count: usize, sid_prefix: &str| {
+        let mut client = broker.client();
+        for sid in 0..count {
+            client.send(format!("SUB s {sid_prefix}{sid}\r\n"));
+        }
+        client.flush();
+    };
+    let listed = || -> Vec<usize> {
+        let closed = broker.monitor("/connz?state=closed&subs=1");
+        let connections = closed["connections"].as_array().unwrap().iter();
+        connections.map(|it| it["subscriptions_list"].as_array().map_or(0, Vec::len)).collect()
+    };
+    close(2000, "");
+    eventually("all are listed", || listed() == [2000]);
+    close(9000, &"x".repeat(4000));
+    eventually("the log names the limit", || broker.log().contains("of closed connections"));
+    assert!(matches!(listed()[..], [0, 1..9000]));
+    close(2000, "");
+    eventually("the older list has made room", || listed() == [0, 0, 2000]);
 }

@@ -521,8 +521,8 @@ pub struct ConnectionReport {
     /// Whether this is a leaf node that is connected by WebSocket.
     pub is_websocket: bool,
     /// The subscriptions that the connection had when it closed. The subscriptions of open
-    /// connections are requested separately.
-    pub closed_subscriptions: Vec<SubscriptionReport>,
+    /// connections are requested separately. The list is shared, so that a shard need not copy it.
+    pub closed_subscriptions: Option<Arc<Vec<SubscriptionReport>>>,
 }
 
 impl ConnectionReport {

@@ -184,7 +184,7 @@ fn connection(cid: u64) -> ConnectionReport {
         is_tls_first: false,
         is_isolated: false,
         is_websocket: false,
-        closed_subscriptions: Vec::new(),
+        closed_subscriptions: None,
     }
 }
 
@@ -473,7 +473,7 @@ fn shape(json: &str) -> Vec<String> {
 fn like_nats_server() -> FakeServer {
     let mut gone = closed(6, "Client Closed", 60);
     gone.subscriptions = 1;
-    gone.closed_subscriptions = vec![subscription(6, "gone")];
+    gone.closed_subscriptions = Some(vec![subscription(6, "gone")].into());
     let mut here = connection(5);
     here.subscriptions = 1;
     let queue = SubscriptionReport { queue: "q".into(), max: 7, ..subscription(5, "foo.*") };

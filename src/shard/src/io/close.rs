@@ -20,10 +20,12 @@ use std::time::Duration;
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::memory::Bound;
 use ringmesh_base::report::{ConnectionReport, End as ReportedEnd};
 use ringmesh_conn::{Disconnect, Input, Phase, Session, Timer};
 use ringmesh_ring::{Direction, Op};
 use ringmesh_routing::outbound::{Closing, Link};
+use ringmesh_routing::sublist::{Owner, Subscription};
 
 use crate::drivers::Closer;
 use crate::handshake::websocket;
@@ -197,12 +199,24 @@ impl Closer<'_> {
         let closed = ConnectionReport {
             end: Some(end),
             pending_bytes: 0,
-            closed_subscriptions: Reporter::new(self.cx, self.conns, self.routing)
-                .closed_subscriptions(client),
             ..Reporter::new(self.cx, self.conns, self.routing).connection(client, link)
         };
         let max_closed = self.cx.options.max_closed.div_ceil(self.cx.mail.shards());
-        self.telemetry.record_closed(closed, max_closed);
+        self.telemetry.closed.push(closed, max_closed);
+    }
+
+    /// Adds a subscription that the teardown has removed to the report of its closed connection.
+    pub(crate) fn record_closed_subscription(&mut self, cid: u64, subscription: &Subscription) {
+        if !matches!(subscription.owner, Owner::Client(_)) {
+            return;
+        }
+        let report =
+            Reporter::new(self.cx, self.conns, self.routing).subscription(subscription, cid);
+        let bound = Bound::ClosedSubscriptions;
+        let bytes_max = self.cx.options.memory.limit(bound) / self.cx.mail.shards();
+        if !self.telemetry.closed.add_subscription(report, bytes_max) {
+            self.telemetry.note_overflow(self.cx, bound, subscription.account);
+        }
     }
 
     /// Advances the state machine of a closing connection.

@@ -106,6 +106,7 @@ impl Closer<'_> {
             let Some(subscription) = self.routing.router.unsubscribe(id) else { continue };
             match session {
                 EndedSession::Client(client) => {
+                    self.record_closed_subscription(client.cid, &subscription);
                     self.withdraw_interest(*slot, client, id, &subscription);
                 }
                 EndedSession::Route => {

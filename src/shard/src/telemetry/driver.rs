@@ -162,7 +162,7 @@ impl Monitor<'_> {
             }),
             closed_slots: slots(self.telemetry.closed.len()),
             closed: request.closed.as_ref().map_or_else(Vec::new, |query| {
-                pages(query).map_while(|at| self.telemetry.closed.get(at).cloned()).collect()
+                pages(query).map_while(|at| self.telemetry.closed.report(at)).collect()
             }),
             subscription_slots: slots(self.routing.router.subscriptions.capacity()),
             subscriptions: request.subscriptions.as_ref().map_or_else(Vec::new, |query| {

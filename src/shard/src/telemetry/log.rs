@@ -88,6 +88,7 @@ impl Telemetry {
             Bound::LatencySamples => (&mut counters.unheard, "requests are not measured"),
             Bound::ControlBacklog => (&mut counters.unheard, "requests and traces are dropped"),
             Bound::ClientEvents => (&mut counters.unheard, "events are dropped"),
+            Bound::ClosedSubscriptions => (&mut counters.unheard, "/connz omits some"),
             Bound::Queries | Bound::Relays => (&mut counters.unheard, "requests are refused"),
         };
         *counter += 1;

@@ -5,6 +5,7 @@
 //! describe connections.
 
 pub(super) mod account_stats;
+mod closed;
 mod driver;
 pub(super) mod incidents;
 mod latency;
@@ -12,10 +13,8 @@ mod log;
 pub(super) mod protocol_trace;
 pub(super) mod report;
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
-use ringmesh_base::report::ConnectionReport;
 use ringmesh_base::stats::Counters;
 
 use crate::pipeline::message_trace::MessageTraces;
@@ -30,17 +29,6 @@ pub(crate) struct Telemetry {
     pub(crate) traces: MessageTraces,
     pub(crate) latency: latency::Latencies,
     pub(crate) incidents: incidents::Incidents,
-    /// The connections that have closed most recently, oldest first.
-    closed: VecDeque<ConnectionReport>,
+    pub(crate) closed: closed::ClosedConnections,
     log_throttle: log::LogThrottle,
-}
-
-impl Telemetry {
-    /// Remembers a closed connection, and forgets the oldest if `max_closed` are remembered.
-    pub(crate) fn record_closed(&mut self, connection: ConnectionReport, max_closed: usize) {
-        if self.closed.len() >= max_closed {
-            self.closed.pop_front();
-        }
-        self.closed.push_back(connection);
-    }
 }

@@ -2,7 +2,7 @@
 //!
 //! A connection's figures come from its session and from its link.
 
-use ringmesh_base::ids::{ConnSlot, SubscriptionId};
+use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::report::{
     ConnectionReport, LinkHealth, LinkProtocol, SublistStats, SubscriptionReport, SuspectedLink,
 };
@@ -36,10 +36,6 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Subscriptions retained in the report of a closed connection. The server keeps 10,000 such
-/// reports by default, and charges them to no account.
-const CLOSED_SUBSCRIPTIONS_MAX: usize = 32;
-
 /// Describes the connections and subscriptions of a shard.
 pub(crate) struct Reporter<'a> {
     pub(super) sessions: &'a SessionTable,
@@ -56,15 +52,6 @@ impl<'a> Reporter<'a> {
             router: &routing.router,
             options: &cx.options,
         }
-    }
-
-    /// The subscriptions for the report of a closed connection.
-    pub(crate) fn closed_subscriptions(&self, client: &Session) -> Vec<SubscriptionReport> {
-        let subscriptions = &self.router.subscriptions;
-        let report = |id: &SubscriptionId| {
-            Some(self.subscription(subscriptions.get(id.index())?, client.cid))
-        };
-        client.sids.ids().iter().take(CLOSED_SUBSCRIPTIONS_MAX).filter_map(report).collect()
     }
 
     pub(crate) fn subscription(&self, subscription: &Subscription, cid: u64) -> SubscriptionReport {
@@ -124,7 +111,7 @@ impl<'a> Reporter<'a> {
             is_tls_first: client.is_tls_first,
             is_isolated: client.state.leaf().is_some_and(|leaf| leaf.connect.isolate),
             is_websocket: client.is_websocket_leaf(),
-            closed_subscriptions: Vec::new(),
+            closed_subscriptions: None,
         }
     }
 
