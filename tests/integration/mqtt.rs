@@ -23,6 +23,7 @@ on_each_kind! {
     messages_of_qos_2_arrive_once
     late_subscribers_receive_retained_messages
     will_is_published_on_connection_loss
+    a_will_may_have_the_largest_size
     a_client_takes_its_session_over
     permissions_apply_to_converted_subjects
     acknowledged_messages_outlive_a_crash
@@ -330,6 +331,48 @@ fn will_is_published_on_connection_loss(kind: Kind) {
     let mut late = server.connect("l");
     late.subscribe("will/2", 0);
     late.expect("PUBLISH will/2 yes qos 0 id 0 retained");
+}
+
+fn a_will_may_have_the_largest_size(kind: Kind) {
+    let server = Server::start(kind, "", "");
+    let mut watcher = server.connect("w");
+    watcher.subscribe("will", 0);
+    let payload = "x".repeat(65_535);
+    let options = Options { will: Some(("will", &payload, 0, false)), ..Options::new("c") };
+    drop(Client::connect(&server.broker, &options));
+    watcher.expect(&format!("PUBLISH will {payload} qos 0 id 0"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_packet_with_very_many_filters_gets_one_acknowledgement() {
+    let levels: Vec<u8> = (0..=20_000).map(|index| u8::from(index % 7000 == 1)).collect();
+    let (mut subscribe, mut unsubscribe) = (vec![0, 1], vec![0, 2]);
+    for (index, qos) in levels.iter().enumerate() {
+        subscribe.extend(text(&index.to_string()).into_iter().chain([*qos]));
+        unsubscribe.extend(text(&index.to_string()));
+    }
+    let topics = ["0", "9999", "10000", "20000"];
+    for (shards, options) in
+        [(1, Options::new("s")), (1, Options::persistent("s")), (2, Options::new("s"))]
+    {
+        let server = Server::start(Kind::Ringmesh { shards }, "", "");
+        let mut client = Client::connect(&server.broker, &options);
+        client.send(&[packet(0x82, &subscribe), packet(0xc0, &[])].concat());
+        client.expect(&format!("SUBACK 1 {levels:?}"));
+        client.expect("PINGRESP");
+        for topic in topics {
+            client.publish(topic, "x", (0, 0));
+            client.expect(&format!("PUBLISH {topic} x qos 0 id 0"));
+        }
+        client.send(&packet(0xa2, &unsubscribe));
+        client.expect("UNSUBACK 2");
+        for topic in topics {
+            client.publish(topic, "x", (0, 0));
+        }
+        client.expect_nothing();
+        client.subscribe("next", 1);
+    }
 }
 
 fn a_client_takes_its_session_over(kind: Kind) {

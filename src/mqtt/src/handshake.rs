@@ -27,9 +27,6 @@ use crate::{
     Action, Close, Env, KeepAlive, Node, Options, Registry, Reply, Request, Session, Timer, Will,
 };
 
-/// The most topic filters in a packet, which the shard applies without yielding to other clients.
-/// Some clients repeat all their subscriptions in one packet, so this is more than a client has.
-const FILTERS_MAX: usize = 10_000;
 /// The JetStream error for a stream that exists with another configuration.
 const NAME_IN_USE: u32 = 10058;
 /// How often a connecting client reloads a session record that has changed meanwhile.
@@ -96,19 +93,13 @@ pub struct Rejection {
 /// Checks that a packet may come at this point of a connection.
 ///
 /// # Errors
-/// If the first packet is not CONNECT, if a later packet is, or if a packet has over 10,000 topic
-/// filters.
+/// If the first packet is not CONNECT, or if a later packet is.
 #[inline]
 pub fn check_packet(packet: &Packet<'_>, is_first: bool) -> Result<(), Rejection> {
     let why = match packet {
         Packet::Connect(_) if is_first => return Ok(()),
         Packet::Connect(_) => "received a second CONNECT packet",
         _ if is_first => "the first packet should be a CONNECT",
-        Packet::Subscribe { filters, .. } | Packet::Unsubscribe { filters, .. }
-            if filters.count() > FILTERS_MAX =>
-        {
-            "more than 10,000 topic filters in a packet"
-        }
         _ => return Ok(()),
     };
     Err(Rejection { connack: None, why })

@@ -26,6 +26,7 @@ use crate::publish::Inbound;
 use crate::request::EXPECTED_SEQUENCE;
 use crate::response::{ConsumerInfo, Failure};
 use crate::scans::RetainedScans;
+use crate::subscribe::Parts;
 use crate::{Action, Change, Close, Env, Reply, Request, SessionKey, Tag, Will};
 
 /// The limit on unsent acknowledgements, and on requests in flight, per connection.
@@ -55,6 +56,7 @@ pub struct Session {
     pub(crate) ids: IdStore,
     pub(crate) requests: Requests,
     pub(crate) inbound: Inbound,
+    pub(crate) parts: Parts,
     /// Unfinished scans for retained messages.
     pub(crate) scans: RetainedScans,
     /// Whether a retained message is being read.
@@ -225,8 +227,11 @@ impl Session {
         let shards = std::mem::take(env.touched_shards);
         if shards.is_empty() {
             self.phase = Phase::Open;
-            env.push(Action::Send(packet));
-            self.continue_scans(env);
+            // The acknowledgement and the retained messages follow a packet's last part.
+            if !self.has_next_part() {
+                env.push(Action::Send(packet));
+                self.continue_scans(env);
+            }
         } else {
             self.phase = Phase::Synchronizing { remaining: shards.len(), packet };
             env.push(Action::Barrier(shards));

@@ -15,10 +15,11 @@
 
 use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
+use std::iter::{Skip, Take};
 use std::time::Duration;
 
 use ringmesh_proto::mqtt::record::Consumer;
-use ringmesh_proto::mqtt::{Qos, suback, topic};
+use ringmesh_proto::mqtt::{Filters, Qos, suback, topic};
 
 use crate::delivery::{STORED, Source, is_wide};
 use crate::pending::{Purpose, Step};
@@ -30,6 +31,20 @@ use crate::{Action, Env, Options, Reply, Request, Session};
 /// JetStream error codes.
 const CONSUMER_EXISTS: u32 = 10148;
 const CONSUMER_NOT_FOUND: u32 = 10014;
+
+/// The most filters that the shard applies without yielding to other clients.
+const PART_FILTERS: usize = 10_000;
+
+/// The progress through a packet with more than [`PART_FILTERS`] filters, as from a client that
+/// repeats all its subscriptions. Each *part* of that many filters is handled like a packet of its
+/// own, except that one acknowledgement follows the last part.
+#[derive(Debug, Default)]
+pub(crate) struct Parts {
+    /// The index of the next part's first filter; `None` if no part remains.
+    next: Option<usize>,
+    /// The results of the finished parts of a SUBSCRIBE.
+    granted: Vec<Option<Qos>>,
+}
 
 /// The progress through the filters of a SUBSCRIBE or UNSUBSCRIBE.
 #[derive(Debug)]
@@ -75,6 +90,20 @@ pub fn subject_filter(filter: &str) -> Option<String> {
 }
 
 impl Session {
+    /// The filters of a packet that the caller must pass in and [commit](Self::commit) now.
+    pub fn next_part<'a>(&mut self, filters: Filters<'a>) -> Take<Skip<Filters<'a>>> {
+        let start = self.parts.next.unwrap_or(0);
+        self.parts.next = Some(start + PART_FILTERS).filter(|end| *end < filters.count());
+        filters.skip(start).take(PART_FILTERS)
+    }
+
+    /// Whether the last packet has further filters. If so, the caller must handle the same packet
+    /// again once the session is not blocked.
+    #[must_use]
+    pub const fn has_next_part(&self) -> bool {
+        self.parts.next.is_some()
+    }
+
     /// Adds the next filter of a SUBSCRIBE. `filter` is from [`subject_filter`], and authorized.
     pub fn subscribe(&mut self, env: &mut Env<'_>, change: &mut Change, filter: &str, qos: Qos) {
         let qos = if env.options.downgrades_qos2 { qos.min(Qos::AtLeastOnce) } else { qos };
@@ -148,8 +177,12 @@ impl Session {
         for (filter, qos) in &change.filters {
             self.scan_retained(env, filter, *qos);
         }
+        self.parts.granted.extend(change.granted.iter().flatten());
         let mut packet = Vec::new();
-        suback(&mut packet, change.id, change.granted.as_deref());
+        if !self.has_next_part() {
+            let granted = std::mem::take(&mut self.parts.granted);
+            suback(&mut packet, change.id, change.granted.is_some().then_some(&granted));
+        }
         // The packet waits until the server's other threads know of the changed subscriptions.
         self.send_after_barrier(env, packet);
     }

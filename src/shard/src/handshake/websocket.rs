@@ -23,6 +23,7 @@ use ringmesh_transport::websocket::{Limits, WebSocket};
 
 use crate::drivers::{Handshaker, LeafDriver};
 use crate::owners::{Connections, Context};
+use crate::protocols::mqtt::UNAUTHENTICATED_PACKET_MAX;
 
 /// The size limit of a compressed message before authentication. It needs to hold only a CONNECT.
 const UNAUTHENTICATED_MESSAGE_MAX: usize = 64 << 10;
@@ -115,8 +116,9 @@ impl Handshaker<'_> {
                     }
                 }
                 self.verify_tunnelled_certificate(slot);
-                let limits = Limits { message_max: UNAUTHENTICATED_MESSAGE_MAX };
-                let frames = WebSocket::new(*agreed, response, limits);
+                let message_max =
+                    if is_mqtt { UNAUTHENTICATED_PACKET_MAX } else { UNAUTHENTICATED_MESSAGE_MAX };
+                let frames = WebSocket::new(*agreed, response, Limits { message_max });
                 if let Some(transport) =
                     self.conns.links.known_mut(slot).and_then(|link| link.wire.transport_mut())
                 {

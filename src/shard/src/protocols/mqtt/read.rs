@@ -19,8 +19,9 @@ use crate::auth::login::LoginProgress;
 use crate::drivers::MqttDriver;
 use crate::owners::{Connections, Context};
 
-/// Maximum packet length before authentication. A CONNECT with a JWT and a will has a few KiB.
-const UNAUTHENTICATED_PACKET_MAX: usize = 64 << 10;
+/// Maximum packet length before authentication: the largest will, which has 64 KiB, and as much
+/// again for credentials. A peer without credentials can make the server hold this much.
+pub(crate) const UNAUTHENTICATED_PACKET_MAX: usize = 128 << 10;
 /// Allowance for the topic and packet id on top of the maximum payload.
 const TOPIC_MAX: usize = 65_544;
 
@@ -54,6 +55,15 @@ impl MqttDriver<'_> {
                 if !self.conns.sessions.is_paused(slot) {
                     self.flow_control().pause_if_slow(slot);
                 }
+                if matches!(packet, Packet::Subscribe { .. } | Packet::Unsubscribe { .. })
+                    && session_mut(self.conns, slot).is_some_and(|session| session.has_next_part())
+                {
+                    // The packet stays in the input, and is read again when the connection resumes.
+                    if !self.conns.sessions.is_paused(slot) {
+                        self.flow_control().await_turn(slot);
+                    }
+                    return Ok(0);
+                }
                 Ok(len)
             }
         }
@@ -66,7 +76,8 @@ impl MqttDriver<'_> {
             Packet::Ack(kind, id) => self.on_ack(slot, *kind, *id),
             Packet::Subscribe { id, filters } => self.on_subscribe(slot, *id, *filters),
             Packet::Unsubscribe { id, filters } => {
-                for (filter, _) in *filters {
+                let part = self.drive(slot, |session, _| session.next_part(*filters));
+                for (filter, _) in part.into_iter().flatten() {
                     self.flow.budget.spend_change();
                     self.drive(slot, |session, env| session.unsubscribe(env, filter));
                 }
@@ -110,7 +121,8 @@ impl MqttDriver<'_> {
 
     fn on_subscribe(&mut self, slot: ConnSlot, id: u16, filters: Filters<'_>) {
         let mut change = Change::subscribe(id);
-        for (filter, qos) in filters {
+        let part = self.drive(slot, |session, _| session.next_part(filters));
+        for (filter, qos) in part.into_iter().flatten() {
             self.flow.budget.spend_change();
             match ringmesh_mqtt::subject_filter(filter)
                 .filter(|filter| self.authorize_filter(slot, filter))
