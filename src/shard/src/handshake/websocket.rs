@@ -28,7 +28,7 @@ use crate::protocols::mqtt::UNAUTHENTICATED_PACKET_MAX;
 /// The size limit of a compressed message before authentication. It needs to hold only a CONNECT.
 const UNAUTHENTICATED_MESSAGE_MAX: usize = 64 << 10;
 /// The allowance above `max_payload` for control lines and small messages in the same frame.
-/// nats-server also closes a client whose message inflates far beyond `max_payload`.
+/// nats-server already closes a client whose message inflates beyond `max_payload`.
 const LINES_MAX: usize = 64 << 10;
 
 /// Incomplete upgrade requests and responses.

@@ -117,10 +117,15 @@ const KEY_LEN: usize = 16;
 /// The constant that RFC 6455 appends to the client's key to compute `Sec-WebSocket-Accept`.
 const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
+/// Room for the headers in `bytes`, each of which takes a line.
+fn header_slots(bytes: &[u8]) -> Vec<Header<'_>> {
+    vec![EMPTY_HEADER; bytes.split(|byte| *byte == b'\n').take(HEADERS_MAX).count()]
+}
+
 /// Parses and validates a possibly incomplete upgrade request.
 #[must_use]
 pub fn respond(bytes: &[u8], rules: &Rules) -> Outcome {
-    let mut headers = vec![EMPTY_HEADER; HEADERS_MAX];
+    let mut headers = header_slots(bytes);
     let mut request = Request::new(&mut headers);
     match request.parse(bytes) {
         Ok(Status::Partial) if bytes.len() <= REQUEST_MAX => Outcome::Incomplete,
@@ -388,7 +393,7 @@ impl ClientHandshake {
         bytes: &[u8],
     ) -> Result<Option<(usize, Negotiated)>, &'static str> {
         const INVALID: &str = "invalid websocket connection";
-        let mut headers = vec![EMPTY_HEADER; HEADERS_MAX];
+        let mut headers = header_slots(bytes);
         let mut response = Response::new(&mut headers);
         let len = match response.parse(bytes) {
             Ok(Status::Partial) if bytes.len() <= REQUEST_MAX => return Ok(None),
