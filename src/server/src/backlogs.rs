@@ -1,7 +1,7 @@
 //! Lets accounts take turns at the control thread.
 //!
-//! A tenant can send system requests faster than the control thread answers them. In order of
-//! arrival, another account's request or auth callout would wait behind 25,000 of them.
+//! A tenant can send system requests or traced messages faster than the control thread handles them.
+//! In order of arrival, another account's request or auth callout would wait behind 25,000 of them.
 
 use std::collections::{BTreeMap, VecDeque};
 

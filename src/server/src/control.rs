@@ -26,7 +26,7 @@ use ringmesh_auth::jwt::{self, Jwt};
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::files::{self, Ports, PortsFile};
 use ringmesh_base::ids::{AccountId, ShardId};
-use ringmesh_base::report::{OcspCacheReport, ReportRequest, ServerDetails};
+use ringmesh_base::report::{MessageTrace, OcspCacheReport, ReportRequest, ServerDetails};
 use ringmesh_base::secrets::Secrets;
 use ringmesh_config::{
     AccountOptions, ChangedOption, LeafRemote, Loaded, MonitoringOptions, Options, Reloaded,
@@ -298,8 +298,8 @@ impl Control {
         self.dial_gateways();
         tokio::task::spawn_local(crate::capacity::watch(Rc::clone(self)));
         let mut certificates = CertificateWatch::new();
-        let mut backlogs = Backlogs::new();
-        // The shard events that arrived during a step of `backlogs`, and precede its next step.
+        let (mut requests, mut traces) = (Backlogs::new(), Backlogs::new());
+        // The shard events that arrived during a step of a backlog, and precede the next step.
         let mut events_ahead = 0_usize;
         // When the wall clock was last read, so that `outdated` notices if it is set back.
         let mut checked = self.details.borrow().start;
@@ -317,12 +317,18 @@ impl Control {
                 Some(signal) = channels.signals.recv() => self.on_signal(signal, logging, &done),
                 Some(notice) = channels.shard_events.recv() => {
                     events_ahead = events_ahead.saturating_sub(1);
-                    self.on_shard_event(notice, &mut backlogs)
+                    self.on_shard_event(notice, &mut requests, &mut traces)
                 }
-                Some(deliveries) = async { backlogs.take_next() }, if events_ahead == 0 => {
+                Some(deliveries) = async { requests.take_next() }, if events_ahead == 0 => {
                     let next = self.on_deliveries(deliveries);
                     // During a flood this branch is always ready, and would starve the tasks that
                     // run queries and serve HTTP.
+                    tokio::task::yield_now().await;
+                    events_ahead = channels.shard_events.len();
+                    next
+                }
+                Some(batch) = async { traces.take_next() }, if events_ahead == 0 => {
+                    let next = self.step_events(Some(ringmesh_system_account::Event::Traces(batch)));
                     tokio::task::yield_now().await;
                     events_ahead = channels.shard_events.len();
                     next
@@ -362,7 +368,8 @@ impl Control {
     fn on_shard_event(
         self: &Rc<Self>,
         notice: ShardEvent,
-        backlogs: &mut Backlogs<Delivered>,
+        requests: &mut Backlogs<Delivered>,
+        traces: &mut Backlogs<MessageTrace>,
     ) -> Next {
         let event = match notice {
             ShardEvent::Route(seen) => return self.step_mesh(Some(seen.into())),
@@ -404,12 +411,15 @@ impl Control {
                 if account == AccountId::SYSTEM {
                     return self.on_deliveries(deliveries.take());
                 }
-                backlogs.push(account, deliveries);
+                requests.push(account, deliveries);
                 return Next::Wait;
             }
             ShardEvent::Accounts(accounts) => ringmesh_system_account::Event::Changed(accounts),
             ShardEvent::Clients(batch) => ringmesh_system_account::Event::Clients(batch.take()),
-            ShardEvent::Traces(traces) => ringmesh_system_account::Event::Traces(traces.take()),
+            ShardEvent::Traces(batch) => {
+                traces.push(batch.first().expect("shards send no empty batch").account, batch);
+                return Next::Wait;
+            }
         };
         self.step_events(Some(event))
     }

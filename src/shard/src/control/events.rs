@@ -32,8 +32,8 @@ const CLIENT_EVENT_BYTES: usize = 512;
 /// The estimated size of a message, excluding its strings.
 const DELIVERED_BYTES: usize = 256;
 /// The most bytes that a tenant may have waiting for the control plane on each shard, however much
-/// memory there is: 25,000 requests, or a fraction of a second's work. The control plane publishes
-/// traces in order of arrival, so a longer backlog would delay other accounts' logins and requests.
+/// memory there is: 25,000 requests, or a fraction of a second's work. Only a flood gets that far
+/// ahead of the control plane.
 const TENANT_BACKLOG_BYTES_MAX: usize = 8 << 20;
 
 /// The events of the current turn.
