@@ -12,12 +12,13 @@ use ringmesh_base::subject::has_wildcard;
 use super::operator::is_subscription;
 use crate::jwt::{Account, Jwt, Lists, User};
 
-/// Maximum subjects per expanded list. Repeated tags expand to a Cartesian product. Real templates
-/// give some dozens.
+/// Maximum subjects per expanded list. Repeated tags expand to a Cartesian product. nats-server has
+/// the same limit.
 const SUBJECTS_MAX: usize = 4096;
 /// The most bytes that expanding one allow list and its deny list may scan or copy. The expansion
-/// runs on a shard at every login, so it must be short.
-const WORK_MAX: usize = 256 << 10;
+/// runs on a shard at every login, so it must be short. This suffices for `SUBJECTS_MAX` subjects
+/// of 100 bytes.
+const WORK_MAX: usize = 1 << 20;
 /// The bytes that each string counts towards `WORK_MAX`, in addition to its length.
 const STRING_COST: usize = 16;
 /// Replaces a value that is not safe to use. It contains an empty token, which makes the whole
@@ -142,6 +143,15 @@ mod tests {
             signature: Box::default(),
             claims,
         }
+    }
+
+    #[test]
+    fn a_user_with_many_tags_gets_thousands_of_subjects() {
+        let tags = (0..200).map(|number| format!("device:{number:036}").into()).collect();
+        let user = jwt("UX", "ann", User { tags, ..User::default() });
+        let context = TemplateContext { user: &user, account: &jwt("AX", "", Account::default()) };
+        let allow = vec!["$JS.API.CONSUMER.CREATE.{{tag(device)}}.>".into(); 20];
+        assert_eq!(context.expand(&Lists { allow, deny: Vec::new() }).unwrap().allow.len(), 4000);
     }
 
     #[test]
