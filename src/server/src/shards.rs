@@ -18,7 +18,7 @@
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::mpsc;
-use std::sync::{Arc, Barrier, Mutex, PoisonError};
+use std::sync::{Arc, Barrier, Mutex, OnceLock, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -201,9 +201,8 @@ impl Shards {
         });
         // Clients are numbered from 1 on.
         start.shared.next_cid.store(1, Ordering::Relaxed);
-        let mut threads = Vec::new();
         let mut listeners = Some(listeners);
-        for mail in boxes {
+        let jobs = boxes.into_iter().map(|mail| {
             let start = Arc::clone(&start);
             let name = format!("shard-{}", mail.shard);
             // The first shard accepts for all.
@@ -217,12 +216,10 @@ impl Shards {
                     std::process::abort();
                 }
             };
-            let spawned = thread::Builder::new().name(name).spawn(run);
-            threads.push(
-                spawned
-                    .map_err(|error| format!("A shard cannot start: {error}. {THREADS_REMEDY}"))?,
-            );
-        }
+            (thread::Builder::new().name(name), run)
+        });
+        let threads = spawn_all(jobs)
+            .map_err(|error| format!("A shard cannot start: {error}. {THREADS_REMEDY}"))?;
         // Each shard reaches the gate after it has registered its doorbell or recorded a failure.
         start.gate.wait();
         // The failure stays recorded, because it also tells the shards to exit.
@@ -236,8 +233,14 @@ impl Shards {
         assert_eq!(bells.len(), usize::from(count), "every shard registers its doorbell");
         bells.sort_by_key(|(shard, _)| *shard);
         let handles = controls.into_iter().zip(bells.into_iter().map(|(_, bell)| bell)).collect();
-        let handles = ShardHandles(handles);
-        let hashers = handles.clone();
+        let shards = Self {
+            handles: ShardHandles(handles),
+            disk_threads: start.disk_threads.clone(),
+            shared: Arc::clone(&start.shared),
+            holds_clients: Arc::clone(&start.holds_clients),
+            threads: Some(ShardThreads { handles: threads, released, store_dir }),
+        };
+        let hashers = shards.handles.clone();
         let cores = thread::available_parallelism().map_or(1, usize::from);
         hashing::start(
             cores,
@@ -246,17 +249,10 @@ impl Shards {
                 hashers.send_to(shard, ShardCommand::Verdict { token, job, is_right });
             },
         )?;
-        let handshakers = handles.clone();
+        let handshakers = shards.handles.clone();
         handshakers::start(steps, move |shard, done| {
             handshakers.send_to(shard, ShardCommand::Handshake(Box::new(done)));
         })?;
-        let shards = Self {
-            handles,
-            disk_threads: start.disk_threads.clone(),
-            shared: Arc::clone(&start.shared),
-            holds_clients: Arc::clone(&start.holds_clients),
-            threads: Some(ShardThreads { handles: threads, released, store_dir }),
-        };
         // Start the disk threads last. If the system limits the number of threads, their pool can
         // work with fewer than it asks for.
         if start.store_dir.is_some() {
@@ -329,6 +325,40 @@ impl Shards {
         self.broadcast(|| ShardCommand::End);
         self.threads.take().expect("a server shuts down once")
     }
+}
+
+impl Drop for Shards {
+    /// Ends the shards if a later step of the startup has failed. In a program that embeds the
+    /// server, they would otherwise keep their ports and the store.
+    fn drop(&mut self) {
+        if self.threads.is_some() {
+            self.broadcast(|| ShardCommand::End);
+        }
+    }
+}
+
+/// Runs each job on its own thread, or no job if a thread cannot start. Shards wait for each other
+/// at barriers, so they would wait for a missing shard for ever.
+fn spawn_all(
+    mut jobs: impl Iterator<Item = (thread::Builder, impl FnOnce() + Send + 'static)>,
+) -> std::io::Result<Vec<JoinHandle<()>>> {
+    let all_spawned = Arc::new(OnceLock::<bool>::new());
+    let mut threads = Vec::new();
+    let spawned = jobs.try_for_each(|(builder, job)| {
+        let all_spawned = Arc::clone(&all_spawned);
+        let run = move || {
+            if *all_spawned.wait() {
+                job();
+            }
+        };
+        builder.spawn(run).map(|thread| threads.push(thread))
+    });
+    all_spawned.get_or_init(|| spawned.is_ok());
+    if let Err(error) = spawned {
+        join(threads);
+        return Err(error);
+    }
+    Ok(threads)
 }
 
 fn join(threads: Vec<JoinHandle<()>>) {
@@ -542,6 +572,16 @@ fn busy_poll(option: ringmesh_config::BusyPoll) -> BusyPoll {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_job_runs_or_lingers_if_a_thread_cannot_start() {
+        let (sender, ran) = mpsc::channel();
+        let jobs = [(1 << 20, sender.clone()), (1 << 60, sender)].map(|(stack, sender)| {
+            (thread::Builder::new().stack_size(stack), move || sender.send(()).unwrap())
+        });
+        spawn_all(jobs.into_iter()).unwrap_err();
+        assert_eq!(ran.try_recv(), Err(mpsc::TryRecvError::Disconnected));
+    }
 
     #[test]
     fn automatic_shards_are_bounded_by_cpus_and_memory() {
