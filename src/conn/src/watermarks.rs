@@ -63,17 +63,12 @@ pub fn marks(limits: &OutboundLimits) -> PendingWatermarks {
     }
 }
 
-/// Whether the `cluster` block applies to a link. A route has no `LinkKind` during its handshake.
-const fn is_route(link: &Link) -> bool {
-    link.is_multiplexed() && !link.kind.is_outbound_gateway()
-}
-
 impl EngineOptions {
     /// The `write_deadline` of a link.
     pub fn write_deadline_of(&self, link: &Link) -> Duration {
         match self.leaf_write_limit {
             Some(own) if link.kind.leaf().is_some() => own.deadline,
-            _ if is_route(link) => self.routes.outbound.write_deadline,
+            _ if link.is_route() => self.routes.outbound.write_deadline,
             _ => self.outbound.write_deadline,
         }
     }
@@ -82,7 +77,7 @@ impl EngineOptions {
     pub fn write_policy_of(&self, link: &Link) -> WritePolicy {
         match self.leaf_write_limit {
             Some(own) if link.kind.leaf().is_some() => own.policy,
-            _ if is_route(link) => self.routes.write_policy,
+            _ if link.is_route() => self.routes.write_policy,
             _ => self.write_policy,
         }
     }

@@ -491,10 +491,16 @@ impl Link {
         }
     }
 
+    /// Whether this is a route, even during its handshake, when `kind` does not say so yet.
+    #[must_use]
+    pub const fn is_route(&self) -> bool {
+        self.account_queues.is_some()
+    }
+
     /// Whether this is a route or an outbound gateway, which accounts share.
     #[must_use]
     pub const fn is_multiplexed(&self) -> bool {
-        self.account_queues.is_some() || self.kind.is_outbound_gateway()
+        self.is_route() || self.kind.is_outbound_gateway()
     }
 
     /// Whether this is a route, an outbound gateway or a leaf node connection. Many clients depend
