@@ -262,7 +262,8 @@ impl Mesh {
     }
 }
 
-/// The most accounts that only peers have pinned. Each costs a connection to every peer.
+/// The most accounts that only peers have pinned. Each costs a connection to every peer. The
+/// servers of a cluster pin the same accounts, except while a change is rolled out.
 pub(super) const PEER_PINNED_MAX: usize = 256;
 
 /// The length of nats-server's request ids.

@@ -168,5 +168,5 @@ impl Mesh {
 /// Consecutive unchanged lookups after which a hostname is considered stable.
 const STABLE_LOOKUPS: u32 = 3;
 
-/// Maximum addresses dialled per hostname.
+/// Maximum addresses dialled per hostname. Gossip introduces any further servers.
 const ADDRESSES_MAX: usize = 256;

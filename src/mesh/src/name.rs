@@ -38,7 +38,8 @@ pub(super) fn negotiate(ours: NameClaim<'_>, theirs: NameClaim<'_>) -> NameVerdi
     if is_usable && they_win { NameVerdict::Adopt } else { NameVerdict::Reject }
 }
 
-/// Maximum length of an adopted name, which is included in every INFO.
+/// Maximum length of an adopted name, which is included in every INFO. Real names have some dozen
+/// bytes.
 const NAME_BYTES_MAX: usize = 1024;
 
 #[cfg(test)]

@@ -309,8 +309,9 @@ const NONCE_LEN: usize = 15;
 const GENERATED_NAME_LEN: usize = 22;
 
 /// Maximum number of peers. Each costs a few kilobytes and several connections, and gossip is
-/// linear in their number.
+/// linear in their number. Practical full meshes have some dozens.
 pub(super) const REMOTES_MAX: usize = 1024;
 
-/// Maximum number of concurrent handshakes before inbound ones are evicted.
+/// Maximum number of concurrent handshakes before inbound ones are evicted. An evicted server dials
+/// again.
 pub(super) const HANDSHAKES_MAX: usize = 1024;

@@ -29,6 +29,7 @@ const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The most connections that queue for one session. Any others claim it at once.
 const QUEUED_MAX: usize = 1024;
 /// The most offline sessions per account whose unacknowledged packet ids are kept in memory.
+/// Further sessions lose no message, but a redelivery with QoS 1 can get a new id.
 const OFFLINE_MAX: usize = 4096;
 /// The most released sessions whose last holder is remembered.
 const RELEASED_MAX: usize = 4096;

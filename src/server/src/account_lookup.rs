@@ -53,7 +53,7 @@ const REQUESTS_MAX: usize = 256;
 const REQUEST_PATIENCE: Duration = Duration::from_millis(50);
 /// How long a request to the account server keeps its connection while others wait.
 const CONNECTION_PATIENCE: Duration = Duration::from_millis(500);
-/// The size limit of a JWT from the account server.
+/// The size limit of a JWT from the account server. A valid JWT has at most 1 MiB.
 const JWT_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 /// Maximum exporters that are looked up at once for one account.
 const PARALLEL_MAX: usize = 16;

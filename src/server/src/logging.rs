@@ -609,10 +609,12 @@ impl Output {
 /// How long the control thread waits for the writer.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The channel capacity: typically a few MB when full, at most 64 MB.
+/// The channel capacity: typically a few MB when full, at most 64 MB. Further lines are dropped and
+/// counted, because a shard must not wait for the log.
 const LINES_MAX: usize = 4096;
 
-/// Longer messages are truncated.
+/// Longer messages are truncated. That bounds the memory of the channel, and leaves room for the
+/// longest subject of a client.
 const LINE_BYTES_MAX: usize = 16 * 1024;
 
 /// The batch size at which lines are written.

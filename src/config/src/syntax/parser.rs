@@ -27,10 +27,10 @@ const NODES_BASE: usize = 1_000_000;
 /// permissions with 240 subjects, however many users there are.
 const NODES_PER_BYTE: usize = 4;
 
-/// Maximum nesting of includes and environment variables.
+/// Maximum nesting of includes and environment variables. Only a cycle goes that deep.
 const SOURCES_MAX: usize = 32;
 
-/// Largest configuration file, in bytes.
+/// Largest configuration file, in bytes. A file with a million users is smaller.
 const FILE_SIZE_MAX: u64 = 256 << 20;
 
 /// Access to files and environment variables.

@@ -21,7 +21,8 @@ use super::request_info::format_time;
 /// Tracing headers by canonical name.
 pub(super) type TracingHeaders = BTreeMap<String, Vec<String>>;
 
-/// The most bytes of tracing headers that a metric repeats.
+/// The most bytes of tracing headers that a metric repeats. Trace ids take about 100, and the
+/// request itself keeps all its headers.
 const HEADER_BYTES_MAX: usize = 1024;
 
 /// How a request has ended.

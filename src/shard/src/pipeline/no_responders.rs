@@ -12,7 +12,8 @@ use std::num::NonZeroU32;
 use ringmesh_routing::mailbox::RequestId;
 
 /// The most requests that are tracked. An older request is forgotten, and its client gets a timeout
-/// instead of status 503.
+/// instead of status 503. That needs a burst to responders on several other shards, of which none
+/// takes the request.
 const REQUESTS_MAX: usize = 1024;
 
 /// Requests that were posted to several shards.

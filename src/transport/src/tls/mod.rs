@@ -47,7 +47,8 @@ pub use options::{
 
 /// Maximum buffered partial input: the largest handshake message.
 const INCOMING_MAX: usize = 64 << 10;
-/// Maximum plaintext buffered, in each direction, until the handshake completes.
+/// Maximum plaintext buffered, in each direction, until the handshake completes. Peers exchange
+/// only INFO and CONNECT before they wait for a response.
 const EARLY_MAX: usize = 64 << 10;
 /// The plaintext capacity of a record, and its maximum overhead.
 pub(super) const RECORD_BYTES: usize = 16 << 10;

@@ -39,7 +39,8 @@ use super::{TlsFileError, host, user};
 
 /// The length of a hex SHA-256 digest.
 const PIN_LEN: usize = 64;
-/// Bounds the work that the certificates of one peer cause outside path validation.
+/// Bounds the work that the certificates of one peer cause outside path validation. Real chains
+/// have up to three intermediate CAs.
 const INTERMEDIATES_MAX: usize = 8;
 /// The shortest RSA modulus that the crypto provider accepts.
 const RSA_BYTES_MIN: usize = 2048 / 8;

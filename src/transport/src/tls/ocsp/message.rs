@@ -28,7 +28,8 @@ const BASIC_RESPONSE: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5
 const SHA1: &[u8] = b"\x30\x09\x06\x05\x2b\x0e\x03\x02\x1a\x05\x00";
 /// The object identifier `sha1WithRSAEncryption`, in DER.
 const RSA_WITH_SHA1: &[u8] = b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x05";
-/// The certificates in a response that are tried as its signer.
+/// The certificates in a response that are tried as its signer. Responders send their own
+/// certificate and at most its chain.
 const SIGNERS_MAX: usize = 4;
 
 /// What a CA, or a responder that it has authorized, says about a certificate.

@@ -31,7 +31,7 @@ use super::verify::Anchors;
 /// The most certification paths of one peer that are considered. There are several if a CA is
 /// cross-signed.
 const PATHS_MAX: usize = 4;
-/// The responders of one certificate that are tried.
+/// The responders of one certificate that are tried. Real certificates name one or two.
 const RESPONDERS_MAX: usize = 4;
 
 /// The options of `ocsp_peer`, with nats-server's defaults.
