@@ -1,6 +1,6 @@
 //! Lets accounts take turns at the control thread.
 //!
-//! A tenant can send system requests or traced messages faster than the control thread handles them.
+//! A tenant can send system requests or traces faster than the control thread handles them.
 //! In order of arrival, another account's request or auth callout would wait behind 25,000 of them.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -328,7 +328,8 @@ impl Control {
                     next
                 }
                 Some(batch) = async { traces.take_next() }, if events_ahead == 0 => {
-                    let next = self.step_events(Some(ringmesh_system_account::Event::Traces(batch)));
+                    let event = ringmesh_system_account::Event::Traces(batch);
+                    let next = self.step_events(Some(event));
                     tokio::task::yield_now().await;
                     events_ahead = channels.shard_events.len();
                     next

@@ -380,8 +380,8 @@ impl Engine {
             }
             ShardMessage::ControlDeliveries(list) => self.cx.emit(ShardEvent::Deliveries(list)),
             ShardMessage::ControlTraces(list) => self.cx.emit(ShardEvent::Traces(list)),
-            ShardMessage::Traced { number, steps } => {
-                self.trace_recorder().add_to_trace(number, steps)
+            ShardMessage::Traced { number, steps, charges } => {
+                self.trace_recorder().add_shard_report(number, steps, charges)
             }
         }
     }

@@ -141,3 +141,27 @@ fn closed_connections_list_their_subscriptions_while_there_is_room() {
     close(2000, "");
     eventually("the older list has made room", || listed() == [0, 0, 2000]);
 }
+
+/// Each trace has 3 MB of events on each shard, which wait for the events of the other shards.
+#[test]
+#[ignore = "slow"]
+fn unfinished_traces_take_bounded_memory() {
+    let broker = Broker::with_config(Kind::Ringmesh { shards: 4 }, "");
+    let mut clients = [(); 4].map(|()| {
+        let mut client = broker.client_with(&format!(r#""name":"{}""#, "x".repeat(3000)));
+        for sid in 0..1000 {
+            client.send(format!("SUB wide {sid}\r\n"));
+        }
+        client.flush();
+        client
+    });
+    let before = broker.rss();
+    let headers = "NATS/1.0\r\nNats-Trace-Dest: trace\r\nNats-Trace-Only: true\r\n\r\n";
+    for client in &mut clients {
+        client.send(format!("HPUB wide {0} {0}\r\n{headers}\r\n", headers.len()).repeat(60));
+    }
+    for client in &mut clients {
+        client.flush();
+    }
+    assert!(broker.peak_rss() < before + (250 << 20), "{} bytes", broker.peak_rss());
+}

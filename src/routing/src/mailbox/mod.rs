@@ -140,6 +140,8 @@ pub enum ShardMessage {
         number: u32,
         /// The events.
         steps: Vec<Step>,
+        /// Count the events towards the limits of the shards that have recorded them.
+        charges: Vec<Inbound<()>>,
     },
 }
 

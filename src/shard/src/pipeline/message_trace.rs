@@ -17,6 +17,8 @@
 //! Open traces are limited per account. At the limit the oldest is published incomplete.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
 use ringmesh_base::memory::Bound;
@@ -49,6 +51,10 @@ pub(crate) struct MessageTraces {
     open: VecDeque<Open>,
     /// Open traces by account.
     counts: BTreeMap<AccountId, usize>,
+    /// By account, the size of the events for this shard's clients that are in open traces on any
+    /// shard. A small message to 5,000 subscribers causes a megabyte of events, and thousands of
+    /// traces can wait for the report of one busy shard.
+    egress_bytes: BTreeMap<AccountId, Arc<AtomicUsize>>,
     last: u32,
 }
 
@@ -58,6 +64,8 @@ struct Open {
     account: AccountId,
     listener: Listener,
     steps: Vec<Step>,
+    /// Count the events towards `egress_bytes` until the trace is complete.
+    charges: Vec<Inbound<()>>,
     /// The reports that are still to come from other shards and streams, plus one while this shard
     /// is still delivering the message.
     missing: u32,
@@ -161,7 +169,8 @@ impl TraceRecorder<'_> {
         }
         self.telemetry.traces.last = self.telemetry.traces.last.wrapping_add(1).max(UNREPORTED + 1);
         let number = self.telemetry.traces.last;
-        self.telemetry.traces.open.push_back(Open { number, account, listener, steps, missing: 1 });
+        let open = Open { number, account, listener, steps, charges: Vec::new(), missing: 1 };
+        self.telemetry.traces.open.push_back(open);
         number
     }
 
@@ -213,7 +222,8 @@ impl TraceRecorder<'_> {
         open.missing += outcome.delivery.shards.len();
         open.missing += u32::try_from(streams).unwrap_or(0);
         let account = open.account;
-        let mut steps = self.steps_to_clients(account, &outcome.offers);
+        let (mut steps, charge) = self.steps_to_clients(account, &outcome.offers);
+        self.telemetry.traces.get(traced.number).expect("it is still open").charges.push(charge);
         // Only the ingress shard adds this event, or the trace would list it once per shard.
         if !matches!(message.origin, Origin::Shard { .. }) {
             steps.extend(self.cx.own_service(message));
@@ -234,45 +244,56 @@ impl TraceRecorder<'_> {
         self.note_steps(traced.number, steps);
     }
 
-    /// The egress events for clients, as far as they fit into the control backlog of `account`.
-    fn steps_to_clients(&mut self, account: AccountId, offers: &[Offer]) -> Vec<Step> {
+    /// The egress events for clients, and their charge. The open traces of `account` get no more of
+    /// these events than would fit into its control backlog.
+    fn steps_to_clients(
+        &mut self,
+        account: AccountId,
+        offers: &[Offer],
+    ) -> (Vec<Step>, Inbound<()>) {
+        let mut charge =
+            Inbound::new(self.telemetry.traces.egress_bytes.entry(account).or_default());
+        let bytes_max = self.cx.backlog_bytes_max(account);
         let mut steps = Vec::new();
-        let (mut bytes, mut counted) = (0, 0);
         for offer in offers {
-            bytes += size_of_steps(&steps[counted..]);
-            counted = steps.len();
-            if bytes >= self.cx.backlog_bytes_max(account) {
+            let counted = steps.len();
+            self.add_steps_to_client(offer, &mut steps);
+            if !charge.push((), size_of_steps(&steps[counted..]), bytes_max) {
+                steps.truncate(counted);
                 self.telemetry.note_overflow(self.cx, Bound::ControlBacklog, account);
                 break;
             }
-            let subscription = self.routing.router.subscriptions.get(offer.subscription.index());
-            let Some(subscription) = subscription else { continue };
-            let (Owner::Client(slot) | Owner::Import(Importer::Client(slot))) = subscription.owner
-            else {
-                continue;
-            };
-            // The subscriptions of a closed client outlive its session until their teardown.
-            let Some(client) = self.conns.sessions.get(slot) else { continue };
-            let acc = self.cx.options.accounts.name(client.account).to_owned();
-            if let Some(subject) = &offer.imported_as {
-                steps.push(Step::Export { ts: self.cx.wall, acc: acc.clone(), to: text(subject) });
-                // The client is in another account. The publisher may learn who it is only if that
-                // account's import has `allow_trace`.
-                if !self.routing.router.allows_trace(offer.subscription) {
-                    continue;
-                }
-            }
-            steps.push(Step::Egress {
-                ts: self.cx.wall,
-                peer: self.conns.peer(slot),
-                hop: String::new(),
-                acc,
-                sub: text(&subscription.subject),
-                queue: text(subscription.queue.as_deref().map(Name::as_bytes).unwrap_or_default()),
-                error: offer.refusal.map_or("", Refusal::as_str),
-            });
         }
-        steps
+        (steps, charge)
+    }
+
+    fn add_steps_to_client(&self, offer: &Offer, steps: &mut Vec<Step>) {
+        let subscription = self.routing.router.subscriptions.get(offer.subscription.index());
+        let Some(subscription) = subscription else { return };
+        let (Owner::Client(slot) | Owner::Import(Importer::Client(slot))) = subscription.owner
+        else {
+            return;
+        };
+        // The subscriptions of a closed client outlive its session until their teardown.
+        let Some(client) = self.conns.sessions.get(slot) else { return };
+        let acc = self.cx.options.accounts.name(client.account).to_owned();
+        if let Some(subject) = &offer.imported_as {
+            steps.push(Step::Export { ts: self.cx.wall, acc: acc.clone(), to: text(subject) });
+            // The client is in another account. The publisher may learn who it is only if that
+            // account's import has `allow_trace`.
+            if !self.routing.router.allows_trace(offer.subscription) {
+                return;
+            }
+        }
+        steps.push(Step::Egress {
+            ts: self.cx.wall,
+            peer: self.conns.peer(slot),
+            hop: String::new(),
+            acc,
+            sub: text(&subscription.subject),
+            queue: text(subscription.queue.as_deref().map(Name::as_bytes).unwrap_or_default()),
+            error: offer.refusal.map_or("", Refusal::as_str),
+        });
     }
 
     /// Marks local delivery as complete.
@@ -280,6 +301,20 @@ impl TraceRecorder<'_> {
         if let Some(traced) = traced {
             self.add_to_trace(traced.number, Vec::new());
         }
+    }
+
+    /// Like [`add_to_trace`](Self::add_to_trace), and keeps the events charged to their shards.
+    pub(crate) fn add_shard_report(
+        &mut self,
+        number: u32,
+        steps: Vec<Step>,
+        charges: Vec<Inbound<()>>,
+    ) {
+        // At `OPEN_MAX`, the trace may have been published without this report.
+        if let Some(open) = self.telemetry.traces.get(number) {
+            open.charges.extend(charges);
+        }
+        self.add_to_trace(number, steps);
     }
 
     /// Adds the report of a shard or stream, and emits the trace if it was the last.
@@ -295,11 +330,11 @@ impl TraceRecorder<'_> {
     }
 
     fn emit_trace(&mut self, open: Open) {
-        let Open { account, listener, mut steps, .. } = open;
+        let Open { account, listener, mut steps, charges, .. } = open;
         self.telemetry.traces.counts.entry(account).and_modify(|count| *count -= 1);
         match listener {
             Listener::Shard(shard, number) => {
-                self.cx.mail.post(shard, ShardMessage::Traced { number, steps });
+                self.cx.mail.post(shard, ShardMessage::Traced { number, steps, charges });
             }
             Listener::Subscriber { dest, headers, size } => {
                 // An egress event names its account only if that differs from the publisher's
@@ -464,7 +499,12 @@ fn unreported(headers: &[u8]) -> Option<Traced> {
 }
 
 fn size_of_steps(steps: &[Step]) -> usize {
-    steps.iter().map(|step| STEP_BYTES + step.text_len()).sum()
+    // A client chooses its name, and JSON takes six bytes for a control character.
+    let escapes = |step: &Step| match step {
+        Step::Egress { peer, .. } => 5 * peer.name.bytes().filter(u8::is_ascii_control).count(),
+        _ => 0,
+    };
+    steps.iter().map(|step| STEP_BYTES + step.text_len() + escapes(step)).sum()
 }
 
 fn text(bytes: &[u8]) -> String {
