@@ -135,7 +135,7 @@ impl ReadHandle<'_> {
         bus: &mut GatedBus<'_>,
     ) -> ApiResult {
         let (stream, core) = self.0.get()?;
-        let bytes_max = super::streams::list_bytes_max(core);
+        let bytes_max = super::streams::list_bytes_max(core, lists_deleted && !filter.is_empty());
         if lists_deleted {
             stream.runner().list_gaps(core, bytes_max);
         }

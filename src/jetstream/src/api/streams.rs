@@ -39,9 +39,11 @@ use crate::streams::Streams;
 pub(crate) const NAMES_PER_PAGE: usize = 1024;
 pub(crate) const INFOS_PER_PAGE: usize = 256;
 const SUBJECTS_PER_PAGE: usize = 100_000;
-/// The longest list in a stream's info on any server, because the shard encodes a response at once.
-/// It holds a full page of subjects of 167 bytes, or two million deleted sequences.
-const LIST_BYTES_MAX: usize = 16 << 20;
+/// The most bytes of all lists in a stream's info on any server, because the shard encodes a
+/// response at once. It holds a page of subjects of 167 bytes, or two million deleted sequences.
+pub(crate) const LIST_BYTES_MAX: usize = 16 << 20;
+/// The longest request body that is parsed merely to estimate the size of the response.
+const ESTIMATED_BODY_MAX: usize = 256;
 /// The most lost sequences that are listed.
 /// A single lost range can have more sequences than fit into a response.
 const LOST_MAX: usize = 10_000;
@@ -217,8 +219,17 @@ impl Consumers {
 ///
 /// These lists may exceed [`PAGE_BYTES`] if memory allows, because deleted sequences have no second
 /// page, and nats.py asks for only one page of subjects.
-pub(super) fn list_bytes_max(core: &Core) -> usize {
-    core.quotas.memory().guaranteed().clamp(PAGE_BYTES, LIST_BYTES_MAX)
+pub(super) fn list_bytes_max(core: &Core, lists_both: bool) -> usize {
+    let max = if lists_both { LIST_BYTES_MAX / 2 } else { LIST_BYTES_MAX };
+    core.quotas.memory().transient_limit().clamp(PAGE_BYTES, max)
+}
+
+/// Whether the body of a `STREAM.INFO` may ask for deleted sequences or for several subjects.
+pub(crate) fn may_ask_for_lists(body: &[u8]) -> bool {
+    body.len() > ESTIMATED_BODY_MAX
+        || json::read_optional_lenient(body).is_ok_and(|params: InfoRequest| {
+            params.deleted_details || subject::has_wildcard(params.subjects_filter.as_bytes())
+        })
 }
 
 /// Starts loading from disk what the response to a request will read, so that the handler does not

@@ -29,6 +29,7 @@ use super::context::{Context, HOLD};
 use super::envelope::{Forwarded, Method, Outcome};
 use super::operations::{Route, is_idempotent, route_of};
 use super::{admin, gets, rescue, view};
+use crate::api::streams::{LIST_BYTES_MAX, may_ask_for_lists};
 use crate::api::{PAGE_BYTES, Request};
 use crate::bus::{self, Destination, MessageBus, Subscription};
 use crate::error::{NOT_CLUSTERED, STREAM_OFFLINE, TOO_MANY_REQUESTS, UNAVAILABLE};
@@ -430,11 +431,9 @@ fn response_size(
             let streams = ctx.index.account(ctx.account_name(account));
             streams.map_or(0, |streams| streams.info_bytes).min(PAGE_BYTES)
         }
-        JsOp::StreamInfo if json::is_empty(body.trim_ascii()) => info(),
-        // The body may ask for subjects or deleted messages. Their lists can be longer than this,
-        // but only on a server that has more memory in proportion.
-        JsOp::StreamInfo => info() + PAGE_BYTES,
-        JsOp::StreamSnapshot => info(),
+        // The stream's leader may have more memory than this server, and so allow longer lists.
+        JsOp::StreamInfo if may_ask_for_lists(body) => info() + LIST_BYTES_MAX,
+        JsOp::StreamInfo | JsOp::StreamSnapshot => info(),
         JsOp::ConsumerList => PAGE_BYTES,
         // The message is encoded in Base64.
         JsOp::MessageGet => bus.max_payload() as usize / 3 * 4,

@@ -295,3 +295,14 @@ fn a_page_of_subjects_follows_the_memory() {
         assert_eq!([&info["total"], &info["limit"]], [800, limit]);
     }
 }
+
+#[test]
+fn only_an_info_with_lists_reserves_room_for_them() {
+    use crate::api::streams::may_ask_for_lists;
+    for body in ["", r#"{"offset":0,"deleted_details":false}"#, r#"{"subjects_filter":"a"}"#] {
+        assert!(!may_ask_for_lists(body.as_bytes()), "{body}");
+    }
+    for body in [r#"{"Deleted_Details":true}"#, r#"{"subjects_filter":"\u003e"}"#] {
+        assert!(may_ask_for_lists(body.as_bytes()), "{body}");
+    }
+}
