@@ -7,9 +7,11 @@ use ringmesh_storage::Pending;
 use super::messages::Messages;
 
 /// After this many consecutive messages, counting the messages ahead is cheaper than visiting them.
-const STRIDE_MIN: u64 = 1024;
+const STRIDE_MIN: u64 = (COUNT_VISITS / NEXT_VISITS) as u64;
 /// The cost of such a count, in subject visits.
 const COUNT_VISITS: usize = 256;
+/// The cost of finding the next message, in subject visits.
+const NEXT_VISITS: usize = 2;
 
 /// A search in steps. It visits neither each sequence of a gap, which can have 2^62, nor each
 /// message of a long run without gaps.
@@ -54,7 +56,7 @@ impl GapScan {
             }
             return Ok(false);
         }
-        messages.spend_work(2);
+        messages.spend_work(NEXT_VISITS);
         let next = messages.next_seq(self.seq)?.unwrap_or(end);
         if next == self.seq {
             self.stride += 1;
