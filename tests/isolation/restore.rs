@@ -226,3 +226,12 @@ fn defaults_neither_prevent_a_restore_nor_change_its_consumers() {
     assert_eq!(response["config"]["allow_msg_ttl"], true, "{response}");
     assert!(client.js_ok("CONSUMER.INFO.S.C", "")["config"]["inactive_threshold"].is_null());
 }
+
+#[test]
+fn a_restored_mirror_takes_mirror_direct_from_its_origin() {
+    let broker = Broker::new(&config("", "enabled"));
+    let mut client = broker.login("a", "p");
+    client.js_ok("STREAM.CREATE.A", json!({"name": "A", "allow_direct": true}));
+    let response = restore(&mut client, &json!({"mirror": {"name": "A"}}), &archive(&[]));
+    assert_eq!(response["config"]["mirror_direct"], true, "{response}");
+}

@@ -349,11 +349,14 @@ impl StreamConfig {
     /// A link to a stream that the search has already visited counts as a cycle, with one
     /// exception: a source whose filter matches none of the sourcing stream's own subjects. So A on
     /// `a.>` and B on `b.>` may source each other, if A takes only `b.>` and B takes only `a.>`.
-    /// Only links to the streams for whose names `counts` holds can close a cycle.
+    ///
+    /// `closes_cycle` gets the name of the stream that was reached again, and says whether that is
+    /// an error. A restore says so only for its own name, because two of its origins may have come
+    /// to source the same stream since the backup.
     pub(crate) fn check_cycles(
         &self,
         find: Lookup<'_>,
-        counts: impl Fn(&str) -> bool,
+        closes_cycle: impl Fn(&str) -> bool,
     ) -> Result<(), ApiError> {
         let cycle = || Err(ApiError::config("detected cycle"));
         let budget = Budget::new();
@@ -370,7 +373,7 @@ impl StreamConfig {
                     ahead.extend(find(&source.name));
                     continue;
                 }
-                if !counts(&source.name) {
+                if !closes_cycle(&source.name) {
                     continue;
                 }
                 if filter.is_empty() {
@@ -384,7 +387,7 @@ impl StreamConfig {
             }
             if let Some(mirror) = stream.mirror.as_ref().filter(|mirror| mirror.external.is_none())
             {
-                if seen.contains(&*mirror.name) && counts(&mirror.name) {
+                if seen.contains(&*mirror.name) && closes_cycle(&mirror.name) {
                     return cycle();
                 }
                 ahead.extend(find(&mirror.name));

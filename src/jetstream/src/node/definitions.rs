@@ -92,6 +92,12 @@ pub(super) fn restore(request: Request<'_>, ctx: &mut Context) -> Result<GroupId
     // `max_msg_size`. They prevent the restore only if messages would then be copied in a circle.
     let mut config = check_config(config, false, &|_| None, ctx)?;
     config.check_cycles(&|name| origin(request.account, name, ctx), |name| name == config.name)?;
+    // As in nats-server, a restored mirror serves direct gets for its origin if the origin does.
+    if let Some(mirror) = config.mirror.as_ref().filter(|mirror| mirror.external.is_none())
+        && let Some(origin) = origin(request.account, &mirror.name, ctx)
+    {
+        config.mirror_direct = origin.allow_direct;
+    }
     if config.sealed {
         config.seal();
     }
