@@ -295,3 +295,27 @@ fn an_oversized_response_of_an_origin_is_not_retained() {
     let mirror = client.js_ok("STREAM.INFO.M", "")["mirror"].to_string();
     assert!(mirror.len() < 1_000, "{mirror:.200}");
 }
+
+#[test]
+fn a_counter_with_too_many_digits_is_logged() {
+    for digits in [1024, 1025] {
+        let (broker, mut client) = start(json!({"allow_msg_counter": true}));
+        let increment = format!("Nats-Incr: {}", "9".repeat(digits));
+        client.request_with_headers("s.a", &[&increment], "");
+        let response = client.request_with_headers("s.a", &[&increment], "").json();
+        assert_eq!(response["error"]["err_code"], 10171);
+        broker.await_log("exceeds the limit on the digits of a counter");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_batched_get_that_is_cut_short_is_logged() {
+    let (broker, mut client) = start(json!({"allow_direct": true, "storage": "memory"}));
+    client.send("PUB s.a 0\r\n\r\n".repeat(32_768));
+    client.request("s.a", "");
+    client.subscribe("back");
+    client.publish_with_reply("$JS.API.DIRECT.GET.S", "back", r#"{"seq":1,"batch":50000}"#);
+    assert_eq!(client.messages(32_769)[32_768].header("Nats-Num-Pending"), Some("1"));
+    broker.await_log("exceeds the limit on the messages of a batched get");
+}

@@ -43,6 +43,9 @@ pub(crate) enum Cause {
     TooLong { field: String, max: usize },
     #[error("too many subjects to check for overlap")]
     TooManyComparisons,
+    /// An increment, or the total after it, has too many digits.
+    #[error("message counter increment is invalid")]
+    CounterTooLong,
 }
 
 impl From<Cause> for ApiError {
@@ -55,6 +58,7 @@ impl From<Cause> for ApiError {
             Cause::RecordTooLarge => (503, 10077),
             Cause::InvalidSubject(_) | Cause::TooLong { .. } => (400, 10003),
             Cause::TooManyComparisons => (500, 10052),
+            Cause::CounterTooLong => (400, 10171),
         };
         let description = cause.to_string().into();
         Self { code, err_code, description, cause: Some(Box::new(cause)) }
@@ -96,6 +100,7 @@ impl ApiError {
         match self.cause() {
             Some(Cause::TooLong { .. }) => Some("the length of a request or its fields"),
             Some(Cause::TooManyComparisons) => Some("subject overlap checks"),
+            Some(Cause::CounterTooLong) => Some("the digits of a counter"),
             _ => None,
         }
     }

@@ -83,3 +83,10 @@ pub(crate) fn note_bound(core: &Core, account: AccountId, bound: &'static str) {
         tracing::warn!("A JetStream request of account {account:?} exceeds the limit on {bound}");
     }
 }
+
+/// Counts and logs an error if it means that a request has exceeded a bound.
+pub(crate) fn note_error(core: &Core, account: AccountId, error: &ApiError) {
+    if let Some(bound) = error.exceeded_bound() {
+        note_bound(core, account, bound);
+    }
+}

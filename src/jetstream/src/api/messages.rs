@@ -31,6 +31,7 @@ use crate::error::{ApiError, BAD_REQUEST, NO_MESSAGE, SEALED};
 use crate::json::{self, Stamp};
 use crate::operation::GatedBus;
 use crate::outbox::Outgoing;
+use crate::refusals;
 use crate::stream::Stream;
 use crate::stream::bodies::{Batch, BatchedGet, LoadedMessage, Reader, Wait};
 use crate::stream::commit::Visible;
@@ -345,7 +346,8 @@ impl Stream {
             return Err(NOT_FOUND);
         }
         let left = total.saturating_sub(found.len() as u64);
-        Ok((found, Batch { bytes_left, left, last_seq: 0, up_to: None }))
+        let is_capped = left > 0 && params.batch.unsigned_abs() > BATCH_MAX as u64;
+        Ok((found, Batch { bytes_left, left, is_capped, last_seq: 0, up_to: None }))
     }
 
     fn find_last_per_subject(
@@ -363,7 +365,7 @@ impl Stream {
         let (max, bytes_left) = limits(params);
         let found: VecDeque<u64> = all.iter().copied().take(max).collect();
         let (left, up_to) = ((all.len() - found.len()) as u64, Some(self.up_to(params)?));
-        Ok((found, Batch { bytes_left, left, last_seq: 0, up_to }))
+        Ok((found, Batch { bytes_left, left, is_capped: false, last_seq: 0, up_to }))
     }
 
     /// Sends the next message of a batched get, unless it is gone.
@@ -451,6 +453,9 @@ impl Stream {
                     return;
                 }
             }
+        }
+        if get.batch.is_capped && get.seqs.is_empty() {
+            refusals::note_bound(core, self.account, "the messages of a batched get");
         }
         let to = Destination::response(get.account, &get.reply);
         self.send_get_response(bus, to, &encode_end(&get), self.visible_part(&get));

@@ -330,8 +330,8 @@ impl Streams {
         if let Some((stream, completion)) = request.suspended.take() {
             return self.suspend_request(request, stream, completion);
         }
-        if let Some(bound) = result.as_ref().err().and_then(ApiError::exceeded_bound) {
-            refusals::note_bound(&self.core, message.account, bound);
+        if let Err(error) = &result {
+            refusals::note_error(&self.core, message.account, error);
         }
         let response = encode_response(response_type(op), &result);
         self.core.spend_work(response.len() / JSON_BYTES_PER_VISIT);

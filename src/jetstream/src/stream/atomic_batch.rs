@@ -380,7 +380,8 @@ fn commit(
         if let Some(subject) = target.intake.stored_subject(core, &message.subject)? {
             message.subject = subject.as_bytes().into();
         }
-        checked.push(draft.check(core, target, message)?);
+        let note = |error: &ApiError| refusals::note_error(core, target.log().account, error);
+        checked.push(draft.check(core, target, message).inspect_err(note)?);
     }
     let (log, demand) = (target.log(), draft.demand());
     let on_rejected = |error: &ApiError| {

@@ -285,6 +285,8 @@ pub(crate) struct Batch {
     pub(crate) bytes_left: usize,
     /// The number of messages that match the request, but are not part of this batch.
     pub(crate) left: u64,
+    /// The client has asked for more messages than a batch may have, and the stream has more.
+    pub(crate) is_capped: bool,
     /// The last sequence sent.
     pub(crate) last_seq: u64,
     /// The upper bound of a `multi_last` request.

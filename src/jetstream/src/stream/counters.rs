@@ -18,7 +18,7 @@ use super::publish::Origin;
 use super::validate::{Rewritten, Validator};
 use crate::error::{
     ApiError, COUNTER_BROKEN, COUNTER_DISABLED, COUNTER_INVALID, COUNTER_MISSING, COUNTER_PAYLOAD,
-    MESSAGE_TOO_LARGE,
+    Cause, MESSAGE_TOO_LARGE,
 };
 use crate::json;
 
@@ -101,7 +101,9 @@ impl Validator<'_> {
             headers.last_seq,
             headers.last_subject_seq,
         ];
-        if parse_integer(increment).is_none() {
+        if increment.len() > NUMBER_LEN_MAX {
+            Err(Cause::CounterTooLong.into())
+        } else if parse_integer(increment).is_none() {
             Err(COUNTER_INVALID)
         } else if !self.config.allow_msg_counter {
             Err(COUNTER_DISABLED)
@@ -160,7 +162,7 @@ impl Validator<'_> {
         let count = Count { sum: before.sum + increment, sources };
         let sum = count.text();
         if sum.len() > NUMBER_LEN_MAX {
-            return Err(COUNTER_INVALID);
+            return Err(Cause::CounterTooLong.into());
         }
         if !count.sources.is_empty() {
             headers::set(&mut block, "Nats-Counter-Sources", &count.sources);

@@ -32,6 +32,7 @@ use crate::error::{ApiError, Cause};
 use crate::json;
 use crate::limits::{Admission, Demand};
 use crate::operation::GatedBus;
+use crate::refusals;
 
 /// A message offered to a stream.
 pub(crate) struct Arrival<'a> {
@@ -258,7 +259,9 @@ impl Appender<'_> {
         validator.check_shape(header_len, body.len() - 2)?;
         if origin == Origin::Publisher {
             validator.check_record_size(subject, header_len, body.len() - 2)?;
-            validator.check_headers(&headers, body.len() - 2 > header_len as usize)?;
+            validator
+                .check_headers(&headers, body.len() - 2 > header_len as usize)
+                .inspect_err(|error| refusals::note_error(core, self.log().account, error))?;
         }
         let staged = staged_id(&headers, privilege);
         let duplicate = self.find_duplicate(core, &headers, origin, staged);
@@ -284,7 +287,9 @@ impl Appender<'_> {
         }
         // `Some` if the stream stores other bytes than it has received, for example a counter's new
         // total. The limits apply to the stored bytes.
-        let rewritten = validator.rewrite(&headers, subject, None, header_len, &body, origin)?;
+        let rewritten = validator
+            .rewrite(&headers, subject, None, header_len, &body, origin)
+            .inspect_err(|error| refusals::note_error(core, log.account, error))?;
         let (header_len, len) = rewritten
             .as_ref()
             .map_or((header_len, body.len()), |new| (new.header_len, new.body.len()));
