@@ -15,7 +15,7 @@
 
 use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
-use std::iter::{Skip, Take};
+use std::iter::Take;
 use std::time::Duration;
 
 use ringmesh_proto::mqtt::record::Consumer;
@@ -91,10 +91,12 @@ pub fn subject_filter(filter: &str) -> Option<String> {
 
 impl Session {
     /// The filters of a packet that the caller must pass in and [commit](Self::commit) now.
-    pub fn next_part<'a>(&mut self, filters: Filters<'a>) -> Take<Skip<Filters<'a>>> {
+    pub fn next_part<'a>(&mut self, mut filters: Filters<'a>) -> Take<Filters<'a>> {
         let start = self.parts.next.unwrap_or(0);
-        self.parts.next = Some(start + PART_FILTERS).filter(|end| *end < filters.count());
-        filters.skip(start).take(PART_FILTERS)
+        filters.by_ref().take(start).for_each(drop);
+        let mut ahead = filters;
+        self.parts.next = ahead.nth(PART_FILTERS).map(|_| start + PART_FILTERS);
+        filters.take(PART_FILTERS)
     }
 
     /// Whether the last packet has further filters. If so, the caller must handle the same packet

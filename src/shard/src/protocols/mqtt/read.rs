@@ -60,6 +60,8 @@ impl MqttDriver<'_> {
                     && session_mut(self.conns, slot).is_some_and(|session| session.has_next_part())
                 {
                     // The packet stays in the input, and is read again when the connection resumes.
+                    // Each reading validates all its filters, at about a unit of work per byte.
+                    self.flow.budget.spend(len as u64);
                     if !self.conns.sessions.is_paused(slot) {
                         self.flow_control().await_turn(slot);
                     }
