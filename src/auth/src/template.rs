@@ -16,9 +16,10 @@ use crate::jwt::{Account, Jwt, Lists, User};
 /// the same limit.
 const SUBJECTS_MAX: usize = 4096;
 /// The most bytes that expanding one allow list and its deny list may scan or copy. The expansion
-/// runs on a shard at every login, so it must be short. This suffices for `SUBJECTS_MAX` subjects
-/// of 100 bytes.
-const WORK_MAX: usize = 1 << 20;
+/// runs on a shard at every login, so it must be short. This suffices for one template that
+/// expands `SUBJECTS_MAX` tags to subjects of 100 bytes. Each value counts three times: as a tag,
+/// as a value, and in its subject.
+const WORK_MAX: usize = 2 << 20;
 /// The bytes that each string counts towards `WORK_MAX`, in addition to its length.
 const STRING_COST: usize = 16;
 /// Replaces a value that is not safe to use. It contains an empty token, which makes the whole
@@ -152,6 +153,15 @@ mod tests {
         let context = TemplateContext { user: &user, account: &jwt("AX", "", Account::default()) };
         let allow = vec!["$JS.API.CONSUMER.CREATE.{{tag(device)}}.>".into(); 20];
         assert_eq!(context.expand(&Lists { allow, deny: Vec::new() }).unwrap().allow.len(), 4000);
+    }
+
+    #[test]
+    fn one_template_may_yield_the_most_subjects() {
+        let tags = (0..SUBJECTS_MAX).map(|number| format!("device:{number:0100}").into()).collect();
+        let user = jwt("UX", "ann", User { tags, ..User::default() });
+        let context = TemplateContext { user: &user, account: &jwt("AX", "", Account::default()) };
+        let lists = Lists { allow: vec!["{{tag(device)}}".into()], deny: Vec::new() };
+        assert_eq!(context.expand(&lists).unwrap().allow.len(), SUBJECTS_MAX);
     }
 
     #[test]
