@@ -1,5 +1,7 @@
 //! Bursts of requests and events that a large deployment produces are served completely.
 
+use std::time::Duration;
+
 use ringmesh_test_support::{Broker, Kind, eventually};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -137,7 +139,8 @@ fn closed_connections_list_their_subscriptions_while_there_is_room() {
     eventually("all are listed", || listed() == [2000]);
     close(9000, &"x".repeat(4000));
     eventually("the log names the limit", || broker.log().contains("of closed connections"));
-    assert!(matches!(listed()[..], [0, 1..9000]));
+    // 32 MiB hold nearly 8,000 of these subscriptions.
+    eventually("the list is cut short", || matches!(listed()[..], [0, 7900..8000]));
     close(2000, "");
     eventually("the older list has made room", || listed() == [0, 0, 2000]);
 }
@@ -164,4 +167,28 @@ fn unfinished_traces_take_bounded_memory() {
         client.flush();
     }
     assert!(broker.peak_rss() < before + (250 << 20), "{} bytes", broker.peak_rss());
+
+    // With 9 MB of events on one shard, a trace reaches the limit however fast the shards are.
+    for sid in 1000..3000 {
+        clients[0].send(format!("SUB wide {sid}\r\n"));
+    }
+    clients[0].send(format!("HPUB wide {0} {0}\r\n{headers}\r\n", headers.len()));
+    broker.await_log("has reached the limit on control backlog");
+
+    for client in &mut clients {
+        client.send("SUB narrow a\r\nSUB narrow b\r\n");
+        client.flush();
+    }
+    let mut tracer = broker.client();
+    let sid = tracer.subscribe("later");
+    // Until the earlier traces have been published, a new trace may be cut short or dropped.
+    eventually("a later trace is complete", || {
+        tracer.publish_with_headers(
+            "narrow",
+            &["Nats-Trace-Dest: later", "Nats-Trace-Only: true"],
+            "",
+        );
+        let trace = tracer.message_within(sid, Duration::from_millis(200));
+        trace.is_some_and(|trace| trace.json()["events"].as_array().unwrap().len() == 1 + 8)
+    });
 }

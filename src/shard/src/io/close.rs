@@ -207,7 +207,9 @@ impl Closer<'_> {
 
     /// Adds a subscription that the teardown has removed to the report of its closed connection.
     pub(crate) fn record_closed_subscription(&mut self, cid: u64, subscription: &Subscription) {
-        if !matches!(subscription.owner, Owner::Client(_)) {
+        if !matches!(subscription.owner, Owner::Client(_))
+            || !self.telemetry.closed.is_list_growing(cid)
+        {
             return;
         }
         let report =

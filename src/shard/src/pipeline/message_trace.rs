@@ -14,7 +14,8 @@
 //!                                └──▶ other shards, streams ──▶ add_to_trace ──┘
 //! ```
 //!
-//! Open traces are limited per account. At the limit the oldest is published incomplete.
+//! An account's open traces are limited in number and in bytes. At the first limit the oldest trace
+//! is published incomplete, and at the second limit traces omit further subscribers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

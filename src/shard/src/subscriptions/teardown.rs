@@ -127,7 +127,10 @@ impl Closer<'_> {
     fn finish_teardown(&mut self, teardown: Teardown) {
         match teardown.session {
             EndedSession::Route => {}
-            EndedSession::Client(client) => self.on_torn_down(&client),
+            EndedSession::Client(client) => {
+                self.telemetry.closed.complete_list(client.cid);
+                self.on_torn_down(&client);
+            }
         }
         if let Some(link) = self.conns.links.known_mut(teardown.slot)
             && std::mem::take(&mut link.is_tearing_down)

@@ -22,9 +22,17 @@ pub(crate) struct ClosedConnections {
     /// Oldest first, and without their subscriptions.
     reports: VecDeque<ConnectionReport>,
     /// The subscriptions by connection id, in the same order.
-    lists: LinkedHashMap<u64, Arc<Vec<SubscriptionReport>>, FixedState>,
+    lists: LinkedHashMap<u64, List, FixedState>,
     /// The size of `lists`.
     bytes: usize,
+}
+
+/// The subscriptions of a closed connection.
+enum List {
+    /// The teardown is still adding subscriptions. If a report shared the list now, the next
+    /// addition would have to copy the whole list.
+    Growing(Vec<SubscriptionReport>),
+    Complete(Arc<Vec<SubscriptionReport>>),
 }
 
 impl ClosedConnections {
@@ -32,10 +40,13 @@ impl ClosedConnections {
         self.reports.len()
     }
 
-    /// A connection with its subscriptions. The oldest has index 0.
+    /// A connection with its subscriptions, if their list is complete. The oldest has index 0.
     pub(super) fn report(&self, index: usize) -> Option<ConnectionReport> {
         let report = self.reports.get(index)?;
-        let closed_subscriptions = self.lists.get(&report.cid).cloned();
+        let closed_subscriptions = match self.lists.get(&report.cid) {
+            Some(List::Complete(list)) => Some(Arc::clone(list)),
+            Some(List::Growing(_)) | None => None,
+        };
         Some(ConnectionReport { closed_subscriptions, ..report.clone() })
     }
 
@@ -47,22 +58,24 @@ impl ClosedConnections {
             self.forget_list(oldest.cid);
         }
         if connection.subscriptions > 0 {
-            self.lists.insert(connection.cid, Arc::default());
+            self.lists.insert(connection.cid, List::Growing(Vec::new()));
         }
         self.reports.push_back(connection);
     }
 
-    /// Adds a subscription to its connection's list, unless that list is forgotten already. Returns
-    /// false if there is no room even without the lists of all older connections.
+    /// Whether a connection has a list that is neither complete nor forgotten.
+    pub(crate) fn is_list_growing(&self, cid: u64) -> bool {
+        matches!(self.lists.get(&cid), Some(List::Growing(_)))
+    }
+
+    /// Adds a subscription to its connection's list, which must be growing. Returns false if there
+    /// is no room even without the lists of all older connections.
     pub(crate) fn add_subscription(
         &mut self,
         subscription: SubscriptionReport,
         bytes_max: usize,
     ) -> bool {
         let (cid, bytes) = (subscription.cid, bytes_of(&subscription));
-        if !self.lists.contains_key(&cid) {
-            return true;
-        }
         while self.bytes + bytes > bytes_max.min(BYTES_MAX) {
             match self.lists.front() {
                 Some((&oldest, _)) if oldest != cid => self.forget_list(oldest),
@@ -70,12 +83,26 @@ impl ClosedConnections {
             }
         }
         self.bytes += bytes;
-        Arc::make_mut(&mut self.lists[&cid]).push(subscription);
+        let List::Growing(list) = &mut self.lists[&cid] else { unreachable!("it is growing") };
+        list.push(subscription);
         true
+    }
+
+    /// Lets reports share the list of a connection whose teardown has ended, if it has a list.
+    pub(crate) fn complete_list(&mut self, cid: u64) {
+        if let Some(list) = self.lists.get_mut(&cid)
+            && let List::Growing(subscriptions) = list
+        {
+            *list = List::Complete(Arc::new(std::mem::take(subscriptions)));
+        }
     }
 
     fn forget_list(&mut self, cid: u64) {
         if let Some(list) = self.lists.remove(&cid) {
+            let list = match &list {
+                List::Growing(list) => list.as_slice(),
+                List::Complete(list) => list.as_slice(),
+            };
             self.bytes -= list.iter().map(bytes_of).sum::<usize>();
         }
     }
