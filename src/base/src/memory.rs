@@ -121,11 +121,10 @@ impl Default for MemoryShare {
 /// The memory for the JetStream state of all accounts on all shards: message ids, definitions,
 /// staged batches and so on. The default is unlimited.
 ///
-/// The accounts share five eighths of the process's memory, which leaves a quarter for the caches
-/// and an eighth for the rest. An account may take four fifths of what the other accounts leave. So
-/// a lone account gets half of the memory, in which it holds what nats-server holds in all of it,
-/// and yet no account can take everything: with 1 GiB, a first account stops at 512 MiB, a second
-/// at 102 MiB and a third at 20 MiB.
+/// The accounts share five eighths of the process's memory, and an account may take four fifths of
+/// what the other accounts leave. So a lone account gets half of the memory, in which it holds what
+/// nats-server holds in all of it, and yet no account can take everything: with 1 GiB, a first
+/// account stops at 512 MiB, a second at 102 MiB and a third at 20 MiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StateMemory {
     /// A quarter of the process's memory.

@@ -29,8 +29,11 @@ use ringmesh_base::memory::StateMemory;
 
 /// The bytes of responses, and likewise of deliveries, that an account may have under way.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 64 << 20;
-/// The memory of a message id, including the spare capacity of the tables that hold it.
-const MESSAGE_ID_BYTES: usize = 64;
+/// How often a value in a stream's table is in memory: in the table, in the image of the last
+/// checkpoint, and in the checkpoint that is being written.
+pub(crate) const STORED_COPIES: usize = 3;
+/// The memory of a message id: its entry in the duplicate window, and its stored form.
+const MESSAGE_ID_BYTES: usize = 37 + STORED_COPIES * 27;
 /// A message of an atomic batch counts this many times, for the copies that its commit makes.
 const STAGED_COPIES: usize = 2;
 /// A shard tells the other shards its usage in multiples of this many bytes, so that most publishes

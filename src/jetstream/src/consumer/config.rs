@@ -19,7 +19,7 @@ use crate::error::{
     TWO_FILTER_FORMS, TWO_NAMES,
 };
 use crate::json::{check_len, is_default};
-use crate::quotas::metadata_size;
+use crate::quotas::{STORED_COPIES, metadata_size};
 use crate::stream::config::{
     NAME_MAX, Retention, StreamConfig, has_name_syntax, metadata_len, pedantic_error,
     require_level, strip_metadata, unlimited,
@@ -185,12 +185,10 @@ impl ConsumerConfig {
     /// Estimates the bytes of an idle consumer, including its part of the stream's filter index.
     pub(crate) fn memory_size(&self) -> usize {
         const FIXED: usize = 1024;
-        /// The configuration itself, its stored form, and the copy that a checkpoint makes.
-        const COPIES: usize = 3;
         const TRIE_NODE_BYTES: usize = 80;
         let filters = std::iter::once(&self.filter_subject).chain(&self.filter_subjects);
         let tokens: usize = filters.map(|filter| subject::token_count(filter.as_bytes())).sum();
-        FIXED + COPIES * metadata_size(self) + tokens * TRIE_NODE_BYTES
+        FIXED + (1 + STORED_COPIES) * metadata_size(self) + tokens * TRIE_NODE_BYTES
     }
 
     /// Whether the consumer's state is persisted, provided that its stream's state is. In a cluster

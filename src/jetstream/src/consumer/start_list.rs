@@ -7,6 +7,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use crate::quotas::STORED_COPIES;
+
 /// The memory of a chunk without its sequences.
 const CHUNK_BYTES: usize = 96;
 
@@ -29,8 +31,11 @@ impl StartList {
         self.len == 0
     }
 
+    /// Includes the stored form, which takes about a byte for each sequence.
     pub(super) fn memory_size(&self) -> usize {
-        self.chunks.len() * CHUNK_BYTES + self.capacity * size_of::<u16>()
+        self.chunks.len() * CHUNK_BYTES
+            + self.capacity * size_of::<u16>()
+            + self.len * STORED_COPIES
     }
 
     pub(super) fn first(&self) -> Option<u64> {
@@ -128,6 +133,6 @@ mod tests {
     #[test]
     fn a_start_list_takes_a_few_bytes_per_key() {
         let list: StartList = (0..50_000).map(|key| key * 5).collect();
-        assert!(list.memory_size() < 3 * list.len());
+        assert!(list.memory_size() < (3 + STORED_COPIES) * list.len());
     }
 }

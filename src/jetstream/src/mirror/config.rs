@@ -17,7 +17,7 @@ use crate::error::{
     SOURCE_FILTERS_OVERLAP, SOURCE_MESSAGE_SIZE, SOURCE_NAME, SOURCE_SCHEDULES, SOURCE_TWICE,
 };
 use crate::json::is_default;
-use crate::quotas::Permit;
+use crate::quotas::{Permit, STORED_COPIES};
 use crate::stream::config::{NAME_MAX, StreamConfig, SubjectTransform, is_name, pedantic_error};
 use crate::stream::filters::{Budget, OverlapIndex};
 
@@ -447,7 +447,9 @@ impl SourceTracker {
     /// The estimated memory of all entries after an update, in bytes.
     fn size_with(&self, key: &str, progress: &SourceProgress) -> usize {
         const FIXED: usize = 192;
-        let size = |progress: &SourceProgress| FIXED + 2 * key.len() + progress.identity.len();
+        let size = |progress: &SourceProgress| {
+            FIXED + (1 + STORED_COPIES) * (key.len() + progress.identity.len())
+        };
         self.permit.amount() + size(progress) - self.get(key).map_or(0, size)
     }
 

@@ -204,10 +204,10 @@ fn try_publish(server: &mut Server, headers: &str, len: usize) -> Option<String>
 
 #[test]
 fn message_ids_and_consumers_are_limited_by_memory() {
-    let mut server = with_memory(6400, &json!({}));
+    let mut server = with_memory(5900, &json!({}));
     let mut publish = |id| try_publish(&mut server, &format!("Nats-Msg-Id: {id}"), 0);
-    assert_eq!((0..100).find_map(&mut publish), None);
-    assert!(publish(100).unwrap().contains("message ids"));
+    assert_eq!((0..50).find_map(&mut publish), None);
+    assert!(publish(50).unwrap().contains("message ids"));
     let request = Server::consumer_request("C", &json!({}));
     let error = &server.try_call("CONSUMER.CREATE.S.C", &request)["error"];
     assert!(error["err_code"] == 10002 && error.to_string().contains("streams and consumers"));
