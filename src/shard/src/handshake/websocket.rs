@@ -23,10 +23,10 @@ use ringmesh_transport::websocket::{Limits, WebSocket};
 
 use crate::drivers::{Handshaker, LeafDriver};
 use crate::owners::{Connections, Context};
-use crate::protocols::mqtt::UNAUTHENTICATED_PACKET_MAX;
 
-/// The size limit of a compressed message before authentication. It needs to hold only a CONNECT.
-const UNAUTHENTICATED_MESSAGE_MAX: usize = 64 << 10;
+/// The size limit of a compressed message before authentication. It needs to hold only a CONNECT,
+/// which in MQTT can have a will of 64 KiB.
+const UNAUTHENTICATED_MESSAGE_MAX: usize = 128 << 10;
 /// The allowance above `max_payload` for control lines and small messages in the same frame.
 /// nats-server already closes a client whose message inflates beyond `max_payload`.
 const LINES_MAX: usize = 64 << 10;
@@ -116,9 +116,8 @@ impl Handshaker<'_> {
                     }
                 }
                 self.verify_tunnelled_certificate(slot);
-                let message_max =
-                    if is_mqtt { UNAUTHENTICATED_PACKET_MAX } else { UNAUTHENTICATED_MESSAGE_MAX };
-                let frames = WebSocket::new(*agreed, response, Limits { message_max });
+                let limits = Limits { message_max: UNAUTHENTICATED_MESSAGE_MAX };
+                let frames = WebSocket::new(*agreed, response, limits);
                 if let Some(transport) =
                     self.conns.links.known_mut(slot).and_then(|link| link.wire.transport_mut())
                 {

@@ -34,7 +34,7 @@ use ringmesh_routing::router::{Delivered, InterestKey};
 pub(crate) use jetstream::on_undelivered;
 pub(crate) use lifecycle::{detach_session, reject_connect};
 pub(crate) use publish::store_imported;
-pub(crate) use read::{UNAUTHENTICATED_PACKET_MAX, missing};
+pub(crate) use read::missing;
 pub(crate) use ringmesh_mqtt::Registry;
 
 use crate::Shared;

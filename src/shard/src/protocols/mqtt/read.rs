@@ -21,7 +21,7 @@ use crate::owners::{Connections, Context};
 
 /// Maximum packet length before authentication: the largest will, which has 64 KiB, and as much
 /// again for credentials. A peer without credentials can make the server hold this much.
-pub(crate) const UNAUTHENTICATED_PACKET_MAX: usize = 128 << 10;
+const UNAUTHENTICATED_PACKET_MAX: usize = 128 << 10;
 /// Allowance for the topic and packet id on top of the maximum payload. A packet is buffered whole,
 /// so the sum also limits a SUBSCRIBE: by default to 30,000 filters of 34 bytes.
 const TOPIC_MAX: usize = 65_544;
