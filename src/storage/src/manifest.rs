@@ -1,9 +1,13 @@
 //! The manifest: the last checkpoint of each partition of a shard, and the place in the write-ahead
 //! log (WAL) where recovery starts.
 //!
-//! The file is a series of transactions, each in one frame. The first transaction holds the whole
-//! state, and each checkpoint appends a transaction with its changes. When the file has doubled, it
-//! is rewritten as one transaction.
+//! The file is a series of transactions. The first transaction holds the whole state, and each
+//! checkpoint appends a transaction with its changes. When the file has doubled, it is rewritten as
+//! one transaction.
+//!
+//! A large transaction takes several frames, and counts only with its last frame. The state includes
+//! each message id within a duplicate window, so a single frame could exceed the format's 4 GiB, and
+//! building that frame would take three times the state's memory.
 //!
 //! Without the manifest the shard's data cannot be found, so there are two copies. They are written
 //! and synced one after the other, so a crash tears at most one copy. For example, after a crash
@@ -13,7 +17,9 @@
 //! The manifest is also the root of trust of an encrypted store: a file may be unencrypted only if
 //! the manifest says so.
 
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -28,8 +34,12 @@ use crate::wal::{Cursor, LogState};
 
 const COPIES: [&str; 2] = ["manifest-a", "manifest-b"];
 const TEMPORARY: &str = "manifest-new";
-/// The frame kind of a transaction.
-const TRANSACTION: u8 = 1;
+/// The kind of a transaction's last frame.
+const LAST: u8 = 1;
+/// The kind of its earlier frames.
+const CONTINUED: u8 = 2;
+/// A frame ends with the update that reaches this size, and an update with the edit that does.
+const FRAME_BYTES: usize = 256 << 10;
 
 /// A shard's open manifest. All methods block.
 pub(crate) struct Manifest {
@@ -246,14 +256,18 @@ impl Manifest {
         updates: Vec<Update>,
         images: &BTreeMap<PartitionId, SharedImage>,
     ) -> Result<()> {
-        let mut payload = encode(Vec::new(), &(self.contents.sequence + 1, &shard));
-        for update in &updates {
-            payload = encode(payload, update);
+        let head = encode(Vec::new(), &(self.contents.sequence + 1, &shard));
+        let mut pieces = Vec::new();
+        for update in updates {
+            match update {
+                Update::Partition(id, state, edits) => pieces.extend(split(id, &state, edits)),
+                Update::Remove(_) => pieces.push(update),
+            }
         }
         let mut is_published = false;
         for slot in &mut self.copies {
             let Some(copy) = slot else { continue };
-            match copy.append(&payload) {
+            match copy.append(&head, pieces.iter()) {
                 Ok(()) => is_published = true,
                 // The other copy has published the transaction. `compact` rewrites this one later.
                 Err(error) if error.is_disk_full() && is_published => *slot = None,
@@ -263,7 +277,7 @@ impl Manifest {
         assert!(is_published, "one copy is always current");
         self.contents.sequence += 1;
         self.contents.shard = shard;
-        for update in updates {
+        for update in pieces {
             self.contents.apply(update, images);
         }
         Ok(())
@@ -282,7 +296,6 @@ impl Manifest {
     }
 
     fn rewrite(&mut self, fs: &Fs, copies: &[usize]) -> Result<()> {
-        let payload = self.contents.encode();
         let temporary = self.directory.join(TEMPORARY);
         for &index in copies {
             let path = self.directory.join(COPIES[index]);
@@ -290,7 +303,7 @@ impl Manifest {
             // copies and changes with the sequence, so stale frames of an earlier file are invalid
             // in this file.
             let id = self.contents.shard.wal_id ^ (self.contents.sequence << 1 | index as u64);
-            let written = Copy::create(fs, &self.codec, &temporary, id, &payload);
+            let written = Copy::create(fs, &self.codec, &temporary, id, &self.contents);
             let copy = written.and_then(|copy| fs.rename(&temporary, &path).map(|()| copy));
             let copy = copy.inspect_err(|_| drop(fs.remove(&temporary)))?;
             fs.sync_directory(&self.directory)?;
@@ -304,6 +317,19 @@ impl Manifest {
 impl SharedImage {
     pub(crate) fn lock(&self) -> MutexGuard<'_, Image> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The edits that create the image. The lock is free between two edits, so that a shard never
+    /// waits while the worker thread writes them.
+    fn edits(&self) -> impl Iterator<Item = Edit> {
+        let mut after = Bound::Unbounded;
+        std::iter::from_fn(move || {
+            let image = self.lock();
+            let (key, value) =
+                image.range::<Vec<u8>, _>((after.as_ref(), Bound::Unbounded)).next()?;
+            after = Bound::Excluded(key.clone());
+            Some(Edit::Put(key.clone(), value.clone()))
+        })
     }
 }
 
@@ -323,21 +349,12 @@ impl Contents {
         }
     }
 
-    /// A transaction that creates this state.
-    fn encode(&self) -> Vec<u8> {
-        let mut payload = encode(Vec::new(), &(self.sequence, &self.shard));
-        for (id, (state, image)) in &self.partitions {
-            let edits = image
-                .lock()
-                .iter()
-                .map(|(key, value)| Edit::Put(key.clone(), value.clone()))
-                .collect();
-            payload = encode(payload, &Update::Partition(*id, state.clone(), edits));
-        }
-        payload
+    /// The updates that create this state.
+    fn updates(&self) -> impl Iterator<Item = Update> {
+        self.partitions.iter().flat_map(|(id, (state, image))| split(*id, state, image.edits()))
     }
 
-    /// Applies an encoded transaction to `contents`, or starts from it.
+    /// Applies the payload of a frame to `contents`, or starts from it.
     fn decode(contents: Option<Self>, payload: &[u8]) -> Result<Self, postcard::Error> {
         let ((sequence, shard), mut rest) = postcard::take_from_bytes(payload)?;
         let partitions = contents.map(|earlier| earlier.partitions).unwrap_or_default();
@@ -352,35 +369,65 @@ impl Contents {
 }
 
 impl Copy {
-    fn create(fs: &Fs, codec: &Codec, path: &Path, id: u64, payload: &[u8]) -> Result<Self> {
+    fn create(fs: &Fs, codec: &Codec, path: &Path, id: u64, contents: &Contents) -> Result<Self> {
         let file = fs.create(path, Access::Cached)?;
         file.write(0, &FileKind::Manifest.header(id))?;
         let mut copy =
             Self { file, id, sealer: codec.sealer(), len: FILE_HEADER as u64, base_len: 0 };
-        copy.append(payload)?;
+        let head = encode(Vec::new(), &(contents.sequence, &contents.shard));
+        copy.append(&head, contents.updates())?;
         copy.base_len = copy.len;
         Ok(copy)
     }
 
-    fn append(&mut self, payload: &[u8]) -> Result<()> {
-        let mut frame = Vec::new();
-        self.sealer.append(
-            &mut frame,
-            TRANSACTION,
-            Place { file: self.id, offset: self.len },
-            payload,
-        );
-        // Cut off whatever a failed write has left, so that the copy still ends with a whole
-        // transaction.
-        if let Err(error) = self.file.write(self.len, &frame) {
-            self.file.truncate(self.len)?;
-            self.file.sync()?;
-            return Err(error);
+    /// Appends a transaction. Each frame begins with `head`: the sequence and the [`ShardState`].
+    fn append(&mut self, head: &[u8], updates: impl Iterator<Item: Borrow<Update>>) -> Result<()> {
+        let (mut updates, mut offset) = (updates.peekable(), self.len);
+        loop {
+            let mut payload = head.to_vec();
+            while let Some(update) = updates.next_if(|_| payload.len() - head.len() < FRAME_BYTES) {
+                payload = encode(payload, update.borrow());
+            }
+            let kind = if updates.peek().is_some() { CONTINUED } else { LAST };
+            let mut frame = Vec::new();
+            self.sealer.append(&mut frame, kind, Place { file: self.id, offset }, &payload);
+            // Cut off whatever a failed write has left, so that the copy still ends with a whole
+            // transaction.
+            if let Err(error) = self.file.write(offset, &frame) {
+                self.file.truncate(self.len)?;
+                self.file.sync()?;
+                return Err(error);
+            }
+            offset += frame.len() as u64;
+            if kind == LAST {
+                break;
+            }
         }
         self.file.sync()?;
-        self.len += frame.len() as u64;
+        self.len = offset;
         Ok(())
     }
+}
+
+/// Divides a partition's edits among updates of about [`FRAME_BYTES`]. Without edits there is still
+/// one update, for `state`.
+fn split(
+    id: PartitionId,
+    state: &LogState,
+    edits: impl IntoIterator<Item = Edit>,
+) -> impl Iterator<Item = Update> {
+    let (mut edits, mut is_first) = (edits.into_iter(), true);
+    std::iter::from_fn(move || {
+        let (mut piece, mut bytes) = (Vec::new(), 0);
+        while bytes < FRAME_BYTES
+            && let Some(edit) = edits.next()
+        {
+            bytes += edit.size();
+            piece.push(edit);
+        }
+        (std::mem::take(&mut is_first) || !piece.is_empty())
+            .then(|| Update::Partition(id, state.clone(), piece))
+    })
 }
 
 /// Loads both copies. An unencrypted copy beside an encrypted copy is rejected: it is either left
@@ -403,28 +450,36 @@ fn load(fs: &Fs, codec: &Codec, path: &Path) -> Result<Loaded> {
     let predates_key = codec.fingerprint() != 0 && is_unencrypted(&bytes[FILE_HEADER..]);
     let codec = if predates_key { &Codec::default() } else { codec };
     let mut contents = None;
-    let mut at = FILE_HEADER;
+    // `end` is behind the last whole transaction, and `payloads` are the frames from there to `at`.
+    let (mut at, mut end) = (FILE_HEADER, FILE_HEADER as u64);
+    let mut payloads = Vec::new();
     let mut base_len = None;
     let mut is_outdated = false;
     while at < bytes.len() {
-        let rest = &mut bytes[at..];
         let offset = at as u64;
-        let frame = match codec.open(Place { file: id, offset }, rest) {
+        let frame = match codec.open(Place { file: id, offset }, &mut bytes[at..]) {
             Ok(frame) => frame,
             Err(FrameError::Invalid) => break,
             Err(error) => return Err(error.at(path, offset)),
         };
-        let decoded = Contents::decode(contents, &rest[frame.payload]);
-        contents =
-            Some(decoded.map_err(|_| Error::corruption(path, offset, "malformed transaction"))?);
+        payloads.push(at + frame.payload.start..at + frame.payload.end);
         is_outdated |= frame.is_outdated;
         at += frame.len;
-        base_len.get_or_insert(at as u64);
+        if frame.kind == CONTINUED {
+            continue;
+        }
+        for payload in payloads.drain(..) {
+            let decoded = Contents::decode(contents, &bytes[payload]);
+            contents =
+                Some(decoded.map_err(|_| Error::corruption(path, end, "malformed transaction"))?);
+        }
+        end = at as u64;
+        base_len.get_or_insert(end);
     }
     let contents = contents.ok_or_else(|| FrameError::Invalid.at(path, at as u64))?;
-    let copy =
-        Copy { file, id, sealer: codec.sealer(), len: at as u64, base_len: base_len.unwrap_or(0) };
-    Ok(Loaded { contents, copy, has_invalid_tail: at < bytes.len(), is_outdated, predates_key })
+    let copy = Copy { file, id, sealer: codec.sealer(), len: end, base_len: base_len.unwrap_or(0) };
+    let has_invalid_tail = end < bytes.len() as u64;
+    Ok(Loaded { contents, copy, has_invalid_tail, is_outdated, predates_key })
 }
 
 /// The index of the newest copy. It is an error if a published transaction may be missing from

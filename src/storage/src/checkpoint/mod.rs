@@ -79,6 +79,14 @@ pub(crate) enum CaptureStatus {
 }
 
 impl Edit {
+    /// The bytes of its key and value.
+    pub(crate) const fn size(&self) -> usize {
+        match self {
+            Self::Put(key, value) | Self::Extend(key, value) => key.len() + value.len(),
+            Self::Delete(key) | Self::DeletePrefix(key) => key.len(),
+        }
+    }
+
     pub(crate) fn apply(self, image: &mut Image) {
         match self {
             Self::Put(key, value) => drop(image.insert(key, value)),

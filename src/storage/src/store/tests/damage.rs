@@ -1,12 +1,17 @@
 //! Corrupt, truncated and missing files.
 
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ringmesh_ring::file::{Access, PAGE};
 
 use super::{A, B, Server};
+use crate::checkpoint::Edit;
+use crate::frame::{Codec, FILE_HEADER, frame_len};
 use crate::io::Fs;
+use crate::manifest::{Manifest, Update};
+use crate::wal::LogState;
 use crate::{Error, Health, Partition, SendProgress, blocking};
 
 /// Five messages in each of two partitions, all only in the WAL, and confirmed.
@@ -371,4 +376,36 @@ fn a_failed_write_is_final() {
     assert!(matches!(server.stores[0].health(), Health::Failed(Error::Io { .. })));
     assert!(partition.durable_mark() < partition.log_mark());
     server.shut_down();
+}
+
+#[test]
+fn a_large_transaction_of_the_manifest_counts_only_with_its_last_frame() {
+    let server = stopped_server();
+    let (fs, shards) = (fs(&server), Path::new("/store/shards"));
+    let directory = shards.join(&fs.list_directories(shards).unwrap()[0]);
+    let [a, b] = ["manifest-a", "manifest-b"].map(|name| directory.join(name));
+    let open = || Manifest::open(&fs, &Codec::default(), &directory, 0).unwrap();
+    let id = crate::PartitionId(99);
+    let keys_in = |copy_a: &[u8], copy_b: &[u8]| {
+        fs.replace(&a, copy_a).and_then(|()| fs.replace(&b, copy_b)).unwrap();
+        open().partitions().find(|(other, ..)| *other == id).map(|(.., image)| image.lock().len())
+    };
+    let first_frame =
+        |file: &[u8], at: usize| file[..at + frame_len(&file[at..]).unwrap()].to_vec();
+
+    let mut manifest = open();
+    let before = fs.read(&b).unwrap();
+    let edits = (0..6).map(|key| Edit::Put(vec![key], vec![key; 100_000])).collect();
+    let updates = vec![Update::Partition(id, LogState::default(), edits)];
+    manifest.commit(manifest.shard().clone(), updates, &BTreeMap::new()).unwrap();
+    let appended = fs.read(&a).unwrap();
+    assert!(manifest.compact(&fs, true).unwrap());
+    let rewritten = [&a, &b].map(|path| fs.read(path).unwrap());
+
+    assert_eq!(keys_in(&appended, &before), Some(6));
+    assert_eq!(keys_in(&first_frame(&appended, before.len()), &before), None);
+    // A copy with a part of the whole state has the same sequence as the intact copy.
+    let part = first_frame(&rewritten[0], FILE_HEADER);
+    assert!(part.len() < rewritten[0].len());
+    assert_eq!(keys_in(&part, &rewritten[1]), Some(6));
 }
