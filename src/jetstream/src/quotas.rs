@@ -32,8 +32,9 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// How often a value in a stream's table is in memory: in the table, in the image of the last
 /// checkpoint, and in the checkpoint that is being written.
 pub(crate) const STORED_COPIES: usize = 3;
-/// The memory of a message id: its entry in the duplicate window, and its stored form.
-const MESSAGE_ID_BYTES: usize = 37 + STORED_COPIES * 27;
+/// The memory of a message id: 40 bytes in the duplicate window, and its stored form. That form
+/// never changes, so only one of the two checkpoints has it.
+const MESSAGE_ID_BYTES: usize = 40 + (STORED_COPIES - 1) * 28;
 /// A message of an atomic batch counts this many times, for the copies that its commit makes.
 const STAGED_COPIES: usize = 2;
 /// A shard tells the other shards its usage in multiples of this many bytes, so that most publishes

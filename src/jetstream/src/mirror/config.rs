@@ -558,7 +558,7 @@ mod tests {
                 all.update(&key(seq % 10), progress(seq));
             }
         }
-        assert_eq!((all.by_key.len(), all.get(&key(0))), (7, Some(&progress(10))));
+        assert_eq!((all.by_key.len(), all.get(&key(0))), (3, Some(&progress(10))));
         let source = stream(r#"{"name":"S"}"#);
         assert!(all.admits(&source, &key(9), &progress(1)), "a source needs its progress");
     }

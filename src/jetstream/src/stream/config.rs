@@ -192,11 +192,14 @@ impl StreamConfig {
         COPIES * metadata_size(self) + TOKEN_BYTES * tokens.sum::<usize>()
     }
 
-    /// Estimates the bytes that the stream's leader needs while the stream is empty.
+    /// Estimates the bytes that the stream's leader needs, apart from stored messages.
     pub(crate) fn memory_size(&self) -> usize {
         const FIXED: usize = 16 << 10;
         const SOURCE_BYTES: usize = 3 << 10;
-        FIXED + self.catalog_size() + SOURCE_BYTES * self.sources.len()
+        /// A file stream keeps its newest messages in memory until they fill a batch.
+        const OPEN_BATCH_BYTES: usize = 16 << 10;
+        let open_batch = if self.storage == Storage::File { OPEN_BATCH_BYTES } else { 0 };
+        FIXED + open_batch + self.catalog_size() + SOURCE_BYTES * self.sources.len()
     }
 
     /// Applies defaults and validates. `pedantic` rejects values that would otherwise be corrected.

@@ -204,7 +204,7 @@ fn try_publish(server: &mut Server, headers: &str, len: usize) -> Option<String>
 
 #[test]
 fn message_ids_and_consumers_are_limited_by_memory() {
-    let mut server = with_memory(5900, &json!({}));
+    let mut server = with_memory(4800, &json!({}));
     let mut publish = |id| try_publish(&mut server, &format!("Nats-Msg-Id: {id}"), 0);
     assert_eq!((0..50).find_map(&mut publish), None);
     assert!(publish(50).unwrap().contains("message ids"));
