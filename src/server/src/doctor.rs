@@ -139,8 +139,8 @@ impl Machine {
     }
 
     fn sockets(&self) -> Finding {
-        const COST: &str = "Latency is about the same, but messages take more CPU time, and there \
-                            are no zero-copy sends or registered buffers.";
+        const COST: &str = "Latency and CPU time are about the same, but there are no zero-copy \
+                            sends or registered buffers.";
         let kernel = &self.kernel;
         match &self.io_uring {
             Ok(()) if self.wants_epoll => warning(
