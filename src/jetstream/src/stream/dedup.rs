@@ -1,6 +1,6 @@
 //! Message deduplication: the `Nats-Msg-Id` values that a stream saw within its duplicate window.
 //!
-//! Only a keyed 128-bit digest of each id is kept, so an id takes about 40 bytes whatever its
+//! Only a keyed 128-bit digest of each id is kept, so an id takes the same memory whatever its
 //! length. The number of ids is charged to the account.
 //!
 //! The digests are also persisted in the stream's table, so that a new leader recognises a retried

@@ -35,7 +35,7 @@ pub(crate) enum Edit {
 
 /// A durable partition, as the store sees it.
 pub(crate) trait Participant {
-    /// Captures the changes since the last published checkpoint, without copying bulk data. Returns
+    /// Captures the changes since the last published checkpoint, without copying messages. Returns
     /// `None` while the state matches no log index, for example while an entry is partly applied.
     /// The store then tries again later.
     fn capture(&self) -> Option<Capture>;

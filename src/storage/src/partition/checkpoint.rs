@@ -3,7 +3,7 @@
 //! A checkpoint starts with a capture, which copies no messages. On a leader the captured state
 //! includes uncommitted entries, so the store waits until the last of those entries has committed.
 //! Only then does it publish the capture. What the manifest then has for the partition is its
-//! *image*, a small key-value map.
+//! *image*, a key-value map that includes the partition's table.
 //!
 //! Segments and the subject index have no undo log. A deposed leader therefore rolls back by
 //! reopening the image, and applies the committed entries again. For example, the checkpoint is at
