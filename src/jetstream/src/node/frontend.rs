@@ -432,7 +432,7 @@ fn response_size(
             streams.map_or(0, |streams| streams.info_bytes).min(PAGE_BYTES)
         }
         // The stream's leader may have more memory than this server, and so allow longer lists.
-        JsOp::StreamInfo if may_ask_for_lists(body) => info() + LIST_BYTES_MAX,
+        JsOp::StreamInfo if may_ask_for_lists(body) => LIST_BYTES_MAX,
         JsOp::StreamInfo | JsOp::StreamSnapshot => info(),
         JsOp::ConsumerList => PAGE_BYTES,
         // The message is encoded in Base64.
