@@ -32,6 +32,10 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// How often a value in a stream's table is in memory: in the table, in the image of the last
 /// checkpoint, and in the checkpoint that is being written.
 pub(crate) const STORED_COPIES: usize = 3;
+/// The most memory for the keys of one consumer, and for the state of one consumer in a backup:
+/// millions of keys or unacknowledged messages. The state is stored as one value of the stream's
+/// table, which cannot exceed this size.
+pub(crate) const CONSUMER_BYTES_MAX: usize = 1 << 30;
 /// The memory of a message id: 40 bytes in the duplicate window, and its stored form. That form
 /// never changes, so only one of the two checkpoints has it.
 const MESSAGE_ID_BYTES: usize = 40 + (STORED_COPIES - 1) * 28;

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::consumer_entry::ConsumerEntry;
 use crate::consumer::SequencePair;
 use crate::consumer::config::ConsumerConfig;
-use crate::consumer::keys::KEY_BYTES;
+use crate::consumer::keys::key_size;
 use crate::consumer::state::Progress;
 
 /// A decoded archive entry.
@@ -132,7 +132,7 @@ impl ConsumerState {
     /// Estimates the bytes that a consumer needs to track these deliveries.
     pub(crate) fn memory_size(&self) -> usize {
         const PER_DELIVERY: usize = 96;
-        let keys: usize = self.backlogs.iter().map(|(_, key)| KEY_BYTES + key.len()).sum();
+        let keys: usize = self.backlogs.iter().map(|(_, key)| key_size(key)).sum();
         (self.pending.len() + self.redelivered.len()) * PER_DELIVERY
             + keys
             + self.exact.as_ref().map_or(0, |exact| exact.memory_size())

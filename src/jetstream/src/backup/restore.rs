@@ -38,7 +38,7 @@ use crate::json::{self, Stamp};
 use crate::limits::Demand;
 use crate::mirror::config::read_header;
 use crate::operation::GatedBus;
-use crate::quotas::{Permit, Resource};
+use crate::quotas::{CONSUMER_BYTES_MAX, Permit, Resource};
 use crate::refusals;
 use crate::stream::Stream;
 use crate::stream::config::{ConsumerLimits, StreamConfig};
@@ -441,7 +441,12 @@ impl Restore {
                 stream.messages.skip_to(self.state.first_seq.saturating_sub(1));
             }
             Entry::Consumer(consumer) => {
-                self.consumer_bytes += consumer.state.memory_size();
+                let bytes = consumer.state.memory_size();
+                if bytes > CONSUMER_BYTES_MAX {
+                    refusals::note_bound(core, self.account, "the state of one consumer");
+                    return Err(failed("the state of a consumer exceeds 1 GiB"));
+                }
+                self.consumer_bytes += bytes;
                 self.charge_consumers(core)?;
                 stream.consumers.restore(core, &stream.log, &self.parent, *consumer)?;
             }

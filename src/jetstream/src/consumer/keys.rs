@@ -30,20 +30,24 @@ use super::options::OrderBy;
 use super::state::{Change, Progress};
 use super::{Consumer, Pick};
 use crate::core::{Core, MESSAGE_VISITS};
-use crate::quotas::{Permit, Resource};
+use crate::quotas::{CONSUMER_BYTES_MAX, Permit, Resource, STORED_COPIES};
 use crate::stream::bodies::Wait;
 use crate::stream::filters::any_matches;
 use crate::stream::log::MessageLog;
 use crate::stream::messages::Messages;
 use crate::stream::scan::SEARCH_EFFORT_MAX;
 
-/// The memory of a key besides its text, in bytes.
-pub(crate) const KEY_BYTES: usize = 256;
 /// The messages that the cursor skips in one step.
 const SKIPPED_PER_STEP: usize = 256;
 
 /// A stream sequence and a key.
 pub(crate) type KeyAt = (u64, Rc<[u8]>);
+
+/// Estimates the memory of a key, in bytes. A busy key with a backlog is stored twice.
+pub(crate) const fn key_size(key: &[u8]) -> usize {
+    const FIXED: usize = 256;
+    FIXED + (1 + 2 * STORED_COPIES) * key.len()
+}
 
 impl OrderBy {
     fn key_of(self, subject: &[u8]) -> &[u8] {
@@ -133,7 +137,7 @@ impl Keys {
 
     /// Changes the state of a key, and keeps the indexes and the quota in step. Returns the key.
     fn update(&mut self, key: &[u8], change: impl FnOnce(&mut KeyState)) -> Rc<[u8]> {
-        let size = KEY_BYTES + key.len();
+        let size = key_size(key);
         let mut bytes = self.permit.amount();
         let (key, mut state) = match self.states.remove_entry(key) {
             Some(entry) => {
@@ -261,8 +265,8 @@ impl Keys {
             // The key is new and needs quota. A consumer without busy keys may exceed the quota by
             // one key, because no acknowledgement would come to wake it.
             None => {
-                self.held.is_empty()
-                    || self.permit.allows(self.permit.amount() + KEY_BYTES + key.len())
+                let bytes = self.permit.amount() + key_size(key);
+                self.held.is_empty() || (bytes <= CONSUMER_BYTES_MAX && self.permit.allows(bytes))
             }
         }
     }
@@ -481,6 +485,15 @@ mod tests {
     }
 
     #[test]
+    fn keys_fit_into_a_value_of_the_table_however_much_memory_there_is() {
+        let account = Quotas::default().charge(AccountId::GLOBAL, Resource::KeyBytes, 0);
+        let mut keys = Keys::new(OrderBy::Subject, &account);
+        keys.acquire(b"a", 1, 1);
+        keys.permit.resize(CONSUMER_BYTES_MAX - key_size(b"b"));
+        assert!(keys.is_available(b"b") && !keys.is_available(b"bb"));
+    }
+
+    #[test]
     fn a_full_quota_allows_one_key_at_a_time() {
         let (mut quotas, resource) = (Quotas::default(), Resource::KeyBytes);
         let others =
@@ -493,7 +506,7 @@ mod tests {
         assert!(keys.is_available(b"b") && !keys.is_available(b"a"));
         keys.set_backlog(b"a", Some(2));
         keys.release(1, 1);
-        assert_eq!(quotas.used(AccountId::GLOBAL, resource), KEY_BYTES + 1);
+        assert_eq!(quotas.used(AccountId::GLOBAL, resource), key_size(b"a"));
         keys.set_backlog(b"a", None);
         assert_eq!(quotas.used(AccountId::GLOBAL, resource), 0);
     }
