@@ -770,9 +770,10 @@ class Migrate(Fixture):
         new = await self.serve(COMMAND, "new")
         config = {"num_replicas": SERVERS, "retention": "workqueue"}
         await eventually(lambda: asyncio.wait_for(create(old.client, "JOBS", **config), 5))
-        await create(old.client, "FULL", sources=[{"name": "JOBS"}], max_msgs=4, discard="new", **config)
         for _ in range(10):
             await self.publish(old.client, "JOBS.a")
+        # The jobs come first. If the fifth were a second late, nats-server would remove four itself.
+        await create(old.client, "FULL", sources=[{"name": "JOBS"}], max_msgs=4, discard="new", **config)
         await await_count(old.client, "FULL", 4)
         (replaced,) = (await ask(old.client, "CONSUMER.NAMES.JOBS"))["consumers"]
         deletions = await new.client.subscribe(f"$JS.EVENT.ADVISORY.CONSUMER.DELETED.JOBS.{replaced}")
