@@ -316,6 +316,12 @@ impl Quotas {
         self.usage(account).state()
     }
 
+    /// The kind of state that takes most of the account's memory.
+    pub(crate) fn largest_state(&self, account: AccountId) -> Resource {
+        let usage = self.usage(account);
+        Resource::STATE.into_iter().max_by_key(|kind| usage.grains(*kind)).expect("there are kinds")
+    }
+
     /// The most that the account may now hold on this shard.
     pub(crate) fn limit(&self, account: AccountId, resource: Resource) -> usize {
         self.usage(account).limit(resource)
@@ -458,6 +464,7 @@ mod tests {
         let mut lists = one.acquire(a, Resource::StartListBytes, 112 << 20).unwrap();
         assert_eq!(other.free(a, Resource::StartListBytes), 16 << 20);
         assert_eq!(other.free(a, Resource::MessageIds), (16 << 20) / MESSAGE_ID_BYTES);
+        assert_eq!(other.largest_state(a), Resource::StartListBytes);
         // A store from a larger host overdraws the memory, and all consumers can still pull.
         lists.resize(200 << 20);
         assert_eq!(other.free(a, Resource::StartListBytes), 0);

@@ -48,10 +48,12 @@ pub(crate) fn note(core: &Core, account: AccountId, resource: Resource) {
     if resource.is_state() {
         let state = core.quotas.state(account);
         let (own, others) = (state.own >> 20, state.others >> 20);
+        // Message ids, for example, can leave no memory for a new consumer.
+        let largest = core.quotas.largest_state(account).name();
         tracing::warn!(
             "JetStream refuses requests of account {name:?}: no memory is left for {what}. \
-             Its state takes {own} MiB here, and the state of other accounts {others} MiB. \
-             To allow more, give the server more memory"
+             Its state takes {own} MiB here, above all for {largest}, and the state of other \
+             accounts {others} MiB. To allow more, give the server more memory"
         );
     } else {
         tracing::warn!("JetStream refuses requests of account {name:?}: too many {what}");
