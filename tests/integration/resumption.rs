@@ -10,7 +10,7 @@ use ringmesh_test_support::{Broker, Listener, await_interest, eventually, http};
 use serde_json::json;
 
 /// Longer than any test, so that no link moves because of silence.
-const WINDOW: &str = "resume_window: \"10m\"\n";
+const WINDOW: &str = "failover_after: \"10m\"\n";
 
 /// Two servers. The second dials the first through the relay.
 struct Pair {
@@ -298,7 +298,7 @@ fn a_slow_leaf_node_without_a_session_stays_while_it_reads() {
 #[ignore = "slow"]
 fn a_silent_leaf_node_moves_at_its_ping_limit_or_after_the_window() {
     leave_silent_hub(&format!("{WINDOW}ping_interval: \"200ms\""));
-    leave_silent_hub("resume_window: \"1s\"");
+    leave_silent_hub("failover_after: \"1s\"");
 }
 
 fn leave_silent_hub(settings: &str) {

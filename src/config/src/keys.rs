@@ -198,7 +198,8 @@ impl ConfigReader {
             "unix_socket" => self.settings.unix_socket = self.unix_socket(node),
             "io" => self.set(node, |s| &mut s.io),
             "max_pending_total" => self.set(node, |s| &mut s.max_pending_total),
-            "resume_window" => self.settings.resume_window = self.take(resume_window(node)),
+            "resume" => self.set(node, |s| &mut s.resume),
+            "failover_after" => self.settings.failover_after = self.take(failover_after(node)),
             "queue_balance" => self.set(node, |s| &mut s.queue_balance),
             "sub_barrier" => self.set(node, |s| &mut s.sub_barrier),
             "strict_permissions" => self.set(node, |s| &mut s.strict_permissions),
@@ -354,15 +355,12 @@ fn lame_duck_duration(node: &Node) -> Result<i64, ConfigError> {
     Ok(nanos)
 }
 
-fn resume_window(node: &Node) -> Result<Duration, ConfigError> {
-    let nanos = match &node.value {
-        Value::Text(text) => duration::parse(text).ok(),
-        _ => decode::<i64>(node).ok().filter(|number| *number == 0),
-    };
-    let nanos = nanos.and_then(|nanos| u64::try_from(nanos).ok());
-    nanos.map(Duration::from_nanos).ok_or_else(|| {
-        node.error("resume_window must be a duration such as \"30s\", or 0 to turn it off")
-    })
+fn failover_after(node: &Node) -> Result<Duration, ConfigError> {
+    let nanos = decode::<String>(node).ok().and_then(|text| duration::parse(&text).ok());
+    let nanos = nanos.and_then(|nanos| u64::try_from(nanos).ok()).filter(|nanos| *nanos > 0);
+    nanos
+        .map(Duration::from_nanos)
+        .ok_or_else(|| node.error("failover_after must be a positive duration such as \"30s\""))
 }
 
 fn lame_duck_grace_period(node: &Node) -> Result<i64, ConfigError> {

@@ -188,9 +188,11 @@ pub struct Options {
     pub max_pending_total: u64,
     /// The memory that was detected at startup. No key sets it.
     pub memory: ProcessMemory,
-    /// `resume_window` (Ringmesh only): how long a Ringmesh peer may be silent before a leaf node
-    /// or gateway looks for another server. Zero disables the resumption of all links.
-    pub resume_window: Duration,
+    /// `resume` (Ringmesh only): whether links to Ringmesh servers resume after a fault.
+    pub resume: bool,
+    /// `failover_after` (Ringmesh only): how long a Ringmesh peer may be silent before a leaf node
+    /// or gateway looks for another server. Positive, and used only with `resume`.
+    pub failover_after: Duration,
     /// `queue_balance` (Ringmesh only).
     pub queue_balance: QueueBalance,
     /// `sub_barrier` (Ringmesh only).
@@ -397,7 +399,8 @@ impl Default for Options {
             io: Io::Auto,
             memory: ProcessMemory(MEMORY_BYTES_ASSUMED),
             max_pending_total: MEMORY_BYTES_ASSUMED / PENDING_SHARE,
-            resume_window: Duration::from_secs(30),
+            resume: true,
+            failover_after: Duration::from_secs(30),
             queue_balance: QueueBalance::SkipStuck,
             sub_barrier: SubBarrier::Local,
             enforcement: Enforcement::Compatible,

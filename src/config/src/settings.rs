@@ -117,7 +117,8 @@ pub(super) struct Settings {
     pub(super) unix_socket: Option<crate::UnixSocket>,
     pub(super) io: Option<Io>,
     pub(super) max_pending_total: Option<i64>,
-    pub(super) resume_window: Option<Duration>,
+    pub(super) resume: Option<bool>,
+    pub(super) failover_after: Option<Duration>,
     pub(super) queue_balance: Option<QueueBalance>,
     pub(super) sub_barrier: Option<SubBarrier>,
     pub(super) strict_permissions: Option<bool>,
@@ -229,7 +230,13 @@ impl Settings {
             "lame_duck_grace_period",
             self.lame_duck_grace_period,
         )?;
-        options.resume_window = self.resume_window.unwrap_or(options.resume_window);
+        options.resume = self.resume.unwrap_or(options.resume);
+        if !options.resume && self.failover_after.is_some() {
+            return Err(
+                "failover_after has no effect with resume: false: remove one of them".into()
+            );
+        }
+        options.failover_after = self.failover_after.unwrap_or(options.failover_after);
         if let Some(policy) = self.write_timeout {
             options.write_timeout = policy;
         }

@@ -73,7 +73,7 @@ pub enum Request {
 pub enum SessionLine {
     /// `+OK SESSION`: the sender's further output is framed.
     Start {
-        /// The sender's `resume_window`. It is sent in whole milliseconds.
+        /// The sender's `failover_after`. It is sent in whole milliseconds.
         window: Duration,
         /// `None` in the line of the server that has dialled.
         ticket: Option<Ticket>,

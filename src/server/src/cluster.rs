@@ -285,7 +285,7 @@ pub(super) fn mesh_options(
         export,
         client_urls: client_urls(options),
         headers: !options.no_header_support,
-        is_resumable: !options.resume_window.is_zero(),
+        is_resumable: options.resume,
         max_payload: options.max_payload,
         has_jetstream: options.jetstream.is_some(),
         domain: options

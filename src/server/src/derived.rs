@@ -430,7 +430,8 @@ fn routes(options: &Options, tls: Option<Arc<RouteTls>>) -> RouteOptions {
         compression: cluster.compression,
         thresholds: cluster.rtt_thresholds.clone(),
         barrier: options.sub_barrier == SubBarrier::Cluster,
-        resume_window: options.resume_window,
+        is_resumable: options.resume,
+        failover_after: options.failover_after,
         tls,
     }
 }

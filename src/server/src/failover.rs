@@ -1,7 +1,7 @@
 //! Looks for another server while the connection to a hub or a remote cluster is out of order.
 //!
-//! After a fault, the shard redials the address that a resumable session had. After `resume_window`
-//! of silence, the peer may be gone for good.
+//! After a fault, the shard redials the address that a resumable session had. After
+//! `failover_after` of silence, the peer may be gone for good.
 //!
 //! The control plane's task that dialled the link then tries all its URLs, and names the session in
 //! each dial. If the session's peer answers, the session resumes there. If another server answers,

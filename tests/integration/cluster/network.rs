@@ -176,20 +176,20 @@ fn high_latency_causes_no_loss_or_reordering() {
 #[test]
 #[ignore = "slow"]
 fn stalled_route_is_closed_and_reconnects() {
-    stall_a_route(0);
+    stall_a_route(Plan::without_sessions);
 }
 
 #[test]
 #[ignore = "slow"]
 fn stalled_route_with_a_session_is_closed_and_reconnects() {
-    stall_a_route(30);
+    stall_a_route(|plan| plan);
 }
 
-/// Stalls all routes between two servers whose `resume_window` is `window` seconds.
-fn stall_a_route(window: u32) {
+/// Stalls all routes between two servers.
+fn stall_a_route(configure: fn(Plan) -> Plan) {
     on_each_layout(2, |layout| {
         let (cluster, relay) =
-            relayed(Plan::new(layout).cluster("write_deadline: \"2s\"").resume_window(window));
+            relayed(configure(Plan::new(layout).cluster("write_deadline: \"2s\"")));
         let mut publisher = cluster.client(0);
         let (mut near, mut far) = (cluster.client(0), cluster.client(1));
         near.subscribe("bulk");

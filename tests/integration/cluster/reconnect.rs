@@ -36,7 +36,7 @@ fn behind_relay(layout: &Layout, top: &str) -> (Cluster, Relay) {
         }
     });
     // These tests are about routes that are established anew.
-    let cluster = plan.resume_window(0).launch();
+    let cluster = plan.without_sessions().launch();
     relay.forward_to(cluster.route_address(0));
     cluster.await_full_mesh();
     (cluster, relay)

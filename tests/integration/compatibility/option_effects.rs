@@ -241,7 +241,7 @@ fn leaf_config(remote: &str) -> String {
 /// A hub whose leaf nodes redial as soon as it is killed. With sessions, they would first wait 30 s
 /// for it to come back.
 fn hub_without_sessions(inside: &str) -> Broker {
-    Broker::new(&format!("resume_window: 0\nleafnodes {{ listen: {{leaf}}\n{inside} }}"))
+    Broker::new(&format!("resume: false\nleafnodes {{ listen: {{leaf}}\n{inside} }}"))
 }
 
 fn url(address: &str) -> String {

@@ -156,7 +156,7 @@ fn a_proxy_that_refuses_or_is_silent_is_dialled_again(kind: Kind) {
 #[test]
 fn a_session_resumes_through_the_proxy_and_a_reload_changes_it() {
     let ca = Authority::new();
-    let window = "resume_window: \"10m\"\n";
+    let window = "failover_after: \"10m\"\n";
     let hub = Broker::new(&format!("{window}leafnodes {{ listen: {{leaf}} }}"));
     let leaf = Broker::new(window);
     for proxy_ca in [None, Some(&ca)] {

@@ -29,7 +29,8 @@ pub struct Cluster {
     pub max_pending: usize,
     pub route_max_pending: usize,
     pub max_pending_total: usize,
-    pub resume_window: Duration,
+    pub is_resumable: bool,
+    pub failover_after: Duration,
 }
 
 /// A host, and its server while that is running.
@@ -59,7 +60,8 @@ impl Cluster {
             max_pending: 64 << 20,
             route_max_pending: 512 << 20,
             max_pending_total: 1 << 30,
-            resume_window: RouteOptions::default().resume_window,
+            is_resumable: true,
+            failover_after: RouteOptions::default().failover_after,
         }
     }
 
@@ -217,7 +219,7 @@ impl Cluster {
             },
             headers: true,
             max_payload: 1 << 20,
-            is_resumable: !self.resume_window.is_zero(),
+            is_resumable: self.is_resumable,
             ..MeshOptions::default()
         };
         let modes = &self.shape.compressions;
@@ -233,7 +235,8 @@ impl Cluster {
             ping_interval: self.shape.ping_interval,
             pool_size: self.shape.pool_size.unwrap_or(1),
             barrier: self.shape.barrier,
-            resume_window: self.resume_window,
+            is_resumable: self.is_resumable,
+            failover_after: self.failover_after,
             write_policy: self.shape.write_policy,
             ..RouteOptions::default()
         }

@@ -61,13 +61,15 @@ struct World {
 }
 
 impl World {
-    /// Starts a cluster. `windows` has the `resume_window` of each server, in seconds.
+    /// Starts a cluster. `windows` has the `failover_after` of each server in seconds, or 0 for
+    /// `resume: false`.
     fn start(shape: Shape, options: SimOptions, windows: &[u64]) -> Self {
         let mut cluster = Cluster::new(shape, options);
         cluster.max_pending = MAX_PENDING;
         cluster.route_max_pending = MAX_PENDING;
         for (node, window) in windows.iter().enumerate() {
-            cluster.resume_window = Duration::from_secs(*window);
+            cluster.is_resumable = *window > 0;
+            cluster.failover_after = Duration::from_secs(*window);
             cluster.start(node);
         }
         let mut world = Self { cluster, clients: Vec::new(), peak_bytes: 0 };

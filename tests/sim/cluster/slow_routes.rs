@@ -57,7 +57,7 @@ impl Pair {
         };
         let mut cluster = Cluster::new(shape, world);
         // As with a nats-server. A session would replace the stalled connection.
-        cluster.resume_window = Duration::ZERO;
+        cluster.is_resumable = false;
         (0..2).for_each(|node| cluster.start(node));
         let client = |cluster: &Cluster, node| {
             let peer = cluster.sim.world().dial(cluster.client_address(node));

@@ -51,14 +51,14 @@ const LAYOUTS: [Layout; 9] = [
 
 /// Sends requests while the victims die: by a kill or, if `is_silent`, with their hosts. Returns
 /// for each service how long after that a request still got neither a response nor "no responders".
-fn time_to_recover(seed: u64, layout: &Layout, is_silent: bool, window: u64) -> [Duration; 2] {
+fn time_to_recover(seed: u64, layout: &Layout, is_silent: bool, resume: bool) -> [Duration; 2] {
     let mut rng = Rng::new(seed).fork("death");
     let site = |&(servers, hub): &(usize, _)| Site {
         shards: (0..servers).map(|_| [1, 2, 3][rng.below(3)]).collect(),
         hub,
     };
     let sites: Vec<_> = layout.sites.iter().map(site).collect();
-    let settings = format!(r#"ping_interval: "1s", resume_window: "{window}s""#);
+    let settings = format!(r#"ping_interval: "1s", resume: {resume}"#);
     let mut network = Network::start_with(seed, &sites, true, &settings);
     let connect = |server: &usize| {
         let address = SocketAddr::new(network.addresses().nth(*server).unwrap(), CLIENT_PORT);
@@ -102,7 +102,7 @@ fn time_to_recover(seed: u64, layout: &Layout, is_silent: bool, window: u64) -> 
             !answered.contains(&inbox) || (service == "shared" && !served.contains(&inbox))
         };
         let last = (0..REQUESTS).rfind(is_lost).unwrap_or(0);
-        assert!(last + 40 < REQUESTS, "{service} does not recover with a window of {window} s");
+        assert!(last + 40 < REQUESTS, "{service} does not recover with resume: {resume}");
         SLICE * last.saturating_sub(death)
     })
 }
@@ -113,7 +113,7 @@ fn compare_recovery(usual: Range<u64>) {
         let layout = &LAYOUTS[usize::try_from(seed / 2).unwrap() % LAYOUTS.len()];
         let _hint = OnPanic(|| format!("SEEDS={seed} replays {layout:?}"));
         let [with, mut without] =
-            [30, 0].map(|window| time_to_recover(seed, layout, seed % 2 == 1, window));
+            [true, false].map(|resume| time_to_recover(seed, layout, seed % 2 == 1, resume));
         // Which cluster is nearest changes with each PING, so one run may send the group's requests
         // to the survivor by chance. `only` shows for how long the victim could have drawn them.
         if layout.sites[1..].contains(&TOP) {

@@ -51,11 +51,11 @@ impl Plan {
         self.each(|_, node| append(&mut node.top, lines))
     }
 
-    /// Sets the `resume_window` of the Ringmesh nodes; 0 turns their sessions off.
-    pub fn resume_window(self, seconds: u32) -> Self {
+    /// Turns off the resumable sessions of the Ringmesh nodes.
+    pub fn without_sessions(self) -> Self {
         self.each(|_, node| {
             if node.kind != Kind::NatsServer {
-                append(&mut node.top, &format!("resume_window: \"{seconds}s\""));
+                append(&mut node.top, "resume: false");
             }
         })
     }

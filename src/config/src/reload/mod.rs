@@ -451,7 +451,8 @@ impl Changes {
         require_unchanged("BusyPoll", old.busy_poll, new.busy_poll)?;
         require_unchanged("IO", old.io, new.io)?;
         require_unchanged("MaxPendingTotal", old.max_pending_total, new.max_pending_total)?;
-        require_unchanged("ResumeWindow", show(old.resume_window), show(new.resume_window))?;
+        require_unchanged("Resume", old.resume, new.resume)?;
+        require_unchanged("FailoverAfter", show(old.failover_after), show(new.failover_after))?;
         if old.enforcement != new.enforcement {
             return Err(needs_restart("StrictPermissions", "strict_permissions"));
         }

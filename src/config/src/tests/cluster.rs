@@ -423,15 +423,20 @@ fn conflicting_cluster_options_are_rejected() {
 }
 
 #[test]
-fn resume_window_is_a_duration_or_zero() {
-    check("resume_window: \"5s\"", |o| o.resume_window, Duration::from_secs(5));
-    check("resume_window: 0", |o| o.resume_window, Duration::ZERO);
-    assert_eq!(options("resume_window: \"30s\""), Ok(Options::default()));
-    let output =
-        "x.conf:1:0: resume_window must be a duration such as \"30s\", or 0 to turn it off";
-    for value in ["30", "\"-1s\"", "soon"] {
-        assert_eq!(diagnostics(&format!("resume_window: {value}")), output);
+fn failover_after_is_a_positive_duration() {
+    check("failover_after: \"5s\"", |o| o.failover_after, Duration::from_secs(5));
+    assert_eq!(options("resume: true, failover_after: \"30s\""), Ok(Options::default()));
+    let output = "x.conf:1:0: failover_after must be a positive duration such as \"30s\"";
+    for value in ["0", "\"0s\"", "30", "\"-1s\"", "soon"] {
+        assert_eq!(diagnostics(&format!("failover_after: {value}")), output);
     }
+}
+
+#[test]
+fn failover_after_needs_resume() {
+    check("resume: false", |o| o.resume, false);
+    let error = options("resume: false, failover_after: \"5s\"").unwrap_err();
+    assert!(error.contains("failover_after has no effect"), "{error}");
 }
 
 #[test]

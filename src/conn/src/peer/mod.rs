@@ -31,7 +31,7 @@ pub fn name_hash(name: &str) -> String {
 /// What the task that has dialled a hub or gateway must know about a fault of the link's session.
 #[derive(Debug)]
 pub enum FailoverEvent {
-    /// The peer has been silent for `resume_window`. Dials to the other URLs must name its
+    /// The peer has been silent for `failover_after`. Dials to the other URLs must name its
     /// `session`.
     Silent {
         /// The link.

@@ -31,7 +31,8 @@ impl Default for RouteOptions {
             compression: Mode::Accept,
             thresholds: Vec::new(),
             barrier: false,
-            resume_window: Duration::from_secs(30),
+            is_resumable: true,
+            failover_after: Duration::from_secs(30),
             tls: None,
         }
     }
@@ -39,6 +40,7 @@ impl Default for RouteOptions {
 
 /// The options of routes.
 #[derive(Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub struct RouteOptions {
     /// Whether clustering is enabled.
     pub enabled: bool,
@@ -70,9 +72,11 @@ pub struct RouteOptions {
     pub thresholds: Vec<Duration>,
     /// A client's PONG waits until its subscriptions have reached the whole cluster.
     pub barrier: bool,
-    /// How long a Ringmesh peer may be silent before another server may take its place. Zero turns
-    /// resumable sessions off. It applies to gateways and leaf nodes too.
-    pub resume_window: Duration,
+    /// Whether links to Ringmesh peers have resumable sessions. It applies to gateways and leaf
+    /// nodes too.
+    pub is_resumable: bool,
+    /// How long the peer of such a session may be silent before another server may take its place.
+    pub failover_after: Duration,
     /// The TLS configuration, if TLS is enabled.
     pub tls: Option<Arc<RouteTls>>,
 }

@@ -14,7 +14,7 @@
 //!
 //! Silence alone ends no session, because TCP may yet deliver everything. The shard's PING limit
 //! and write deadline bound it, as on any link. After a *window* of silence, the option
-//! `resume_window`, another server may take the peer's place.
+//! `failover_after`, another server may take the peer's place.
 //!
 //! An *attempt* is one dial of the peer. A side is *deaf* if it has waited in vain for a reply, and
 //! says so in its frames, in case only one direction has failed.

@@ -198,7 +198,7 @@ impl Connections {
         }
         // Ask for no session if resuming is turned off, or on a Unix socket. No network lies under
         // such a socket, so its failure means that the peer is gone.
-        if cx.options.routes.resume_window.is_zero() || destination.address == UNIX_PEER {
+        if !cx.options.routes.is_resumable || destination.address == UNIX_PEER {
             return false;
         }
         self.resumptions.destinations.insert(slot, destination);

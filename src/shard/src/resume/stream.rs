@@ -34,7 +34,7 @@ impl SessionKeeper<'_> {
     /// peer is gone. Without it we only wait for the peer.
     pub(crate) fn start(&mut self, slot: ConnSlot, listener: Option<Destination>) {
         let request = self.conns.resumptions.accepted.get(&slot).map(|accepted| accepted.request);
-        if request != Some(Request::New) || self.cx.options.routes.resume_window.is_zero() {
+        if request != Some(Request::New) || !self.cx.options.routes.is_resumable {
             return;
         }
         let role = if listener.is_some() { Role::Probes } else { Role::Waits };
@@ -57,7 +57,7 @@ impl SessionKeeper<'_> {
         let (Some(start), Some((link, pool))) = (start, self.conns.links.writer(slot)) else {
             return;
         };
-        let (window, now) = (self.cx.options.routes.resume_window, self.cx.now);
+        let (window, now) = (self.cx.options.routes.failover_after, self.cx.now);
         let recovery = Recovery::new(role, window, now - start, self.cx.random.f64(), now);
         let session = Resumable::new(recovery, ticket, link.take_plain_lines(pool));
         link.resumable = Some(Box::new(session));
