@@ -144,8 +144,11 @@ mod without_import {
         // A store of its own is not taken for one of nats-server.
         broker.restart();
         broker.stop();
-        let home = broker.dir().join("jetstream-ringmesh");
-        fs::rename(broker.dir().join("jetstream"), &home).unwrap();
+        let (aside, home) =
+            (broker.dir().join("aside"), broker.dir().join("jetstream/$G/ringmesh"));
+        fs::rename(broker.dir().join("jetstream"), &aside).unwrap();
+        fs::create_dir_all(home.parent().unwrap()).unwrap();
+        fs::rename(aside, &home).unwrap();
         fs::write(home.join("imported-from"), "fingerprint\n").unwrap();
         assert_names("migrate", &broker.try_restart().unwrap_err());
         fs::remove_file(home.join("imported-from")).unwrap();

@@ -19,8 +19,6 @@ pub const STORE: &str = "store";
 /// entry of the directory for an account, and fails `/healthz` if there is no such account. The
 /// account `$G` always exists, and nats-server ignores unknown entries below an account.
 pub const CONVERTED: &str = "$G/ringmesh";
-/// Where earlier builds put a converted store, beside `<store_dir>/jetstream`.
-pub const CONVERTED_BESIDE: &str = "jetstream-ringmesh";
 /// A file in [`CONVERTED`] that lists the nats-server stores that were converted. Each line has a
 /// store's fingerprint, and also its path unless that store is in the same `store_dir`.
 pub const SOURCES: &str = "imported-from";
@@ -42,8 +40,7 @@ pub fn locate(store_dir: &Path) -> PathBuf {
 }
 
 /// Whether a directory is absent or empty. One that cannot be read may hold anything.
-#[must_use]
-pub fn is_unused(directory: &Path) -> bool {
+fn is_unused(directory: &Path) -> bool {
     match fs::read_dir(directory) {
         Ok(mut entries) => entries.next().is_none(),
         Err(error) => error.kind() == ErrorKind::NotFound,
@@ -57,8 +54,7 @@ pub fn has_store(home: &Path) -> bool {
 }
 
 /// Whether the accounts of a nats-server are directly in a directory.
-#[must_use]
-pub fn has_accounts(directory: &Path) -> bool {
+fn has_accounts(directory: &Path) -> bool {
     let entries = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
     entries(directory).any(|account| {
         let path = account.path();
@@ -71,9 +67,31 @@ pub fn has_accounts(directory: &Path) -> bool {
 /// result, unless a nats-server store was converted.
 #[must_use]
 pub fn home(directory: &Path) -> PathBuf {
-    let beside = directory.ends_with(JETSTREAM).then(|| directory.with_file_name(CONVERTED_BESIDE));
-    let mut converted = beside.into_iter().chain([directory.join(CONVERTED)]);
-    converted.find(|path| path.exists()).unwrap_or_else(|| directory.into())
+    let converted = directory.join(CONVERTED);
+    if converted.exists() { converted } else { directory.into() }
+}
+
+/// Fails if a development build has converted a store into `jetstream-ringmesh`, in or beside
+/// `directory`, which is `<store_dir>/jetstream`. A server that overlooked that store would start
+/// empty or import the originals again, and lack the messages stored since the first import.
+///
+/// # Errors
+/// The text tells the operator where to move the store.
+pub fn refuse_misplaced(directory: &Path) -> Result<(), String> {
+    // `store_dir` may itself end in `jetstream`; see `locate`.
+    let named = directory.ancestors().take_while(|path| path.ends_with(JETSTREAM));
+    for parent in named.filter_map(Path::parent).chain([directory]) {
+        let misplaced = parent.join("jetstream-ringmesh");
+        if misplaced.exists() {
+            return Err(format!(
+                "'{}' is where development builds kept an imported store. To use that store, \
+                 rename it to '{}'. To go on without its messages, move it elsewhere",
+                misplaced.display(),
+                directory.join(CONVERTED).display()
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// The bytes of the files below a directory.

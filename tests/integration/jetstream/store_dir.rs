@@ -53,27 +53,28 @@ fn a_store_of_nats_server_is_found_before_and_after_its_import() {
 
 #[cfg(feature = "migrate")]
 #[test]
-fn an_imported_store_beside_the_originals_stays_in_use() {
+fn the_imported_store_of_a_development_build_is_refused_until_it_is_moved() {
     let dir = tempfile::tempdir().unwrap();
     let inner = dir.path().join("jetstream");
+    let home = inner.join("$G/ringmesh");
     assert_eq!(append(Kind::NatsServer, dir.path()), 1);
     assert_eq!(append(Kind::DEFAULT, dir.path()), 2);
-    std::fs::rename(inner.join("$G/ringmesh"), dir.path().join("jetstream-ringmesh")).unwrap();
+    let assert_refused = |parent: &Path| {
+        let misplaced = parent.join("jetstream-ringmesh");
+        std::fs::rename(&home, &misplaced).unwrap();
+        for store_dir in [dir.path(), &inner].map(|path| path.to_str().unwrap()) {
+            let server = Broker::try_with_args(Kind::DEFAULT, "", &["-js", "-sd", store_dir]);
+            let import = Kind::DEFAULT.run(&["store", "import", store_dir], dir.path());
+            for error in [server.err().unwrap(), String::from_utf8(import.stderr).unwrap()] {
+                assert!(error.contains(&format!("'{}' is where", misplaced.display())), "{error}");
+            }
+        }
+        std::fs::rename(&misplaced, &home).unwrap();
+    };
+    assert_refused(dir.path());
+    assert_refused(&inner);
+    // Without the originals, a server that overlooked the store would start empty.
+    std::fs::remove_dir_all(inner.join("$G/streams")).unwrap();
+    assert_refused(dir.path());
     assert_eq!(append(Kind::DEFAULT, dir.path()), 3);
-    assert_eq!(append(Kind::DEFAULT, &inner), 4);
-}
-
-#[cfg(feature = "migrate")]
-#[test]
-fn files_that_contain_their_imported_store_are_not_imported_again() {
-    let dir = tempfile::tempdir().unwrap();
-    let inner = dir.path().join("jetstream");
-    assert_eq!(append(Kind::NatsServer, dir.path()), 1);
-    assert_eq!(append(Kind::DEFAULT, &inner), 2);
-    std::fs::rename(inner.join("$G/ringmesh"), inner.join("jetstream-ringmesh")).unwrap();
-    start(Kind::DEFAULT, &inner).await_log("jetstream-ringmesh', which is Ringmesh's store");
-    let args = ["-js", "-sd", dir.path().to_str().unwrap()];
-    let log = Broker::try_with_args(Kind::DEFAULT, "", &args).err().unwrap();
-    assert!(log.contains("have been imported before"), "{log}");
-    assert_eq!(append(Kind::DEFAULT, &inner), 3);
 }

@@ -31,9 +31,7 @@ use std::cell::Cell;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use ringmesh_base::store_dir::{
-    CONVERTED_BESIDE, SOURCES, has_accounts, has_store, home, is_unused,
-};
+use ringmesh_base::store_dir::{SOURCES, home};
 use ringmesh_storage::Encryption;
 
 use self::blocks::Event;
@@ -119,9 +117,6 @@ const CLUSTERED: &str = "this is the store of a nats-server cluster, or this ser
     The two do not replicate to each other, so servers cannot be replaced one by one. Start \
     nats-server here again, stop the whole cluster, and run `ringmesh store import --into NEW_DIR` \
     with the store_dir of every server";
-const IMPORTED_BEFORE: &str = "these files have been imported before, into jetstream-ringmesh among \
-    them, which may have newer messages. To use that store, set store_dir to this directory. To \
-    import the files again, move jetstream-ringmesh away";
 const CHANGED: &str = "the files have changed during the import. Stop nats-server first";
 const EMPTY: &str = "no nats-server streams are stored here. Name the server's store_dir";
 
@@ -312,11 +307,6 @@ fn is_due(directory: &Path, is_clustered: bool) -> Result<bool> {
     if layout.is_empty() {
         return Ok(false);
     }
-    // An earlier build has run with `directory` as its `store_dir`. A second import would lack the
-    // messages stored since then.
-    if has_store(&directory.join(CONVERTED_BESIDE)) {
-        return Err(Error::Refused(directory.into(), IMPORTED_BEFORE));
-    }
     // `groups` are nats-server's Raft groups, which only a member of a cluster has.
     if is_clustered || !layout.groups.is_empty() {
         return Err(Error::Refused(directory.into(), CLUSTERED));
@@ -331,10 +321,6 @@ fn warn_of_originals(directory: &Path, encryption: Option<&Encryption>) {
     if home == directory {
         return;
     }
-    // An earlier build may have converted accounts that are directly in `store_dir`.
-    let store_dir = target::parent_of(directory);
-    let is_above = is_unused(directory) && has_accounts(store_dir);
-    let directory = if is_above { store_dir } else { directory };
     let Some(layout) = Layout::read(directory).ok().filter(|layout| !layout.is_empty()) else {
         return;
     };

@@ -119,7 +119,7 @@ fn label(account: &str, stream: &str) -> String {
 
 /// The directories of the streams in `layout` that the conversion into `home` has left out.
 pub(super) fn find_skipped<'a>(home: &Path, layout: &'a Layout) -> Vec<&'a Path> {
-    // A store that an earlier build has converted has no such file.
+    // The list only feeds a warning, so an unreadable list must not stop the server.
     let lines = fs::read_to_string(home.join(SKIPPED)).unwrap_or_default();
     let skipped: BTreeSet<_> = lines.lines().collect();
     let streams = layout.streams.iter();
@@ -199,7 +199,7 @@ pub(super) fn find_changed_source(target: &Path) -> Result<Option<PathBuf>> {
     Ok(None)
 }
 
-pub(super) fn parent_of(directory: &Path) -> &Path {
+fn parent_of(directory: &Path) -> &Path {
     directory
         .parent()
         .filter(|parent| !parent.as_os_str().is_empty())

@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use ringmesh_base::store_dir::{STORE, home};
+use ringmesh_base::store_dir::{STORE, home, refuse_misplaced};
 use rustix::fs::{Access, AtFlags, CWD, accessat, fstatfs};
 use tempfile::Builder;
 
@@ -38,8 +38,9 @@ impl Trial {
     /// Tries `<store_dir>/jetstream`, which need not exist.
     ///
     /// # Errors
-    /// If a server could not create the directory, or not write in it.
+    /// If a server would refuse the directory, or could not create it or write in it.
     pub(super) fn run(configured: &Path) -> Result<Self, String> {
+        refuse_misplaced(configured)?;
         let directory = home(configured);
         Self::run_in(&directory).map_err(|error| {
             format!(

@@ -22,7 +22,7 @@ use ringmesh_base::ids::ShardId;
 use ringmesh_base::jetstream::JetStreamOptions;
 use ringmesh_base::memory::MemoryShare;
 use ringmesh_base::secrets::Secrets;
-use ringmesh_base::store_dir::{STORE, has_store, home};
+use ringmesh_base::store_dir::{STORE, has_store, home, refuse_misplaced};
 use ringmesh_jetstream::{JetStream, SharedState};
 use ringmesh_ring::Clocks;
 use ringmesh_ring::file::{Disk, LocalDisk};
@@ -208,6 +208,7 @@ impl StoreDir {
         if options.store_dir == std::env::temp_dir().join("nats/jetstream") {
             tracing::warn!("Temporary storage directory used, data could be lost on system reboot");
         }
+        refuse_misplaced(&options.store_dir).map_err(cannot_start)?;
         import::at_startup(&options, encryption).map_err(cannot_start)?;
         let (path, lock) = acquire(&home(&options.store_dir), &options.domain)?;
         tracing::info!("  Store Directory: \"{}\"", path.display());

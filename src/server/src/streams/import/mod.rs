@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use indicatif::ProgressBar;
 use ringmesh_base::jetstream::JetStreamOptions;
-use ringmesh_base::store_dir::home;
+use ringmesh_base::store_dir::{home, refuse_misplaced};
 use ringmesh_config::Options;
 use ringmesh_jetstream::convert::{self, Conversion, Progress};
 use ringmesh_storage::Encryption;
@@ -68,6 +68,7 @@ pub(super) fn run(
         Progress::Loss(text) => print(bar, &format!("not carried over: {text}")),
     };
     let failed = |error: convert::Error| printable(&error.to_string());
+    refuse_misplaced(target)?;
     if is_dry_run {
         let count = conversion.dry_run(&mut report).map_err(failed)?;
         return Ok(format!("{count} streams can be imported. Nothing was written"));
