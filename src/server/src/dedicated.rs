@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use ringmesh_base::files::os_error;
 use ringmesh_base::ids::ShardId;
-use ringmesh_config::Options;
+use ringmesh_config::{BusyPoll, Options};
 use ringmesh_ring::cpus;
 use rustix::process::{Resource, getrlimit};
 
@@ -55,6 +55,18 @@ pub(super) fn pin_shard(shard_cpus: &[usize], shard: ShardId) -> Result<(), Stri
     })?;
     tracing::info!("Shard {shard} runs on CPU {cpu}");
     Ok(())
+}
+
+/// Logs how the shards poll, so that an operator can confirm that the option has taken effect.
+pub(super) fn announce_polling(options: &Options) {
+    match options.busy_poll {
+        BusyPoll::Off => {}
+        BusyPoll::Always => tracing::info!("Busy polling: always; each shard takes a core"),
+        time @ BusyPoll::For(_) => tracing::info!("Busy polling: for {time} after each arrival"),
+    }
+    if let Some(time) = options.napi_busy_poll {
+        tracing::info!("Busy polling: the network card, for {}us in each wait", time.as_micros());
+    }
 }
 
 /// Calls `enable` with the microseconds of `napi_busy_poll`, if that is set.

@@ -211,6 +211,7 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
     )?;
     tracing::info!("Using {} for sockets: {}", identity.io.name(), identity.io.reason);
     capacity::announce(&loaded.options, count);
+    dedicated::announce_polling(&loaded.options);
     // The Unix sockets listen now, so the locks that kept other servers from their paths can go.
     socket_files.unlock();
     dedicated::lock_memory(&loaded.options, shards.count())?;

@@ -53,6 +53,7 @@ fn the_server_polls_only_when_told_to() {
     for (config, polls) in [("", false), ("busy_poll: always", true)] {
         let config = format!("http: \"127.0.0.1:-1\"\n{config}");
         let broker = Broker::with_config(Kind::Ringmesh { shards: 1 }, &config);
+        assert_eq!(broker.log().contains("Busy polling: always"), polls);
         let mut client = broker.client();
         for _ in 0..200 {
             client.flush();
