@@ -4,26 +4,28 @@
 
 use std::path::Path;
 
-/// A newcomer follows these steps from file to file.
+/// A newcomer follows these functions, types and fields from file to file.
 #[test]
-fn the_functions_that_the_architecture_names_are_there() {
+fn the_items_that_the_architecture_names_are_there() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let text = std::fs::read_to_string(root.join("ARCHITECTURE.md")).unwrap();
     let mut steps = 0;
     for line in text.lines().filter(|line| line.starts_with("| ")) {
         let cells: Vec<_> = line.split(" | ").collect();
-        let [_, file, functions] = cells[..] else { continue };
+        let [_, file, items, ..] = cells[..] else { continue };
         let file = file.trim_matches('`');
         if !file.ends_with(".rs") {
             continue;
         }
         let source = std::fs::read_to_string(root.join(file)).expect(file);
-        for function in functions.split('`').skip(1).step_by(2) {
-            let is_there =
-                ["(", "<"].iter().any(|next| source.contains(&format!("fn {function}{next}")));
-            assert!(is_there, "ARCHITECTURE.md names {function} in {file}");
+        for item in items.split('`').skip(1).step_by(2) {
+            let definitions = [("fn", "("), ("fn", "<"), ("struct", " "), ("pub", ":")];
+            let is_there = definitions
+                .iter()
+                .any(|(keyword, next)| source.contains(&format!("{keyword} {item}{next}")));
+            assert!(is_there, "ARCHITECTURE.md names {item} in {file}");
             steps += 1;
         }
     }
-    assert!(steps > 10, "only {steps} functions are named");
+    assert!(steps > 40, "only {steps} items are named");
 }
