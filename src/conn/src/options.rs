@@ -208,19 +208,23 @@ impl EngineOptions {
         let default = self.accounts.get(account).default_js_domain.as_deref();
         let configured = self.mqtt.as_ref().map(|mqtt| &*mqtt.js_domain);
         let named = default.into_iter().chain(configured).find(|domain| !domain.is_empty());
-        named.unwrap_or_else(|| self.own_domain())
+        // An empty default stands for a JetStream without a domain, across a leaf node connection.
+        named.or(default).unwrap_or_else(|| self.own_domain())
     }
 
-    /// Whether an account's MQTT streams are in another domain than this server.
+    /// Whether an account's MQTT streams are in a named domain other than this server's.
     #[must_use]
     pub fn has_remote_mqtt_store(&self, account: AccountId) -> bool {
-        self.mqtt.is_some() && self.mqtt_domain(account) != self.own_domain()
+        self.mqtt.is_some() && !["", self.own_domain()].contains(&self.mqtt_domain(account))
     }
 
     /// Whether this server has JetStream, and would keep an account's MQTT streams there.
     #[must_use]
     pub(crate) fn has_local_mqtt_store(&self, account: AccountId) -> bool {
+        let settings = self.accounts.get(account);
+        let uses_other_side = settings.shares_jetstream_api() && !settings.jetstream;
         self.jetstream.is_some()
+            && !uses_other_side
             && !self.has_remote_mqtt_store(account)
             && !self.maps_mqtt_store_away(account)
     }

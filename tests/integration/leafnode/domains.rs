@@ -16,6 +16,7 @@ on_each_kind! {
     an_account_without_jetstream_leaves_its_default_domain_to_the_leaf_node
     mqtt_keeps_its_state_in_js_domain
     mqtt_follows_a_mapping_of_the_api
+    mqtt_follows_an_empty_default_js_domain
     a_domain_on_both_sides_is_served_locally
 }
 
@@ -104,6 +105,20 @@ fn an_account_without_jetstream_leaves_its_default_domain_to_the_leaf_node(kind:
     eventually("the API is reachable", || !client.has_no_responders("$JS.API.INFO"));
     client.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
     assert_eq!(leaf.client().js_ok("STREAM.NAMES", "")["streams"], json!(["S"]));
+}
+
+/// The leaf node has JetStream, but not for the device's account.
+fn mqtt_follows_an_empty_default_js_domain(kind: Kind) {
+    for (of_hub, domain) in HUBS.into_iter().zip(["site", ""]) {
+        let hub = hub(of_hub, "", "");
+        let more = format!(
+            "jetstream {{ store_dir: {{dir}}, domain: {domain:?} }}, mqtt {{ listen: {{mqtt}} }}
+             accounts {{ SITE {{ jetstream: on }} }}, default_js_domain {{ \"$G\": \"\" }}"
+        );
+        let leaf = leaf(kind, &hub, &more, "$JS.API.INFO");
+        let _device = Device::connect(&leaf, &Options::persistent("meter"));
+        assert_eq!(hub.client().js_ok("STREAM.INFO.$MQTT_sess", "")["state"]["messages"], 1);
+    }
 }
 
 fn mqtt_keeps_its_state_in_js_domain(kind: Kind) {

@@ -404,7 +404,9 @@ impl Outbound {
         session.state.init_leaf().connect = LeafConnect {
             name: info.server_name.clone(),
             isolate: self.hub.is_isolated,
-            jetstream: info.jetstream,
+            // INFO does not say whether the account has JetStream at the hub. If we share our API,
+            // the hub may keep its MQTT sessions here.
+            jetstream: info.jetstream && !view.account.shares_jetstream_api,
             ..LeafConnect::default()
         };
         let connect = HubConnect {
