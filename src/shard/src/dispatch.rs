@@ -410,12 +410,14 @@ impl Reloader<'_> {
 
     /// Applies the permissions and limits that a reload has given a session.
     pub(super) fn on_identity_changed(&mut self, slot: ConnSlot, identity: Identity) {
-        let changes_only_rate = self.conns.sessions.get(slot).is_some_and(|session| {
+        // Any new JWT of an account gets here, even if it only revokes another user.
+        let keeps_handshake = self.conns.sessions.get(slot).is_some_and(|session| {
             session.has_rights_of(&identity)
-                && session.identity_limits.differs_only_in_rate(identity.limits)
+                && (session.identity_limits == identity.limits
+                    || session.identity_limits.differs_only_in_rate(identity.limits))
         });
         match self.conns.protocol(slot) {
-            Some(Protocol::Leaf) if changes_only_rate => self.login().open_session(slot, identity),
+            Some(Protocol::Leaf) if keeps_handshake => self.login().open_session(slot, identity),
             // A leaf node learns its permissions in the handshake, so it has to reconnect.
             Some(Protocol::Leaf) => self.closer().close(slot, CloseReason::ClientClosed.into()),
             Some(Protocol::Client | Protocol::Mqtt | Protocol::Gateway) | None => {

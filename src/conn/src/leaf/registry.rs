@@ -56,6 +56,13 @@ pub(super) fn lock(registry: &Mutex<Registry>) -> MutexGuard<'_, Registry> {
 }
 
 impl Registry {
+    /// How many connections of this server count towards an account's limit of leaf nodes.
+    pub fn count(registry: &Mutex<Self>, account: AccountId) -> usize {
+        let mut registry = lock(registry);
+        let connections = registry.of(account);
+        connections.inbound.len() + connections.outbound.len()
+    }
+
     /// The connections of an account.
     pub(super) fn of(&mut self, account: AccountId) -> &mut Connections {
         self.accounts.entry(account).or_default()

@@ -19,6 +19,7 @@ use ringmesh_auth::{HashJob, Recheck};
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_conn::EngineOptions;
+use ringmesh_conn::leaf::Registry;
 use ringmesh_routing::outbound::Closing;
 
 use super::expiry::expired;
@@ -152,9 +153,15 @@ impl Reloader<'_> {
         // only the rate needs no further action.
         let has_changed = client.limits != limits && !client.limits.differs_only_in_rate(limits);
         if client.kind.is_leaf() {
+            let is_excess = |max: u32| {
+                let room = max.saturating_sub(now.connections.remote_leafs());
+                Registry::count(&self.cx.shared.leafs, client.account) > room as usize
+            };
             // A leaf node learns its payload limit in the handshake, so it has to reconnect.
             if has_changed {
                 self.closer().close(slot, CloseReason::ClientClosed.into());
+            } else if now.leafs_max != before.leafs_max && now.leafs_max.is_some_and(is_excess) {
+                self.closer().close(slot, CloseReason::MaxAccountConnectionsExceeded.into());
             }
         } else if has_changed || now.connections != before.connections {
             self.recheck_limits(slot);
