@@ -146,15 +146,9 @@ impl Trust {
     /// The account to look up, if a newer JWT of that account might admit the user that was
     /// rejected.
     pub(super) fn account_to_look_up(&self, jwt: &str, reason: &JwtRejection) -> Option<Box<str>> {
-        let is_unknown = matches!(reason, JwtRejection::UnknownAccount);
-        // With `Shared`, updates are pushed to this server, so only an unknown account is worth a
-        // lookup. With `OnDemand`, our copy of an expired account JWT may also have been renewed.
-        let may_help = match self.accounts.discovery {
-            Discovery::Configured | Discovery::Pushed => false,
-            Discovery::Shared => is_unknown,
-            Discovery::OnDemand => is_unknown || matches!(reason, JwtRejection::Account(_)),
-        };
-        if !may_help {
+        // An account whose JWT has expired here may have been renewed.
+        let may_help = matches!(reason, JwtRejection::UnknownAccount | JwtRejection::Account(_));
+        if !may_help || self.accounts.discovery == Discovery::Configured {
             return None;
         }
         let user = Jwt::<User>::decode_again(jwt).ok()?;

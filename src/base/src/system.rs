@@ -10,6 +10,21 @@ use crate::report::{ConnectionKind, ConnectionReport};
 /// The subject of an auth callout's rejections, in the account of its service.
 pub const ACCOUNT_AUTH_ERRORS: &str = "$SYS.ACCOUNT.CLIENT.AUTH.ERR";
 
+/// The subject on which a full resolver is asked for all its account JWTs.
+pub const PACK_SUBJECT: &str = "$SYS.REQ.CLAIMS.PACK";
+/// The queue group in which full resolvers subscribe to [`PACK_SUBJECT`].
+pub const PACK_QUEUE: &str = "responder";
+
+/// What has happened to a connection that leads to another full resolver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResolverLink {
+    /// A resolver has become reachable. That can happen repeatedly on one connection, if the
+    /// resolver is not on the peer itself but behind it.
+    Up,
+    /// The connection has closed.
+    Closed,
+}
+
 /// A connect, disconnect or authentication failure.
 #[derive(Debug)]
 pub struct ClientEvent {

@@ -29,6 +29,11 @@ impl Refusals {
     /// Counts a refusal, and returns whether to log it.
     fn count(&self, account: AccountId, name: &'static str, now: Time) -> bool {
         self.total.set(self.total.get() + 1);
+        self.is_due(account, name, now)
+    }
+
+    /// Whether to log a refusal of this kind now. If so, restarts its interval.
+    pub(crate) fn is_due(&self, account: AccountId, name: &'static str, now: Time) -> bool {
         let mut all = self.quiet_until.borrow_mut();
         let quiet_until = all.entry((account, name)).or_insert(now);
         let is_due = *quiet_until <= now;

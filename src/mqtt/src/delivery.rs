@@ -16,6 +16,7 @@ use std::any::Any;
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use ringmesh_auth::permissions::Rule;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::subject::Subject;
 use ringmesh_proto::headers;
@@ -201,6 +202,7 @@ impl MqttAdapter {
         }
         // Not every subject can be written as an MQTT topic.
         if !topic::write(subject, &mut self.topic) {
+            outlet.withhold(Rule::NoTopic);
             return false;
         }
         // A message that is in flight with QoS 2 keeps that QoS, even if the subscription has been

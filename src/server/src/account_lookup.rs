@@ -1,10 +1,13 @@
 //! Fetches the JWT of an account that this server does not have yet.
 //!
 //! In operator mode, a client can log in to an account that the server has never seen. The login
-//! then waits while the server asks an *account server* by HTTP (the URL resolver), or asks full
-//! resolvers on other servers through the system account. A *load* fetches the account, and also
-//! every missing account that it imports from. All of them take effect together, so that the first
-//! client already has its imports.
+//! then waits while the server asks an *account server* by HTTP (the URL resolver), or tries its
+//! resolver's directory and then asks the full resolvers in the system account. A *load* fetches
+//! the account, and also every missing account that it imports from. All of them take effect
+//! together, so that the first client already has its imports.
+//!
+//! A cache also loads its accounts again when a link to a full resolver comes up, because it has
+//! missed the pushes, and so the revocations, of the time in which it was cut off.
 //!
 //! A peer that has not authenticated can cause a load just by naming an account, so the work is
 //! bounded:
@@ -24,17 +27,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use ringmesh_auth::account::Discovery;
 use ringmesh_auth::jwt::{self, Jwt};
-use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::AccountId;
-use ringmesh_base::system::Scope;
-use ringmesh_config::{OperatorOptions, Options, Resolver, RouteUrl};
+use ringmesh_base::system::{ResolverLink, Scope};
+use ringmesh_config::{Options, Resolver, RouteUrl};
 use ringmesh_proto::headers;
-use ringmesh_routing::router::{Delivered, InternalId};
+use ringmesh_routing::router::{Delivered, Delivery, InternalId};
 use ringmesh_shard::{AccountRequest, InternalCommand, ShardCommand};
 use ringmesh_transport::tls::TlsConnector;
-use tokio::sync::watch;
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::timeout;
 use url::Url;
@@ -44,6 +45,7 @@ use super::descriptors::Shares;
 use super::fair_queue::{FairSlots, Source};
 use super::http::Client;
 use super::logins::{LoginTasks, Registration};
+use super::system::SystemEvents;
 
 /// Maximum requests to full resolvers that await their first response. More could overflow the
 /// queue of a resolver's control plane.
@@ -55,7 +57,7 @@ const REQUEST_PATIENCE: Duration = Duration::from_millis(50);
 const CONNECTION_PATIENCE: Duration = Duration::from_millis(500);
 /// The size limit of a JWT from the account server. A valid JWT has at most 1 MiB.
 const JWT_BYTES_MAX: usize = (1 << 20) + (64 << 10);
-/// Maximum exporters that are looked up at once for one account.
+/// Maximum lookups at once for the exporters of one account, or for the refresh of a cache.
 const PARALLEL_MAX: usize = 16;
 
 /// An account JWT from a trusted operator, decoded and as text.
@@ -67,12 +69,21 @@ pub(super) struct Lookups {
     loads: RefCell<BTreeMap<Box<str>, Load>>,
     /// The prefix of reply subjects, which end in the number of the request.
     inbox: String,
-    /// The first non-empty response to each request. It is empty until a resolver that has the
-    /// account responds.
-    requests: RefCell<BTreeMap<u64, watch::Sender<String>>>,
+    requests: RefCell<BTreeMap<u64, watch::Sender<Responses>>>,
     last_request: Cell<u64>,
     request_slots: Rc<FairSlots>,
     connection_slots: Rc<FairSlots>,
+    /// Signals that a link to a full resolver has come up.
+    link_up: Notify,
+}
+
+/// The responses to one request to the full resolvers.
+#[derive(Default)]
+struct Responses {
+    /// The first JWT.
+    jwt: Option<String>,
+    /// How many resolvers have responded that they lack the account.
+    empty: usize,
 }
 
 /// A load in progress. It is cancelled when the last receiver of `done` is dropped.
@@ -93,11 +104,11 @@ impl Lookups {
             last_request: Cell::new(0),
             request_slots: FairSlots::new(REQUESTS_MAX),
             connection_slots: FairSlots::new(Shares::current().account_server()),
+            link_up: Notify::new(),
         }
     }
 
-    /// Removes the responses of full resolvers from `messages`. An empty response does not end a
-    /// lookup: it comes from a resolver that lacks the account, and another may have it.
+    /// Removes the responses of full resolvers from `messages`.
     pub(super) fn take_responses(&self, messages: &mut Vec<Delivered>) {
         for response in
             messages.extract_if(.., |message| message.subscription == InternalId::LookupResponses)
@@ -107,29 +118,27 @@ impl Lookups {
             let number = number.strip_prefix(&*self.inbox).and_then(|digits| digits.parse().ok());
             let requests = self.requests.borrow();
             if let Some(sender) = number.and_then(|number| requests.get(&number))
-                && sender.borrow().is_empty()
+                && sender.borrow().jwt.is_none()
             {
-                sender.send_replace(String::from_utf8_lossy(payload).into_owned());
+                sender.send_modify(|responses| match payload {
+                    [] => responses.empty += 1,
+                    text => responses.jwt = Some(String::from_utf8_lossy(text).into_owned()),
+                });
             }
         }
     }
 
-    /// Completes when the account is loaded or its lookup has failed. Completes at once unless the
-    /// resolver is on demand.
-    pub(super) async fn load(control: &Rc<Control>, account: &str) {
-        completion(Self::start(control, account)).await;
-    }
-
-    /// Like [`load`](Self::load), unless the account is loaded already.
+    /// Completes when the account is loaded or its lookup has failed. Completes at once if the
+    /// account is loaded already, or if there is no resolver that could look it up.
     pub(super) async fn load_missing(control: &Rc<Control>, account: &str) {
         if !control.has_account_jwt(account) {
-            Self::load(control, account).await;
+            completion(Self::start(control, account)).await;
         }
     }
 
-    /// Starts to load an account with an on-demand resolver, or joins the load in progress.
+    /// Starts to load an account that the server itself needs, or joins the load in progress.
     pub(super) fn start(control: &Rc<Control>, account: &str) -> Option<watch::Receiver<()>> {
-        control.options().operator.as_ref().filter(|operator| operator.resolver.is_on_demand())?;
+        control.resolver_api()?;
         let done = Self::start_or_join(control, account, Source::default())?;
         control.lookups.loads.borrow_mut().get_mut(account)?.own = Some(done.clone());
         Some(done)
@@ -176,23 +185,33 @@ impl Lookups {
         });
     }
 
-    /// Subscribes to the responses of full resolvers, if this server looks accounts up there. A
-    /// cache resolver does, and with `Discovery::Shared` so does a login whose account is missing.
-    pub(super) fn subscribe(&self, control: &Control) {
-        let is_cache = |operator: &OperatorOptions| matches!(operator.resolver, Resolver::Cache(_));
-        let is_shared = control.derived().accounts.discovery == Discovery::Shared;
-        if is_shared || control.options().operator.as_ref().is_some_and(is_cache) {
-            control.send_to_first(ShardCommand::Internal(InternalCommand::Subscribe {
-                id: InternalId::LookupResponses,
-                account: AccountId::SYSTEM,
-                subject: format!("{}*", self.inbox).into_bytes().into(),
-                queue: None,
-                scope: Scope::Cluster,
-            }));
+    /// Subscribes to the responses of full resolvers if this server looks accounts up there, and
+    /// starts to keep a cache current.
+    pub(super) fn begin(control: &Rc<Control>) {
+        match control.options().operator.as_ref().map(|operator| &operator.resolver) {
+            Some(Resolver::Memory | Resolver::Url(_)) | None => return,
+            Some(Resolver::Full(_)) => {}
+            Some(cache @ Resolver::Cache(_)) => {
+                spawn_local(keep_current(Rc::clone(control), cache.timeout()));
+            }
+        }
+        control.send_to_first(ShardCommand::Internal(InternalCommand::Subscribe {
+            id: InternalId::LookupResponses,
+            account: AccountId::SYSTEM,
+            subject: format!("{}*", control.lookups.inbox).into_bytes().into(),
+            queue: None,
+            scope: Scope::Cluster,
+        }));
+    }
+
+    pub(super) fn on_resolver_link(&self, change: ResolverLink) {
+        if change == ResolverLink::Up {
+            self.link_up.notify_one();
         }
     }
 
-    /// Requests an account's JWT from the full resolvers.
+    /// Requests an account's JWT from the full resolvers. Fails as soon as all of them have
+    /// responded that they lack it.
     async fn request(
         &self,
         control: &Control,
@@ -208,27 +227,34 @@ impl Lookups {
         let slot =
             timeout(limit, self.request_slots.acquire(source)).await.map_err(|_| timed_out())?;
         let number = self.last_request.replace(self.last_request.get() + 1);
-        let (sender, mut receiver) = watch::channel(String::new());
+        let (sender, mut receiver) = watch::channel(Responses::default());
         let _registration = Registration::new(&self.requests, number, sender);
-        control.send_to_first(ShardCommand::Internal(InternalCommand::Publish {
-            principal: Principal::Server,
-            account: AccountId::SYSTEM,
-            subject: format!("$SYS.REQ.ACCOUNT.{account}.CLAIMS.LOOKUP").into_bytes(),
-            reply: Some(format!("{}{number}", self.inbox).into_bytes()),
-            header_len: 0,
-            body: b"\r\n".to_vec(),
-        }));
-        // Free the slot at the first response, even an empty one, or when other requests have to
-        // wait for it. Then keep waiting for a JWT, without the slot.
+        let (respond, recipients) = oneshot::channel();
+        control.send_to_first(ShardCommand::RequestAccount {
+            account: account.into(),
+            reply: format!("{}{number}", self.inbox).into_bytes(),
+            // The lookup may have been cancelled meanwhile.
+            respond: Box::new(|delivery| respond.send(delivery).unwrap_or_default()),
+        });
         let response = async {
+            let recipients = recipients.await.ok()?;
+            let is_complete = |responses: &Responses| {
+                responses.jwt.is_some() || responses.empty >= expected(control, recipients)
+            };
+            // Free the slot at the first response of another server, even an empty one, or when
+            // other requests have to wait for it. Then keep waiting for a JWT, without the slot.
+            let is_answered = |responses: &Responses| {
+                responses.empty > recipients.own as usize || is_complete(responses)
+            };
             tokio::select! {
-                _ = receiver.changed() => {}
+                _ = receiver.wait_for(is_answered) => {}
                 () = slot.contended(REQUEST_PATIENCE) => {}
             }
             drop(slot);
-            receiver.wait_for(|text| !text.is_empty()).await.ok().map(|text| text.clone())
+            receiver.wait_for(is_complete).await.ok()?.jwt.clone()
         };
-        timeout(limit, response).await.ok().flatten().ok_or_else(timed_out)
+        let jwt = timeout(limit, response).await.map_err(|_| timed_out())?;
+        jwt.ok_or_else(|| format!("account jwt of {account} not found"))
     }
 
     /// Runs a request to the account server once it may have a connection.
@@ -246,6 +272,44 @@ impl Lookups {
             () = slot.contended(CONNECTION_PATIENCE) => Err(overloaded()),
         }
     }
+}
+
+/// How many responses to expect to a request that went to `recipients`, among which may be this
+/// server's own resolver.
+fn expected(control: &Control, recipients: Delivery) -> usize {
+    let own = recipients.own as usize;
+    if (Delivery { own: 0, ..recipients }).has_no_recipient() {
+        return own;
+    }
+    // If no other server is known, the recipient may be a client that serves JWTs.
+    own + control.system.as_ref().map_or(0, SystemEvents::other_resolvers).max(1)
+}
+
+/// Refreshes a cache whenever a link comes up, and once more after `settling`. At first, the link
+/// may not carry responses yet, or a resolver may respond that has yet to catch up itself.
+async fn keep_current(control: Rc<Control>, settling: Duration) {
+    let link_up = &control.lookups.link_up;
+    loop {
+        link_up.notified().await;
+        refresh(&control).await;
+        while timeout(settling, link_up.notified()).await.is_ok() {
+            refresh(&control).await;
+        }
+        refresh(&control).await;
+    }
+}
+
+/// Loads all loaded accounts again. An account whose lookup fails keeps its JWT.
+async fn refresh(control: &Rc<Control>) {
+    let accounts = control.account_store().map(|store| store.names()).unwrap_or_default();
+    let mut running = JoinSet::new();
+    for account in accounts {
+        if running.len() == PARALLEL_MAX {
+            running.join_next().await;
+        }
+        running.spawn_local(completion(Lookups::start(control, &account)));
+    }
+    running.join_all().await;
 }
 
 /// Waits for the end of a load, if one was started or joined.
@@ -296,7 +360,15 @@ async fn fetch(control: Rc<Control>, account: String, source: Source) -> Result<
             control.lookups.with_connection(source, resolver.timeout(), request).await?
         }
         Some(Resolver::Memory | Resolver::Full(_) | Resolver::Cache(_)) | None => {
-            control.lookups.request(&control, &account, source).await?
+            let file = (control.account_store().zip(control.options().operator.as_ref()))
+                .and_then(|(store, operator)| store.newer_file(operator, &account));
+            match file {
+                Some(text) => text,
+                None => {
+                    let response = control.lookups.request(&control, &account, source).await;
+                    response.map_err(|reason| with_remedy(&control, &account, reason))?
+                }
+            }
         }
     };
     let failed = |reason: String| format!("JWT of {account}: {reason}");
@@ -313,6 +385,17 @@ async fn fetch(control: Rc<Control>, account: String, source: Source) -> Result<
         .transpose()
         .map_err(failed)?;
     Ok((jwt, text))
+}
+
+/// Adds a remedy to a failed lookup if it locks out the users of the system account, whom
+/// nats-server admits without the account's JWT.
+fn with_remedy(control: &Control, account: &str, reason: String) -> String {
+    let is_missing = control.derived().accounts.get(AccountId::SYSTEM).jwt.is_none();
+    if is_missing && account == control.options().system_account {
+        format!("{reason}. The system account admits nobody without it: add it to resolver_preload")
+    } else {
+        reason
+    }
 }
 
 async fn get(

@@ -6,6 +6,10 @@
 //! evicts its file. The cache and URL resolvers are *on demand*: they load an account only when it
 //! is first needed.
 //!
+//! The directory is also a source of accounts: an operator may provision them as files, before or
+//! after the start, and may mount them read-only. So a start deletes no file, and the store does
+//! not write a JWT that is in its file already.
+//!
 //! Storing a JWT does not yet affect clients. The JWT must also be resolved, which yields the
 //! account's entry in `Options`, with its imports checked against the exporters. When an account
 //! changes, its importers are therefore resolved again too.
@@ -20,7 +24,7 @@ use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use ringmesh_auth::jwt::{self, Jwt};
 use ringmesh_base::files;
@@ -44,6 +48,8 @@ pub(super) struct AccountStore {
     resolver: Resolver,
     /// The loaded JWTs, by the account's public key.
     accounts: BTreeMap<Box<str>, Stored>,
+    /// The XOR of the SHA-256 hashes of the loaded JWTs, which resolvers compare in a sync.
+    digest: [u8; 32],
     /// Tombstones with the issue time of each deleted JWT, so that a sync cannot restore it.
     deleted: BTreeMap<Box<str>, i64>,
     /// The signature of each JWT that was deleted since startup. A push is checked against this
@@ -61,7 +67,8 @@ pub(super) struct AccountStore {
     changed: BTreeSet<Box<str>>,
     /// The index of each account in the options.
     positions: BTreeMap<String, usize>,
-    /// The files of a cache with their Unix write times, oldest first.
+    /// The files of a cache with the Unix times at which the store found or wrote them, oldest
+    /// first.
     cached: VecDeque<(i64, Box<str>)>,
 }
 
@@ -103,6 +110,7 @@ impl AccountStore {
         let is_cache = self.resolver.is_on_demand();
         let which = if is_cache { "some" } else { "all" };
         tracing::info!("Managing {which} jwt in exclusive directory {}", directory.display());
+        let mut found = Vec::new();
         for entry in fs::read_dir(directory)? {
             let path = entry?.path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -114,31 +122,32 @@ impl AccountStore {
                     self.deleted.insert(account.into(), stored.jwt.issued_at);
                 }
                 Ok(stored) => {
-                    self.cached.extend(is_cache.then(|| (modified_at(&path), account.into())));
+                    let modified_at = fs::metadata(&path).and_then(|file| file.modified()).ok();
+                    found.extend(is_cache.then(|| (modified_at, account.into())));
                     self.insert(stored);
                 }
                 Err(reason) => tracing::error!("{} is not used: {reason}", path.display()),
             }
         }
-        self.cached.make_contiguous().sort();
-        for account in self.evict() {
-            self.accounts.remove(&account);
-        }
+        found.sort();
+        let now = unix_now();
+        self.cached = found.into_iter().map(|(_, account)| (now, account)).collect();
         Ok(())
     }
 
-    /// Removes the files of a cache that are beyond its `limit` or `ttl`. Returns their accounts.
-    fn evict(&mut self) -> Vec<Box<str>> {
-        let Resolver::Cache(directory) = &self.resolver else { return Vec::new() };
+    /// Removes the files of a cache that have outlived its `ttl`, or else the oldest file if the
+    /// cache exceeds its `limit`. A directory that was provisioned with more files than that thus
+    /// keeps its size.
+    fn evict(&mut self) {
+        let Resolver::Cache(directory) = &self.resolver else { return };
         let age = |at: i64| Duration::from_secs(u64::try_from(unix_now() - at).unwrap_or(0));
         let is_stale = |(at, _): &&(i64, _)| directory.ttl.is_some_and(|ttl| age(*at) > ttl);
-        let excess = directory.accounts_max.map_or(0, |max| self.cached.len().saturating_sub(max));
-        let count = self.cached.iter().take_while(is_stale).count().max(excess);
+        let is_full = directory.accounts_max.is_some_and(|max| self.cached.len() > max);
+        let count = self.cached.iter().take_while(is_stale).count().max(is_full.into());
         let evicted: Vec<_> = self.cached.drain(..count).map(|(_, account)| account).collect();
         for path in evicted.iter().filter_map(|account| self.path(account)) {
             remove(&path).unwrap_or_else(|error| tracing::warn!("{error}"));
         }
-        evicted
     }
 
     /// Loads a JWT in place of the account's earlier JWT, and updates `importers` to its imports.
@@ -160,7 +169,25 @@ impl AccountStore {
         self.expired.remove(&account);
         self.withdrawn.remove(&account);
         self.changed.insert(account.clone());
-        self.accounts.insert(account, stored);
+        self.toggle_digest(&stored.text);
+        if let Some(earlier) = self.accounts.insert(account, stored) {
+            self.toggle_digest(&earlier.text);
+        }
+    }
+
+    /// The public keys of the loaded accounts.
+    pub(super) fn names(&self) -> Vec<String> {
+        self.accounts.keys().map(ToString::to_string).collect()
+    }
+
+    /// The JWT in an account's file, if somebody else has put it there and it is news to the store.
+    pub(super) fn newer_file(&self, operator: &OperatorOptions, account: &str) -> Option<String> {
+        // The name comes from a peer, and becomes part of a path.
+        let path = self.path(account).filter(|_| jwt::is_public_key(account, &['A']))?;
+        let Stored { jwt, text, .. } = read(operator, &path, account).ok()?;
+        let loaded = self.accounts.get(account);
+        let is_newer = loaded.is_none_or(|loaded| recency(&loaded.jwt) < recency(&jwt));
+        (is_newer && !self.is_outdated(&jwt) && operator.check(&jwt).is_ok()).then(|| text.into())
     }
 
     /// Whether the JWT of an account is loaded.
@@ -183,23 +210,38 @@ impl AccountStore {
         jwt: Jwt<jwt::Account>,
         text: &str,
     ) -> Result<(), String> {
-        if self.is_deleted(&jwt) { Ok(()) } else { self.save(operator, jwt, text).map(drop) }
+        if self.is_outdated(&jwt) {
+            return Ok(());
+        }
+        self.save_and_evict(operator, jwt, text).map(drop)
     }
 
-    /// Stores a JWT of `resolver_preload`, unless it was deleted since. Invalid claims of one
-    /// account do not keep the server from serving the others.
+    /// Stores a JWT of `resolver_preload`, unless it is outdated. Invalid claims of one account
+    /// do not keep the server from serving the others.
     fn preload(&mut self, operator: &OperatorOptions, text: &str) -> Result<(), String> {
         let jwt = Jwt::<jwt::Account>::decode(text).map_err(|error| error.to_string())?;
         if let Err(reason) = operator.check(&jwt) {
             tracing::error!("Account {} is not preloaded: {reason}", jwt.subject);
-        } else if !self.is_deleted(&jwt) {
+        } else if !self.is_outdated(&jwt) {
             self.save(operator, jwt, text)?;
         }
         Ok(())
     }
 
-    fn is_deleted(&self, jwt: &Jwt<jwt::Account>) -> bool {
+    /// Whether the JWT's account has been deleted since, or is loaded with a more recent JWT.
+    fn is_outdated(&self, jwt: &Jwt<jwt::Account>) -> bool {
+        let loaded = self.accounts.get(&jwt.subject);
         self.deleted.get(&jwt.subject).is_some_and(|at| *at >= jwt.issued_at)
+            || loaded.is_some_and(|loaded| recency(&loaded.jwt) > recency(jwt))
+    }
+
+    fn has_file(&self, account: &str) -> bool {
+        self.path(account).is_some_and(|path| path.exists())
+    }
+
+    fn is_in_file(&self, account: &str, text: &str) -> bool {
+        let file = self.path(account).and_then(|path| fs::read_to_string(path).ok());
+        file.is_some_and(|file| file.trim() == text.trim())
     }
 
     /// Handles a request. Changes take effect with [`define_changed`](Self::define_changed).
@@ -211,13 +253,11 @@ impl AccountStore {
     ) -> ClaimsResponse {
         match request {
             ClaimsRequest::Lookup { account } => {
-                let text =
-                    self.accounts.get(&*account).map(|stored| stored.text.as_bytes().to_vec());
-                ClaimsResponse::Payloads(vec![text.unwrap_or_default()])
+                let loaded = self.accounts.get(&*account).map(|stored| stored.text.to_string());
+                let text = loaded.or_else(|| self.newer_file(operator, &account));
+                ClaimsResponse::Payloads(vec![text.unwrap_or_default().into_bytes()])
             }
-            ClaimsRequest::List => {
-                ClaimsResponse::Accounts(self.accounts.keys().map(ToString::to_string).collect())
-            }
+            ClaimsRequest::List => ClaimsResponse::Accounts(self.names()),
             ClaimsRequest::Pack { digest } => {
                 let line = |(account, stored): (_, &Stored)| {
                     format!("{account}|{}", stored.text).into_bytes()
@@ -225,7 +265,7 @@ impl AccountStore {
                 let mut pack = Vec::new();
                 // Another server syncs with us, and has sent the hash of its JWTs. If our hash
                 // differs, we send it a pack.
-                if digest != self.digest() {
+                if digest != self.digest {
                     pack.extend(self.accounts.iter().map(line));
                 }
                 // An empty message terminates the pack.
@@ -235,12 +275,16 @@ impl AccountStore {
             ClaimsRequest::Delete { jwt } => {
                 ClaimsResponse::Deleted(self.delete(operator, system_account, &jwt))
             }
-            ClaimsRequest::Digest => ClaimsResponse::Payloads(vec![self.digest().to_vec()]),
+            ClaimsRequest::Digest => ClaimsResponse::Payloads(vec![self.digest.to_vec()]),
             ClaimsRequest::Merge { accounts } => {
-                for packed in &accounts {
-                    if let Err(reason) = self.merge(operator, packed) {
-                        tracing::warn!("Cannot store a synchronized account JWT: {reason}");
-                    }
+                // A peer with another operator offers nothing but untrusted JWTs, at each sync.
+                let failures: Vec<_> = accounts
+                    .iter()
+                    .filter_map(|packed| self.merge(operator, packed).err())
+                    .collect();
+                if let Some(reason) = failures.first() {
+                    let count = failures.len();
+                    tracing::warn!("Cannot store {count} synchronized account JWTs: {reason}");
                 }
                 ClaimsResponse::Payloads(Vec::new())
             }
@@ -276,27 +320,33 @@ impl AccountStore {
         if named.is_some_and(|named| named != &*account) {
             return (Some(account), Err("subject does not match jwt content".into()));
         }
-        let is_in_use = self.contains(&account) || self.expired.contains_key(&account);
+        let is_in_use = self.contains(&account)
+            || self.expired.contains_key(&account)
+            || self.has_file(&account);
         let is_withdrawn = self.withdrawn.get(&account) == Some(&jwt.signature);
-        // The cache and URL resolvers ignore a push for an account that they have not loaded. They
+        // The cache and URL resolvers ignore a push for an account that they do not have. They
         // look it up when it is needed.
         if is_withdrawn || (self.resolver.is_on_demand() && !is_in_use) {
             return (Some(account), Ok(false));
         }
-        (Some(account), self.save(operator, jwt, text))
+        (Some(account), self.save_and_evict(operator, jwt, text))
     }
 
     /// Stores a JWT from another server if it is newer.
     fn merge(&mut self, operator: &OperatorOptions, packed: &str) -> Result<bool, String> {
         let (account, text) = packed.split_once('|').ok_or("its name is missing")?;
+        // Most JWTs of a pack are loaded already, and verifying their signatures would be slow.
+        if self.accounts.get(account).is_some_and(|stored| *stored.text == *text.trim()) {
+            return Ok(false);
+        }
         let jwt = Jwt::<jwt::Account>::decode(text).map_err(|error| error.to_string())?;
         if *account != *jwt.subject {
             return Err("subject does not match jwt content".into());
         }
-        // Break ties in issue time by content, so that all servers converge.
+        // Break ties by content, so that all servers converge.
         let is_known =
-            |stored: &Stored| (stored.jwt.issued_at, &*stored.text) >= (jwt.issued_at, text.trim());
-        if self.is_deleted(&jwt) || self.accounts.get(account).is_some_and(is_known) {
+            |stored: &Stored| (recency(&stored.jwt), &*stored.text) >= (recency(&jwt), text.trim());
+        if self.is_outdated(&jwt) || self.accounts.get(account).is_some_and(is_known) {
             return Ok(false);
         }
         self.save(operator, jwt, text)
@@ -334,6 +384,12 @@ impl AccountStore {
     }
 
     fn delete_one(&mut self, operator: &OperatorOptions, account: &str) -> Result<(), String> {
+        // The next login would find a file that has not been loaded yet.
+        if !self.contains(account)
+            && let Some(Ok(stored)) = self.path(account).map(|path| read(operator, &path, account))
+        {
+            self.insert(stored);
+        }
         let Some(stored) = self.accounts.get(account) else { return Ok(()) };
         if let Some(path) = self.path(account) {
             if self.deletion() == AccountDeletion::Soft {
@@ -342,7 +398,8 @@ impl AccountStore {
             remove(&path)?;
         }
         self.cached.retain(|(_, cached)| **cached != *account);
-        if let Some((account, Stored { mut jwt, .. })) = self.accounts.remove_entry(account) {
+        if let Some((account, Stored { mut jwt, text, .. })) = self.accounts.remove_entry(account) {
+            self.toggle_digest(&text);
             self.deleted.insert(account.clone(), jwt.issued_at);
             // Clear the signature so that shards see the JWT as changed.
             self.withdrawn.insert(account.clone(), std::mem::take(&mut jwt.signature));
@@ -383,8 +440,9 @@ impl AccountStore {
         let Some(operator) = &options.operator else { return Ok(None) };
         let Some(mut store) = Self::open(operator)? else { return Ok(None) };
         store.withdrawn = earlier.map(|earlier| earlier.withdrawn.clone()).unwrap_or_default();
+        // A hard delete leaves no file from which its tombstone could be read again.
+        store.deleted.extend(earlier.into_iter().flat_map(|earlier| earlier.deleted.clone()));
         if let Some(earlier) = earlier.filter(|earlier| earlier.resolver.is_on_demand()) {
-            store.deleted.clone_from(&earlier.deleted);
             for (account, Stored { jwt, text, .. }) in &earlier.accounts {
                 if store
                     .accounts
@@ -437,7 +495,7 @@ impl AccountStore {
         // A full resolver that lacks the system account's JWT uses a stand-in, so that the operator
         // can log in and push the JWT. If the file exists but is unreadable, there is no stand-in:
         // the file may revoke users whom the stand-in would admit.
-        let has_file = self.path(system).is_some_and(|path| path.exists());
+        let has_file = self.has_file(system);
         let is_missing = !self.resolver.is_on_demand() && !self.contains(system) && !has_file;
         let bootstrap = match &options.operator {
             Some(operator) if is_missing => operator.bootstrap_account(system),
@@ -452,6 +510,21 @@ impl AccountStore {
         self.notices = notices.into_iter().collect();
         self.positions = positions;
         self.changed.clear();
+    }
+
+    /// Like [`save`](Self::save). If that adds a file to a cache, the cache gives up others.
+    fn save_and_evict(
+        &mut self,
+        operator: &OperatorOptions,
+        jwt: Jwt<jwt::Account>,
+        text: &str,
+    ) -> Result<bool, String> {
+        let had_file = self.has_file(&jwt.subject);
+        let is_saved = self.save(operator, jwt, text)?;
+        if is_saved && !had_file {
+            self.evict();
+        }
+        Ok(is_saved)
     }
 
     /// Writes a JWT to its file and then loads it, unless the same or a newer JWT is loaded.
@@ -473,20 +546,21 @@ impl AccountStore {
         if before.is_some_and(is_known) {
             return Ok(false);
         }
+        let needs_write = !self.is_in_file(&jwt.subject, text);
         if let Resolver::Full(AccountDirectory { accounts_max: Some(max), .. }) = self.resolver
             && before.is_none()
+            && needs_write
             && self.accounts.len() >= max
         {
             return Err("jwt store is full".into());
         }
         let text = text.trim();
-        if let Some(path) = self.path(&jwt.subject) {
+        if let Some(path) = self.path(&jwt.subject).filter(|_| needs_write) {
             write(&path, text)?;
         }
         if matches!(self.resolver, Resolver::Cache(_)) {
             self.cached.retain(|(_, account)| *account != jwt.subject);
             self.cached.push_back((unix_now(), jwt.subject.clone()));
-            self.evict();
         }
         self.insert(Stored::new(operator, jwt, text));
         Ok(true)
@@ -496,15 +570,19 @@ impl AccountStore {
         Some(self.resolver.directory()?.path.join(account).with_extension(EXTENSION))
     }
 
-    /// An order-independent hash of all JWTs.
-    fn digest(&self) -> [u8; 32] {
-        let mut all = [0; 32];
-        for stored in self.accounts.values() {
-            let one = Sha256::digest(stored.text.as_bytes());
-            all.iter_mut().zip(one).for_each(|(all, one)| *all ^= one);
-        }
-        all
+    /// Adds a JWT to the digest, or removes it again.
+    fn toggle_digest(&mut self, text: &str) {
+        let hash = Sha256::digest(text.as_bytes());
+        self.digest.iter_mut().zip(hash).for_each(|(digest, hash)| *digest ^= hash);
     }
+}
+
+/// Orders the JWTs of one account by their time of issue, and then by their latest revocation and
+/// their number of revocations. The time has whole seconds, so a script can edit an account and
+/// revoke a user at the same time. A server that has only the edit must not undo the revocation.
+fn recency(jwt: &Jwt<jwt::Account>) -> (i64, Option<i64>, usize) {
+    let revocations = || jwt.claims.revocations.iter().map(|(_, until)| until);
+    (jwt.issued_at, revocations().max(), revocations().count())
 }
 
 /// Resolves the accounts of the memory resolver again.
@@ -569,13 +647,6 @@ fn remove(path: &Path) -> Result<(), String> {
         }
         _ => Ok(()),
     }
-}
-
-/// The Unix second of a file's last write; 0 if it is unknown.
-fn modified_at(path: &Path) -> i64 {
-    let time = fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
-    time.and_then(|time| time.duration_since(UNIX_EPOCH).ok())
-        .map_or(0, |elapsed| elapsed.as_secs().cast_signed())
 }
 
 /// Reads the JWT of an account.
@@ -652,6 +723,80 @@ mod tests {
         }
     }
 
+    fn trusting(signer: &KeyPair, resolver: Resolver) -> OperatorOptions {
+        let signers = [(signer.public_key().into(), jwt::Validity::default())].into();
+        OperatorOptions { signers, resolver, ..OperatorOptions::default() }
+    }
+
+    #[test]
+    fn an_older_jwt_does_not_undo_a_revocation() {
+        let home = tempfile::tempdir().unwrap();
+        let signer = key(KeyPairType::Operator, 1);
+        let directory = AccountDirectory { path: home.path().into(), ..Default::default() };
+        let operator = trusting(&signer, Resolver::Full(directory));
+        let name = key(KeyPairType::Account, 1).public_key();
+        let claims = json!({"type": "account", "version": 2, "revocations": {"*": 5}});
+        let iss = signer.public_key();
+        let revoking = sign(&signer, &json!({"iss": iss, "sub": name, "iat": 5, "nats": claims}));
+        let mut store = AccountStore::open(&operator).unwrap().unwrap();
+        store.preload(&operator, &account(1, &signer, 5)).unwrap();
+        assert_eq!(store.merge(&operator, &format!("{name}|{revoking}")), Ok(true));
+        for old in [4, 5].map(|time| account(1, &signer, time)) {
+            store.merge(&operator, &format!("{name}|{old}")).unwrap();
+            store.add_fetched(&operator, Jwt::decode(&old).unwrap(), &old).unwrap();
+            store.preload(&operator, &old).unwrap();
+            fs::write(store.path(&name).unwrap(), &old).unwrap();
+            assert_eq!(store.newer_file(&operator, &name), None);
+            assert_eq!(store.token(&name).as_ref(), Some(&revoking));
+        }
+        assert_eq!(store.digest[..], Sha256::digest(&revoking)[..]);
+    }
+
+    #[test]
+    fn a_cache_evicts_files_only_for_an_account_that_it_has_fetched() {
+        let home = tempfile::tempdir().unwrap();
+        let signer = key(KeyPairType::Operator, 1);
+        for number in 1..=3 {
+            let path = home.path().join(key(KeyPairType::Account, number).public_key() + ".jwt");
+            fs::write(&path, account(number, &signer, 1)).unwrap();
+            fs::File::open(path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        }
+        let directory = AccountDirectory {
+            path: home.path().into(),
+            accounts_max: Some(2),
+            ttl: Some(Duration::from_secs(3600)),
+            ..AccountDirectory::default()
+        };
+        let mut operator = trusting(&signer, Resolver::Cache(directory));
+        operator.preload.push(account(4, &signer, 1));
+        let mut store = AccountStore::open(&operator).unwrap().unwrap();
+        let files = || fs::read_dir(home.path()).unwrap().count();
+        assert_eq!((store.names().len(), files()), (4, 4));
+        for (number, seconds_later, expected) in [(5, 0, 4), (6, 3601, 1)] {
+            store.cached.iter_mut().for_each(|(at, _)| *at -= seconds_later);
+            let text = account(number, &signer, 1);
+            store.add_fetched(&operator, Jwt::decode(&text).unwrap(), &text).unwrap();
+            assert_eq!(files(), expected);
+        }
+    }
+
+    #[test]
+    fn a_push_and_a_deletion_apply_to_a_file_that_is_not_loaded_yet() {
+        let home = tempfile::tempdir().unwrap();
+        let signer = key(KeyPairType::Operator, 1);
+        let directory = AccountDirectory { path: home.path().into(), ..Default::default() };
+        let operator = trusting(&signer, Resolver::Cache(directory));
+        let mut store = AccountStore::open(&operator).unwrap().unwrap();
+        let names = [1, 2].map(|number| key(KeyPairType::Account, number).public_key());
+        for (name, number) in names.iter().zip(1..) {
+            fs::write(store.path(name).unwrap(), account(number, &signer, 1)).unwrap();
+            assert!(store.newer_file(&operator, name).is_some());
+        }
+        assert_eq!(store.update(&operator, None, &account(1, &signer, 2)).1, Ok(true));
+        store.delete_one(&operator, &names[1]).unwrap();
+        assert!(names.iter().all(|name| store.newer_file(&operator, name).is_none()));
+    }
+
     #[test]
     fn persists_only_accounts_of_the_trusted_operator() {
         let home = tempfile::tempdir().unwrap();
@@ -679,7 +824,7 @@ mod tests {
         fs::write(directory.path.join("AB.jwt"), account(3, &ours, 5)).unwrap();
         fs::write(directory.path.join("notes.txt"), "x").unwrap();
         let mut again = AccountStore::open(&options).unwrap().unwrap();
-        assert_eq!(again.digest(), store.digest());
+        assert_eq!(again.digest, store.digest);
         let mut options = Options { operator: Some(options), ..Options::default() };
         let mut names = Vec::new();
         again.define_accounts(&mut options);

@@ -289,7 +289,7 @@ impl Control {
         let (done, mut lame_duck_done) = mpsc::unbounded_channel();
         self.revocations.configure(&self.options());
         self.step_mesh(None);
-        self.lookups.subscribe(self);
+        Lookups::begin(self);
         self.subscribe_dashboard();
         self.start_system_events().await;
         let mut on_ready = Some(on_ready);
@@ -414,6 +414,10 @@ impl Control {
                 }
                 requests.push(account, deliveries);
                 return Next::Wait;
+            }
+            ShardEvent::ResolverLink(conn, change) => {
+                self.lookups.on_resolver_link(change);
+                ringmesh_system_account::Event::ResolverLink(conn, change)
             }
             ShardEvent::Accounts(accounts) => ringmesh_system_account::Event::Changed(accounts),
             ShardEvent::Clients(batch) => ringmesh_system_account::Event::Clients(batch.take()),
@@ -635,6 +639,11 @@ impl Control {
     /// Whether the resolver has loaded an account.
     pub(super) fn has_account_jwt(&self, account: &str) -> bool {
         self.accounts.borrow().as_ref().is_some_and(|store| store.contains(account))
+    }
+
+    /// The resolver's JWTs; `None` without an operator, and for the memory resolver.
+    pub(super) fn account_store(&self) -> Option<Ref<'_, AccountStore>> {
+        Ref::filter_map(self.accounts.borrow(), Option::as_ref).ok()
     }
 
     /// Handles a resolver request. Changes take effect immediately.

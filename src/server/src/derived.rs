@@ -141,9 +141,6 @@ pub(super) fn accounts(options: &Options, before: Option<&Accounts>) -> Accounts
     }
     accounts.discovery = match options.operator.as_ref().map(|operator| &operator.resolver) {
         None | Some(Resolver::Memory) => Discovery::Configured,
-        Some(Resolver::Full(_)) if options.has_routes() || options.gateway.is_some() => {
-            Discovery::Shared
-        }
         Some(Resolver::Full(_)) => Discovery::Pushed,
         Some(Resolver::Cache(_) | Resolver::Url(_)) => Discovery::OnDemand,
     };

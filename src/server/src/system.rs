@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmesh_auth::account::Accounts;
+use ringmesh_base::ids::ConnId;
 use ringmesh_base::report::{
     AccountReport, GatewayReport, JetStreamRequest, ReportRequest, RouteReport, ServerDetails,
     ShardReport,
@@ -82,6 +83,11 @@ impl SystemEvents {
             is_started: Cell::new(false),
         });
         (system, receiver)
+    }
+
+    /// How many other servers may answer the lookup of an account.
+    pub(super) fn other_resolvers(&self) -> usize {
+        self.events.borrow().other_resolvers()
     }
 
     /// Sleeps until the next timer deadline, or for ever if there is no system account.
@@ -164,6 +170,9 @@ impl Control {
                         body,
                     };
                     self.send_to_first(ShardCommand::Internal(command));
+                }
+                Action::RequestPack { link: ConnId { shard, token }, reply, digest } => {
+                    self.send_to(shard, ShardCommand::RequestPack { link: token, reply, digest });
                 }
                 Action::Overflow(bound, account) => {
                     self.send_to_first(ShardCommand::Internal(InternalCommand::Overflow(

@@ -170,7 +170,7 @@ driver! {
 driver! {
     /// Authenticates connections (`auth`).
     login: LoginDriver borrows [cx, conns, logins, routing, peers, flow, telemetry]
-    calls [notifier, subscriptions]
+    calls [recorder, notifier, subscriptions]
 }
 
 driver! {

@@ -23,6 +23,7 @@ use ringmesh_routing::router::Router;
 
 use crate::auth::reload::Rechecks;
 use crate::control::events::PendingEvents;
+use crate::control::resolvers::ResolverLinks;
 use crate::handshake::accept::Accepting;
 use crate::handshake::descriptors::DescriptorGuard;
 use crate::handshake::dial::Dials;
@@ -50,6 +51,7 @@ use crate::subscriptions::cluster_barrier::Barriers;
 use crate::subscriptions::fences::OwnFences;
 use crate::subscriptions::shard_barrier::Relays;
 use crate::subscriptions::teardown::Teardowns;
+use crate::telemetry::log::RuleThrottle;
 use crate::{HashRequest, ShardCommand, Shared};
 
 /// What surrounds a shard: its options, the time, randomness, and the other threads.
@@ -70,6 +72,7 @@ pub(crate) struct Context {
     pub(crate) mail: Mailboxes<ShardCommand>,
     /// The events for the control plane.
     pub(crate) events: PendingEvents,
+    pub(crate) rule_throttle: RuleThrottle,
 }
 
 impl Context {
@@ -83,7 +86,8 @@ impl Context {
         let seed = secrets.number();
         let random = fastrand::Rng::with_seed(secrets.number());
         let events = PendingEvents::default();
-        Self { options, shared, now, wall, seed, random, secrets, mail, events }
+        let rule_throttle = RuleThrottle::default();
+        Self { options, shared, now, wall, seed, random, secrets, mail, events, rule_throttle }
     }
 
     /// Both clocks, as of the beginning of this turn.
@@ -217,6 +221,7 @@ pub(crate) struct Peers {
     pub(crate) routes: Routes,
     pub(crate) leafs: Leafs,
     pub(crate) gateways: Gateways,
+    pub(crate) resolvers: ResolverLinks,
 }
 
 impl Peers {
@@ -225,6 +230,7 @@ impl Peers {
             routes: Routes::default(),
             leafs: Leafs::default(),
             gateways: Gateways::new(cx.seed),
+            resolvers: ResolverLinks::default(),
         }
     }
 }

@@ -14,9 +14,8 @@ use super::event::{Action, ClaimsRequest, ClaimsResponse, Query};
 use super::queries::Purpose;
 use super::request::{Content, Envelope, json};
 use super::requests::INTERNAL_ERROR;
-use super::resolver_sync;
 use super::state::{Events, publish};
-use super::topic::ClaimsTopic;
+use super::topic::{self, ClaimsTopic, INBOX_TOKEN};
 
 /// The error of a resolver request.
 #[derive(Debug, Serialize)]
@@ -29,10 +28,9 @@ struct Failure<'a> {
 
 impl Events {
     /// Turns a request into a query for the resolver. A pack request comes from a server that
-    /// synchronizes its resolver. That may be this server itself.
+    /// synchronizes its resolver.
     pub(super) fn on_claims_request(
         &mut self,
-        now: Time,
         topic: ClaimsTopic,
         message: &Delivered,
         out: &mut Vec<Action>,
@@ -50,12 +48,13 @@ impl Events {
             }
             ClaimsTopic::List => ClaimsRequest::List,
             ClaimsTopic::Pack => {
-                // Do not answer our own request, which we recognize by its reply subject.
-                let own = self.inbox(resolver_sync::INBOX);
-                if let Some(resolver_sync) = &mut self.resolver_sync
-                    && message.reply.as_deref() == Some(&*own)
+                // A server whose resolver has left may redirect our own request back to us. An
+                // answer would count as a completed sync.
+                let inbox = message.reply.as_deref().and_then(|to| topic::token(to, INBOX_TOKEN));
+                if let Some((resolver_sync, inbox)) = self.resolver_sync.as_ref().zip(inbox)
+                    && resolver_sync.link_of(inbox).is_some()
                 {
-                    return resolver_sync.on_own_request(now);
+                    return;
                 }
                 ClaimsRequest::Pack { digest: body.to_vec() }
             }

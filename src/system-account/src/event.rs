@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use ringmesh_auth::account::Accounts;
 use ringmesh_auth::permissions::Principal;
-use ringmesh_base::ids::AccountId;
+use ringmesh_base::ids::{AccountId, ConnId};
 use ringmesh_base::memory::Bound;
 use ringmesh_base::report::{AccountReport, MessageTrace};
 use ringmesh_base::stats::Counters;
-use ringmesh_base::system::{ClientCommand, ClientEvent, OcspEvent, Scope};
+use ringmesh_base::system::{ClientCommand, ClientEvent, OcspEvent, ResolverLink, Scope};
 use ringmesh_monitor::{Body, Refused};
 use ringmesh_ring::WallTime;
 use ringmesh_routing::router::Delivered;
@@ -70,6 +70,8 @@ pub enum Event {
         /// The server's id.
         id: String,
     },
+    /// A connection leads to another full resolver, or has done so.
+    ResolverLink(ConnId, ResolverLink),
     /// A query completed.
     QueryResult {
         /// The query id.
@@ -115,6 +117,15 @@ pub enum Action {
         header_len: u32,
         /// Headers and payload.
         body: Vec<u8>,
+    },
+    /// Ask one resolver behind a connection for all its account JWTs.
+    RequestPack {
+        /// The connection.
+        link: ConnId,
+        /// The reply subject.
+        reply: Vec<u8>,
+        /// The digest of this server's JWTs.
+        digest: Vec<u8>,
     },
     /// Close as many of this server's clients as the account has above its connection limit.
     /// Another server has reported connections that put the account over that limit.

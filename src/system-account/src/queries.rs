@@ -70,9 +70,8 @@ pub(super) enum Purpose {
     AccountJetStream { reply: EncodedReply, name: Box<str> },
     /// Respond to a resolver request, if it has a reply subject.
     Claims(Option<ReplyTo>),
-    /// Publish the digest of this server's account JWTs on `$SYS.REQ.CLAIMS.PACK`, to synchronize
-    /// the account resolver with other servers.
-    ResolverSync,
+    /// Send the digest of this server's account JWTs over the resolver link with this number.
+    ResolverSync(u64),
     /// Respond with the number of matching subscriptions.
     Subscribers(ReplyTo),
 }
@@ -83,7 +82,7 @@ impl Purpose {
         match self {
             Self::Heartbeat
             | Self::Counts { .. }
-            | Self::ResolverSync
+            | Self::ResolverSync(_)
             | Self::Done(None)
             | Self::Claims(None) => None,
             Self::Statistics(reply)

@@ -32,7 +32,6 @@ use super::request::{
     self, ApiError, ClientRequest, Content, CountRequest, Envelope, Filter, Identity, UserInfo,
     json,
 };
-use super::resolver_sync;
 use super::state::{Events, is_token, publish};
 use super::topic::{self, ACCOUNT_TOKEN, AccountTopic, INBOX_TOKEN, SERVER_TOKEN, Topic};
 
@@ -57,7 +56,7 @@ impl Events {
             Topic::UserInfo => self.respond_user_info(now, message, out),
             Topic::OwnConnections => self.relay_request("CONNZ", now, message, out),
             Topic::OwnStats => self.relay_request("STATZ", now, message, out),
-            Topic::Claims(topic) => self.on_claims_request(now, topic, message, out),
+            Topic::Claims(topic) => self.on_claims_request(topic, message, out),
             Topic::Client(command) => self.on_client_request(command, message, out),
             Topic::Reload => {
                 self.submit(None, Query::Reload, Purpose::Done(EncodedReply::of(message)), out);
@@ -83,9 +82,6 @@ impl Events {
         } else if self.peers.record_heartbeat(id, now) {
             // The peer is new. Send our heartbeat and connection counts early, because it needs the
             // counts to enforce account limits.
-            if let Some(resolver_sync) = &mut self.resolver_sync {
-                resolver_sync.on_new_peer(now);
-            }
             self.advance_heartbeat(now);
             self.advance_counts(now);
         }
@@ -106,9 +102,9 @@ impl Events {
         let Some(name) = topic::token(&message.subject, INBOX_TOKEN) else { return };
         let payload = headers::strip(&message.body, message.header_len);
         if let Some(resolver_sync) = &mut self.resolver_sync
-            && name == resolver_sync::INBOX
+            && let Some(link) = resolver_sync.link_of(name)
         {
-            return resolver_sync.on_response(now, payload);
+            return resolver_sync.on_response(now, link, payload);
         }
         match self.pending.on_response(name, payload, now, out) {
             Arrival::Relay(account, subject) => out.push(Action::Publish {
@@ -485,8 +481,8 @@ impl Events {
             (Purpose::Done(Some(reply)), QueryResult::Done(done)) => {
                 self.respond_done(now, &reply, done, out);
             }
-            (Purpose::ResolverSync, QueryResult::Claims(response)) => {
-                self.send_digest(response, out)
+            (Purpose::ResolverSync(link), QueryResult::Claims(response)) => {
+                self.send_digest(link, response, out)
             }
             (Purpose::Claims(Some(reply)), QueryResult::Claims(response)) => {
                 self.respond_claims(now, &reply, response, out);
@@ -572,7 +568,7 @@ impl Events {
             | Purpose::Health { .. }
             | Purpose::Done(_)
             | Purpose::Claims(_)
-            | Purpose::ResolverSync
+            | Purpose::ResolverSync(_)
             | Purpose::AccountStats(_)
             | Purpose::AccountDetail(_)
             | Purpose::AccountJetStream { .. }

@@ -1,19 +1,30 @@
 //! Keeps the account JWTs in step across the servers with a *full* resolver, which stores the JWTs
 //! of all accounts.
 //!
-//! `nsc push` reaches all running servers directly, but a server that was down misses it. So each
-//! server publishes a *digest* of its JWTs, periodically and whenever it discovers a peer. The
-//! request goes to a queue group of all such servers, and one of them responds. If the responder's
-//! digest differs, the responder sends all its JWTs, which are called a *pack*, one per message. An
-//! empty message ends the response.
+//! `nsc push` reaches all connected servers directly, but a server that was down or cut off misses
+//! it. So each server sends a *digest* of its JWTs to other resolvers. If a responder's digest
+//! differs, the responder sends all its JWTs, which are called a *pack*, one per message. An empty
+//! message ends the response.
 //!
-//! The requester is a member of that queue group too, and may get its own request. It then tries
-//! again after a short backoff.
+//! Resolvers take these requests in a queue group, and queue groups prefer near members. If the two
+//! servers of a leaf cluster simply published their requests, they would answer each other, and
+//! never learn that their hub has revoked a user. A request is therefore sent over one *link*, a
+//! connection that leads to a member of the group, and each link has its own schedule:
+//!
+//! - A link is asked as soon as it is up, and once more after the resolver's `timeout`. The first
+//!   pack can be incomplete, because the interest in our inbox may reach the responder only while
+//!   it responds.
+//! - From then on, the link is asked at each `interval`.
+//! - A request without a response is repeated, at delays that double up to the `interval`.
+//!
+//! The links take turns. A new server with 40 routes thus fetches one pack, after which its digest
+//! matches on the other 39 routes.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ringmesh_auth::permissions::Principal;
-use ringmesh_base::ids::AccountId;
+use ringmesh_base::ids::ConnId;
+use ringmesh_base::system::ResolverLink;
 use ringmesh_ring::Time;
 
 use super::event::{Action, ClaimsRequest, ClaimsResponse, Query};
@@ -21,10 +32,10 @@ use super::queries::Purpose;
 use super::state::Events;
 use super::topic::ClaimsTopic;
 
-/// The last token of the reply subject.
-pub(super) const INBOX: &str = "accounts";
-/// The initial backoff when the queue group delivers a request to its own sender.
-const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
+/// The last token of a reply subject has this prefix, and then the number of the link.
+const INBOX: &str = "accounts-";
+/// How long a link keeps its turn while no response begins. A later response is still accepted.
+const PATIENCE: Duration = Duration::from_millis(50);
 
 /// The requests that a resolver serves.
 #[derive(Clone, Copy, Debug)]
@@ -56,71 +67,164 @@ pub struct ResolverSyncOptions {
     pub timeout: Duration,
 }
 
+/// When each link is asked for a pack.
 #[derive(Debug)]
 pub(super) struct ResolverSync {
     options: ResolverSyncOptions,
-    pub(super) due: Time,
-    backoff: Duration,
+    /// The links by number. The numbers are random, because servers with the same name share their
+    /// inbox.
+    links: BTreeMap<u64, Link>,
+    /// The `due` and number of each link.
+    schedule: BTreeSet<(Time, u64)>,
+    turn: Option<Turn>,
     /// The JWTs that have arrived and are not stored yet.
     arrived: Vec<String>,
 }
 
+#[derive(Debug)]
+struct Link {
+    conn: ConnId,
+    due: Time,
+    /// How long the next request waits for a response before it is repeated.
+    backoff: Duration,
+    /// No response has ended since the link came up.
+    is_new: bool,
+}
+
+/// The latest request, for whose response the other links wait.
+#[derive(Debug)]
+struct Turn {
+    link: u64,
+    started_at: Time,
+    ends_at: Time,
+}
+
 impl ResolverSync {
     pub(super) const fn new(options: ResolverSyncOptions) -> Self {
-        Self { options, due: Time::ZERO, backoff: BACKOFF_INITIAL, arrived: Vec::new() }
-    }
-
-    /// Schedules an immediate sync.
-    pub(super) fn on_new_peer(&mut self, now: Time) {
-        self.due = now;
-        self.backoff = BACKOFF_INITIAL;
-    }
-
-    /// Backs off after this server received its own request.
-    pub(super) fn on_own_request(&mut self, now: Time) {
-        self.due = now + self.backoff;
-        self.backoff = (self.backoff * 2).min(self.options.interval);
-    }
-
-    /// Handles one message of a response. An empty message ends the pack.
-    pub(super) fn on_response(&mut self, now: Time, payload: &[u8]) {
-        self.backoff = BACKOFF_INITIAL;
-        if payload.is_empty() {
-            self.due = now + self.options.interval;
-        } else {
-            self.due = now + self.options.timeout;
-            self.arrived.push(String::from_utf8_lossy(payload).into_owned());
+        Self {
+            options,
+            links: BTreeMap::new(),
+            schedule: BTreeSet::new(),
+            turn: None,
+            arrived: Vec::new(),
         }
+    }
+
+    /// When the next request is due; `None` without links.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        let (due, _) = *self.schedule.first()?;
+        Some(self.turn.as_ref().map_or(due, |turn| turn.ends_at.max(due)))
+    }
+
+    /// The link whose reply subject ends in `token`.
+    pub(super) fn link_of(&self, token: &str) -> Option<u64> {
+        token.strip_prefix(INBOX)?.parse().ok().filter(|number| self.links.contains_key(number))
+    }
+
+    /// Handles one message of a response over a known link. An empty message ends the pack.
+    pub(super) fn on_response(&mut self, now: Time, number: u64, payload: &[u8]) {
+        let ResolverSyncOptions { interval, timeout } = self.options;
+        let link = self.link(number);
+        link.backoff = timeout;
+        if payload.is_empty() {
+            let was_new = std::mem::take(&mut link.is_new);
+            self.reschedule(number, now + if was_new { timeout.min(interval) } else { interval });
+            self.turn.take_if(|turn| turn.link == number);
+        } else {
+            self.arrived.push(String::from_utf8_lossy(payload).into_owned());
+            self.reschedule(number, now + timeout);
+            // A pack that trickles over a slow link must not hold up a revocation on another link.
+            if let Some(turn) = self.turn.as_mut().filter(|turn| turn.link == number) {
+                turn.ends_at = turn.started_at + timeout;
+            }
+        }
+    }
+
+    /// Starts a link's schedule, or starts it again. The link goes ahead of those whose periodic
+    /// request is due.
+    fn add(&mut self, number: u64, conn: ConnId) {
+        self.remove(number);
+        let link = Link { conn, due: Time::ZERO, backoff: self.options.timeout, is_new: true };
+        self.schedule.insert((link.due, number));
+        self.links.insert(number, link);
+    }
+
+    fn remove(&mut self, number: u64) {
+        if let Some(link) = self.links.remove(&number) {
+            self.schedule.remove(&(link.due, number));
+            self.turn.take_if(|turn| turn.link == number);
+        }
+    }
+
+    /// Gives the turn to the link that is due, if any, and returns its number.
+    fn poll_due(&mut self, now: Time) -> Option<u64> {
+        self.deadline().filter(|deadline| *deadline <= now)?;
+        let (_, number) = *self.schedule.first()?;
+        let interval = self.options.interval;
+        let link = self.link(number);
+        let backoff = link.backoff;
+        link.backoff = (backoff * 2).min(interval);
+        self.reschedule(number, now + backoff);
+        self.turn = Some(Turn { link: number, started_at: now, ends_at: now + PATIENCE });
+        Some(number)
+    }
+
+    fn reschedule(&mut self, number: u64, due: Time) {
+        let before = std::mem::replace(&mut self.link(number).due, due);
+        self.schedule.remove(&(before, number));
+        self.schedule.insert((due, number));
+    }
+
+    fn link(&mut self, number: u64) -> &mut Link {
+        self.links.get_mut(&number).expect("the caller has found the link")
     }
 }
 
 impl Events {
-    /// Starts a sync if one is due.
-    pub(super) fn sync_accounts(&mut self, now: Time, out: &mut Vec<Action>) {
-        let is_alone = self.peers.len() == 0;
-        let Some(resolver_sync) = self.resolver_sync.as_mut().filter(|sync| sync.due <= now) else {
-            return;
-        };
-        if is_alone {
-            resolver_sync.due = now + resolver_sync.options.interval;
-            return;
-        }
-        // Ask our own resolver for its digest, which `send_digest` then publishes. If no peer
-        // responds, the sync is due again after the timeout.
-        resolver_sync.due = now + resolver_sync.options.timeout;
-        self.queries.start(Query::Claims(ClaimsRequest::Digest), Purpose::ResolverSync, out);
+    /// How many other servers may answer the lookup of an account, as far as this server knows.
+    ///
+    /// Heartbeats reveal the servers behind routes, gateways and leaf node connections alike. A hub
+    /// that has only just been connected has sent no heartbeat yet, but counts by its link.
+    #[must_use]
+    pub fn other_resolvers(&self) -> usize {
+        self.peers.len().max(self.resolver_links.len())
     }
 
-    /// Publishes the pack request with the local digest.
-    pub(super) fn send_digest(&self, response: ClaimsResponse, out: &mut Vec<Action>) {
-        let ClaimsResponse::Payloads(texts) = response else { return };
-        out.extend(texts.into_iter().map(|digest| Action::Publish {
-            principal: Principal::Server,
-            account: AccountId::SYSTEM,
-            subject: b"$SYS.REQ.CLAIMS.PACK".to_vec(),
-            reply: Some(self.inbox(INBOX)),
-            header_len: 0,
-            body: digest,
+    pub(super) fn on_resolver_link(&mut self, now: Time, conn: ConnId, change: ResolverLink) {
+        match change {
+            ResolverLink::Up => {
+                let number = self.resolver_links.entry(conn).or_insert_with(|| self.random.u64(..));
+                if let Some(resolver_sync) = &mut self.resolver_sync {
+                    resolver_sync.add(*number, conn);
+                }
+                // The servers behind the link answer a first heartbeat with their own.
+                self.advance_heartbeat(now);
+            }
+            ResolverLink::Closed => {
+                let number = self.resolver_links.remove(&conn);
+                if let Some((resolver_sync, number)) = self.resolver_sync.as_mut().zip(number) {
+                    resolver_sync.remove(number);
+                }
+            }
+        }
+    }
+
+    /// Starts a sync if one is due, by asking our own resolver for its digest.
+    pub(super) fn sync_accounts(&mut self, now: Time, out: &mut Vec<Action>) {
+        if let Some(link) = self.resolver_sync.as_mut().and_then(|sync| sync.poll_due(now)) {
+            let query = Query::Claims(ClaimsRequest::Digest);
+            self.queries.start(query, Purpose::ResolverSync(link), out);
+        }
+    }
+
+    /// Sends the pack request with the local digest, unless the link has closed meanwhile.
+    pub(super) fn send_digest(&self, number: u64, response: ClaimsResponse, out: &mut Vec<Action>) {
+        let link = self.resolver_sync.as_ref().and_then(|sync| sync.links.get(&number));
+        let (Some(link), ClaimsResponse::Payloads(texts)) = (link, response) else { return };
+        out.extend(texts.into_iter().map(|digest| Action::RequestPack {
+            link: link.conn,
+            reply: self.inbox(&format!("{INBOX}{number}")),
+            digest,
         }));
     }
 

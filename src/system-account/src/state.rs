@@ -11,18 +11,18 @@
 //! Heartbeats and counts need data from the shards. Their timers therefore only start a query, and
 //! the message is published when the result arrives. Requests are handled in `requests`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
 use ringmesh_auth::account::Accounts;
 use ringmesh_auth::permissions::Principal;
-use ringmesh_base::ids::AccountId;
+use ringmesh_base::ids::{AccountId, ConnId};
 use ringmesh_base::memory::{Bound, ProcessMemory};
 use ringmesh_base::report::{AccountReport, ConnectionKind};
 use ringmesh_base::system::{
-    ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent, OcspEvent, OcspFinding, Scope,
+    ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent, OcspEvent, OcspFinding, PACK_QUEUE, Scope,
 };
 use ringmesh_monitor::AccountStats;
 use ringmesh_ring::{Clocks, Time};
@@ -71,6 +71,8 @@ pub struct Events {
     /// The exchange of account JWTs with other servers; `None` unless the resolver has the type
     /// `full`.
     pub(super) resolver_sync: Option<ResolverSync>,
+    /// The connections that lead to other full resolvers, with their numbers in `resolver_sync`.
+    pub(super) resolver_links: BTreeMap<ConnId, u64>,
     heartbeat: Heartbeat,
     counts: Counts,
 }
@@ -117,6 +119,7 @@ impl Events {
             queries: Queries::new(memory.limit(Bound::Queries)),
             pending: PendingRequests::new(memory.limit(Bound::Relays)),
             resolver_sync: None,
+            resolver_links: BTreeMap::new(),
             heartbeat: Heartbeat {
                 due: now + HEARTBEAT_FIRST,
                 interval: HEARTBEAT_FIRST,
@@ -152,7 +155,7 @@ impl Events {
             let scope = Scope::Cluster;
             // Requests for a pack of account JWTs go to a queue group, because one server's
             // response is sufficient.
-            let queue = (topic == Topic::Claims(ClaimsTopic::Pack)).then_some("responder");
+            let queue = (topic == Topic::Claims(ClaimsTopic::Pack)).then_some(PACK_QUEUE);
             out.push(Action::Subscribe { id, account, subject, queue, scope });
         }
         self.subscribe_accounts(out);
@@ -212,6 +215,7 @@ impl Events {
             }
             Event::Joined => self.advance_heartbeat(now + HEARTBEAT_FIRST),
             Event::Left { id } => self.remove_peer(&id),
+            Event::ResolverLink(conn, change) => self.on_resolver_link(now, conn, change),
             Event::QueryResult { query_id, response } => {
                 if let Some(purpose) = self.queries.complete(query_id, out) {
                     self.on_query_result(now, purpose, response, out);
@@ -226,7 +230,8 @@ impl Events {
     #[must_use]
     pub fn deadline(&self) -> Time {
         let soonest = self.heartbeat.due.min(self.counts.refresh_at);
-        let soonest = self.resolver_sync.as_ref().map_or(soonest, |sync| sync.due.min(soonest));
+        let sync_due = self.resolver_sync.as_ref().and_then(ResolverSync::deadline);
+        let soonest = sync_due.map_or(soonest, |due| due.min(soonest));
         let soonest = self.counts.due.map_or(soonest, |due| due.min(soonest));
         self.pending.deadline().map_or(soonest, |due| due.min(soonest))
     }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use ringmesh_auth::account::Accounts;
 use ringmesh_base::close::CloseReason;
-use ringmesh_base::ids::AccountId;
+use ringmesh_base::ids::{AccountId, ConnId, ShardId};
 use ringmesh_base::memory::{Bound, ProcessMemory};
 use ringmesh_base::report::{AccountReport, ConnectionKind, ConnectionReport, End};
-use ringmesh_base::system::{ClientChange, ClientCommand, ClientEvent, Scope};
+use ringmesh_base::system::{ClientChange, ClientCommand, ClientEvent, ResolverLink, Scope};
 use ringmesh_monitor::{Body, Refused};
-use ringmesh_ring::{Clocks, Time, WallTime};
+use ringmesh_ring::{Clocks, Time, Token, WallTime};
 use ringmesh_routing::router::{Delivered, InternalId, Requester};
 use serde_json::{Value, json};
 
@@ -153,6 +153,7 @@ fn published(actions: &[Action]) -> Vec<(String, Value)> {
             | Action::PeerShutdown { .. }
             | Action::Unsubscribe(_)
             | Action::Overflow(..)
+            | Action::RequestPack { .. }
             | Action::CloseExcess(_) => None,
         })
         .collect()
@@ -168,6 +169,7 @@ fn queries(actions: &[Action]) -> Vec<(u64, Query)> {
             | Action::PeerShutdown { .. }
             | Action::Unsubscribe(_)
             | Action::Overflow(..)
+            | Action::RequestPack { .. }
             | Action::CloseExcess(_) => None,
         })
         .collect()
@@ -428,8 +430,8 @@ fn about_claims(actions: &[Action]) -> Vec<(u64, ClaimsRequest)> {
         .collect()
 }
 
-#[test]
-fn full_resolver_syncs_with_peers() {
+/// A full resolver with an `interval` of 60 s and a `timeout` of 2 s, whose links have come up.
+fn resolver_with_links(count: u32) -> World {
     let mut world = World::new();
     let mut out = Vec::new();
     let options =
@@ -438,34 +440,62 @@ fn full_resolver_syncs_with_peers() {
     world.events.begin(Some(ResolverApi::Full(options)), &mut out);
     world.note(&out);
     assert!(about_claims(&world.wait()).is_empty(), "there is no other server");
+    for slot in 0..count {
+        let conn = ConnId { shard: ShardId::FIRST, token: Token::new(slot, 1) };
+        world.handle(Event::ResolverLink(conn, ResolverLink::Up));
+    }
+    world
+}
 
-    world.publish(AccountId::SYSTEM, "$SYS.SERVER.NY.STATSZ", "", "{}");
-    let submitted = about_claims(&world.wait());
-    let [(query_id, ClaimsRequest::Digest)] = &submitted[..] else { panic!("{submitted:?}") };
-    let response = QueryResult::Claims(ClaimsResponse::Payloads(vec![b"12".to_vec()]));
-    let sent = world.handle(Event::QueryResult { query_id: *query_id, response });
-    let [Action::Publish { subject, reply: Some(inbox), body, .. }] = &sent[..] else {
-        panic!("{sent:?}")
-    };
-    assert_eq!((&subject[..], &body[..]), (&b"$SYS.REQ.CLAIMS.PACK"[..], &b"12"[..]));
-    let inbox = String::from_utf8(inbox.clone()).unwrap();
+/// Waits for a pack request. Returns the milliseconds until then, its link and its reply subject.
+fn next_pack_request(world: &mut World) -> (u128, ConnId, String) {
+    let start = world.now;
+    loop {
+        let [(query_id, ClaimsRequest::Digest)] = about_claims(&world.wait())[..] else { continue };
+        let response = QueryResult::Claims(ClaimsResponse::Payloads(vec![b"12".to_vec()]));
+        let sent = world.handle(Event::QueryResult { query_id, response });
+        let [Action::RequestPack { link, reply, digest }] = &sent[..] else { panic!("{sent:?}") };
+        assert_eq!(digest, b"12");
+        return ((world.now - start).as_millis(), *link, String::from_utf8(reply.clone()).unwrap());
+    }
+}
 
-    let requested_at = world.now;
+#[test]
+fn a_link_is_synchronized_at_once_then_again_and_then_at_each_interval() {
+    let mut world = resolver_with_links(1);
     let system = AccountId::SYSTEM;
-    let to_itself = world.publish(system, "$SYS.REQ.CLAIMS.PACK", &inbox, "12");
-    assert!(queries(&to_itself).is_empty(), "the server was chosen to answer itself");
-    while about_claims(&world.wait()).is_empty() {}
-    assert!(world.now - requested_at < options.timeout);
+    for expected in [0, 2000, 60_000, 60_000] {
+        let (delay, _, inbox) = next_pack_request(&mut world);
+        assert_eq!(delay, expected);
+        let to_itself = world.publish(system, "$SYS.REQ.CLAIMS.PACK", &inbox, "12");
+        assert!(queries(&to_itself).is_empty(), "the server answers itself");
+        let merged = about_claims(&world.publish(system, &inbox, "", "AX|jwt"));
+        assert_eq!(merged[0].1, ClaimsRequest::Merge { accounts: vec!["AX|jwt".to_owned()] });
+        assert!(queries(&world.publish(system, &inbox, "", "")).is_empty());
+    }
+}
 
-    let kept = about_claims(&world.publish(system, &inbox, "", "AX|jwt"));
-    let accounts = vec!["AX|jwt".to_owned()];
-    assert!(
-        matches!(&kept[..], [(_, ClaimsRequest::Merge { accounts: subscription })] if *subscription == accounts)
-    );
-    assert!(queries(&world.publish(system, &inbox, "", "")).is_empty());
-    let responded_at = world.now;
-    while about_claims(&world.wait()).is_empty() {}
-    assert_eq!(world.now - responded_at, options.interval);
+#[test]
+fn a_silent_link_is_asked_ever_less_often() {
+    let mut world = resolver_with_links(1);
+    let seconds = [(); 8].map(|()| next_pack_request(&mut world).0 / 1000);
+    assert_eq!(seconds, [0, 2, 4, 8, 16, 32, 60, 60]);
+}
+
+#[test]
+fn links_take_turns_and_none_holds_up_the_others() {
+    let mut world = resolver_with_links(5);
+    next_pack_request(&mut world);
+    let (after_silence, _, inbox) = next_pack_request(&mut world);
+    world.publish(AccountId::SYSTEM, &inbox, "", "AX|jwt");
+    let (after_endless_pack, _, inbox) = next_pack_request(&mut world);
+    world.publish(AccountId::SYSTEM, &inbox, "", "");
+    let (after_end, link, _) = next_pack_request(&mut world);
+    world.handle(Event::ResolverLink(link, ResolverLink::Closed));
+    let (after_close, ..) = next_pack_request(&mut world);
+    assert_eq!([after_silence, after_endless_pack, after_end, after_close], [50, 2000, 0, 0]);
+    assert_eq!(world.events.other_resolvers(), 4);
+    assert!((0..20).all(|_| next_pack_request(&mut world).1 != link));
 }
 
 #[test]

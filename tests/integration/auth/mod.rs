@@ -12,6 +12,7 @@ mod nkey;
 mod operator;
 mod operator_options;
 mod permissions;
+mod resolver_links;
 mod resolvers;
 mod server_certificates;
 #[cfg(feature = "jetstream")]

@@ -23,6 +23,7 @@ on_each_kind! {
     the_url_resolver_verifies_its_server_with_resolver_tls
     the_url_resolver_follows_redirects_and_ignores_proxy_variables
     the_cache_resolver_looks_accounts_up_in_its_cluster
+    a_file_that_is_added_later_is_found_at_a_login
 }
 
 /// An account server with JWTs by path. Its thread ends with the test process.
@@ -286,7 +287,7 @@ fn a_lookup_ends_with_the_last_login_that_waits_for_it() {
 }
 
 #[test]
-fn a_cache_evicts_files_by_limit_and_ttl() {
+fn a_cache_evicts_files_by_its_limit_but_not_at_its_start() {
     let tree = Operator::new();
     let accounts = [&tree.account, &tree.signer, &tree.scope];
     let [mut full, mut cache] =
@@ -301,8 +302,21 @@ fn a_cache_evicts_files_by_limit_and_ttl() {
     full.kill();
     std::fs::File::open(&files[1]).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     cache.restart();
-    assert_eq!(files.each_ref().map(|file| file.exists()), [false, false, true]);
-    login(&cache, accounts[2], &json!({})).unwrap();
+    assert_eq!(files.each_ref().map(|file| file.exists()), [false, true, true]);
+    login(&cache, accounts[1], &json!({})).unwrap();
+}
+
+fn a_file_that_is_added_later_is_found_at_a_login(kind: Kind) {
+    let tree = Operator::new();
+    for resolver in ["full", "cache"] {
+        let resolver = format!("resolver {{ type: {resolver}, dir: {{dir}}, limit: 1 }}");
+        let config = tree.config(&[]).replace("resolver: MEMORY", &resolver);
+        let broker = Broker::with_config(kind, &config);
+        let file = |key: &KeyPair| broker.dir().join(format!("{}.jwt", key.public_key()));
+        std::fs::write(file(&tree.account), tree.usual_account(&json!({}))).unwrap();
+        login(&broker, &tree.account, &json!({})).unwrap();
+        assert!(file(&tree.system).exists());
+    }
 }
 
 /// Only the first server ever has a client of the account.

@@ -90,6 +90,7 @@ impl ControlLoop {
                 | ShardEvent::ReserveAccounts(_)
                 | ShardEvent::LoginAbandoned(..)
                 | ShardEvent::MissingAccount(_)
+                | ShardEvent::ResolverLink(..)
                 | ShardEvent::CheckPeer(_)
                 | ShardEvent::Callout(_)
                 | ShardEvent::Traces(_) => {}

@@ -100,6 +100,16 @@ impl Mapping {
         })
     }
 
+    /// Whether a destination spells out the first token of `mapped`. Otherwise that token comes
+    /// from a wildcard or a function, and so the publisher has chosen it.
+    #[must_use]
+    pub fn names_first_token_of(&self, mapped: &[u8]) -> bool {
+        let Some(first) = mapped.split_inclusive(|byte| *byte == b'.').next() else { return false };
+        let scoped = self.by_cluster.iter().flat_map(|(_, list)| list);
+        let mut all = self.destinations.iter().chain(scoped);
+        all.any(|target| target.subject.as_bytes().starts_with(first))
+    }
+
     /// Maps a subject that matches the source. Returns `None` to keep it, or
     /// [`Subject::UNROUTABLE`] to drop the message.
     ///

@@ -270,10 +270,8 @@ pub enum Discovery {
     /// All accounts are in the server's configuration.
     #[default]
     Configured,
-    /// Accounts are pushed to the server.
+    /// All accounts are pushed to the server, which looks up only those that it has missed.
     Pushed,
-    /// Accounts are pushed to the server, and a login looks a missing one up at the other servers.
-    Shared,
     /// The server looks accounts up when they are needed.
     OnDemand,
 }

@@ -16,6 +16,7 @@ mod guard;
 pub mod namespace;
 mod principal;
 mod replies;
+mod rule;
 pub mod stream_access;
 #[cfg(test)]
 mod tests;
@@ -27,6 +28,7 @@ use filters::Filters;
 
 pub use guard::{Guard, Publishing};
 pub use principal::{Principal, Privilege};
+pub use rule::Rule;
 
 /// How far permissions reach; the setting `strict_permissions`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -457,10 +457,12 @@ impl Appender<'_> {
     ) {
         let Some(rule) = &self.intake.republish else { return };
         let subject = rule.apply(message.subject, &mut core.random).inspect_err(|error| {
-            tracing::debug!(
-                "Message {seq} of {} not republished: subject {error}",
-                self.log().config.name
-            );
+            if core.refusals.is_due(self.log().account, "republish", core.now) {
+                tracing::warn!(
+                    "Message {seq} of {} not republished: subject {error}. Change the destination",
+                    self.log().config.name
+                );
+            }
         });
         let Ok(Some(subject)) = subject else { return };
         let headers_only =

@@ -18,10 +18,11 @@
 //! A route has a queue per account in front of step 2, so that accounts take turns. A connection to
 //! another Ringmesh server may also have a resumable session.
 
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ringmesh_auth::permissions::Guard;
+use ringmesh_auth::permissions::{Guard, Rule};
 use ringmesh_base::ids::{AccountId, ConnSlot, known};
 use ringmesh_base::report::LinkHealth;
 use ringmesh_proto::resume::SessionLine;
@@ -786,6 +787,9 @@ pub struct LinkTable {
     dirty: Vec<ConnSlot>,
     /// Links that the current flush has put off until the next turn.
     postponed: Vec<ConnSlot>,
+    /// A rule that has kept the message being routed from a link. It is a cell because the checks
+    /// also run as filters, while the member of a queue group is drawn.
+    pub(crate) withheld_by: Cell<Option<Rule>>,
     /// The buffer pool shared by all queues.
     pub pool: Pool,
 }

@@ -7,7 +7,7 @@
 
 use std::any::Any;
 
-use ringmesh_auth::permissions::Guard;
+use ringmesh_auth::permissions::{Guard, Rule};
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_base::subject::Subject;
 use ringmesh_proto::encode::CRLF;
@@ -57,6 +57,7 @@ pub struct Outlet<'a> {
     drop_for_slow: bool,
     dropped: &'a mut u64,
     is_delivered: bool,
+    withheld_by: Option<Rule>,
 }
 
 impl<'a> Outlet<'a> {
@@ -116,6 +117,11 @@ impl<'a> Outlet<'a> {
         }
     }
 
+    /// Has the server log that a rule keeps the message from the client.
+    pub const fn withhold(&mut self, rule: Rule) {
+        self.withheld_by = Some(rule);
+    }
+
     /// Counts the message as delivered, whether it has been queued or the adapter keeps it for
     /// later.
     pub const fn count_delivery(&mut self) {
@@ -154,6 +160,7 @@ impl Publication<'_> {
             drop_for_slow: self.router.drop_for_slow,
             dropped: &mut self.router.dropped,
             is_delivered: false,
+            withheld_by: None,
         };
         let is_recipient = adapter.deliver(&mut outlet);
         outlet.link.kind = LinkKind::Adapted(adapter);
@@ -163,6 +170,8 @@ impl Publication<'_> {
             self.router.subscriptions[id.index()].delivered += 1;
             self.outcome.delivery.local_bytes += size;
             self.note_offer(id, None, message);
+        } else if let Some(rule) = outlet.withheld_by {
+            self.links.withheld_by.set(Some(rule));
         }
         self.outcome.delivery.local += u32::from(is_recipient);
         is_recipient

@@ -7,8 +7,8 @@
 //! names `workers`. So the router first selects all servers, and `publish_to_servers` sends the
 //! copies at the end.
 
-use ringmesh_auth::permissions::{Principal, namespace};
-use ringmesh_base::ids::ConnSlot;
+use ringmesh_auth::permissions::{Principal, Rule, namespace};
+use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::subject::{self, Name, Subject};
 use ringmesh_proto::encode::CRLF;
 use ringmesh_proto::headers;
@@ -270,7 +270,15 @@ fn cargo(message: &Message<'_>) -> Cargo {
 /// Whether a message may be sent to a gateway. A closed gateway can still match, because removing
 /// its interest takes several iterations of the event loop.
 pub(super) fn may_cross(links: &LinkTable, slot: ConnSlot, message: &Message<'_>) -> bool {
-    links.is_open(slot) && crosses_gateway(links, slot, message.account, message.subject)
+    if !links.is_open(slot) {
+        return false;
+    }
+    let crosses = crosses_gateway(links, slot, message.account, message.subject);
+    // In the system account, these are the servers' own messages, which no user misses.
+    if !crosses && message.account != AccountId::SYSTEM {
+        links.withheld_by.set(Some(Rule::SeparateJetStream));
+    }
+    crosses
 }
 
 /// Whether a leaf node may receive a message. It must not return to its origin cluster, and
@@ -308,6 +316,7 @@ pub(super) fn may_go_to_leaf(
     // The limit excludes the CRLF.
     let size = message.body.len().saturating_sub(CRLF.len());
     if leaf.max_payload.is_some_and(|limit| size > limit as usize) {
+        links.withheld_by.set(Some(Rule::HubPayload));
         return false;
     }
     let subject = message.subject;

@@ -5,6 +5,7 @@
 //! message to other shards, pass on the copies for internal subscriptions, and remove the
 //! subscriptions that have reached their limit.
 
+use ringmesh_auth::permissions::Rule;
 use ringmesh_base::ids::{ConnSlot, ShardSet, SubscriptionId};
 use ringmesh_base::subject::SharedName;
 
@@ -28,6 +29,8 @@ pub struct Outcome {
     pub offers: Vec<Offer>,
     /// The servers that the message went to, if it is traced.
     pub hops: Vec<Hop>,
+    /// A rule that has kept the message from a subscriber, for the caller to log.
+    pub withheld_by: Option<Rule>,
     /// A message from another shard or server names the queue groups that it is meant for. These
     /// are the named groups for which a member was found.
     pub(super) served: Vec<SharedName>,
@@ -54,6 +57,7 @@ impl Outcome {
         self.exhausted.clear();
         self.offers.clear();
         self.hops.clear();
+        self.withheld_by = None;
         self.served.clear();
         self.links.clear();
         self.importing_leafs.clear();

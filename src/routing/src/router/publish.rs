@@ -9,6 +9,7 @@
 //! 5. The caller gets an `Outcome` with the rest: the other shards that need the message, and the
 //!    copies for internal subscriptions.
 
+use ringmesh_auth::permissions::Rule;
 use ringmesh_auth::permissions::namespace::Namespace;
 use ringmesh_base::ids::{AccountId, ConnSlot, SubscriptionId};
 use ringmesh_base::subject::{self, Name, Subject};
@@ -54,6 +55,7 @@ impl Router {
     /// copy serves all their plain subscriptions and names all their queue groups.
     pub fn publish(&mut self, links: &mut LinkTable, message: &Message<'_>) -> Box<Outcome> {
         let mut outcome = self.spare.take().unwrap_or_default();
+        links.withheld_by.set(None);
         if let Some(reply) = message.reply
             && subject::without_gateway_prefix(reply).is_some()
         {
@@ -111,7 +113,49 @@ impl Router {
         if is_checked {
             self.cache_permitted(links, message);
         }
+        outcome.withheld_by = links.withheld_by.get();
         self.charge(matching, &outcome.delivery, message.body.len() as u64);
+        outcome
+    }
+
+    /// Delivers a message only to the connection `slot`, as if it had been drawn for the queue
+    /// group. Does nothing unless the connection is a member that may receive the message.
+    #[cold]
+    pub fn publish_to_member(
+        &mut self,
+        links: &mut LinkTable,
+        slot: ConnSlot,
+        group: &Name,
+        message: &Message<'_>,
+    ) -> Outcome {
+        let mut outcome = Outcome::default();
+        let scope = self.scope(message);
+        let target = RemoteTarget::Link(slot);
+        let (matches, groups) = self.sublists[message.account].search(message.subject);
+        let Some(queue) = matches.queues.iter().find(|queue| *queue.name == *group) else {
+            return outcome;
+        };
+        let owner = |member: &Member| self.subscriptions[member.id.index()].owner;
+        let leads_there = |member: Member| {
+            owner(&member).link() == Some(slot)
+                && scope.target(links, owner(&member), message, Some(group)) == Some(target)
+        };
+        if groups.others(queue).any(leads_there) {
+            outcome.groups.push((target, queue.name.clone()));
+        }
+        let client = groups.members(queue).find(|member| owner(member) == Owner::Client(slot));
+        let mut publication = Publication {
+            scope,
+            router: self,
+            links,
+            outcome: &mut outcome,
+            request: None,
+            is_checked: false,
+        };
+        if let Some(member) = client {
+            publication.publish_to_client(member.id, slot, message, false);
+        }
+        publication.publish_to_servers(message);
         outcome
     }
 
@@ -176,7 +220,11 @@ impl Publication<'_> {
                 }
                 // The message belongs to an object store of this cluster. A leaf node or hub may
                 // have another bucket of the same name, which must not store the message too.
-                remote if is_stored_here && remote.is_leaf() => {}
+                remote if is_stored_here && remote.is_leaf() => {
+                    if self.scope.target(self.links, remote, message, None).is_some() {
+                        self.links.withheld_by.set(Some(Rule::LocalObject));
+                    }
+                }
                 remote => self.select_remote(remote, message),
             }
         }
@@ -252,6 +300,9 @@ impl Publication<'_> {
             if guard.withholds(subject, queue)
                 || (is_rewritten && guard.withholds(message.subject, queue))
             {
+                if !guard.permissions().withholds(subject, queue) {
+                    self.links.withheld_by.set(Some(Rule::DeniedAlias));
+                }
                 return self.refuse(id, Refusal::Denied, message);
             }
         }

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
 use ringmesh_auth::account::imports::StreamImport;
+use ringmesh_auth::permissions::Rule;
 use ringmesh_auth::permissions::namespace::Namespace;
 use ringmesh_base::ids::{AccountId, ConnSlot, SubscriptionId};
 use ringmesh_base::subject::{Name, NameBuf, SubjectBuf};
@@ -25,6 +26,7 @@ use ringmesh_base::work;
 use super::forward::may_go_to_leaf;
 use super::publish::Publication;
 use super::{InternalId, Message, Router, WeightedInterest, fence};
+use crate::outbound::LinkTable;
 use crate::sublist::{Importer, Owner, Subscription};
 
 /// The links between subscriptions and their shadows.
@@ -90,13 +92,16 @@ impl Shadows {
     /// that is only traced and not delivered, and if the new subject is reserved.
     fn rename_for_server(
         &self,
+        links: &LinkTable,
         id: SubscriptionId,
         message: &Message<'_>,
     ) -> Option<(&Shadow, SubjectBuf)> {
-        self.rename(id, message).filter(|(shadow, subject)| {
-            !message.is_trace_only()
-                && Namespace::of(shadow.account, subject) == Namespace::Application
-        })
+        let (shadow, subject) = self.rename(id, message).filter(|_| !message.is_trace_only())?;
+        if Namespace::of(shadow.account, &subject) != Namespace::Application {
+            links.withheld_by.set(Some(Rule::ApiImport));
+            return None;
+        }
+        Some((shadow, subject))
     }
 }
 
@@ -175,7 +180,8 @@ impl Publication<'_> {
             // This subscription only makes other servers send us the message. It receives nothing.
             Importer::Stream(InternalId::INTEREST_ONLY) => false,
             Importer::Stream(subscription) => {
-                let Some((shadow, subject)) = self.router.shadows.rename_for_server(id, message)
+                let Some((shadow, subject)) =
+                    self.router.shadows.rename_for_server(self.links, id, message)
                 else {
                     return false;
                 };
@@ -217,7 +223,7 @@ impl Publication<'_> {
         message: &Message<'_>,
         queue: Option<&Name>,
     ) -> Option<(AccountId, SubjectBuf)> {
-        let (shadow, subject) = self.router.shadows.rename_for_server(id, message)?;
+        let (shadow, subject) = self.router.shadows.rename_for_server(self.links, id, message)?;
         let imported = Message { account: shadow.account, subject: &subject, ..*message };
         let excluded = self.scope.excluded.after_import();
         may_go_to_leaf(self.links, slot, &imported, excluded, queue.map(Name::as_bytes))

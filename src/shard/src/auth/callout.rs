@@ -8,7 +8,8 @@
 //! limit of its own, anybody could reach that limit with bogus logins and lock other clients out.
 
 use ringmesh_auth::callout::{Admission, CalloutClient, CalloutClientTls};
-use ringmesh_auth::{Identity, Login, Recheck, Verdict};
+use ringmesh_auth::permissions::Rule;
+use ringmesh_auth::{Identity, JwtRejection, Login, Recheck, Verdict};
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
 use ringmesh_base::system::CalloutRefusal;
@@ -168,7 +169,13 @@ impl LoginDriver<'_> {
         let auth = self.cx.options.auth_of(client);
         let identity = match auth.check_signed(&client.credentials(None, self.cx.wall)) {
             Verdict::Accepted(identity) => identity,
-            refused => return self.apply_verdict(slot, refused),
+            refused => {
+                use JwtRejection::{Address, ConnectionType, NotPinned};
+                if matches!(refused, Verdict::Untrusted(NotPinned | Address | ConnectionType)) {
+                    self.recorder().log_login_rule(slot, Rule::CalloutRestriction);
+                }
+                return self.apply_verdict(slot, refused);
+            }
         };
         let metadata = client.metadata.get_or_insert_default();
         metadata.claim = Some(Claim::User(user.clone()));

@@ -10,7 +10,10 @@
 //! required, a client may also skip CONNECT, and is logged in anonymously.
 
 use ringmesh_auth::jwt::Invalid;
-use ringmesh_auth::{Authenticator, Credentials, HashJob, Identity, JwtRejection, Login, Verdict};
+use ringmesh_auth::permissions::Rule;
+use ringmesh_auth::{
+    Authenticator, CertificateError, Credentials, HashJob, Identity, JwtRejection, Login, Verdict,
+};
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::work;
@@ -182,6 +185,9 @@ impl LoginDriver<'_> {
             self.request_callout(slot, account);
             return Ok(LoginProgress::Pending);
         }
+        if let Some(rule) = self.broken_rule(slot, &verdict) {
+            self.recorder().log_login_rule(slot, rule);
+        }
         let Some(client) = self.conns.sessions.known_mut(slot) else {
             return Ok(LoginProgress::Pending);
         };
@@ -222,6 +228,34 @@ impl LoginDriver<'_> {
             }
         }
         Ok(LoginProgress::Pending)
+    }
+
+    /// The rule behind a refusal, if nats-server may admit the same connection.
+    fn broken_rule(&self, slot: ConnSlot, verdict: &Verdict) -> Option<Rule> {
+        match verdict {
+            Verdict::Uncertified(CertificateError::Missing) => Some(Rule::Certificate),
+            Verdict::Untrusted(JwtRejection::Account(_)) => Some(Rule::AccountValidity),
+            Verdict::Untrusted(JwtRejection::Permissions) => Some(Rule::Template),
+            Verdict::Untrusted(JwtRejection::User(Invalid::ProxyRequired | Invalid::Claims(_))) => {
+                Some(Rule::UserClaims)
+            }
+            Verdict::Rejected => {
+                let client =
+                    self.conns.sessions.known(slot).filter(|client| client.is_tunnelled())?;
+                let options = &self.cx.options;
+                let native = if client.kind.is_leaf() {
+                    &options.leafnodes.as_ref()?.auth
+                } else {
+                    &options.mqtt.as_ref()?.auth
+                };
+                (!native.required()).then_some(Rule::TunnelCredentials)
+            }
+            Verdict::Accepted(_)
+            | Verdict::Hash(_)
+            | Verdict::Unsigned(_)
+            | Verdict::Untrusted(_)
+            | Verdict::Uncertified(CertificateError::UnknownUser) => None,
+        }
     }
 
     /// Whether a client is a configured user of an account that has reached its connection limit.

@@ -14,7 +14,7 @@
 //! table: the crate `mesh` authenticates them, on the control plane.
 //!
 //! A check that would refuse more than nats-server does belongs under `Enforcement::Strict`. Any
-//! other refusal that the configuration does not show needs an entry in `rule`, with its remedy.
+//! other refusal that the configuration does not show needs a `Rule`, with its remedy.
 
 pub(super) mod callout;
 pub(super) mod domains;
@@ -23,4 +23,3 @@ pub(super) mod login;
 pub(super) mod lookup;
 pub(super) mod permissions;
 pub(super) mod reload;
-pub(super) mod rule;

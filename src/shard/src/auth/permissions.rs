@@ -9,14 +9,13 @@
 
 use std::sync::Arc;
 
-use ringmesh_auth::permissions::{Guard, Permissions, Publishing};
+use ringmesh_auth::permissions::{Guard, Permissions, Publishing, Rule};
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::memory::Bound;
 use ringmesh_base::subject::Name;
 use ringmesh_proto::encode::Violation;
 use ringmesh_routing::sublist::Subscription;
 
-use super::rule::Rule;
 use crate::drivers::{Authorizer, LoginDriver, Reloader};
 
 impl Authorizer<'_> {

@@ -80,6 +80,12 @@ impl Engine {
                 }
             }
             ShardCommand::Internal(command) => self.pipeline().on_internal_command(command),
+            ShardCommand::RequestPack { link, reply, digest } => {
+                self.pipeline().request_pack(link, &reply, &digest);
+            }
+            ShardCommand::RequestAccount { account, reply, respond } => {
+                respond(self.pipeline().request_account(&account, &reply));
+            }
             ShardCommand::Client { cid, command, respond } => {
                 respond(self.on_client_command(cid, command));
             }

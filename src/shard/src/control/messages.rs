@@ -17,6 +17,7 @@ use ringmesh_conn::leaf::Hub;
 use ringmesh_conn::route::RouteCommand;
 use ringmesh_conn::{ConnectionKind, EngineOptions};
 use ringmesh_ring::{Clocks, Token};
+use ringmesh_routing::router::Delivery;
 
 use crate::auth::domains::ClusterDomains;
 use crate::handshake::descriptors::LentDescriptors;
@@ -176,6 +177,24 @@ pub enum ShardCommand {
     JetStreamPeers(Peers),
     /// The remote clusters with whose nats-servers JetStream's subjects are now exchanged.
     OpenClusters(BTreeSet<String>),
+    /// Asks one resolver behind a connection for all its account JWTs.
+    RequestPack {
+        /// The connection, as reported by [`ShardEvent::ResolverLink`](crate::ShardEvent).
+        link: Token,
+        /// The reply subject, which must be valid.
+        reply: Vec<u8>,
+        /// The digest of this server's JWTs.
+        digest: Vec<u8>,
+    },
+    /// Asks all resolvers for the JWT of one account.
+    RequestAccount {
+        /// The account's public key, which must be valid.
+        account: Box<str>,
+        /// The reply subject, which must be valid.
+        reply: Vec<u8>,
+        /// Receives the recipients of the request.
+        respond: Box<dyn FnOnce(Delivery) + Send>,
+    },
     /// A command for one client.
     Client {
         /// The connection id.

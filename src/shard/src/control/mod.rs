@@ -4,3 +4,4 @@ pub(super) mod commands;
 pub(super) mod events;
 pub(super) mod internal_client;
 pub(super) mod messages;
+pub(super) mod resolvers;

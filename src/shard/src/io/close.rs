@@ -81,6 +81,7 @@ impl Closer<'_> {
         let leaving = self.conns.leaving(slot, end.reason);
         let drain = self.plan_drain(slot, end.reason);
         self.on_closing(slot, end);
+        self.subscriptions().forget_resolver(slot);
         self.remove_session(slot);
         // This connection was made to resume an interrupted link to another server. Its socket
         // stays open, and moves to that link.

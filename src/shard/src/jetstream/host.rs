@@ -20,7 +20,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ringmesh_auth::permissions::Principal;
 use ringmesh_base::hist::Hist;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_base::jetstream::ExtensionStatus;
@@ -554,7 +553,7 @@ impl MessageBus for JetStreamDriver<'_> {
     }
 
     fn has_interest(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool {
-        Principal::Delivery.may_address(account, subject)
+        self.cx.may_deliver_to(account, subject)
             && (self.routing.router.has_interest_in(account, subject, queue)
                 || ImportRules::of(&self.cx.options).is_imported_advisory(account, subject))
     }
@@ -565,7 +564,7 @@ impl MessageBus for JetStreamDriver<'_> {
         subject: &[u8],
         queue: Option<&[u8]>,
     ) -> bool {
-        Principal::Delivery.may_address(account, subject)
+        self.cx.may_deliver_to(account, subject)
             && self.routing.router.has_subscription_to(account, subject, queue)
     }
 

@@ -20,12 +20,14 @@
 //! A consumer removes a message once another stream confirms its dead letter, so the subjects of
 //! those confirmations are protected too.
 
+use ringmesh_auth::account::mapping;
 use ringmesh_auth::permissions::namespace::{self, Namespace};
 use ringmesh_auth::permissions::stream_access::StreamAccess;
-use ringmesh_auth::permissions::{Enforcement, Permissions};
+use ringmesh_auth::permissions::{Enforcement, Permissions, Rule};
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::jetstream::AckFormat;
 use ringmesh_base::subject::{self, Subject};
+use ringmesh_conn::leaf::{is_local_only, is_offered_request};
 use ringmesh_conn::{Sender, Trust};
 use ringmesh_proto::encode::Violation;
 use ringmesh_proto::route::ack_scope;
@@ -33,7 +35,6 @@ use ringmesh_routing::router::Message;
 
 use super::ACK_PREFIX;
 use super::Stages;
-use crate::auth::rule::Rule;
 use crate::drivers::Authorizer;
 use crate::imports::rules::ImportRules;
 use crate::owners::Context;
@@ -63,6 +64,8 @@ impl Authorizer<'_> {
         // Only a subject that starts with `$` or `_G` can be reserved.
         if namespace::may_have_prefix(subject) {
             self.check_reserved(sender, subject)?;
+            self.check_crossing(sender, named, subject)
+                .map_err(|rule| Denial::Rule(violation, rule))?;
         }
         if self.permissions_of(sender).is_none() {
             return Ok(());
@@ -88,6 +91,8 @@ impl Authorizer<'_> {
             // With nats-server, a leaf node needs no allow entry for these subjects, so it cannot
             // foresee this refusal. Report a broken rule, which does not disconnect it.
             Err(Denial::Rule(violation, Rule::MqttStorage))
+        } else if sender.policy.trust == Trust::Hub {
+            Err(Denial::Rule(violation, Rule::HubPermission))
         } else {
             Err(Denial::Permission(violation))
         }
@@ -244,9 +249,20 @@ impl Authorizer<'_> {
             return !self.conns.sessions.is_route(sender.slot)
                 || self.cx.options.routes.import.permits(dest);
         }
-        Namespace::of(sender.account, dest) == Namespace::Application
-            && !subject::is_reserved(dest)
-            && self.authorize_subject(sender, dest, dest).is_ok()
+        if Namespace::of(sender.account, dest) != Namespace::Application {
+            self.recorder().log_rule(sender.slot, dest, Rule::ApiDelivery);
+            return false;
+        }
+        !subject::is_reserved(dest) && self.is_authorized(sender, dest)
+    }
+
+    /// Authorizes a subject outside the pipeline, and logs the rule that it breaks, if any.
+    pub(crate) fn is_authorized(&mut self, sender: Sender, subject: &[u8]) -> bool {
+        let verdict = self.authorize_subject(sender, subject, subject);
+        if let Err(Denial::Rule(_, rule)) = verdict {
+            self.recorder().log_rule(sender.slot, subject, rule);
+        }
+        verdict.is_ok()
     }
 
     fn permissions_of(&self, sender: Sender) -> Option<&Permissions> {
@@ -266,32 +282,25 @@ impl Authorizer<'_> {
         let addressed = Namespace::of(account, subject);
         let is_mqtt = addressed.is_mqtt();
         if !policy.principal.may_address(account, subject) {
-            return Err(if is_mqtt {
-                Denial::Rule(violation, Rule::MqttState)
-            } else {
-                Denial::Reserved(violation)
-            });
+            let rule = if is_mqtt { Rule::MqttState } else { Rule::ServerOnly };
+            return Err(Denial::Rule(violation, rule));
         }
         // `is_closed_storage` means that the subject leads to MQTT's streams, and that this sender
         // must not use it. A leaf node may still store messages on MQTT topics there, but session
         // state needs `may_use_mqtt_internals`.
-        let (is_reserved, is_closed_storage) = if let Some(session) = self.conns.sessions.get(slot)
-            && let Some(leaf) = session.state.leaf()
-        {
-            let is_offered = ringmesh_conn::leaf::is_offered_request(session, subject);
+        let is_leaf = self.conns.sessions.get(slot).is_some_and(|session| session.kind.is_leaf());
+        let (is_reserved, is_closed_storage) = if is_leaf {
             let subject = namespace::strip_gateway_prefix(subject);
             let is_state = is_mqtt && namespace::mqtt_topic(subject).is_none();
-            (
-                subject::is_reserved(subject)
-                    || (ringmesh_conn::leaf::is_local_only(leaf, account, subject) && !is_offered),
-                is_state && !self.may_use_mqtt_internals(sender),
-            )
+            (subject::is_reserved(subject), is_state && !self.may_use_mqtt_internals(sender))
         } else {
             // As in nats-server, system users may address its Raft groups.
             let is_raft = account == AccountId::SYSTEM && subject::is_raft_subject(subject);
             (subject::is_reserved(subject) && !is_raft, is_mqtt && self.cx.is_strict())
         };
-        if is_reserved {
+        if is_reserved && is_leaf {
+            Err(Denial::Rule(violation, Rule::ServerOnly))
+        } else if is_reserved {
             Err(Denial::Reserved(violation))
         } else if is_closed_storage {
             Err(Denial::Rule(violation, Rule::MqttStorage))
@@ -299,6 +308,35 @@ impl Authorizer<'_> {
             Err(Denial::Rule(violation, Rule::DeadLetter))
         } else {
             Ok(())
+        }
+    }
+
+    /// Refuses a subject of JetStream or MQTT that must not cross a leaf node connection.
+    ///
+    /// What has crossed is `named`. If this server maps `sensor.>` to `$KV.state.>`, its operator
+    /// has opened that bucket to the peer. But a mapping of `site.>` to `>` opens nothing, although
+    /// the peer can make it yield `$JS.API.STREAM.DELETE.A`.
+    fn check_crossing(&self, sender: Sender, named: &[u8], mapped: &[u8]) -> Result<(), Rule> {
+        let session = self.conns.sessions.get(sender.slot);
+        let Some((session, leaf)) = session.zip(session.and_then(|session| session.state.leaf()))
+        else {
+            return Ok(());
+        };
+        let is_barred = |subject| {
+            is_local_only(leaf, sender.account, namespace::strip_gateway_prefix(subject))
+                && !is_offered_request(session, subject)
+        };
+        if !is_barred(mapped) {
+            return Ok(());
+        }
+        if is_barred(named) {
+            return Err(Rule::LocalSubject);
+        }
+        let mapping = mapping::find(&self.cx.options.accounts.get(sender.account).mappings, named);
+        if mapping.is_some_and(|mapping| mapping.names_first_token_of(mapped)) {
+            Ok(())
+        } else {
+            Err(Rule::UnnamedApi)
         }
     }
 
@@ -470,6 +508,18 @@ impl Authorizer<'_> {
 }
 
 impl Context {
+    /// Whether a consumer may deliver to a subject. If not, the consumer waits as if nobody had
+    /// subscribed, so only the log can say why.
+    #[cfg(feature = "jetstream")]
+    pub(crate) fn may_deliver_to(&self, account: AccountId, subject: &[u8]) -> bool {
+        let is_allowed =
+            ringmesh_auth::permissions::Principal::Delivery.may_address(account, subject);
+        if !is_allowed {
+            self.log_withheld(account, subject, Rule::ApiDelivery);
+        }
+        is_allowed
+    }
+
     pub(super) fn is_strict(&self) -> bool {
         self.options.enforcement == Enforcement::Strict
     }

@@ -21,6 +21,7 @@
 
 use std::sync::Arc;
 
+use ringmesh_auth::permissions::Rule;
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet};
 use ringmesh_base::subject::Name;
 use ringmesh_conn::route::RoutePhase;
@@ -299,6 +300,7 @@ impl Pipeline<'_> {
         // Some subjects are reserved for certain principals. For example, a NATS client must not
         // write the state of MQTT sessions. Such a message reaches nobody.
         if !message.principal.may_address(message.account, message.subject) {
+            self.cx.log_withheld(message.account, message.subject, Rule::ApiDelivery);
             return Box::default();
         }
         // Copy a large body once, into a block that all recipients share.
@@ -312,6 +314,9 @@ impl Pipeline<'_> {
             }
             None => self.routing.router.publish(&mut self.conns.links, message),
         };
+        if let Some(rule) = outcome.withheld_by {
+            self.cx.log_withheld(message.account, message.subject, rule);
+        }
         let delivery = &outcome.delivery;
         if let Some(traced) = message.traced {
             self.trace_recorder().note_recipients(traced, message, &outcome);

@@ -3,6 +3,7 @@
 //! destinations at random for each message.
 
 use ringmesh_auth::account::mapping;
+use ringmesh_auth::permissions::Rule;
 use ringmesh_base::close::ErrorText;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::subject::{Subject, SubjectBuf};
@@ -36,8 +37,9 @@ impl Context {
     /// Maps a subject in an account; `None` if no mapping applies.
     pub(crate) fn map_in(&mut self, account: AccountId, subject: &[u8]) -> Option<SubjectBuf> {
         let mapping = mapping::find(&self.options.accounts.get(account).mappings, subject)?;
-        mapping
-            .apply(subject, &self.options.cluster_name, &mut self.random)
-            .unwrap_or_else(|_| Some(Subject::UNROUTABLE.into()))
+        mapping.apply(subject, &self.options.cluster_name, &mut self.random).unwrap_or_else(|_| {
+            self.log_withheld(account, subject, Rule::SubjectBounds);
+            Some(Subject::UNROUTABLE.into())
+        })
     }
 }

@@ -4,6 +4,7 @@
 //! per shard. A request selects the sections that it needs. Long tables are read in pages, each a
 //! range of slots, so that one report does not stall the shard.
 
+use ringmesh_auth::permissions::Rule;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::report::{ReportRequest, ShardReport, Slots, SublistStats, SubscriptionReport};
@@ -15,7 +16,6 @@ use ringmesh_routing::sublist::Owner;
 use ringmesh_transport::tls::Tls;
 
 use super::report::{Reporter, slots, sublist_stats};
-use crate::auth::rule::Rule;
 use crate::drivers::{Closer, Monitor, Recorder};
 use crate::owners::{Connections, Context};
 
@@ -31,15 +31,24 @@ impl Recorder<'_> {
     /// Does nothing if the same rule was logged recently.
     #[cold]
     pub(crate) fn log_rule(&mut self, slot: ConnSlot, subject: &[u8], rule: Rule) {
-        if self.telemetry.log_throttle.admits_rule(rule, self.cx.now) {
+        if self.cx.admits_rule(rule) {
             self.conns.log(self.cx).rule(slot, subject, rule);
+        }
+    }
+
+    /// Like [`log_rule`](Self::log_rule), for a login.
+    #[cold]
+    pub(crate) fn log_login_rule(&mut self, slot: ConnSlot, rule: Rule) {
+        if self.cx.admits_rule(rule) {
+            let remedy = rule.remedy();
+            self.conns.log(self.cx).error(slot, format_args!("Refused the login: {remedy}"));
         }
     }
 
     /// Like [`log_rule`](Self::log_rule), for a message that a stream of `account` has published.
     #[cold]
     pub(crate) fn log_stream_rule(&mut self, account: AccountId, subject: &[u8], rule: Rule) {
-        if self.telemetry.log_throttle.admits_rule(rule, self.cx.now) {
+        if self.cx.admits_rule(rule) {
             let account = self.cx.options.accounts.name(account);
             let subject = String::from_utf8_lossy(subject);
             tracing::error!("Refused {subject:?} from a stream of {account:?}: {}", rule.remedy());

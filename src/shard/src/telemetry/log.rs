@@ -5,10 +5,12 @@
 //! A `Rule` is a reason for which Ringmesh refuses a subject although the configured permissions
 //! seem to allow it. The client gets an ordinary permissions violation, and the log has the remedy.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use ringmesh_auth::permissions::Rule;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::memory::Bound;
@@ -21,7 +23,6 @@ use ringmesh_proto::redact;
 use ringmesh_ring::Time;
 
 use super::Telemetry;
-use crate::auth::rule::Rule;
 use crate::owners::{Connections, Context};
 
 /// When each rate-limited message was last logged.
@@ -29,10 +30,13 @@ use crate::owners::{Connections, Context};
 pub(super) struct LogThrottle {
     max_connections: Option<Time>,
     max_subscriptions: Option<Time>,
-    /// The rules that have been explained recently.
-    rules: Vec<(Rule, Time)>,
     overflows: BTreeMap<Bound, Option<Time>>,
 }
+
+/// The rules that have been explained recently. The cell lets a check that changes nothing else log
+/// its refusal.
+#[derive(Default)]
+pub(crate) struct RuleThrottle(RefCell<Vec<(Rule, Time)>>);
 
 /// The minimum interval between `max_connections` errors.
 const MAX_CONNECTIONS_EVERY: Duration = Duration::from_secs(1);
@@ -59,19 +63,33 @@ impl LogThrottle {
             || is_due(&mut self.max_connections, now, MAX_CONNECTIONS_EVERY)
     }
 
+    /// Whether to log now that a client has reached its subscription limit.
+    pub(super) fn admits_subscription_limit(&mut self, now: Time) -> bool {
+        is_due(&mut self.max_subscriptions, now, MAX_SUBSCRIPTIONS_EVERY)
+    }
+}
+
+impl Context {
     /// Whether to explain a rule now.
-    pub(super) fn admits_rule(&mut self, rule: Rule, now: Time) -> bool {
-        self.rules.retain(|(_, at)| now - *at < RULE_EVERY);
-        let is_due = self.rules.iter().all(|(logged, _)| *logged != rule);
+    pub(super) fn admits_rule(&self, rule: Rule) -> bool {
+        let mut rules = self.rule_throttle.0.borrow_mut();
+        rules.retain(|(_, at)| self.now - *at < RULE_EVERY);
+        let is_due = rules.iter().all(|(logged, _)| *logged != rule);
         if is_due {
-            self.rules.push((rule, now));
+            rules.push((rule, self.now));
         }
         is_due
     }
 
-    /// Whether to log now that a client has reached its subscription limit.
-    pub(super) fn admits_subscription_limit(&mut self, now: Time) -> bool {
-        is_due(&mut self.max_subscriptions, now, MAX_SUBSCRIPTIONS_EVERY)
+    /// Logs that a rule keeps a message from some or all of its recipients, unless the same rule
+    /// was logged recently.
+    #[cold]
+    pub(crate) fn log_withheld(&self, account: AccountId, subject: &[u8], rule: Rule) {
+        if self.admits_rule(rule) {
+            let account = self.options.accounts.name(account);
+            let subject = Quoted(subject);
+            tracing::warn!("Withheld {subject} in account {account:?}: {}", rule.remedy());
+        }
     }
 }
 

@@ -9,7 +9,7 @@ mod closed;
 mod driver;
 pub(super) mod incidents;
 mod latency;
-mod log;
+pub(super) mod log;
 pub(super) mod protocol_trace;
 pub(super) mod report;
 

@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use ringmesh_auth::account::crossing::{Crossing, Disclosure, Refusal};
 use ringmesh_auth::account::imports::{ResponsePolicy, ServiceImport};
-use ringmesh_auth::permissions::Principal;
 use ringmesh_auth::permissions::namespace::Namespace;
+use ringmesh_auth::permissions::{Principal, Rule};
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::subject::{self, Subject};
 use ringmesh_conn::Timer;
@@ -23,7 +23,6 @@ use ringmesh_proto::encode::Violation;
 use ringmesh_proto::headers;
 use ringmesh_routing::router::{Delivery, Message, Origin};
 
-use crate::auth::rule::Rule;
 use crate::drivers::Pipeline;
 use crate::imports::jetstream_import::{OutOfScope, Retry};
 use crate::imports::request_info::RequestInfo;

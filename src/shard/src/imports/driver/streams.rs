@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use ringmesh_auth::account::crossing::{self, Admission};
+use ringmesh_auth::permissions::Rule;
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_base::subject;
 use ringmesh_conn::EngineOptions;
@@ -119,7 +120,10 @@ impl Pipeline<'_> {
                 {
                     Admission::Unchanged => (header_len, message.body.into()),
                     Admission::Rewritten(header_len, body) => (header_len, body.into()),
-                    Admission::Refused => continue,
+                    Admission::Refused => {
+                        self.cx.log_withheld(stream.account, &stream.subject, Rule::BeyondImport);
+                        continue;
+                    }
                 };
             self.enqueue_imported(Delivered {
                 subscription: stream.subscription,

@@ -1,5 +1,6 @@
 //! SUB and UNSUB, with their permission and limit checks.
 
+use ringmesh_auth::permissions::Rule;
 use ringmesh_auth::permissions::namespace::Namespace;
 use ringmesh_base::close::ErrorText;
 use ringmesh_base::ids::ConnSlot;
@@ -30,9 +31,12 @@ impl ClientDriver<'_> {
         let is_restricted = client.permissions.is_some();
         // The servers' own queue groups and their Raft traffic are closed to every client, even to
         // a client without any restrictions.
-        if queue.is_some_and(is_reserved_group)
-            || Namespace::of(account, subject) == Namespace::Replication
-            || (is_restricted && !self.authorizer().may_subscribe(slot, subject, queue))
+        let is_reserved = queue.is_some_and(is_reserved_group)
+            || Namespace::of(account, subject) == Namespace::Replication;
+        if is_reserved {
+            self.recorder().log_rule(slot, subject, Rule::ServerOnly);
+        }
+        if is_reserved || (is_restricted && !self.authorizer().may_subscribe(slot, subject, queue))
         {
             return self.responder().deny(slot, Violation::Subscription { subject, queue }, sid);
         }
@@ -55,11 +59,10 @@ impl ClientDriver<'_> {
             let (Ok(subject), Ok(queue)) = (Filter::parse(subject), queue) else {
                 return self.responder().refuse(slot, ErrorText::InvalidSubject);
             };
-            self.subscriptions().subscribe_client(
-                slot,
-                InterestKey { account, subject, queue },
-                sid,
-            );
+            let key = InterestKey { account, subject, queue };
+            self.subscriptions().subscribe_client(slot, key, sid);
+            // A client, such as an account server, can act as a resolver too.
+            self.subscriptions().detect_resolver(slot, key, 0, 1);
         }
         self.responder().acknowledge(slot);
     }

@@ -62,6 +62,7 @@ impl GatewayDriver<'_> {
         if change != 0 {
             gateway.interest.count(&key, change);
             self.subscriptions().propagate_gateway_interest(slot, key, change);
+            self.subscriptions().detect_resolver(slot, key, before, is_subscribed.into());
         }
         // The gateway's next PONG waits until the other shards have the change.
         self.conns.touch_shards(slot, self.cx.mail.others());

@@ -4,6 +4,7 @@
 //! this cluster must serve. `on_message` turns the `Frame`, a parsed `RMSG` line with its body,
 //! into a `Message` whose `Origin` names those groups.
 
+use ringmesh_auth::permissions::Rule;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::Policy;
 use ringmesh_conn::peer::Frame;
@@ -22,9 +23,11 @@ impl GatewayDriver<'_> {
         self.telemetry.accounts.of(account).from_gateways.count(1, routed.size.into());
         let origin =
             Origin::Gateway { groups: routed.queues.raw(), is_redirected: routed.queues_only };
-        let Some(message) = frame.message(account, origin, Policy::GATEWAY) else { return };
+        let Some(message) = frame.message(account, origin, Policy::GATEWAY) else {
+            return self.cx.log_withheld(account, routed.subject, Rule::SubjectBounds);
+        };
         if !crosses_gateway(&self.conns.links, slot, account, message.subject) {
-            return;
+            return self.cx.log_withheld(account, message.subject, Rule::SeparateJetStream);
         }
         self.pipeline().ingest(slot, Policy::GATEWAY, &message);
     }

@@ -87,6 +87,7 @@ impl LeafDriver<'_> {
             denied.on_subscription(key.subject, key.queue.is_some() && !key.is_fence());
         }
         let before = self.subscriptions().set_leaf_interest(slot, key, weight);
+        self.subscriptions().detect_resolver(slot, key, before, weight);
         // The subject may have been the inbox of a pull request to another account's consumer.
         // Nobody would receive that request's messages now.
         if weight == 0 {

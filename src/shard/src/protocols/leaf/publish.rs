@@ -7,6 +7,7 @@
 //! The connection of a leaf node that extends its hub's JetStream also carries replication traffic,
 //! to which `max_payload` does not apply.
 
+use ringmesh_auth::permissions::Rule;
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::leaf::is_offered_request;
@@ -73,6 +74,7 @@ impl LeafDriver<'_> {
         let origin =
             Origin::Leaf { slot, cluster: cluster.as_deref(), groups, is_redirected, fencing };
         let Some(message) = frame.message(session.account, origin, policy) else {
+            self.recorder().log_rule(slot, routed.subject, Rule::SubjectBounds);
             self.responder().refuse(slot, ErrorText::InvalidPublishSubject);
             return Ok(());
         };

@@ -30,7 +30,7 @@ pub(super) fn authorize_will(
     will.user = retaining_user(authorizer.cx, authorizer.conns, slot, &will.subject);
     let sender = Sender { slot, account, policy: Policy::CLIENT };
     let subject = will.subject.as_bytes();
-    authorizer.authorize_subject(sender, subject, subject).is_ok().then_some(will)
+    authorizer.is_authorized(sender, subject).then_some(will)
 }
 
 impl MqttDriver<'_> {
@@ -42,7 +42,7 @@ impl MqttDriver<'_> {
         let mapped = self.cx.map_in(account, subject.as_bytes());
         let subject = mapped.as_ref().map_or(subject.as_bytes(), |mapped| mapped.as_bytes());
         let sender = Sender { slot, account, policy: Policy::CLIENT };
-        let is_authorized = self.authorizer().authorize_subject(sender, subject, subject).is_ok();
+        let is_authorized = self.authorizer().is_authorized(sender, subject);
         if !is_authorized {
             self.conns.log(self.cx).violation(slot, Violation::Publish(subject), b"");
         }

@@ -39,6 +39,7 @@ impl RouteDriver<'_> {
                 self.count_subscription(slot, before, weight);
                 let change = weight.cast_signed().wrapping_sub(before.cast_signed());
                 self.subscriptions().propagate_route_interest(key, change);
+                self.subscriptions().detect_resolver(slot, key, before, weight);
             }
             Received::Leafs { key, weight } => {
                 let before = self.subscriptions().set_routed_leaf_interest(
@@ -48,6 +49,7 @@ impl RouteDriver<'_> {
                     weight,
                 );
                 self.count_subscription(slot, before, weight);
+                self.subscriptions().detect_resolver(slot, key, before, weight);
             }
         }
         // Delay our next PONG on this route until the other shards have applied the change. The

@@ -5,6 +5,7 @@
 //! `Message`, whose `Origin` names those groups and keeps the message from being forwarded to
 //! another route.
 
+use ringmesh_auth::permissions::Rule;
 use ringmesh_auth::permissions::namespace::Namespace;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::subject::{self, Name};
@@ -42,7 +43,9 @@ impl RouteDriver<'_> {
         let is_redirected = routed.queues_only;
         let fencing = Fencing::of(slot, names_fences);
         let origin = Origin::Route { groups, is_redirected, leaf_cluster, fencing };
-        let Some(message) = frame.message(account, origin, Policy::ROUTE) else { return };
+        let Some(message) = frame.message(account, origin, Policy::ROUTE) else {
+            return self.cx.log_withheld(account, routed.subject, Rule::SubjectBounds);
+        };
         self.pipeline().ingest(slot, Policy::ROUTE, &message);
     }
 

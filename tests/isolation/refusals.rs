@@ -1,0 +1,81 @@
+//! The log explains each rule that nats-server lacks, when it drops a message or refuses a login.
+
+use ringmesh_test_support::jwt::Operator;
+use ringmesh_test_support::tls::Authority;
+use ringmesh_test_support::websocket::WebSocket;
+use ringmesh_test_support::{Broker, Client, Listener, await_interest, mqtt};
+use serde_json::json;
+
+#[test]
+fn withheld_deliveries_are_explained() {
+    let broker = Broker::new(
+        r#"server_name: S, jetstream { store_dir: {dir} }, mqtt { listen: {mqtt} }
+        no_auth_user: a
+        accounts { A { jetstream: on, users: [
+          { user: a, password: p }
+          { user: b, password: p, permissions { subscribe { deny: "to.secret" } } }
+        ] } }"#,
+    );
+    let mut client = broker.client();
+    let mut restricted = broker.login("b", "p");
+    restricted.subscribe("to.*");
+    restricted.flush();
+    client.subscribe("to.secret");
+    let republish = json!({"src": "S", "dest": "$JS.API.STREAM.PURGE.S"});
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S", "republish": republish}));
+    client.store("S", 1, "");
+    broker.await_log("Withheld \"$JS.API.STREAM.PURGE.S\" in account \"A\": responses, deliveries");
+
+    let consumer = json!({"stream_name": "S", "config": {"deliver_subject": "to.secret"}});
+    client.js_ok("CONSUMER.CREATE.S", consumer);
+    broker.await_log("Withheld \"to.secret\" in account \"A\": a subscriber's deny list");
+
+    let mut device = mqtt::Client::connect(&broker, &mqtt::Options::new("device"));
+    device.subscribe("room/#", 0);
+    client.publish("room.a/b", "");
+    broker.await_log("Withheld \"room.a/b\" in account \"A\": MQTT clients get only");
+
+    client.queue_subscribe("jobs", "_js_api_");
+    broker.await_log("Refused \"jobs\": the subject or queue group is reserved for servers");
+}
+
+#[test]
+fn a_message_that_is_too_large_for_the_hub_is_explained_at_a_limited_rate() {
+    let hub = Broker::new("max_payload: 100, leafnodes { listen: {leaf} }");
+    let url = format!("nats://{}", hub.address(Listener::Leaf));
+    let edge = Broker::new(&format!("leafnodes {{ remotes: [{{ url: {url:?} }}] }}"));
+    let [mut near, mut far] = [&edge, &hub].map(Broker::client);
+    far.subscribe("large");
+    await_interest(&mut near, &mut far);
+    (0..100).for_each(|_| near.publish("large", [0; 101]));
+    near.flush();
+    let text = "Withheld \"large\" in account \"$G\": the message exceeds the max_payload of a hub";
+    edge.await_log(text);
+    assert!(edge.log().matches(text).count() < 10);
+}
+
+#[test]
+fn refused_logins_by_websocket_are_explained() {
+    let authority = Authority::new();
+    for (websocket, leafnodes, text) in [
+        ("authorization { token: t }", String::new(), "MQTT clients and leaf nodes that connect"),
+        ("", authority.block("verify: true"), "the listener's verify, ca_file and pinned_certs"),
+    ] {
+        let broker = Broker::new(&format!(
+            "websocket {{ listen: {{websocket}}, no_tls: true\n{websocket} }}
+             leafnodes {{ listen: {{leaf}}\n{leafnodes} }}"
+        ));
+        let socket = WebSocket::connect_at(broker.dial(Listener::WebSocket), "/leafnode", "");
+        assert!(Client::new(socket).read_info().leaf_handshake("").is_err());
+        broker.await_log(&format!("Refused the login: {text}"));
+    }
+}
+
+#[test]
+fn a_claim_that_cannot_be_enforced_is_explained() {
+    let tree = Operator::new();
+    let broker = Broker::new(&tree.config(&[(&tree.account, tree.usual_account(&json!({})))]));
+    let user = tree.user_jwt(&tree.account, &json!({}), &json!({"proxy_required": true}));
+    assert!(broker.connect(Listener::Client).jwt_handshake(&user, &tree.user).is_err());
+    broker.await_log("Refused the login: the user's JWT has proxy_required");
+}
