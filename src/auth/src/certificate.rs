@@ -25,12 +25,14 @@ pub struct CertificatePolicy {
     pub maps_users: bool,
 }
 
-/// A violation of a [`CertificatePolicy`]. An auth callout cannot override it.
+/// A violation of a [`CertificatePolicy`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CertificateError {
-    /// The peer presented no certificate that the listener trusts.
+    /// The peer presented no certificate that the listener trusts. An auth callout cannot override
+    /// that.
     Missing,
-    /// The certificate matches no user that is allowed on this connection type.
+    /// The certificate matches no user that is allowed on this connection type. An auth callout
+    /// may still admit the peer.
     UnknownUser,
 }
 

@@ -405,9 +405,12 @@ impl Authenticator {
             // If the callout covers the user's account, the service decides, and we need not check
             // the hash.
             Verdict::Hash(job) => delegation.covers(job.identity.account),
-            Verdict::Rejected | Verdict::Unsigned(_) | Verdict::Untrusted(_) => true,
-            // The service cannot overrule the listener's requirements for certificates.
-            Verdict::Uncertified(_) => false,
+            Verdict::Rejected
+            | Verdict::Unsigned(_)
+            | Verdict::Untrusted(_)
+            | Verdict::Uncertified(CertificateError::UnknownUser) => true,
+            // The service cannot overrule the listener's demand for a trusted certificate.
+            Verdict::Uncertified(CertificateError::Missing) => false,
         }
     }
 

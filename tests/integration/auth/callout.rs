@@ -17,7 +17,8 @@ use ringmesh_test_support::client::encode_pub;
 use ringmesh_test_support::http;
 use ringmesh_test_support::jwt::{Operator, now};
 use ringmesh_test_support::mqtt;
-use ringmesh_test_support::tls::Authority;
+use ringmesh_test_support::tls::{Authority, secure};
+use ringmesh_test_support::websocket::WebSocket;
 use ringmesh_test_support::{Broker, Kind, before_expiry, on_each_kind, poll};
 
 /// The bcrypt hash of `hashed`.
@@ -402,6 +403,7 @@ on_each_kind! {
     a_user_of_a_full_account_causes_no_callout
     the_jwt_of_an_mqtt_client_is_passed_on
     the_verified_chain_has_only_the_certification_path
+    the_service_judges_a_certificate_that_maps_to_no_user
     unresponsive_callout_service_does_not_delay_other_clients
     client_is_disconnected_when_its_jwt_expires
 }
@@ -573,6 +575,47 @@ fn the_verified_chain_has_only_the_certification_path(kind: Kind) {
     let chain: Vec<_> = chain.iter().map(|pem| der(pem).unwrap()).collect();
     let root = CertificateDer::from_pem_file(ca.path("ca.pem")).unwrap();
     assert_eq!(chain, [own.der().clone(), team.der().clone(), root]);
+}
+
+/// A server whose WebSocket listener has this `tls` block, and its service.
+fn with_websocket_tls(kind: Kind, tls: &str, more: &str) -> (Broker, Service) {
+    let config = Keys::PLAINTEXT.config(60, "").replace("no_tls: true", tls);
+    let server = Broker::with_config(kind, &(config + more));
+    let service = Service::start(&server, &Keys::PLAINTEXT);
+    (server, service)
+}
+
+fn the_service_judges_a_certificate_that_maps_to_no_user(kind: Kind) {
+    let ca = Authority::new();
+    ca.sign("device", Vec::new());
+    let tls = ca.block("verify_and_map: true, timeout: 60");
+    let (server, service) = with_websocket_tls(kind, &tls, "");
+    // The service's own name and password do not bypass it.
+    for (user, is_admitted) in [("ok", true), ("empty", false), ("auth", true)] {
+        let client = server.connect_tls(Listener::WebSocket, &ca.client(Some("device")));
+        assert_eq!(client.handshake(&login(user, "auth")[1..]).is_ok(), is_admitted, "{user}");
+        let request = decode(&service.requests.lock().unwrap().pop().unwrap());
+        assert!(request["nats"]["client_tls"]["verified_chains"][0][0].is_string());
+    }
+}
+
+/// The WebSocket listener trusts the certificate, or asks for none, but the leaf node listener has
+/// another CA.
+#[test]
+fn the_service_is_not_asked_about_an_untrusted_certificate() {
+    let [web, devices] = [(); 2].map(|()| Authority::new());
+    web.sign("device", Vec::new());
+    let leafnodes =
+        format!("leafnodes {{ listen: {{leaf}}, {} }}", devices.block("verify_and_map: true"));
+    for tls in ["verify: true, timeout: 60", "timeout: 60"] {
+        let (server, service) = with_websocket_tls(Kind::DEFAULT, &web.block(tls), &leafnodes);
+        let stream = secure(server.dial(Listener::WebSocket), &web.client(Some("device")));
+        let socket = WebSocket::connect_at(stream, "/leafnode", "");
+        let leaf = ringmesh_test_support::Client::new(socket).read_info();
+        assert!(leaf.leaf_handshake(&login("ok", "x")[1..]).is_err());
+        server.await_log("present a trusted certificate");
+        assert!(service.requests.lock().unwrap().is_empty());
+    }
 }
 
 fn a_user_of_a_full_account_causes_no_callout(kind: Kind) {
