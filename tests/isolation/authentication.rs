@@ -137,3 +137,20 @@ fn a_password_without_a_user_is_a_configuration_error() {
         assert!(error.contains("has a password but no user"), "{error}");
     }
 }
+
+#[test]
+fn a_reload_does_not_take_a_removed_nkey_user_for_the_no_auth_user() {
+    let key = nkeys::KeyPair::new_user();
+    let nkey = key.public_key();
+    let config = |more: &str| {
+        format!("no_auth_user: a, authorization {{ users: [{{ user: a, password: p }}{more}] }}")
+    };
+    let broker = Broker::new(&config(&format!(", {{ nkey: {nkey} }}")));
+    let client = broker.connect(Listener::Client);
+    let fields = format!(r#""nkey":"{nkey}","sig":"{}""#, client.sign_nonce(&key));
+    let mut client = client.handshake(&fields).unwrap();
+    let mut anonymous = broker.client();
+    broker.reload(&config(""));
+    client.read_until_closed();
+    anonymous.flush();
+}

@@ -505,12 +505,13 @@ impl Authenticator {
         }
         // A client without credentials is rechecked as the user that it became under the earlier
         // configuration.
+        let is_anonymous = credentials.is_empty() && earlier.key_of(credentials).is_none();
         let credentials = match &earlier.anonymous {
-            Some(Anonymous::User(name)) if credentials.is_empty() => {
+            Some(Anonymous::User(name)) if is_anonymous => {
                 let Credentials { connection, certificate, .. } = *credentials;
                 Credentials { connection, certificate, ..earlier.credentials_of(name) }
             }
-            Some(Anonymous::Global) if credentials.is_empty() => {
+            Some(Anonymous::Global) if is_anonymous => {
                 let same = matches!(self.anonymous, Some(Anonymous::Global));
                 return if same { self.keep(earlier, "") } else { Recheck::Moved };
             }
