@@ -9,4 +9,5 @@ session     executes steps on one deployment, with `jetstream` for streams, cons
 normalise   removes what differs from run to run; `intended` has the documented differences
 runner      runs two sessions in lockstep, then confirms and shrinks a difference
 coverage    counts the pairs of features that ran together
+logins      a second kind of program, about who is admitted and who is disconnected
 """

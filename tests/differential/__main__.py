@@ -11,11 +11,12 @@ import signal
 import subprocess
 import sys
 import textwrap
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import launcher
 
-from . import coverage, intended
+from . import coverage, intended, logins
 from .generator import generate
 from .plan import SEEDS_PER_PLAN, TOPOLOGIES, Plan
 from .runner import Runner, without_frame
@@ -27,26 +28,44 @@ shrunk = set()
 is_interrupted = False
 
 
+@dataclass(frozen=True)
+class Suite:
+    """A kind of program, with the deployments that it runs on."""
+
+    plan_of_seed: Callable
+    seeds_per_plan: int
+    generate: Callable
+    runner: type
+    possible_pairs: set
+
+
+MESSAGING = Suite(Plan.of_seed, SEEDS_PER_PLAN, generate, Runner, coverage.POSSIBLE)
+LOGINS = Suite(logins.Plan.of_seed, 1, logins.generate, logins.Runner, logins.POSSIBLE)
+
+
 @dataclass
 class Result:
     verdict: str
     pairs: set
-    signature: str
+    counts: collections.Counter
+    signature: str = ""
 
 
 def main():
     options = parse_arguments()
-    if stale := intended.undocumented():
+    suite = options.suite
+    if stale := intended.undocumented(logins.INTENDED):
         sys.exit(f"intended differences that no document lists: {stale}")
     options.reference = options.reference or output_of(launcher.ROOT / "scripts/tools", "server")
     options.ours = options.ours or launcher.build()
     seeds = [
         seed
         for seed in options.seeds
-        if Plan.of_seed(seed).topology in (options.topology or TOPOLOGIES)
+        if suite.plan_of_seed(seed).topology in (options.topology or TOPOLOGIES)
     ]
     batches = [
-        list(batch) for _, batch in itertools.groupby(seeds, lambda seed: seed // SEEDS_PER_PLAN)
+        list(batch)
+        for _, batch in itertools.groupby(seeds, lambda seed: seed // suite.seeds_per_plan)
     ]
     results = {}
     # Ctrl-C reaches the workers too, which stop their servers and return what they have.
@@ -56,9 +75,9 @@ def main():
         for future in concurrent.futures.as_completed(futures):
             if done := future.result():
                 results |= done
-                plan = Plan.of_seed(min(done))
+                plan = suite.plan_of_seed(min(done))
                 print(f"[{len(results)}/{len(seeds)}] {plan}: {tally(done)}", flush=True)
-    print_summary(results)
+    print_summary(results, suite.possible_pairs)
     failing = VERDICTS[3:] if options.strict else ("different",)
     verdicts = {result.verdict for result in results.values()}
     return int(
@@ -69,6 +88,14 @@ def main():
 def parse_arguments():
     parser = argparse.ArgumentParser(prog="scripts/differential", description=__doc__)
     add = parser.add_argument
+    add(
+        "--logins",
+        dest="suite",
+        action="store_const",
+        const=LOGINS,
+        default=MESSAGING,
+        help="generate logins instead of messages and streams",
+    )
     add(
         "--seeds",
         type=parse_ranges,
@@ -136,7 +163,8 @@ def interrupt(*_):
 
 def run_batch(seeds, options):
     binaries, results = [options.reference, options.ours], {}
-    runner = Runner(Plan.of_seed(seeds[0]), binaries, options.ignore, len(seeds))
+    plan = options.suite.plan_of_seed(seeds[0])
+    runner = options.suite.runner(plan, binaries, options.ignore, len(seeds))
     with contextlib.suppress(KeyboardInterrupt), contextlib.closing(runner):
         signal.signal(signal.SIGINT, interrupt)
         for seed in [] if is_interrupted else seeds:
@@ -147,16 +175,17 @@ def run_batch(seeds, options):
 
 def run_seed(runner, seed, options):
     program = [
-        step for step in generate(seed) if options.steps is None or step.number in options.steps
+        step
+        for step in options.suite.generate(seed)
+        if options.steps is None or step.number in options.steps
     ]
     outcome = runner.run(program)
-    features = [feature for step in outcome.steps for feature in step.features]
-    pairs = coverage.pairs(runner.plan.features + features)
+    pairs, counts = runner.covered_pairs(outcome), outcome.counts
     if not outcome.differences:
         if outcome.inconclusive:
             print_report(seed, "inconclusive", outcome, options)
-            return Result("inconclusive", pairs, "")
-        return Result("documented" if outcome.has_diverged else "same", pairs, "")
+            return Result("inconclusive", pairs, counts)
+        return Result("documented" if outcome.has_diverged else "same", pairs, counts)
     signature = outcome.differences[0].signature
     # A crash counts even if it does not happen again.
     is_certain = options.no_confirm or "exited with" in signature
@@ -165,12 +194,13 @@ def run_seed(runner, seed, options):
         shrunk.add(signature)
         outcome = runner.shrink(outcome, options.shrink)
     print_report(seed, verdict, outcome, options)
-    return Result(verdict, pairs, signature)
+    return Result(verdict, pairs, counts, signature)
 
 
 def print_report(seed, verdict, outcome, options):
     steps = without_frame(outcome.steps)
     replay = ["scripts/differential", "--ours", options.ours, "--seeds", str(seed)]
+    replay += ["--logins"] if options.suite == LOGINS else []
     replay += ["--steps", ",".join(str(step.number) for step in steps)]
     replay += [word for pattern in options.ignore for word in ("--ignore", pattern)]
     lines = [
@@ -179,7 +209,7 @@ def print_report(seed, verdict, outcome, options):
         f"replay: {shlex.join(replay)}",
     ]
     body = textwrap.indent("\n".join(lines), "  ")
-    print(f"\nseed {seed} is {verdict} ({Plan.of_seed(seed)})\n{body}\n", flush=True)
+    print(f"\nseed {seed} is {verdict} ({options.suite.plan_of_seed(seed)})\n{body}\n", flush=True)
 
 
 def tally(results):
@@ -187,7 +217,7 @@ def tally(results):
     return ", ".join(f"{counts[verdict]} {verdict}" for verdict in VERDICTS if counts[verdict])
 
 
-def print_summary(results):
+def print_summary(results, possible_pairs):
     cpu_seconds = sum(os.times()[:4])
     print(f"\n{len(results)} programs in {cpu_seconds:.0f} CPU-seconds: {tally(results)}")
     seeds = collections.defaultdict(list)
@@ -196,8 +226,12 @@ def print_summary(results):
             seeds[result.verdict, result.signature].append(str(seed))
     for (verdict, signature), group in sorted(seeds.items()):
         print(f"  {verdict}: {signature}: seeds {','.join(group)}")
-    missing = coverage.POSSIBLE.difference(*(result.pairs for result in results.values()))
-    print(f"pair coverage: {len(coverage.POSSIBLE) - len(missing)} of {len(coverage.POSSIBLE)}")
+    counts = sum((result.counts for result in results.values()), collections.Counter())
+    for what, count in sorted(counts.items()):
+        example = min(seed for seed, result in results.items() if what in result.counts)
+        print(f"{count:7} {what} (first in seed {example})")
+    missing = possible_pairs.difference(*(result.pairs for result in results.values()))
+    print(f"pair coverage: {len(possible_pairs) - len(missing)} of {len(possible_pairs)}")
     if 0 < len(missing) <= 30:
         print("  missing:", ", ".join(map("+".join, sorted(missing))))
 

@@ -6,10 +6,8 @@ import socket
 import ssl
 from dataclasses import dataclass
 
+from .credentials import tls_context
 from .polling import TIMEOUT_SECONDS, Stalled
-
-TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-TLS.check_hostname, TLS.verify_mode = False, ssl.CERT_NONE
 
 UPGRADE = (
     b"GET / HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
@@ -26,9 +24,13 @@ class Message:
     payload: str
 
 
+class Disconnected(Stalled):
+    pass
+
+
 class Client:
-    def __init__(self, name, transport, port, login):
-        self.name, self.connection = name, CONNECTIONS[transport](port)
+    def __init__(self, name, connection, login):
+        self.name, self.connection = name, connection
         self.input, self.handlers, self.errors = b"", {}, []
         self.last_sid = self.pings_outstanding = 0
         options = {
@@ -48,7 +50,7 @@ class Client:
         self.connection.close()
 
     def send(self, text):
-        self.connection.send(text.encode())
+        self.connection.send(text.encode("latin-1"))
 
     def ping(self):
         self.pings_outstanding += 1
@@ -64,7 +66,7 @@ class Client:
         self.send(f"UNSUB {sid}\r\n")
 
     def publish(self, subject, payload="", reply="", headers=None):
-        """All text is ASCII, so that lengths in characters are lengths in bytes."""
+        """All text is Latin-1, so that lengths in characters are lengths in bytes."""
         target = f"{subject} {reply}".rstrip()
         if not headers:
             return self.send(f"PUB {target} {len(payload)}\r\n{payload}\r\n")
@@ -75,8 +77,8 @@ class Client:
     def handle_readable(self):
         try:
             self.input += self.connection.receive()
-        except ConnectionError:
-            raise Stalled(f"{self.name} was disconnected: {self.errors}") from None
+        except (ConnectionError, ssl.SSLError):
+            raise Disconnected(f"{self.name} was disconnected: {self.errors}") from None
         while self.parse_operation():
             pass
 
@@ -118,22 +120,31 @@ def parse_message(subject, reply, body, header_size):
 
 
 class Tcp:
-    def __init__(self, port):
+    """A connection that has received the server's INFO. `tls` is an `ssl.SSLContext`."""
+
+    def __init__(self, port, tls=None):
         self.socket = socket.create_connection(("127.0.0.1", port), TIMEOUT_SECONDS)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.handshake()
+        self.info = json.loads(self.handshake(tls).removeprefix(b"INFO"))
         self.socket.setblocking(False)
 
-    def handshake(self):
-        self.read_through(b"\r\n")
+    def handshake(self, tls):
+        info, _ = self.read_through(b"\r\n")
+        if tls:
+            self.socket = tls.wrap_socket(self.socket)
+        return info
 
     def read_through(self, terminator):
+        """The input before and after the terminator."""
         data = b""
         while terminator not in data:
             data += Tcp.receive(self)
-        return data.partition(terminator)[2]
+        return data.split(terminator, 1)
 
     def close(self):
+        if isinstance(self.socket, ssl.SSLSocket):
+            with contextlib.suppress(OSError, ValueError):
+                self.socket.unwrap()  # sends close_notify, and does not wait for the server's
         self.socket.close()
 
     def send(self, data):
@@ -149,21 +160,16 @@ class Tcp:
         return data
 
 
-class Tls(Tcp):
-    def handshake(self):
-        super().handshake()
-        self.socket = TLS.wrap_socket(self.socket)
-
-    def close(self):
-        with contextlib.suppress(OSError):
-            self.socket.unwrap()  # sends close_notify, and does not wait for the server's
-        super().close()
-
-
 class WebSocket(Tcp):
-    def handshake(self):
+    def handshake(self, tls):
+        if tls:
+            self.socket = tls.wrap_socket(self.socket)
         self.socket.sendall(UPGRADE)
-        self.frames = self.read_through(b"\r\n\r\n")
+        _, self.frames = self.read_through(b"\r\n\r\n")
+        info = self.take_payloads()
+        while not info.endswith(b"\r\n"):
+            info += self.receive()
+        return info
 
     def close(self):
         with contextlib.suppress(OSError):
@@ -179,6 +185,9 @@ class WebSocket(Tcp):
 
     def receive(self):
         self.frames += super().receive()
+        return self.take_payloads()
+
+    def take_payloads(self):
         data = b""
         while len(self.frames) >= 2:
             start = {126: 4, 127: 10}.get(self.frames[1], 2)
@@ -193,4 +202,4 @@ class WebSocket(Tcp):
         return data
 
 
-CONNECTIONS = {"tcp": Tcp, "tls": Tls, "websocket": WebSocket}
+CONNECTIONS = {"tcp": Tcp, "tls": lambda port: Tcp(port, tls_context()), "websocket": WebSocket}

@@ -6,7 +6,7 @@ A reload switches a tenant between two variants of its mapping and permissions.
 
 import json
 
-from .credentials import encode_certificate, encode_creds, encode_jwt, key
+from .credentials import LOOPBACK, encode_certificate, encode_creds, encode_jwt, key
 from .plan import RESTRICTED_SITE, cluster_of, is_leaf
 
 SYSTEM = "SYS"
@@ -67,15 +67,13 @@ class Config:
             **(self.operator(server) if self.uses_jwts(server) else self.static_accounts(server)),
             **self.extra,
         }
-        return "".join(
-            f"{name}: {json.dumps(value, indent=1)}\n" for name, value in options.items()
-        )
+        return encode_options(options)
 
     def transport(self, server):
         if self.plan.transport == "websocket":
             return {"websocket": {"listen": self.address(server, "websocket"), "no_tls": True}}
         if self.plan.transport == "tls":
-            certificate, private = encode_certificate()
+            certificate, private = encode_certificate(LOOPBACK)
             files = {
                 "cert_file": self.file("cert.pem", certificate),
                 "key_file": self.file("key.pem", private),
@@ -197,12 +195,12 @@ class Config:
         operator = key("operator", "operator")
         jwts = {
             key("account", name).public: encode_jwt(
-                operator, key("account", name), name, self.claims(server, name)
+                operator, key("account", name).public, name, self.claims(server, name)
             )
             for name in [SYSTEM, *self.accounts]
         }
         return {
-            "operator": encode_jwt(operator, operator, "operator", {"type": "operator"}),
+            "operator": encode_jwt(operator, operator.public, "operator", {"type": "operator"}),
             "system_account": key("account", SYSTEM).public,
             "resolver": "MEMORY",
             "resolver_preload": jwts,
@@ -227,10 +225,14 @@ class Config:
         rules = zip(("pub", "sub"), self.denied(account, role))
         permissions = {action: {"deny": subjects} for action, subjects in rules if subjects}
         claims = {"type": "user", "bearer_token": role != "leaf", **UNLIMITED, **permissions}
-        return encode_jwt(key("account", account), key("user", role), role, claims)
+        return encode_jwt(key("account", account), key("user", role).public, role, claims)
 
     def file(self, name, text):
         path = self.home / name
         if not path.exists():
             path.write_text(text)
         return str(path)
+
+
+def encode_options(options):
+    return "".join(f"{name}: {json.dumps(value, indent=1)}\n" for name, value in options.items())

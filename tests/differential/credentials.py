@@ -1,38 +1,41 @@
-"""NKeys, JWTs and a certificate, all derived from names. They protect nothing.
-
-The standard library has no Ed25519, so this module signs as in RFC 8032.
-"""
+"""NKeys, JWTs and certificates, all derived from names. They protect nothing."""
 
 import base64
 import binascii
+import datetime
 import functools
 import hashlib
+import ipaddress
 import json
 import ssl
+import tempfile
 
-PRIME = 2**255 - 19
-ORDER = 2**252 + 27742317777372353535851937790883648493
-CURVE_D = -121665 * pow(121666, -1, PRIME) % PRIME
-BASE_X = 15112221349535400772501151409588531511454012693041857206046113283949847762202
-BASE_Y = 4 * pow(5, -1, PRIME) % PRIME
-NKEY_PREFIXES = {"account": 0, "operator": 14 << 3, "seed": 18 << 3, "user": 20 << 3}
+import nacl.signing
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+NKEY_PREFIXES = {
+    "account": 0,
+    "operator": 14 << 3,
+    "seed": 18 << 3,
+    "user": 20 << 3,
+    "curve": 23 << 3,
+}
+# The certificate authority that the servers trust, and the name in their own certificate.
+CA = "CN=authority"
+LOOPBACK = "127.0.0.1"
 
 
 class Key:
     def __init__(self, role, name):
         self.prefix = NKEY_PREFIXES[role]
         self.seed = hashlib.sha256(f"{role} {name}".encode()).digest()
-        digest = hashlib.sha512(self.seed).digest()
-        self.scalar = int.from_bytes(digest[:32], "little") & (2**254 - 8) | 2**254
-        self.nonce_key = digest[32:]
-        self.point = multiply_base(self.scalar)
-        self.public = encode_nkey(bytes([self.prefix]) + self.point)
+        self.private = nacl.signing.SigningKey(self.seed)
+        self.public = encode_public(role, self.private.verify_key)
 
-    def sign(self, message):
-        nonce = hash_to_scalar(self.nonce_key + message)
-        commitment = multiply_base(nonce)
-        proof = (nonce + hash_to_scalar(commitment + self.point + message) * self.scalar) % ORDER
-        return commitment + proof.to_bytes(32, "little")
+    def sign(self, text):
+        return encode_base64(self.private.sign(text.encode()).signature)
 
     def encode_seed(self):
         prefix = [NKEY_PREFIXES["seed"] | self.prefix >> 5, (self.prefix & 31) << 3]
@@ -42,18 +45,20 @@ class Key:
 key = functools.cache(Key)
 
 
-def encode_jwt(issuer, subject, name, claims):
-    body = {"iat": 1, "jti": name, "iss": issuer.public, "sub": subject.public, "name": name}
-    return sign_jwt(issuer, json.dumps({**body, "nats": {**claims, "version": 2}}))
+def encode_jwt(issuer, subject, name, claims, **standard):
+    """`subject` is a public key. `standard` has the claims outside of `nats`, such as `exp`."""
+    body = {"iat": 1, "iss": issuer.public, "sub": subject, "name": name, **standard}
+    body["nats"] = {**claims, "version": 2}
+    # A resolver ignores a JWT with the same id as the JWT that it has.
+    body["jti"] = hashlib.sha256(json.dumps(body).encode()).hexdigest()
+    parts = {"typ": "JWT", "alg": "ed25519-nkey"}, body
+    signed = ".".join(encode_base64(json.dumps(part).encode()) for part in parts)
+    return f"{signed}.{issuer.sign(signed)}"
 
 
-@functools.cache
-def sign_jwt(issuer, body):
-    def encode(data):
-        return base64.urlsafe_b64encode(data).rstrip(b"=")
-
-    signed = encode(b'{"typ":"JWT","alg":"ed25519-nkey"}') + b"." + encode(body.encode())
-    return (signed + b"." + encode(issuer.sign(signed))).decode()
+def parse_jwt(jwt):
+    """The claims, without a check of the signature."""
+    return json.loads(base64.urlsafe_b64decode(jwt.split(".")[1] + "=="))
 
 
 def encode_creds(jwt, user):
@@ -64,24 +69,12 @@ def encode_creds(jwt, user):
     )
 
 
-def encode_certificate():
-    """A self-signed certificate and its private key, in PEM."""
-    owner = key("user", "certificate")
-    ed25519 = der(0x30, der(0x06, b"\x2b\x65\x70"))
-    name = der(0x30, der(0x31, der(0x30, der(0x06, b"\x55\x04\x03"), der(0x0C, b"localhost"))))
-    validity = der(0x30, der(0x17, b"200101000000Z"), der(0x18, b"99991231235959Z"))
-    public = der(0x30, ed25519, der(0x03, b"\0", owner.point))
-    version, serial = der(0xA0, der(0x02, b"\2")), der(0x02, b"\1")
-    body = der(0x30, version, serial, ed25519, name, validity, name, public)
-    certificate = der(0x30, body, ed25519, der(0x03, b"\0", owner.sign(body)))
-    private = der(0x30, der(0x02, b"\0"), ed25519, der(0x04, der(0x04, owner.seed)))
-    private_pem = ssl.DER_cert_to_PEM_cert(private).replace("CERTIFICATE", "PRIVATE KEY")
-    return ssl.DER_cert_to_PEM_cert(certificate), private_pem
+def encode_public(role, public):
+    return encode_nkey(bytes([NKEY_PREFIXES[role]]) + bytes(public))
 
 
-def der(tag, *parts):
-    body = b"".join(parts)
-    return bytes([tag, len(body)] if len(body) < 128 else [tag, 0x81, len(body)]) + body
+def parse_public(nkey):
+    return base64.b32decode(nkey)[1:-2]
 
 
 def encode_nkey(data):
@@ -89,31 +82,53 @@ def encode_nkey(data):
     return base64.b32encode(data + checksum).decode().rstrip("=")
 
 
-def hash_to_scalar(data):
-    return int.from_bytes(hashlib.sha512(data).digest(), "little") % ORDER
-
-
-def multiply_base(scalar):
-    total = (0, 1, 1, 0)
-    for bit, power in enumerate(base_powers()):
-        if scalar >> bit & 1:
-            total = add_points(total, power)
-    inverse = pow(total[2], -1, PRIME)
-    x, y = total[0] * inverse % PRIME, total[1] * inverse % PRIME
-    return (y | (x & 1) << 255).to_bytes(32, "little")
+def encode_base64(data):
+    return base64.urlsafe_b64encode(data).decode().rstrip("=")
 
 
 @functools.cache
-def base_powers():
-    powers = [(BASE_X, BASE_Y, 1, BASE_X * BASE_Y % PRIME)]
-    while len(powers) < 255:
-        powers.append(add_points(powers[-1], powers[-1]))
-    return powers
+def tls_context(name=None, issuer=CA):
+    """For a client that accepts any server, and presents a certificate if it has a `name`."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    if name:
+        with tempfile.NamedTemporaryFile("w") as file:
+            print(*encode_certificate(name, issuer), file=file, sep="", flush=True)
+            context.load_cert_chain(file.name)
+    return context
 
 
-def add_points(p, q):
-    """Addition in extended coordinates."""
-    a, b = (p[1] - p[0]) * (q[1] - q[0]) % PRIME, (p[1] + p[0]) * (q[1] + q[0]) % PRIME
-    c, d = 2 * p[3] * q[3] * CURVE_D % PRIME, 2 * p[2] * q[2] % PRIME
-    e, f, g, h = b - a, d - c, d + c, b + a
-    return e * f % PRIME, g * h % PRIME, f * g % PRIME, e * h % PRIME
+@functools.cache
+def encode_certificate(name, issuer=CA):
+    """A certificate that `verify_and_map` maps to the user `name`, and its private key, in PEM."""
+    private, is_subject = certificate_key(name), name.startswith("CN=")
+    builder = x509.CertificateBuilder(
+        issuer_name=x509.Name.from_rfc4514_string(issuer),
+        subject_name=x509.Name.from_rfc4514_string(name if is_subject else "CN=device"),
+        public_key=private.public_key(),
+        serial_number=x509.random_serial_number(),
+        not_valid_before=datetime.datetime(2020, 1, 1),
+        not_valid_after=datetime.datetime(9999, 1, 1),
+    ).add_extension(x509.BasicConstraints(ca=name == issuer, path_length=None), critical=True)
+    if not is_subject:
+        names = x509.SubjectAlternativeName([alternative_name(name)])
+        builder = builder.add_extension(names, critical=False)
+    certificate = builder.sign(certificate_key(issuer), hashes.SHA256())
+    pem, pkcs8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    return (
+        certificate.public_bytes(pem).decode(),
+        private.private_bytes(pem, pkcs8, serialization.NoEncryption()).decode(),
+    )
+
+
+def certificate_key(name):
+    scalar = int.from_bytes(hashlib.sha224(name.encode()).digest())
+    return ec.derive_private_key(scalar, ec.SECP256R1())
+
+
+def alternative_name(name):
+    if name == LOOPBACK:
+        return x509.IPAddress(ipaddress.ip_address(name))
+    if "://" in name:
+        return x509.UniformResourceIdentifier(name)
+    return x509.RFC822Name(name) if "@" in name else x509.DNSName(name)

@@ -14,7 +14,7 @@ from .config import Config
 from .plan import is_leaf
 from .polling import TIMEOUT_SECONDS, Stalled, poll_until
 
-LISTENERS = ("client", "monitor", "websocket", "route", "leaf", "gateway")
+LISTENERS = ("client", "monitor", "websocket", "mqtt", "route", "leaf", "gateway")
 # The state of a listening socket in /proc/net/tcp.
 TCP_LISTEN = "0A"
 
@@ -25,8 +25,7 @@ class Deployment:
         self.home = pathlib.Path(tempfile.mkdtemp(prefix="differential-", dir=store_root()))
         self.servers = {name: Server(binary, self.home, name) for name in plan.servers}
         shards = 3 if plan.topology == "sharded" else 1
-        is_reference = pathlib.Path(binary).name == "nats-server"
-        extra = {} if is_reference else {"shards": shards}
+        extra = {} if is_reference(binary) else {"shards": shards}
         self.config = Config(plan, tenants, self.home, self.address, extra)
 
     def address(self, server, listener):
@@ -117,6 +116,10 @@ class Server(launcher.Server):
     def monitor(self, endpoint):
         self.check_running()
         return super().monitor(endpoint, TIMEOUT_SECONDS)
+
+
+def is_reference(binary):
+    return pathlib.Path(binary).name == "nats-server"
 
 
 def store_root():

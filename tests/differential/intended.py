@@ -318,9 +318,9 @@ def is_divergent(steps, difference):
     )
 
 
-def undocumented():
-    """The quotations that no document contains."""
+def undocumented(further):
+    """The quotations, of this module and of the `further` entries, that no document contains."""
     text = " ".join(word for document in DOCUMENTS for word in document.read_text().split())
     quotations = [PURGED_REDELIVERIES, GATEWAY_WILDCARDS]
-    quotations += (entry.quotation for entry in INTENDED + DIVERGENT)
+    quotations += (entry.quotation for entry in INTENDED + DIVERGENT + further)
     return [quotation for quotation in quotations if quotation not in text]

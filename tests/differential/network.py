@@ -7,7 +7,7 @@ import itertools
 import select
 import time
 
-from .client import Client
+from .client import CONNECTIONS, Client
 from .config import SYSTEM
 from .polling import TIMEOUT_SECONDS, Stalled, attempts
 
@@ -40,7 +40,7 @@ class Network:
             "websocket" if transport == "websocket" else "client"
         )
         login = self.deployment.config.login(server, self.account(name), int(name[1]))
-        client = self.clients[name] = Client(name, transport, port, login)
+        client = self.clients[name] = Client(name, CONNECTIONS[transport](port), login)
         return client
 
     def connect(self, name):

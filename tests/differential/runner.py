@@ -1,9 +1,11 @@
 """Runs a program on two deployments in lockstep, and confirms and shrinks a difference."""
 
+import collections
 import json
 import re
 from dataclasses import dataclass, field, replace
 
+from . import coverage
 from .deployment import Deployment
 from .generator import Step
 from .intended import is_divergent, is_intended
@@ -25,6 +27,11 @@ class Difference:
     context: dict = None  # the reference's info of the stream or consumer that differs
     before: dict = None  # the reference's info of the step's stream, before the step
 
+    @classmethod
+    def of_stall(cls, reason):
+        headline, _, detail = str(reason).partition("\n")
+        return cls(f"stalled/{headline}", "continues", detail or "stalls")
+
     @property
     def signature(self):
         """Equal for differences that probably have the same cause."""
@@ -43,6 +50,7 @@ class Outcome:
     inconclusive: str = ""  # why the reference gave nothing to compare with
     # The results of the reference and of ours, by step number and by action or "" for the state.
     results: dict = field(default_factory=dict)
+    counts: collections.Counter = field(default_factory=collections.Counter)  # for the summary
 
     @property
     def signatures(self):
@@ -92,10 +100,7 @@ class Runner:
             outcome.inconclusive = str(reason)
             self.close()
         except Stalled as reason:
-            headline, _, detail = str(reason).partition("\n")
-            outcome.differences.append(
-                Difference(f"stalled/{headline}", "continues", detail or "stalls")
-            )
+            outcome.differences.append(Difference.of_stall(reason))
             self.close()
         finally:
             for session in sessions:
@@ -153,6 +158,10 @@ class Runner:
             if not is_intended(self.plan, difference)
             and not any(re.search(pattern, difference.path) for pattern in self.ignored)
         ]
+
+    def covered_pairs(self, outcome):
+        features = [feature for step in outcome.steps for feature in step.features]
+        return coverage.pairs(self.plan.features + features)
 
     def classify(self, outcome):
         """The verdict on a difference, from up to two more runs in fresh accounts."""
@@ -224,7 +233,7 @@ def checked(side, action):
     try:
         return action(side)
     except (Stalled, OSError) as error:
-        if isinstance(side, Session):
+        if not isinstance(side, Deployment):
             side.deployment.check_running()
         raise Stalled(str(error)) from None
 

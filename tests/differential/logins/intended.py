@@ -1,0 +1,213 @@
+"""The differences in logins that are not failures. Each quotes its entry in a document."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from ..credentials import parse_jwt
+from .plan import PERMISSIONS
+from .registry import BEARER_SCOPE_ACCOUNT, account_key
+
+# The keys of a result that say what a connection can do, each with its key in permissions.
+RIGHTS = {"publishes": "pub", "receives": "sub"}
+
+
+class Case:
+    """A visitor whose results differ after the last of the `steps`."""
+
+    def __init__(self, sessions, steps, name, reference, ours):
+        self.sessions, self.steps, self.step = sessions, steps, steps[-1]
+        self.reference, self.ours = reference, ours
+        self.plan, self.registry = sessions[0].plan, sessions[0].registry
+        self.visitor = sessions[0].visitors[name]
+        self.login, self.user = self.visitor.login, self.visitor.login.user
+        self.statuses = reference["status"], ours["status"]
+
+    def differs_only_in(self, *keys):
+        others = (self.reference | self.ours).keys() - keys
+        return all(self.reference.get(key) == self.ours.get(key) for key in others)
+
+    @property
+    def allows_more(self):
+        """Whether the visitor can do anything on our server that it cannot on the reference."""
+        return any(set(self.ours.get(key, ())) - set(self.reference.get(key, ())) for key in RIGHTS)
+
+    @property
+    def unrestricted_rights(self):
+        return [key for key in RIGHTS if RIGHTS[key] not in PERMISSIONS[self.user.permissions]]
+
+    @property
+    def is_from_callout(self):
+        return bool(self.reference["callout"]) and self.reference["callout"] == self.ours["callout"]
+
+    @property
+    def is_after_reload(self):
+        return self.login.server in self.sessions[0].reloaded
+
+    @property
+    def is_unaffected(self):
+        return self.ours == self.visitor.agreed
+
+    @property
+    def empties_account(self):
+        """Whether the step must disconnect all users of the visitor's account."""
+        is_for_all = self.step.action == "expire_account" or self.step.arguments.get("user") == "*"
+        return is_for_all and self.step.arguments["account"] == self.user.account
+
+    @property
+    def has_new_rights(self):
+        """Whether the visitor's entry in the file, or its account's default, has changed."""
+        if not self.plan.has_operator:
+            return self.registry.users[self.user.name] != self.user
+        uses_default = self.user.permissions == "none" or self.user.signer == "scoped"
+        return uses_default and self.user.account in self.registry.with_new_default
+
+    @property
+    def has_account_expired(self):
+        return self.user.account in self.registry.expired
+
+    @property
+    def is_at_cache(self):
+        return self.plan.resolver(self.login.server) == "cache"
+
+    @property
+    def was_ever_reloaded(self):
+        reloads = (step for step in self.steps if step.action == "reload")
+        return any(step.arguments["server"] == self.login.server for step in reloads)
+
+    @property
+    def has_newer_jwt(self):
+        reference, ours = self.stored_issues()
+        # nats-server removes the file of an expired account.
+        return reference < ours and (reference > 0 or self.has_account_expired)
+
+    def stored_issues(self):
+        """The `iat` in each side's file for the visitor's account, or 0 if there is no file."""
+        server, public = self.login.server, account_key(self.user.account).public
+        jwts = (session.deployment.account_files(server).get(public) for session in self.sessions)
+        return [parse_jwt(jwt)["iat"] if jwt else 0 for jwt in jwts]
+
+
+@dataclass(frozen=True)
+class Intended:
+    quotation: str
+    applies: Callable  # takes a `Case`
+
+
+INTENDED = (
+    Intended(
+        "`allowed_connection_types`, `src` and the limits in the user JWT are enforced",
+        lambda case: (
+            case.is_from_callout
+            and case.ours["status"] == "refused"
+            and case.user.barred_from == case.login.listener
+        ),
+    ),
+    Intended(
+        "Authorized clients survive a reload as long as their account exists",
+        lambda case: (
+            case.is_from_callout
+            and case.is_after_reload
+            and case.login.listener != "leaf"
+            and (case.is_unaffected or case.plan.authority == "memory")
+            and not (case.ours["status"] == "connected" and case.empties_account)
+        ),
+    ),
+    Intended(
+        "A reload keeps the clients of a single `user` or `token` that it has not changed",
+        lambda case: (
+            case.plan.authority == "secret"
+            and case.is_after_reload
+            and case.is_unaffected
+            and not case.has_new_rights
+        ),
+    ),
+    Intended(
+        "A reload keeps a client that has become the `no_auth_user` although it sent an NKey",
+        lambda case: (
+            "no_auth_user" in case.plan.setup
+            and case.user.credential == "nkey"
+            and (case.user.is_removed or not case.user.is_listed)  # already at the login
+            and case.is_after_reload
+            and case.is_unaffected
+        ),
+    ),
+    Intended(
+        "An account's `disallow_bearer` also applies to the JWTs that the service issues",
+        lambda case: (
+            case.is_from_callout
+            and case.ours["status"] != "connected"
+            and (case.user.account, case.user.signer) == (BEARER_SCOPE_ACCOUNT, "scoped")
+            and case.registry.accounts[case.user.account].disallow_bearer
+        ),
+    ),
+    Intended(
+        "An account outside its validity period has no users",
+        lambda case: (
+            case.is_from_callout and case.ours["status"] == "refused" and case.has_account_expired
+        ),
+    ),
+    Intended(
+        "A resolver keeps an expired JWT, so that an older JWT cannot revive the account",
+        lambda case: (
+            case.plan.has_directory
+            and case.ours["status"] != "connected"
+            and case.has_account_expired
+            and case.has_newer_jwt
+            and case.reference["status"] == "connected"
+        ),
+    ),
+    Intended(
+        "A hub closes a leaf node whose credentials or permissions have changed",
+        lambda case: (
+            case.login.listener == "leaf"
+            and case.statuses == ("connected", "disconnected")
+            and case.has_new_rights
+        ),
+    ),
+    Intended(
+        "A leaf node that a callout admits is told only the permissions that the callout issues",
+        lambda case: (
+            case.is_from_callout
+            and case.login.listener == "leaf"
+            and case.plan.authority == "users"
+            and case.differs_only_in(*case.unrestricted_rights)
+        ),
+    ),
+    Intended(
+        "An MQTT client that loses its authorization is closed without a second CONNACK",
+        lambda case: (
+            case.login.listener == "mqtt"
+            and case.statuses == ("disconnected", "disconnected")
+            and case.differs_only_in("error")
+        ),
+    ),
+    Intended(
+        "its cache keeps a JWT whose update it has missed",
+        lambda case: case.is_at_cache and case.has_newer_jwt,
+    ),
+    Intended(
+        "A resolver still looks accounts up after a reload",
+        lambda case: (
+            case.is_at_cache
+            and case.was_ever_reloaded
+            and case.reference["status"] == "refused"
+            and case.stored_issues()[0] == 0
+        ),
+    ),
+    Intended(
+        "The users of a scoped key that is removed are closed without an error",
+        lambda case: (
+            case.user.signer == "scoped"
+            and case.differs_only_in("error")
+            and case.reference["error"] == ["'maximum subscriptions exceeded'"]
+        ),
+    ),
+)
+
+
+def explain(case):
+    """A line for the summary if the difference is intended, or else None."""
+    for entry in INTENDED:
+        if entry.applies(case):
+            return f"documented{', allows more' if case.allows_more else ''}: {entry.quotation}"
+    return None
