@@ -49,6 +49,7 @@ use self::messages::Messages;
 pub use self::pin::Pin;
 pub use self::receive_snapshot::{InstallProgress, SnapshotReceiver};
 pub use self::send_snapshot::{SendProgress, SnapshotSender};
+use self::signals::Items;
 pub(crate) use self::signals::Signals;
 use self::state::PartitionData;
 use crate::types::PartitionId;
@@ -74,6 +75,14 @@ impl Partition {
     /// Whether the partition is stored on disk.
     pub fn is_durable(&self) -> bool {
         self.state().messages.is_durable()
+    }
+
+    /// Drops a collection over the next turns of the partition's shard, 1,024 items in each, even if
+    /// the partition is gone by then. Dropping a million items at once would stall the shard.
+    ///
+    /// Each item must be cheap to drop, so flatten nested collections. No item may own a partition.
+    pub fn discard(&self, items: impl IntoIterator<IntoIter: 'static>) {
+        self.state().signals.discard(Items(items.into_iter()));
     }
 
     /// Connects the partition to a shard, which from now on learns of its changes and frees its

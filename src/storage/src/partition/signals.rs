@@ -9,7 +9,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
-use std::fmt::Debug;
+use std::fmt::{self, Debug};
 use std::rc::Rc;
 
 use crate::types::PartitionId;
@@ -19,6 +19,23 @@ pub(crate) trait Garbage: Debug {
     /// Frees a bounded part. Returns whether more remains.
     fn free_some(&mut self) -> bool;
 }
+
+/// A collection that is freed by dropping its items, 1,024 at a time.
+pub(super) struct Items<I>(pub(super) I);
+
+impl<I: Iterator> Garbage for Items<I> {
+    fn free_some(&mut self) -> bool {
+        self.0.nth(ITEMS_PER_STEP - 1).is_some()
+    }
+}
+
+impl<I> Debug for Items<I> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Items")
+    }
+}
+
+const ITEMS_PER_STEP: usize = 1024;
 
 /// A handle that the partitions of one shard share.
 #[derive(Clone, Debug, Default)]
