@@ -4,9 +4,13 @@
 //! table rehashes all its entries when it grows. With a million entries that takes tens of
 //! milliseconds, during which the shard serves no client.
 //!
-//! Above 16,384 entries, this index therefore splits into 64 tables that grow independently, so one
-//! insert rehashes at most about a 64th of the entries. Each hash is stored with its slot, so
-//! rehashing never reads the caller's keys.
+//! This index is therefore a list of small tables, and grows by *linear hashing*: for every 6,144
+//! entries that it gains, it splits one table in two. With four tables, two bits of a hash select
+//! the table. The fifth table takes the entries of table 0 whose third bit is set, the sixth table
+//! takes such entries from table 1, and so on. Shrinking undoes the splits in reverse order. However
+//! large the index is, no call moves more than about 12,000 entries.
+//!
+//! Each hash is stored with its slot, so moving an entry never reads the caller's keys.
 
 use std::hash::{BuildHasher, Hash};
 
@@ -15,10 +19,10 @@ use hashbrown::HashTable;
 /// Maps key hashes to slots. The caller stores and compares the keys.
 #[derive(Debug)]
 pub struct SlotIndex<S> {
-    /// All entries, until the index is partitioned.
-    small: HashTable<Entry<S>>,
-    /// Empty, or [`PARTITIONS`] tables.
-    partitions: Vec<HashTable<Entry<S>>>,
+    /// Table 0. Most indexes have no other, and are spared an indirection.
+    first: HashTable<Entry<S>>,
+    /// The tables from number 1 on.
+    others: Vec<HashTable<Entry<S>>>,
     len: usize,
 }
 
@@ -28,13 +32,13 @@ struct Entry<S> {
     slot: S,
 }
 
-/// The number of tables in a partitioned index.
-const PARTITIONS: usize = 64;
-/// The index is partitioned when it grows beyond this size.
-const SMALL_MAX: usize = 1 << 14;
-/// The partition is selected by the hash bits from here up. Lower bits select the bucket, and the
-/// top seven are hashbrown's tag.
-const PARTITION_SHIFT: u32 = 19;
+/// The average number of entries per table at which a table is split. The table that is split next
+/// has up to twice as many.
+const SPLIT_LEN: usize = 6144;
+/// The average number of entries per table below which two tables are merged.
+const MERGE_LEN: usize = SPLIT_LEN / 4;
+/// The table is selected by the hash bits from here up. Lower bits select the bucket.
+const TABLE_SHIFT: u32 = 14;
 /// Tables up to this capacity are never shrunk.
 const CAPACITY_KEPT: usize = 1024;
 
@@ -59,7 +63,7 @@ pub fn spread(hash: u32) -> u64 {
 
 impl<S> Default for SlotIndex<S> {
     fn default() -> Self {
-        Self { small: HashTable::new(), partitions: Vec::new(), len: 0 }
+        Self { first: HashTable::new(), others: Vec::new(), len: 0 }
     }
 }
 
@@ -86,11 +90,8 @@ impl<S: Copy + PartialEq> SlotIndex<S> {
 
     /// Adds a slot that is not there yet.
     pub fn insert(&mut self, hash: u32, slot: S) {
-        if self.len == SMALL_MAX && self.partitions.is_empty() {
-            self.partitions.resize_with(PARTITIONS, HashTable::new);
-            for entry in std::mem::take(&mut self.small) {
-                self.table_mut(entry.hash).insert_unique(entry.spread(), entry, Entry::spread);
-            }
+        if self.len >= SPLIT_LEN * (self.others.len() + 1) {
+            self.split();
         }
         self.table_mut(hash).insert_unique(spread(hash), Entry { hash, slot }, Entry::spread);
         self.len += 1;
@@ -106,8 +107,8 @@ impl<S: Copy + PartialEq> SlotIndex<S> {
             table.shrink_to(table.len() * 2, Entry::spread);
         }
         self.len -= 1;
-        if self.len == 0 {
-            self.partitions = Vec::new();
+        if self.len < MERGE_LEN * (self.others.len() + 1) {
+            self.merge();
         }
         true
     }
@@ -115,7 +116,7 @@ impl<S: Copy + PartialEq> SlotIndex<S> {
     /// Removes and returns the slots that match `predicate`.
     pub fn take(&mut self, mut predicate: impl FnMut(S) -> bool) -> Vec<S> {
         let mut taken = Vec::new();
-        for table in self.partitions.iter_mut().chain([&mut self.small]) {
+        for table in self.others.iter_mut().chain([&mut self.first]) {
             taken.extend(table.extract_if(|entry| predicate(entry.slot)).map(|entry| entry.slot));
         }
         self.len -= taken.len();
@@ -124,7 +125,7 @@ impl<S: Copy + PartialEq> SlotIndex<S> {
 
     /// All slots, in no order.
     pub fn iter(&self) -> impl Iterator<Item = S> {
-        self.partitions.iter().chain([&self.small]).flatten().map(|entry| entry.slot)
+        self.tables().flatten().map(|entry| entry.slot)
     }
 
     /// The number of slots.
@@ -142,21 +143,63 @@ impl<S: Copy + PartialEq> SlotIndex<S> {
     /// Memory of the tables, in bytes.
     #[must_use]
     pub fn heap_bytes(&self) -> usize {
-        self.partitions.iter().chain([&self.small]).map(HashTable::allocation_size).sum()
+        self.tables().map(HashTable::allocation_size).sum()
+    }
+
+    /// Adds a table, which takes about half of the entries of an existing table.
+    #[cold]
+    fn split(&mut self) {
+        let number = self.others.len() + 1;
+        let bit = 1 << number.ilog2();
+        let parent = self.numbered_mut(number - bit);
+        let mut halves = [(); 2].map(|()| HashTable::with_capacity(parent.len() / 2));
+        for entry in std::mem::take(parent) {
+            let half = usize::from(table_bits(entry.hash) & bit != 0);
+            halves[half].insert_unique(entry.spread(), entry, Entry::spread);
+        }
+        let [kept, moved] = halves;
+        *parent = kept;
+        self.others.push(moved);
+    }
+
+    /// Undoes the last split, if there was one.
+    fn merge(&mut self) {
+        let Some(last) = self.others.pop() else { return };
+        for entry in last {
+            self.table_mut(entry.hash).insert_unique(entry.spread(), entry, Entry::spread);
+        }
+    }
+
+    fn tables(&self) -> impl Iterator<Item = &HashTable<Entry<S>>> {
+        self.others.iter().chain([&self.first])
+    }
+
+    /// The number of the table that holds `hash`.
+    #[inline]
+    fn number_of(&self, hash: u32) -> usize {
+        let last = self.others.len();
+        let Some(level) = last.checked_ilog2() else { return 0 };
+        let number = table_bits(hash) & ((2 << level) - 1);
+        // If that table has not been split off yet, its parent still has the entry.
+        number - (usize::from(number > last) << level)
     }
 
     #[inline]
     fn table(&self, hash: u32) -> &HashTable<Entry<S>> {
-        self.partitions.get(partition(hash)).unwrap_or(&self.small)
+        self.number_of(hash).checked_sub(1).map_or(&self.first, |index| &self.others[index])
     }
 
     fn table_mut(&mut self, hash: u32) -> &mut HashTable<Entry<S>> {
-        self.partitions.get_mut(partition(hash)).unwrap_or(&mut self.small)
+        self.numbered_mut(self.number_of(hash))
+    }
+
+    fn numbered_mut(&mut self, number: usize) -> &mut HashTable<Entry<S>> {
+        number.checked_sub(1).map_or(&mut self.first, |index| &mut self.others[index])
     }
 }
 
-const fn partition(hash: u32) -> usize {
-    (hash >> PARTITION_SHIFT) as usize % PARTITIONS
+const fn table_bits(hash: u32) -> usize {
+    (hash >> TABLE_SHIFT) as usize
 }
 
 #[cfg(test)]
@@ -169,9 +212,9 @@ mod tests {
     }
 
     #[test]
-    fn lookups_survive_partitioning() {
+    fn lookups_survive_splits() {
         let mut index = SlotIndex::default();
-        let many = u32::try_from(SMALL_MAX * 8).unwrap();
+        let many = u32::try_from(SPLIT_LEN * 8).unwrap();
         for slot in 0..many {
             index.insert(hash(slot), slot);
             assert_eq!(index.find(hash(slot), |other| other == slot), Some(slot));
@@ -185,33 +228,24 @@ mod tests {
 
     #[test]
     #[ignore = "slow"]
-    fn growth_moves_a_bounded_number_of_entries() {
+    fn no_table_grows_with_the_index() {
         let mut index = SlotIndex::default();
-        let many = u32::try_from(SMALL_MAX * 16).unwrap();
-        let capacities = |index: &SlotIndex<u32>| -> Vec<usize> {
-            index.partitions.iter().chain([&index.small]).map(HashTable::capacity).collect()
-        };
-        for slot in 0..many {
-            let before = capacities(&index);
+        for slot in 0..1_000_000 {
             index.insert(hash(slot), slot);
-            if before.len() == PARTITIONS + 1 {
-                let grown = before.iter().zip(capacities(&index)).filter(|(a, b)| **a != *b);
-                let moved: usize = grown.map(|(before, _)| *before).sum();
-                assert!(moved <= SMALL_MAX, "{moved} entries moved at once");
-            }
+            assert!(index.table(hash(slot)).len() < SPLIT_LEN * 9 / 4);
         }
     }
 
     #[test]
     fn removal_releases_memory() {
         let mut index = SlotIndex::default();
-        let many = u32::try_from(SMALL_MAX * 4).unwrap();
+        let many = u32::try_from(SPLIT_LEN * 4).unwrap();
         (0..many).for_each(|slot| index.insert(hash(slot), slot));
-        assert!(index.heap_bytes() > SMALL_MAX * 4 * size_of::<Entry<u32>>());
+        assert!(index.heap_bytes() > SPLIT_LEN * 4 * size_of::<Entry<u32>>());
         let odd = index.take(|slot| slot % 2 == 1);
-        assert_eq!((odd.len(), index.len()), (SMALL_MAX * 2, SMALL_MAX * 2));
+        assert_eq!((odd.len(), index.len()), (SPLIT_LEN * 2, SPLIT_LEN * 2));
         assert!((0..many).all(|slot| index.remove(hash(slot), slot) == (slot % 2 == 0)));
         assert!(index.is_empty());
-        assert!(index.heap_bytes() < SMALL_MAX, "{} bytes are left", index.heap_bytes());
+        assert!(index.heap_bytes() < 16 << 10, "{} bytes are left", index.heap_bytes());
     }
 }
