@@ -10,7 +10,7 @@ use std::hash::BuildHasher;
 use std::ops::Bound;
 
 use foldhash::fast::FixedState;
-use hashbrown::HashTable;
+use ringmesh_base::slot_index::SlotIndex;
 use slab::Slab;
 
 use super::footprints::Footprints;
@@ -23,9 +23,7 @@ use super::overlay::Delta;
 #[derive(Debug)]
 pub(super) struct Deltas {
     entries: Slab<Entry>,
-    /// Pairs of a hash and a slot. With the hash at hand, growing the table need not read any
-    /// subject.
-    by_hash: HashTable<(u32, u32)>,
+    by_hash: SlotIndex<u32>,
     in_order: BTreeMap<Key, u32>,
     hasher: FixedState,
     /// The sizes of the added messages, with which they can later be removed without being read.
@@ -48,7 +46,7 @@ impl Deltas {
     pub(super) fn new(seed: u64) -> Self {
         Self {
             entries: Slab::new(),
-            by_hash: HashTable::new(),
+            by_hash: SlotIndex::default(),
             in_order: BTreeMap::new(),
             hasher: FixedState::with_seed(seed),
             footprints: Footprints::default(),
@@ -86,16 +84,15 @@ impl Deltas {
         let hash = self.hash(&subject);
         let slot = self.entries.insert(Entry { subject: subject.clone(), delta });
         let slot = u32::try_from(slot).expect("a layer has fewer than four billion subjects");
-        self.by_hash.insert_unique(widen(hash), (hash, slot), |(hash, _)| widen(*hash));
+        self.by_hash.insert(hash, slot);
         self.in_order.insert(subject, slot);
         slot as usize
     }
 
     pub(super) fn remove(&mut self, subject: &[u8]) -> Option<Key> {
         let slot = self.in_order.remove(subject)?;
-        let hashed =
-            self.by_hash.find_entry(widen(self.hash(subject)), |&(_, other)| other == slot);
-        hashed.expect("every entry is hashed").remove();
+        let was_hashed = self.by_hash.remove(self.hash(subject), slot);
+        assert!(was_hashed, "every entry is hashed");
         Some(self.entries.remove(slot as usize).subject)
     }
 
@@ -107,11 +104,8 @@ impl Deltas {
 
     /// The place of a subject, which stays the same until the subject is removed.
     pub(super) fn slot(&self, subject: &[u8]) -> Option<usize> {
-        let hash = self.hash(subject);
-        let matches = |&(found, slot): &(u32, u32)| {
-            found == hash && *self.entries[slot as usize].subject == *subject
-        };
-        self.by_hash.find(widen(hash), matches).map(|(_, slot)| *slot as usize)
+        let matches = |slot: u32| *self.entries[slot as usize].subject == *subject;
+        self.by_hash.find(self.hash(subject), matches).map(|slot| slot as usize)
     }
 
     fn hash(&self, subject: &[u8]) -> u32 {
@@ -125,9 +119,4 @@ impl<'a> Iterator for Iter<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         self.slots.next().map(|(subject, slot)| (&**subject, &self.entries[*slot as usize].delta))
     }
-}
-
-/// Repeats a 32-bit hash in both halves, because the table uses the lowest and the highest bits.
-fn widen(hash: u32) -> u64 {
-    u64::from(hash) << 32 | u64::from(hash)
 }
