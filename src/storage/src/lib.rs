@@ -51,6 +51,7 @@
 //! | `subjects` | the subject index, in memory or over one redb database per shard |
 //! | `checkpoint` | the protocol between the store and its partitions |
 //! | `manifest` | the last checkpoint of each partition, in two copies |
+//! | `cow_map` | the copy-on-write map that a table shares with its checkpoints and snapshots |
 //! | `directory` | the directory layout, and changes of the shard count |
 //! | `frame` | checksums, encryption and file headers |
 //! | `gather` | byte strings in pieces, with which WAL blocks and Raft frames share an entry |
@@ -76,6 +77,7 @@
 
 mod checkpoint;
 mod conversion;
+mod cow_map;
 mod directory;
 mod error;
 mod frame;

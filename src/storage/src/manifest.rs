@@ -2,8 +2,8 @@
 //! log (WAL) where recovery starts.
 //!
 //! The file is a series of transactions. The first transaction holds the whole state, and each
-//! checkpoint appends a transaction with its changes. When the file has doubled, it is rewritten as
-//! one transaction.
+//! checkpoint appends a transaction with its changes. When the file is twice as large as the state
+//! that it describes, it is rewritten as one transaction. So the file shrinks with the state.
 //!
 //! A large transaction takes several frames, and counts only with its last frame. The state includes
 //! each message id within a duplicate window, so a single frame could exceed the format's 4 GiB, and
@@ -17,9 +17,7 @@
 //! The manifest is also the root of trust of an encrypted store: a file may be unencrypted only if
 //! the manifest says so.
 
-use std::borrow::Borrow;
-use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -27,8 +25,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::PartitionId;
 use crate::checkpoint::{Edit, Image};
+use crate::cow_map::CowMap;
 use crate::error::{Error, Result};
-use crate::frame::{Codec, FILE_HEADER, FileKind, FrameError, Place, Sealer, is_unencrypted};
+use crate::frame::{
+    Codec, FILE_HEADER, FRAME_HEADER, FileKind, FrameError, Place, Sealer, frame_len,
+    is_unencrypted,
+};
 use crate::io::{Access, File, Fs};
 use crate::wal::{Cursor, LogState};
 
@@ -40,6 +42,8 @@ const LAST: u8 = 1;
 const CONTINUED: u8 = 2;
 /// A frame ends with the update that reaches this size, and an update with the edit that does.
 const FRAME_BYTES: usize = 256 << 10;
+/// About how many bytes a partition's id and [`LogState`] take, without the hard state.
+const PARTITION_BYTES: usize = 64;
 
 /// A shard's open manifest. All methods block.
 pub(crate) struct Manifest {
@@ -48,7 +52,7 @@ pub(crate) struct Manifest {
     contents: Contents,
     /// `None` for a copy that lacks transactions, for example because the disk was full.
     copies: [Option<Copy>; 2],
-    /// A copy that has doubled in size is rewritten only once it is longer than this.
+    /// A copy up to this length is not rewritten to save space.
     bytes_min: u64,
     was_outdated: bool,
     predates_key: bool,
@@ -92,13 +96,14 @@ struct Copy {
     id: u64,
     sealer: Sealer,
     len: u64,
-    /// The copy's length after its first transaction.
-    base_len: u64,
 }
 
-/// A copy as it was found.
+/// A copy as it was found. Its frames have been verified, but not applied: the state can take most
+/// of the server's memory, so only one copy is [replayed](Self::replay).
 struct Loaded {
-    contents: Contents,
+    /// The number of its last whole transaction.
+    sequence: u64,
+    codec: Codec,
     copy: Copy,
     /// The last valid transaction is followed by bytes that are torn or corrupt.
     has_invalid_tail: bool,
@@ -135,10 +140,10 @@ impl Manifest {
         let loaded = load_copies(fs, codec, directory);
         let newest = choose(&loaded)?;
         let sequences =
-            loaded.each_ref().map(|result| result.as_ref().ok().map(|copy| copy.contents.sequence));
+            loaded.each_ref().map(|result| result.as_ref().ok().map(|copy| copy.sequence));
         let was_outdated = loaded.iter().flatten().any(|copy| copy.is_outdated);
         let predates_key = loaded.iter().flatten().any(|copy| copy.predates_key);
-        let mut contents = None;
+        let contents = loaded[newest].as_ref().expect("the chosen copy was loaded").replay()?;
         let mut copies = [None, None];
         let mut is_clean = sequences[0] == sequences[1];
         for (index, loaded) in loaded.into_iter().enumerate() {
@@ -153,11 +158,9 @@ impl Manifest {
             // After a process crash the copy may only be in the page cache.
             loaded.copy.file.sync()?;
             is_clean &= !loaded.has_invalid_tail;
-            contents = Some(loaded.contents);
             copies[index] = Some(loaded.copy);
         }
         fs.sync_directory(directory)?;
-        let contents = contents.expect("the newest copy was loaded");
         let mut manifest = Self {
             directory: directory.into(),
             codec: codec.clone(),
@@ -190,8 +193,7 @@ impl Manifest {
             }
             newest => newest.ok(),
         };
-        let sequence =
-            loaded.iter().flatten().map(|copy| copy.contents.sequence).max().unwrap_or(0);
+        let sequence = loaded.iter().flatten().map(|copy| copy.sequence).max().unwrap_or(0);
         // Say the newest copy ends with transaction 41. A crash can leave an invalid tail after 41
         // (a torn 42), or after 40 in the other copy (a torn 41). An invalid tail after 39 is
         // corruption. So is any invalid tail if `choose` has found no usable copy.
@@ -199,14 +201,17 @@ impl Manifest {
             match copy {
                 Err(error) => Some(error.clone()),
                 Ok(loaded) => (loaded.has_invalid_tail
-                    && (newest.is_none() || loaded.contents.sequence + 1 < sequence))
+                    && (newest.is_none() || loaded.sequence + 1 < sequence))
                     .then(|| FrameError::Invalid.at(loaded.copy.file.path(), loaded.copy.len)),
             }
         }));
-        Ok(newest.and_then(|index| loaded.into_iter().nth(index)?.ok()).map(|loaded| Self {
+        let Some(loaded) = newest.and_then(|index| loaded[index].as_ref().ok()) else {
+            return Ok(None);
+        };
+        Ok(loaded.replay().map_err(|error| errors.push(error)).ok().map(|contents| Self {
             directory: directory.into(),
             codec: codec.clone(),
-            contents: loaded.contents,
+            contents,
             copies: [None, None],
             bytes_min: 0,
             was_outdated: loaded.is_outdated,
@@ -248,26 +253,26 @@ impl Manifest {
         self.contents.partitions.iter().map(|(id, (state, image))| (*id, state, image))
     }
 
-    /// Publishes a transaction. `images` has the images of partitions that may be new. After
-    /// `DiskFull` nothing was published; after any other error the outcome is unknown.
+    /// Publishes a transaction. `images` has the images of partitions that may be new, and `tables`
+    /// the new tables of updated partitions. After `DiskFull` nothing was published; after any
+    /// other error the outcome is unknown.
     pub(crate) fn commit(
         &mut self,
         shard: ShardState,
         updates: Vec<Update>,
         images: &BTreeMap<PartitionId, SharedImage>,
+        tables: BTreeMap<PartitionId, CowMap>,
     ) -> Result<()> {
         let head = encode(Vec::new(), &(self.contents.sequence + 1, &shard));
-        let mut pieces = Vec::new();
-        for update in updates {
-            match update {
-                Update::Partition(id, state, edits) => pieces.extend(split(id, &state, edits)),
-                Update::Remove(_) => pieces.push(update),
-            }
-        }
+        let old_tables = self.contents.tables_before(&updates);
         let mut is_published = false;
         for slot in &mut self.copies {
             let Some(copy) = slot else { continue };
-            match copy.append(&head, pieces.iter()) {
+            let pieces = updates
+                .iter()
+                .zip(&old_tables)
+                .flat_map(|(update, old)| update.pieces(old, &tables));
+            match copy.append(&head, pieces) {
                 Ok(()) => is_published = true,
                 // The other copy has published the transaction. `compact` rewrites this one later.
                 Err(error) if error.is_disk_full() && is_published => *slot = None,
@@ -277,19 +282,24 @@ impl Manifest {
         assert!(is_published, "one copy is always current");
         self.contents.sequence += 1;
         self.contents.shard = shard;
-        for update in pieces {
+        for update in updates {
             self.contents.apply(update, images);
+        }
+        for (id, table) in tables {
+            // The transaction may have removed the partition after its update.
+            if let Some((_, image)) = self.contents.partitions.get(&id) {
+                image.set_table(table);
+            }
         }
         Ok(())
     }
 
-    /// Rewrites the copies that lack transactions or have doubled in size, or both copies if
-    /// `is_forced`. Returns false if the disk is too full for that.
+    /// Rewrites the copies that lack transactions or are twice as large as the state, or both
+    /// copies if `is_forced`. Returns false if the disk is too full for that.
     pub(crate) fn compact(&mut self, fs: &Fs, is_forced: bool) -> Result<bool> {
+        let len_max = (2 * self.contents.encoded_bytes() as u64).max(self.bytes_min);
         let is_due = |index: &usize| {
-            self.copies[*index]
-                .as_ref()
-                .is_none_or(|copy| is_forced || copy.len > (2 * copy.base_len).max(self.bytes_min))
+            self.copies[*index].as_ref().is_none_or(|copy| is_forced || copy.len > len_max)
         };
         let due: Vec<_> = (0..COPIES.len()).filter(is_due).collect();
         if due.is_empty() { Ok(true) } else { unless_full(self.rewrite(fs, &due)) }
@@ -319,39 +329,86 @@ impl SharedImage {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The edits that create the image. The lock is free between two edits, so that a shard never
-    /// waits while the worker thread writes them.
-    fn edits(&self) -> impl Iterator<Item = Edit> {
-        let mut after = Bound::Unbounded;
-        std::iter::from_fn(move || {
-            let image = self.lock();
-            let (key, value) =
-                image.range::<Vec<u8>, _>((after.as_ref(), Bound::Unbounded)).next()?;
-            after = Bound::Excluded(key.clone());
-            Some(Edit::Put(key.clone(), value.clone()))
-        })
+    fn set_table(&self, table: CowMap) {
+        let old = std::mem::replace(&mut self.lock().table, table);
+        // Freeing can take long, and a shard must not wait for the lock meanwhile.
+        drop(old);
+    }
+}
+
+impl Update {
+    /// The update as the file stores it: [`split`] into pieces, and with the edits that lead from
+    /// `old_table` to the partition's table in `tables`.
+    fn pieces<'a>(
+        &'a self,
+        old_table: &'a CowMap,
+        tables: &'a BTreeMap<PartitionId, CowMap>,
+    ) -> Box<dyn Iterator<Item = Self> + 'a> {
+        match self {
+            Self::Remove(id) => Box::new(std::iter::once(Self::Remove(*id))),
+            Self::Partition(id, state, edits) => {
+                let changes = tables.get(id).unwrap_or(old_table).changes_since(old_table);
+                Box::new(split(
+                    *id,
+                    state,
+                    changes.map(Edit::of_table).chain(edits.iter().cloned()),
+                ))
+            }
+        }
     }
 }
 
 impl Contents {
     fn apply(&mut self, update: Update, images: &BTreeMap<PartitionId, SharedImage>) {
         match update {
-            Update::Remove(id) => drop(self.partitions.remove(&id)),
+            Update::Remove(id) => {
+                // The partition's log holds the image too. It is dropped later and on the shard,
+                // which would then free the whole table at once.
+                if let Some((_, image)) = self.partitions.remove(&id) {
+                    image.set_table(CowMap::default());
+                }
+            }
             Update::Partition(id, state, edits) => {
                 let new = || (LogState::default(), images.get(&id).cloned().unwrap_or_default());
                 let (stored, image) = self.partitions.entry(id).or_insert_with(new);
                 *stored = state;
                 let mut image = image.lock();
                 for edit in edits {
-                    edit.apply(&mut image);
+                    image.apply(edit);
                 }
             }
         }
     }
 
-    /// The updates that create this state.
+    /// For each update, the table that its partition has before it. A partition that reuses the id
+    /// of a partition which an earlier update removes starts with an empty table.
+    fn tables_before(&self, updates: &[Update]) -> Vec<CowMap> {
+        let mut removed = BTreeSet::new();
+        let table_before = |update: &Update| {
+            let (Update::Partition(id, ..) | Update::Remove(id)) = update;
+            let stored = self.partitions.get(id).filter(|_| !removed.contains(id));
+            if matches!(update, Update::Remove(_)) {
+                removed.insert(*id);
+            }
+            stored.map(|(_, image)| image.lock().table.clone()).unwrap_or_default()
+        };
+        updates.iter().map(table_before).collect()
+    }
+
+    /// The updates that create this state. They come from clones of the images, so that a shard
+    /// never waits for a lock while the worker thread writes them.
     fn updates(&self) -> impl Iterator<Item = Update> {
-        self.partitions.iter().flat_map(|(id, (state, image))| split(*id, state, image.edits()))
+        self.partitions
+            .iter()
+            .flat_map(|(id, (state, image))| split(*id, state, image.lock().clone().into_edits()))
+    }
+
+    /// About how many bytes those updates take.
+    fn encoded_bytes(&self) -> usize {
+        let bytes = |(state, image): &(LogState, SharedImage)| {
+            PARTITION_BYTES + state.hard_state.len() + image.lock().encoded_bytes()
+        };
+        self.shard.subjects_root.len() + self.partitions.values().map(bytes).sum::<usize>()
     }
 
     /// Applies the payload of a frame to `contents`, or starts from it.
@@ -372,21 +429,19 @@ impl Copy {
     fn create(fs: &Fs, codec: &Codec, path: &Path, id: u64, contents: &Contents) -> Result<Self> {
         let file = fs.create(path, Access::Cached)?;
         file.write(0, &FileKind::Manifest.header(id))?;
-        let mut copy =
-            Self { file, id, sealer: codec.sealer(), len: FILE_HEADER as u64, base_len: 0 };
+        let mut copy = Self { file, id, sealer: codec.sealer(), len: FILE_HEADER as u64 };
         let head = encode(Vec::new(), &(contents.sequence, &contents.shard));
         copy.append(&head, contents.updates())?;
-        copy.base_len = copy.len;
         Ok(copy)
     }
 
     /// Appends a transaction. Each frame begins with `head`: the sequence and the [`ShardState`].
-    fn append(&mut self, head: &[u8], updates: impl Iterator<Item: Borrow<Update>>) -> Result<()> {
+    fn append(&mut self, head: &[u8], updates: impl Iterator<Item = Update>) -> Result<()> {
         let (mut updates, mut offset) = (updates.peekable(), self.len);
         loop {
             let mut payload = head.to_vec();
             while let Some(update) = updates.next_if(|_| payload.len() - head.len() < FRAME_BYTES) {
-                payload = encode(payload, update.borrow());
+                payload = encode(payload, &update);
             }
             let kind = if updates.peek().is_some() { CONTINUED } else { LAST };
             let mut frame = Vec::new();
@@ -406,6 +461,23 @@ impl Copy {
         self.file.sync()?;
         self.len = offset;
         Ok(())
+    }
+}
+
+impl Loaded {
+    /// Applies the copy's whole transactions, with one frame in memory at a time.
+    fn replay(&self) -> Result<Contents> {
+        let Copy { file, id, len, .. } = &self.copy;
+        let (mut contents, mut offset) = (None, FILE_HEADER as u64);
+        while offset < *len {
+            let mut bytes = read_frame(file, offset, *len)?;
+            let frame = self.codec.open(Place { file: *id, offset }, &mut bytes);
+            let frame = frame.map_err(|error| error.at(file.path(), offset))?;
+            let decoded = Contents::decode(contents, &bytes[frame.payload]);
+            contents = Some(decoded.map_err(|_| malformed(file.path(), offset))?);
+            offset += frame.len as u64;
+        }
+        Ok(contents.expect("a loaded copy has a transaction"))
     }
 }
 
@@ -445,41 +517,45 @@ fn load_copies(fs: &Fs, codec: &Codec, directory: &Path) -> [Result<Loaded>; 2] 
 
 fn load(fs: &Fs, codec: &Codec, path: &Path) -> Result<Loaded> {
     let (file, size) = fs.open(path, Access::Cached)?;
-    let mut bytes = file.read(0, usize::try_from(size).unwrap_or(usize::MAX))?;
-    let id = FileKind::Manifest.parse_header(path, &bytes)?;
-    let predates_key = codec.fingerprint() != 0 && is_unencrypted(&bytes[FILE_HEADER..]);
-    let codec = if predates_key { &Codec::default() } else { codec };
-    let mut contents = None;
-    // `end` is behind the last whole transaction, and `payloads` are the frames from there to `at`.
-    let (mut at, mut end) = (FILE_HEADER, FILE_HEADER as u64);
-    let mut payloads = Vec::new();
-    let mut base_len = None;
+    let start = file.read(0, FILE_HEADER + FRAME_HEADER)?;
+    let id = FileKind::Manifest.parse_header(path, &start)?;
+    let predates_key = codec.fingerprint() != 0 && is_unencrypted(&start[FILE_HEADER..]);
+    let codec = if predates_key { Codec::default() } else { codec.clone() };
+    // The number of the last whole transaction, and the offset behind it.
+    let mut last = None;
+    let mut offset = FILE_HEADER as u64;
     let mut is_outdated = false;
-    while at < bytes.len() {
-        let offset = at as u64;
-        let frame = match codec.open(Place { file: id, offset }, &mut bytes[at..]) {
+    while offset < size {
+        let mut bytes = read_frame(&file, offset, size)?;
+        let frame = match codec.open(Place { file: id, offset }, &mut bytes) {
             Ok(frame) => frame,
             Err(FrameError::Invalid) => break,
             Err(error) => return Err(error.at(path, offset)),
         };
-        payloads.push(at + frame.payload.start..at + frame.payload.end);
+        let sequence: u64 =
+            postcard::from_bytes(&bytes[frame.payload]).map_err(|_| malformed(path, offset))?;
         is_outdated |= frame.is_outdated;
-        at += frame.len;
-        if frame.kind == CONTINUED {
-            continue;
+        offset += frame.len as u64;
+        if frame.kind != CONTINUED {
+            last = Some((sequence, offset));
         }
-        for payload in payloads.drain(..) {
-            let decoded = Contents::decode(contents, &bytes[payload]);
-            contents =
-                Some(decoded.map_err(|_| Error::corruption(path, end, "malformed transaction"))?);
-        }
-        end = at as u64;
-        base_len.get_or_insert(end);
     }
-    let contents = contents.ok_or_else(|| FrameError::Invalid.at(path, at as u64))?;
-    let copy = Copy { file, id, sealer: codec.sealer(), len: end, base_len: base_len.unwrap_or(0) };
-    let has_invalid_tail = end < bytes.len() as u64;
-    Ok(Loaded { contents, copy, has_invalid_tail, is_outdated, predates_key })
+    let (sequence, len) = last.ok_or_else(|| FrameError::Invalid.at(path, offset))?;
+    let copy = Copy { file, id, sealer: codec.sealer(), len };
+    Ok(Loaded { sequence, codec, copy, has_invalid_tail: len < size, is_outdated, predates_key })
+}
+
+/// The bytes of the frame at `offset`. They are empty, and so no valid frame, if the frame's header
+/// is invalid or the frame would reach beyond `end`.
+fn read_frame(file: &File, offset: u64, end: u64) -> Result<Vec<u8>> {
+    match frame_len(&file.read(offset, FRAME_HEADER)?) {
+        Some(len) if offset + len as u64 <= end => file.read(offset, len),
+        Some(_) | None => Ok(Vec::new()),
+    }
+}
+
+fn malformed(path: &Path, offset: u64) -> Error {
+    Error::corruption(path, offset, "malformed transaction")
 }
 
 /// The index of the newest copy. It is an error if a published transaction may be missing from
@@ -491,15 +567,17 @@ fn choose(loaded: &[Result<Loaded>; 2]) -> Result<usize> {
         }
         tracing::warn!("A copy of the manifest is unusable: {error}");
     }
-    let newest = usize::from(loaded[1].as_ref().is_ok_and(|b| {
-        loaded[0].as_ref().ok().is_none_or(|a| b.contents.sequence > a.contents.sequence)
-    }));
+    let newest = usize::from(
+        loaded[1]
+            .as_ref()
+            .is_ok_and(|b| loaded[0].as_ref().ok().is_none_or(|a| b.sequence > a.sequence)),
+    );
     let chosen = loaded[newest].as_ref().map_err(Error::clone)?;
     // A crash tears only one copy. If both have an invalid tail after the same transaction, at
     // least one is corrupt, and the next transaction may have been published.
-    let is_other_invalid = loaded[1 - newest].as_ref().is_ok_and(|other| {
-        other.has_invalid_tail && other.contents.sequence == chosen.contents.sequence
-    });
+    let is_other_invalid = loaded[1 - newest]
+        .as_ref()
+        .is_ok_and(|other| other.has_invalid_tail && other.sequence == chosen.sequence);
     if chosen.has_invalid_tail && is_other_invalid {
         return Err(Error::corruption(
             chosen.copy.file.path(),

@@ -7,31 +7,18 @@
 //!    capture's log index has committed and the WAL is durable. A capture that waits for a quorum
 //!    delays no other capture.
 //! 3. A worker thread writes the subject index, and appends that index's new root and the captures'
-//!    [`Edit`]s to the manifest.
+//!    [`Edit`]s to the manifest. It finds the edits of a partition's table by comparing the
+//!    captured table with the manifest's.
 //! 4. On the shard, [`Participant::end_checkpoint`] reports the outcome.
 //!
 //! A capture that has reached the manifest is *published*. A partition has at most one capture at a
 //! time.
 
-use std::collections::BTreeMap;
+mod image;
 
-use serde::{Deserialize, Serialize};
-
+pub(crate) use self::image::{Edit, Image};
+use crate::cow_map::CowMap;
 use crate::subjects::Frozen;
-
-/// What the manifest holds for a partition: the result of all its edits. By convention the first
-/// byte of a key names the module that owns it.
-pub(crate) type Image = BTreeMap<Vec<u8>, Vec<u8>>;
-
-/// A change to an [`Image`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Edit {
-    Put(Vec<u8>, Vec<u8>),
-    /// Appends to a value, creating it.
-    Extend(Vec<u8>, Vec<u8>),
-    Delete(Vec<u8>),
-    DeletePrefix(Vec<u8>),
-}
 
 /// A durable partition, as the store sees it.
 pub(crate) trait Participant {
@@ -46,6 +33,10 @@ pub(crate) trait Participant {
     /// Further edits of a ready capture, which were unknown until its index committed: the Raft
     /// term and membership at that index.
     fn late_edits(&self) -> Vec<Edit>;
+
+    /// The table of a ready capture. The partition keeps it until then, because only the partition
+    /// can free the table of an abandoned capture in steps.
+    fn captured_table(&self) -> CowMap;
 
     /// Reports the outcome of the capture. It is not called for a capture that
     /// `Log::cancel_capture` has dropped. If the capture was not published, the next capture must
@@ -76,23 +67,4 @@ pub(crate) enum CaptureStatus {
     /// The capture's index has committed, and its segments are being synced.
     Syncing,
     Ready,
-}
-
-impl Edit {
-    /// The bytes of its key and value.
-    pub(crate) const fn size(&self) -> usize {
-        match self {
-            Self::Put(key, value) | Self::Extend(key, value) => key.len() + value.len(),
-            Self::Delete(key) | Self::DeletePrefix(key) => key.len(),
-        }
-    }
-
-    pub(crate) fn apply(self, image: &mut Image) {
-        match self {
-            Self::Put(key, value) => drop(image.insert(key, value)),
-            Self::Extend(key, bytes) => image.entry(key).or_default().extend(bytes),
-            Self::Delete(key) => drop(image.remove(&key)),
-            Self::DeletePrefix(prefix) => image.retain(|key, _| !key.starts_with(&prefix)),
-        }
-    }
 }

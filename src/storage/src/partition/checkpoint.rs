@@ -17,13 +17,14 @@ use std::rc::Rc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::delta::{Delta, load_values};
 use super::durable::Durable;
 use super::effect::Changes;
 use super::messages::Messages;
 use super::state::PartitionData;
+use super::table::TableCopy;
 use super::{Annotation, Partition, Signals};
 use crate::checkpoint::{Capture, CaptureStatus, Edit, Image, Participant};
+use crate::cow_map::CowMap;
 use crate::error::{Error, Result};
 use crate::segments::{self, SegmentStore};
 use crate::subjects::SubjectStore;
@@ -38,8 +39,7 @@ const SEGMENTS: &[u8] = b"s";
 pub(super) struct Captured {
     index: u64,
     segments: segments::Checkpoint,
-    /// The table's changes since the previous capture.
-    delta: Delta,
+    table: TableCopy,
 }
 
 /// The partition's single values, stored under one key of the image.
@@ -111,11 +111,10 @@ impl Participant for Partition {
             consistent_from: state.consistent_from,
             subjects_stamp: subjects.stamp(),
         };
-        let delta = state.table.delta.replace(Delta::default()).unwrap_or_default();
-        let mut edits = delta.edits(state.table.values());
-        edits.push(put(SCALARS, &scalars));
-        edits.push(Edit::Put(SEGMENTS.to_vec(), segments.state().to_vec()));
-        durable.captured = Some(Captured { index, segments, delta });
+        let edits =
+            vec![put(SCALARS, &scalars), Edit::Put(SEGMENTS.to_vec(), segments.state().to_vec())];
+        let table = state.table.copy(&state.signals);
+        durable.captured = Some(Captured { index, segments, table });
         Some(Capture { index, edits, subjects: Some(subjects) })
     }
 
@@ -136,6 +135,12 @@ impl Participant for Partition {
         let captured = state.messages.durable().captured.as_ref().expect("a capture in progress");
         let Annotation { index, term, data } = state.history.annotation_at(captured.index);
         vec![put(ANNOTATION, &(index, term, &*data))]
+    }
+
+    fn captured_table(&self) -> CowMap {
+        let state = self.state();
+        let captured = state.messages.durable().captured.as_ref().expect("a capture in progress");
+        captured.table.values.clone()
     }
 
     fn end_checkpoint(&self, is_published: bool) {
@@ -192,8 +197,7 @@ impl PartitionData {
         if is_undone { self.commit_all(committed.index) } else { self.reopen() }
     }
 
-    /// Ends the capture in progress, if any. If it was not published, its changes to the table are
-    /// kept for the next capture.
+    /// Ends the capture in progress, if any.
     pub(super) fn end_capture(&mut self, is_published: bool) {
         let durable = self.messages.durable_mut();
         let Some(captured) = durable.captured.take() else { return };
@@ -201,7 +205,6 @@ impl PartitionData {
             durable.segments.finish_checkpoint(&captured.segments);
             self.history.checkpoint = Some(captured.index);
         } else {
-            self.table.delta.get_or_insert_default().merge(captured.delta);
             durable.log.mark_changed();
         }
     }
@@ -227,8 +230,7 @@ impl PartitionData {
     }
 
     fn load(&mut self, index: u64, scalars: &Scalars, image: &Image) {
-        self.signals.discard(self.table.replace(load_values(image)));
-        self.table.delta = Some(Delta::default());
+        self.table.replace(image.table.clone(), &self.signals);
         self.settings = self.messages.durable().segments.settings();
         self.erasures = scalars.erasures;
         self.partial_snapshot = scalars.partial_snapshot;
@@ -240,7 +242,7 @@ impl PartitionData {
 }
 
 pub(crate) fn segments_state(image: &Image) -> &[u8] {
-    image.get(SEGMENTS).map_or(&[], Vec::as_slice)
+    image.fields.get(SEGMENTS).map_or(&[], Vec::as_slice)
 }
 
 fn put(key: &[u8], value: &impl Serialize) -> Edit {
@@ -248,7 +250,7 @@ fn put(key: &[u8], value: &impl Serialize) -> Edit {
 }
 
 fn parse<T: DeserializeOwned + Default>(image: &Image, key: &[u8]) -> Result<T> {
-    let value = image.get(key).map(|bytes| postcard::from_bytes(bytes)).transpose();
+    let value = image.fields.get(key).map(|bytes| postcard::from_bytes(bytes)).transpose();
     let corruption =
         |error: postcard::Error| Error::corruption(Path::new("manifest"), 0, error.to_string());
     Ok(value.map_err(corruption)?.unwrap_or_default())

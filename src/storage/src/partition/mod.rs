@@ -16,7 +16,6 @@
 mod checkpoint;
 mod chunks;
 mod codec;
-mod delta;
 mod direct;
 mod durable;
 mod effect;

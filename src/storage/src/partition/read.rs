@@ -3,7 +3,7 @@
 //! Reads never block. On a cache miss they start the I/O and return [`Pending`], and the caller
 //! repeats the read when the store reports the partition as ready. Reads see uncommitted changes.
 
-use std::ops::Bound;
+use std::ops::{Bound, ControlFlow};
 
 use super::Partition;
 use crate::types::{Footprint, Lost, Meta, Pending, Scan, SubjectState, Totals, Visit};
@@ -151,9 +151,22 @@ impl Partition {
         after: &[u8],
         limit: usize,
     ) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let state = self.state();
-        let entries = state.table.after(prefix, after).take(limit);
-        entries.map(|(key, value)| (key.to_vec(), value.clone())).collect()
+        let table = self.state().table.copy(&self.state().signals);
+        let entries = table.after(prefix, after).take(limit);
+        entries.map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
+    }
+
+    /// Visits the keys that have this prefix and sort after `after`, and their values, until
+    /// `visit` breaks. Unlike other callbacks, `visit` may use the partition. It is shown the table
+    /// as it was before the call.
+    pub fn visit_after<B>(
+        &self,
+        prefix: &[u8],
+        after: &[u8],
+        mut visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<B>,
+    ) -> ControlFlow<B> {
+        let table = self.state().table.copy(&self.state().signals);
+        table.after(prefix, after).try_for_each(|(key, value)| visit(key, value))
     }
 
     /// From now on, `take_changed_keys` reports changes to the keys with this prefix.

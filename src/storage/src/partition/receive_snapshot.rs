@@ -19,9 +19,10 @@ use super::codec::{ParseError, Reader};
 use super::effect::{Effect, Previous};
 use super::replicate::EFFECT_COST;
 use super::state::PartitionData;
-use super::table::Values;
+use super::table::TableCopy;
 use super::transfer::{Header, RANGES_MAX, Record, Request};
 use super::{Applied, InvalidEntry, Partition};
+use crate::cow_map::CowMap;
 use crate::types::Message;
 
 /// The receiving side of a snapshot transfer or a repair. Dropping it keeps what has arrived.
@@ -50,7 +51,7 @@ pub struct SnapshotReceiver {
     /// The hash of the snapshot's last entry.
     hash: u64,
     /// The snapshot's key-value table. It replaces the partition's table only at the end.
-    table: Values,
+    table: TableCopy,
 }
 
 /// The progress of [`SnapshotReceiver::apply`].
@@ -132,7 +133,7 @@ impl SnapshotReceiver {
             previous: Previous::default(),
             header: None,
             hash: 0,
-            table: Values::new(),
+            table: TableCopy::new(CowMap::default(), &state.signals),
         }
     }
 
@@ -270,7 +271,7 @@ impl SnapshotReceiver {
                 state.messages.append(&message);
             }
             Record::Effect(Effect::Put(key, value)) if is_snapshot => {
-                self.table.insert(key.into(), value.to_vec());
+                self.table.values.set(key, Some(value.to_vec().into()));
             }
             Record::Effect(effect @ Effect::Configure(_)) if is_snapshot => {
                 state.perform(effect, None)
@@ -335,8 +336,7 @@ impl SnapshotReceiver {
             return Err(InvalidEntry("the snapshot is incomplete"));
         }
         state.messages.set_last_time(header.last_time);
-        let old = state.table.replace(std::mem::take(&mut self.table));
-        state.signals.discard(old);
+        state.table.replace(std::mem::take(&mut self.table.values), &state.signals);
         state.erasures = header.erasures;
         state.partial_snapshot = None;
         state.commit_all(header.index);

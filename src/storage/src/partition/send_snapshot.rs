@@ -12,15 +12,17 @@
 //! committed, and the last record tells the receiver up to which index removals are included.
 
 use std::collections::VecDeque;
+use std::ops::Bound;
 
 use bytes::Bytes;
 use ringmesh_base::varint;
 
 use super::effect::{Effect, Previous};
 use super::state::PartitionData;
-use super::table::{Key, View};
+use super::table::TableCopy;
 use super::transfer::{Header, Record, Request};
 use super::{Annotation, ChangeId, InvalidEntry, Partition};
+use crate::cow_map::Key;
 use crate::types::{Lost, Message, Pending};
 
 /// Keys, messages and gaps visited per poll.
@@ -44,8 +46,8 @@ pub struct SnapshotSender {
     receiver_erasures: u64,
     /// How many corrupt ranges the partition had dropped when the transfer began.
     losses: u64,
-    /// The view of the table and the last key that was sent, until the whole table has been sent.
-    table: Option<(View, Option<Key>)>,
+    /// The committed table and the last key that was sent, until the whole table has been sent.
+    table: Option<(TableCopy, Option<Key>)>,
     spans: VecDeque<Span>,
     has_ended: bool,
     /// Records that are not in a block yet.
@@ -120,7 +122,7 @@ impl Partition {
             header,
             receiver_erasures: request.erasures,
             losses: state.losses(),
-            table: request.is_snapshot.then(|| (state.table.view(), None)),
+            table: request.is_snapshot.then(|| (state.table.copy_committed(&state.signals), None)),
             spans: plan(&request, mark.last_seq),
             has_ended: false,
             encoded,
@@ -216,7 +218,7 @@ impl SnapshotSender {
                 break;
             }
             if self.table.is_some() {
-                self.encode_key(state);
+                self.encode_key();
             } else if let Some(span) = self.spans.front().copied() {
                 self.spans[0].first = self.encode_from(state, span)?;
                 if self.spans[0].first > span.last {
@@ -231,12 +233,12 @@ impl SnapshotSender {
         Ok(())
     }
 
-    fn encode_key(&mut self, state: &PartitionData) {
-        let Some((view, after)) = &mut self.table else { return };
-        *after = state.table.visit_next(view, after.as_deref(), |key, value| {
-            if let Some(value) = value {
-                Effect::Put(key, value).encode(&mut self.previous, &mut self.encoded);
-            }
+    fn encode_key(&mut self) {
+        let Some((table, after)) = &mut self.table else { return };
+        let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        *after = table.values.iter_from(from).next().map(|(key, value)| {
+            Effect::Put(key, value).encode(&mut self.previous, &mut self.encoded);
+            Key::clone(key)
         });
         if after.is_none() {
             self.table = None;

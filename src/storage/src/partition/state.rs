@@ -220,7 +220,7 @@ impl PartitionData {
 
 impl Drop for PartitionData {
     fn drop(&mut self) {
-        self.signals.discard(std::mem::take(&mut self.table).into_values());
+        std::mem::take(&mut self.table).discard(&self.signals);
         self.messages.discard(&self.signals);
     }
 }

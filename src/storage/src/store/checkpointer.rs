@@ -24,6 +24,7 @@ use ringmesh_ring::Time;
 use super::{Member, Members};
 use crate::PartitionId;
 use crate::checkpoint::{Capture, CaptureStatus, Participant};
+use crate::cow_map::CowMap;
 use crate::error::Result;
 use crate::io::{Fs, Io, Queue, Task};
 use crate::manifest::{Manifest, ShardState, SharedImage, Update};
@@ -106,6 +107,7 @@ struct Assembly {
     first_needed: u64,
     updates: Vec<Update>,
     images: BTreeMap<PartitionId, SharedImage>,
+    tables: BTreeMap<PartitionId, CowMap>,
     /// The captured changes to the partitions' subject indexes.
     frozen: Vec<Frozen>,
     publication: Publication,
@@ -127,6 +129,7 @@ struct Transaction {
     shard: ShardState,
     updates: Vec<Update>,
     images: BTreeMap<PartitionId, SharedImage>,
+    tables: BTreeMap<PartitionId, CowMap>,
     needs_rewrite: bool,
 }
 
@@ -327,7 +330,8 @@ impl Checkpointer {
 
     /// Hands the transaction to a worker thread, unless there is nothing to write.
     fn write(&mut self, assembly: Assembly, members: &Members, needs_scrub: bool) -> Phase {
-        let Assembly { first_needed, mut updates, images, frozen, mut publication, .. } = assembly;
+        let Assembly { first_needed, mut updates, images, tables, frozen, mut publication, .. } =
+            assembly;
         publication.removed = std::mem::take(&mut self.removed);
         for id in publication.removed.iter().map(|member| member.log.id()) {
             // If a new partition has reused the id, the removal must come first, or it would remove
@@ -362,7 +366,8 @@ impl Checkpointer {
         {
             return Phase::Finishing(Box::new(publication));
         }
-        let transaction = Transaction { shard: shard.clone(), updates, images, needs_rewrite };
+        let transaction =
+            Transaction { shard: shard.clone(), updates, images, tables, needs_rewrite };
         let manifest = self.manifest.clone();
         let writer = self.subjects.begin_checkpoint(frozen);
         let task = self.io.spawn(Queue::Long, move |fs| {
@@ -426,6 +431,7 @@ impl Assembly {
             first_needed: wal.durable_record() + 1,
             updates: Vec::new(),
             images: BTreeMap::new(),
+            tables: BTreeMap::new(),
             frozen: Vec::new(),
             publication: Publication {
                 shard: shard.clone(),
@@ -455,6 +461,7 @@ impl Assembly {
             // The Raft term and membership at the captured entry are known only now that the entry
             // has committed.
             edits.extend(member.partition.late_edits());
+            self.tables.insert(id, member.partition.captured_table());
         }
         self.frozen.extend(subjects);
         self.updates.push(Update::Partition(id, state.clone(), edits));
@@ -494,7 +501,7 @@ impl Transaction {
     ) -> Result<(Written, bool)> {
         let written = subjects.run(fs)?;
         self.shard.subjects_root = written.root().to_vec();
-        manifest.commit(self.shard, self.updates, &self.images)?;
+        manifest.commit(self.shard, self.updates, &self.images, self.tables)?;
         Ok((written, manifest.compact(fs, self.needs_rewrite)?))
     }
 }

@@ -388,7 +388,10 @@ fn a_large_transaction_of_the_manifest_counts_only_with_its_last_frame() {
     let id = crate::PartitionId(99);
     let keys_in = |copy_a: &[u8], copy_b: &[u8]| {
         fs.replace(&a, copy_a).and_then(|()| fs.replace(&b, copy_b)).unwrap();
-        open().partitions().find(|(other, ..)| *other == id).map(|(.., image)| image.lock().len())
+        open()
+            .partitions()
+            .find(|(other, ..)| *other == id)
+            .map(|(.., image)| image.lock().fields.len())
     };
     let first_frame =
         |file: &[u8], at: usize| file[..at + frame_len(&file[at..]).unwrap()].to_vec();
@@ -397,7 +400,7 @@ fn a_large_transaction_of_the_manifest_counts_only_with_its_last_frame() {
     let before = fs.read(&b).unwrap();
     let edits = (0..6).map(|key| Edit::Put(vec![key], vec![key; 100_000])).collect();
     let updates = vec![Update::Partition(id, LogState::default(), edits)];
-    manifest.commit(manifest.shard().clone(), updates, &BTreeMap::new()).unwrap();
+    manifest.commit(manifest.shard().clone(), updates, &BTreeMap::new(), BTreeMap::new()).unwrap();
     let appended = fs.read(&a).unwrap();
     assert!(manifest.compact(&fs, true).unwrap());
     let rewritten = [&a, &b].map(|path| fs.read(path).unwrap());

@@ -26,6 +26,32 @@ fn a_partition_without_quorum_does_not_pin_the_wal() {
 }
 
 #[test]
+fn the_manifest_follows_the_size_of_the_tables() {
+    let mut server = Server::new();
+    let partitions = [A, B].map(|id| server.create(id));
+    let manifest_bytes = |server: &mut Server| {
+        server.stores[0].checkpoint_blocking(server.now);
+        server.bytes("manifest-a").max(server.bytes("manifest-b"))
+    };
+    for (partition, count) in partitions.iter().zip([80, 20]) {
+        (0..count).for_each(|key| partition.put(&[key], &[key; 1000]));
+        assert!(server.commit(partition));
+    }
+    let full = manifest_bytes(&mut server);
+    (0..80).for_each(|key| partitions[0].extend(&[key], b"x"));
+    assert!(server.commit(&partitions[0]));
+    assert!((full + 80..full + 1000).contains(&manifest_bytes(&mut server)), "only the changes");
+    (1..80).for_each(|key| partitions[0].delete(&[key]));
+    assert!(server.commit(&partitions[0]));
+    assert!(manifest_bytes(&mut server) < full / 4);
+    server.store(B).remove(B);
+    assert!(manifest_bytes(&mut server) < full / 10);
+    drop(partitions);
+    server.restart();
+    assert_eq!(server.partition(A).value(&[0]).map(|value| value.len()), Some(1001));
+}
+
+#[test]
 fn recent_entries_outlive_a_checkpoint_for_lagging_followers() {
     let mut server = Server::new();
     let partition = server.create(A);
