@@ -4,12 +4,14 @@
 //! would stall every client for tens of milliseconds. Large blocks are therefore separate mappings,
 //! resized with `mremap`. Small blocks go to another allocator.
 //!
-//! If that is mimalloc, [`trim_heap`] makes it return free memory to the kernel.
+//! If that is mimalloc, [`trim_heap`] and [`start_heap_thread`] make it return free memory to the
+//! kernel.
 
 use std::alloc::{GlobalAlloc, Layout};
-use std::ptr;
+use std::ffi::{c_int, c_long};
 use std::sync::OnceLock;
 use std::time::Duration;
+use std::{io, ptr, thread};
 
 /// How long a thread may put off [`trim_heap`] after it has allocated.
 pub const TRIM_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,16 +25,30 @@ const PAGE: usize = 4096;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Heap<S>(pub S);
 
-static COLLECT: OnceLock<fn(bool)> = OnceLock::new();
+/// The functions of mimalloc that this module calls.
+struct Mimalloc {
+    collect: fn(force: bool),
+    /// Sets how long pages stay free before any thread that uses the heap returns them.
+    set_purge_delay: fn(millis: c_long),
+}
+
+static MIMALLOC: OnceLock<Mimalloc> = OnceLock::new();
 
 impl<S> Heap<S> {
     /// Makes [`trim_heap`] act on mimalloc. A program that calls this must link mimalloc.
     pub fn enable_trim(&self) {
         unsafe extern "C" {
             fn mi_collect(force: bool);
+            fn mi_option_set(option: c_int, value: c_long);
         }
-        // SAFETY: this is its signature in `mimalloc.h`. Any thread may call it at any time.
-        COLLECT.get_or_init(|| |force| unsafe { mi_collect(force) });
+        /// `mi_option_purge_delay` in `mimalloc.h`.
+        const PURGE_DELAY: c_int = 15;
+        MIMALLOC.get_or_init(|| Mimalloc {
+            // SAFETY: this is its signature in `mimalloc.h`. Any thread may call it at any time.
+            collect: |force| unsafe { mi_collect(force) },
+            // SAFETY: this is its signature too. It stores one word, and any delay is valid.
+            set_purge_delay: |millis| unsafe { mi_option_set(PURGE_DELAY, millis) },
+        });
     }
 }
 
@@ -43,7 +59,7 @@ pub enum FreePages {
     /// All of them, including those that a busy thread is about to use again.
     All,
     /// Those that have been free for a second. A thread's pages count as free from the first call
-    /// that finds them empty.
+    /// that finds them empty. After [`start_heap_thread`], the call only hands them to that thread.
     Unused,
 }
 
@@ -53,9 +69,31 @@ pub enum FreePages {
 /// By itself, mimalloc returns pages only as a side effect of later allocations and frees. A thread
 /// that has gone idle makes too few of those, and would keep its memory.
 pub fn trim_heap(pages: FreePages) {
-    if let Some(collect) = COLLECT.get() {
-        collect(pages == FreePages::All);
+    if let Some(mimalloc) = MIMALLOC.get() {
+        (mimalloc.collect)(pages == FreePages::All);
     }
+}
+
+/// Starts a thread that returns the free pages of all threads to the kernel, if
+/// [`Heap::enable_trim`] was called. Call it once, before starting other threads.
+///
+/// Otherwise mimalloc has whichever thread comes by return all that was freed in the last second.
+/// After a stream of 250 MB was deleted, that would stall a ring's thread for up to 50 ms, however
+/// small the steps in which it had freed the stream.
+///
+/// # Errors
+/// If the thread cannot be started.
+pub fn start_heap_thread() -> io::Result<()> {
+    let Some(mimalloc) = MIMALLOC.get() else { return Ok(()) };
+    // Far above the interval, so that the new thread always comes first.
+    (mimalloc.set_purge_delay)(60_000);
+    let trim_periodically = || {
+        loop {
+            thread::park_timeout(TRIM_INTERVAL);
+            trim_heap(FreePages::All);
+        }
+    };
+    thread::Builder::new().name("heap".into()).spawn(trim_periodically).map(drop)
 }
 
 fn is_large(size: usize, align: usize) -> bool {

@@ -115,12 +115,14 @@ pub use streams::run_store_command;
 /// was built from, if that is known.
 ///
 /// # Errors
-/// `shard_cpus` or logging cannot be set up. The caller prints the message and exits with 1.
+/// `shard_cpus`, the heap's thread or logging cannot be set up. The caller prints the message and
+/// exits with 1.
 pub fn run(loaded: Loaded, program: &str, commit: Option<&str>) -> Result<u8, String> {
     // Parsing has freed a syntax tree as large as the options themselves. Return its pages now:
     // once they are reused, they stay resident however sparsely they are filled.
     ringmesh_ring::trim_heap(ringmesh_ring::FreePages::All);
     dedicated::leave_shard_cpus(&loaded.options)?;
+    ringmesh_ring::start_heap_thread().map_err(|error| format!("Cannot start thread: {error}"))?;
     let logging = Logging::install(log_options(&loaded.options))?;
     let ended = serve(loaded, Host::Process { program, commit, logging: &logging });
     if let Err(text) = &ended {
