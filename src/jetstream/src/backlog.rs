@@ -315,14 +315,14 @@ impl Streams {
         }
         // Newer messages of an account wait behind its orphans, so the orphans get a fresh budget
         // that no task can have used up.
-        self.core.visited.set(0);
+        self.core.end_own_budget(0);
         for _ in 0..self.backlogs.orphans.len() {
             if self.core.is_budget_spent() {
                 break;
             }
             self.run_orphans(bus);
         }
-        self.core.visited.set(visited);
+        self.core.end_own_budget(visited);
     }
 
     /// Runs a stream's tasks, then its suspended request, then its queue. If the stream cannot

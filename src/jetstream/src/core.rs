@@ -134,6 +134,9 @@ pub(crate) struct Core {
     pub(crate) events: Vec<Event>,
     /// Work charged to the current turn, in subject visits.
     pub(crate) visited: Rc<Cell<u64>>,
+    /// The work that was done under budgets of their own, and that `visited` has forgotten.
+    #[cfg(test)]
+    pub(crate) visited_apart: Cell<u64>,
     /// The work budget of the current turn, in subject visits.
     pub(crate) visits_max: u64,
     /// The trace event of the current message, if it is traced.
@@ -182,6 +185,14 @@ impl Core {
         self.visited.set(self.visited.get() + work / ringmesh_base::work::SUBJECT);
     }
 
+    /// Ends a part of the turn that has had a budget of its own, and continues to count from
+    /// `visited`.
+    pub(crate) fn end_own_budget(&self, visited: u64) {
+        #[cfg(test)]
+        self.visited_apart.update(|visits| visits + self.visited.get());
+        self.visited.set(visited);
+    }
+
     pub(crate) fn new(
         options: Arc<JetStreamOptions>,
         mut secrets: Secrets,
@@ -218,6 +229,8 @@ impl Core {
             paused_gets: Slab::new(),
             events: Vec::new(),
             visited: Rc::default(),
+            #[cfg(test)]
+            visited_apart: Cell::new(0),
             visits_max: VISITS_PER_TURN,
             trace_event: None,
             commit_latency: Hist::new(),

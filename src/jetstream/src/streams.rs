@@ -356,6 +356,7 @@ impl Streams {
             stream.suspend(&mut streams.core, bus, status);
         });
         self.detach_backlog(slot, reason == Stop::Deleted, bus);
+        stream.discard();
     }
 
     /// Handles a commit in a group: wakes the parked reads that waited for it. The end of the
@@ -631,7 +632,7 @@ impl Streams {
                 self.on_timer(due, bus);
             }
         }
-        self.core.visited.set(visited);
+        self.core.end_own_budget(visited);
     }
 
     pub(super) fn on_timer(&mut self, due: Timer, bus: &mut dyn MessageBus) {
@@ -727,6 +728,6 @@ impl Streams {
                 Reader::Batched(get) => self.resume_batched_get(get, bus),
             }
         }
-        self.core.visited.set(visited);
+        self.core.end_own_budget(visited);
     }
 }

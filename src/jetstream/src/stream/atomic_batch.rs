@@ -366,7 +366,7 @@ fn commit(
 ) -> Result<u64, ApiError> {
     let mut draft = Draft::default();
     let mut checked = Vec::with_capacity(messages.len());
-    target.contents.expire_ids(core.date());
+    target.contents.expire_ids(core);
     let visits_max =
         core.visited.get() + VISITS_PER_REQUEST + target.log().messages.recent_subject_count();
     for mut message in messages {

@@ -6,10 +6,11 @@
 //! bytes charged to the account.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::rc::Rc;
 
 use ringmesh_ring::WallTime;
-use ringmesh_storage::{Footprint, Message, Meta};
+use ringmesh_storage::{Footprint, Message, Meta, Partition};
 
 use super::bodies::{COPIED_BYTES_PER_VISIT, Evicted};
 use super::dedup::DedupWindow;
@@ -26,8 +27,12 @@ use crate::time::span;
 
 /// The cost of removing a message from the partition, in visits.
 const REMOVAL_VISITS: usize = 12;
-/// Keys that one step of [`Contents::load_step`] visits.
-const KEYS_PER_STEP: usize = 16;
+/// The cost of loading or deleting a key of the table, apart from its value's bytes, in visits.
+pub(super) const KEY_VISITS: usize = 12;
+/// The bytes of a value whose loading costs one visit.
+const LOADED_BYTES_PER_VISIT: usize = 8;
+/// One call of [`Contents::load_step`] ends after this many visits.
+const LOAD_STEP_VISITS: u64 = 512;
 
 /// A stream's messages and what refers to them, borrowed for a change.
 pub(crate) struct Contents<'a> {
@@ -44,8 +49,10 @@ pub(super) struct StaleKeys {
     schedules: Schedules,
 }
 
-impl StaleKeys {
-    pub(super) fn pop(&mut self) -> Option<Key<'static>> {
+impl Iterator for StaleKeys {
+    type Item = Key<'static>;
+
+    fn next(&mut self) -> Option<Key<'static>> {
         let expiry = self.ttls.pop_first().map(|(_, seq)| Key::Expiry(seq));
         expiry.or_else(|| self.schedules.pop().map(Key::Schedule))
     }
@@ -192,14 +199,23 @@ impl Contents<'_> {
         self.log.release_bytes(core);
         self.log.messages.clear();
         self.log.commits.removed_at = self.log.messages.change_id();
+        self.take_stale_keys()
+    }
+
+    /// Empties the indexes of TTLs and schedules. `None` if they were empty.
+    pub(super) fn take_stale_keys(&mut self) -> Option<StaleKeys> {
         let ttls = self.expiry.clear();
         let has_keys = !ttls.is_empty() || !self.schedules.is_empty();
         has_keys.then(|| StaleKeys { ttls, schedules: std::mem::take(self.schedules) })
     }
 
-    /// Expires the message ids that are outside the duplicate window on `date`.
-    pub(crate) fn expire_ids(&mut self, date: WallTime) {
-        self.ids.expire(self.log.table(), date, span(self.log.config.duplicate_window));
+    /// Expires the message ids that are outside the duplicate window, and frees some of them.
+    /// Returns whether there may be more to free.
+    pub(crate) fn expire_ids(&mut self, core: &Core) -> bool {
+        let window = span(self.log.config.duplicate_window);
+        let visits = self.ids.expire(self.log.table(), core.date(), window);
+        core.spend_work(visits);
+        visits > 0
     }
 
     /// Arms the stream's timer for the next message id, message or schedule that is due.
@@ -215,19 +231,26 @@ impl Contents<'_> {
     /// first key greater than `after`, and sets `after` to the last key read. Returns whether there
     /// may be more.
     pub(super) fn load_step(&mut self, core: &Core, after: &mut Vec<u8>) -> bool {
-        let entries = self.log.messages.values_after(&[PER_MESSAGE], after, KEYS_PER_STEP);
-        let has_more = entries.len() == KEYS_PER_STEP;
-        for (key, value) in entries {
-            core.spend_work(4 + value.len() / 16);
-            if let Err(error) = self.load_entry(&key, &value) {
+        let table: Partition = self.log.messages.clone();
+        let visited_max = core.visited.get() + LOAD_STEP_VISITS;
+        let flow = table.visit_after(&[PER_MESSAGE], after, |key, value| {
+            core.spend_work(KEY_VISITS + value.len() / LOADED_BYTES_PER_VISIT);
+            if let Err(error) = self.load_entry(key, value) {
                 tracing::error!(
                     "Stream {} ignores a part of its state: {error}",
                     self.log.config.name
                 );
             }
-            *after = key;
-        }
-        has_more
+            if core.visited.get() < visited_max {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(key.to_vec())
+            }
+        });
+        // Ids that have expired while the server was down must not pile up until all are loaded.
+        // The server may have less memory than when it stored them.
+        self.expire_ids(core);
+        flow.map_break(|last| *after = last).is_break()
     }
 
     fn load_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), InvalidState> {

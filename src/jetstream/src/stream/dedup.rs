@@ -6,11 +6,14 @@
 //! The digests are also persisted in the stream's table, so that a new leader recognises a retried
 //! publish. They are grouped into *pages* of 1,024, each of which is one value in the table. A page
 //! is deleted when its newest id has expired.
+//!
+//! A window of a day can hold many millions of ids, so no call moves or frees more than a few
+//! thousand of them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use hashbrown::HashTable;
+use ringmesh_base::slot_index::SlotIndex;
 use ringmesh_ring::WallTime;
 use ringmesh_storage::Partition;
 use serde::{Deserialize, Serialize};
@@ -22,8 +25,14 @@ use crate::codec::{self, InvalidState};
 use crate::quotas::{Permit, Resource};
 use crate::time::unix_nanos;
 
-/// Entries that one call to [`DedupWindow::expire`] removes one by one.
-const EXPIRED_PER_CALL: usize = 4096;
+/// The most ids that one call of [`DedupWindow::expire`] frees.
+const EXPIRED_PER_CALL: usize = 1024;
+/// The cost of freeing an id, in subject visits.
+const ID_VISITS: usize = 3;
+/// The cost of deleting a page, in subject visits.
+const PAGE_VISITS: usize = 20;
+/// Entries per chunk of the [`Log`].
+const CHUNK_LEN: usize = 1024;
 /// Capacity that is not worth giving back.
 const CAPACITY_KEPT: usize = 64;
 /// Ids per page of the table.
@@ -36,7 +45,7 @@ pub(crate) struct DedupWindow {
     keys: [u64; 2],
     log: Log,
     /// For each digest, the offset of its latest entry in `log`.
-    index: HashTable<u32>,
+    index: SlotIndex<u32>,
     /// Entries up to this timestamp have expired, even if they are not removed yet.
     expired_until: Option<WallTime>,
     newest: WallTime,
@@ -55,9 +64,18 @@ pub(crate) struct DedupWindow {
 /// Entries in insertion order, addressed by wrapping offsets that survive removal from the front.
 #[derive(Debug, Default)]
 struct Log {
-    entries: VecDeque<Entry>,
+    /// No chunk is empty, and all but the first and the last are full. A single queue would copy
+    /// all its entries when it grows or shrinks.
+    chunks: VecDeque<Chunk>,
     start: u32,
     end: u32,
+}
+
+#[derive(Debug)]
+struct Chunk {
+    entries: VecDeque<Entry>,
+    /// After the clock has stepped back, later timestamps in this chunk count as this one.
+    time_max: Option<WallTime>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -74,20 +92,68 @@ struct Entry {
 struct Digest([[u8; 8]; 2]);
 
 impl Digest {
-    const fn hash(self) -> u64 {
-        u64::from_le_bytes(self.0[0])
+    const fn hash(self) -> u32 {
+        let [a, b, c, d, ..] = self.0[0];
+        u32::from_le_bytes([a, b, c, d])
     }
 }
 
 impl Log {
-    fn at(&self, offset: u32) -> &Entry {
-        &self.entries[offset.wrapping_sub(self.start) as usize]
+    const fn len(&self) -> usize {
+        self.end.wrapping_sub(self.start) as usize
+    }
+
+    fn at(&self, offset: u32) -> Entry {
+        let index = offset.wrapping_sub(self.start) as usize;
+        let (chunk, index) = match index.checked_sub(self.chunks[0].entries.len()) {
+            None => (&self.chunks[0], index),
+            Some(index) => (&self.chunks[1 + index / CHUNK_LEN], index % CHUNK_LEN),
+        };
+        let entry = chunk.entries[index];
+        Entry { time: chunk.time_max.map_or(entry.time, |max| max.min(entry.time)), ..entry }
+    }
+
+    fn front(&self) -> Option<Entry> {
+        (self.len() > 0).then(|| self.at(self.start))
+    }
+
+    fn push_back(&mut self, entry: Entry) {
+        if self.chunks.back().is_none_or(|last| last.entries.len() == CHUNK_LEN) {
+            // Most streams have few ids, so only a chunk that follows a full chunk starts large.
+            let entries = VecDeque::with_capacity(self.len().min(CHUNK_LEN));
+            self.chunks.push_back(Chunk { entries, time_max: None });
+        }
+        self.chunks.back_mut().expect("a chunk was just added").entries.push_back(entry);
+        self.end = self.end.wrapping_add(1);
+    }
+
+    fn pop_front(&mut self) {
+        let entries = &mut self.chunks[0].entries;
+        entries.pop_front();
+        self.start = self.start.wrapping_add(1);
+        if entries.is_empty() {
+            self.chunks.pop_front();
+        } else if entries.capacity() > 4 * entries.len().max(CAPACITY_KEPT) {
+            entries.shrink_to(2 * entries.len());
+        }
+    }
+
+    /// Lowers the timestamps after `date` to `date`.
+    fn backdate(&mut self, date: WallTime) {
+        let mut chunks = self.chunks.iter_mut();
+        // The last chunk gets further entries, which must keep their timestamps.
+        for entry in chunks.next_back().into_iter().flat_map(|last| &mut last.entries) {
+            entry.time = date.min(entry.time);
+        }
+        for chunk in chunks {
+            chunk.time_max = Some(chunk.time_max.map_or(date, |max| max.min(date)));
+        }
     }
 }
 
 impl DedupWindow {
     pub(crate) fn new(permit: Permit, keys: [u64; 2]) -> Self {
-        let (log, index) = (Log::default(), HashTable::new());
+        let (log, index) = (Log::default(), SlotIndex::default());
         let (pages, scratch) = (VecDeque::new(), Vec::new());
         Self {
             keys,
@@ -115,11 +181,12 @@ impl DedupWindow {
 
     /// The sequence of the message with this id, as of the last call to [`expire`](Self::expire).
     pub(crate) fn find(&self, id: &[u8]) -> Option<u64> {
-        let digest = self.digest(id);
-        let offset =
-            self.index.find(digest.hash(), |offset| self.log.at(*offset).digest == digest)?;
-        let entry = self.log.at(*offset);
+        let entry = self.log.at(self.offset_of(self.digest(id))?);
         (!self.has_expired(entry.time)).then_some(entry.seq)
+    }
+
+    fn offset_of(&self, digest: Digest) -> Option<u32> {
+        self.index.find(digest.hash(), |offset| self.log.at(offset).digest == digest)
     }
 
     /// Records the id of the message `seq`, and persists it in `table`. `table` is `None` if
@@ -132,7 +199,7 @@ impl DedupWindow {
         seq: u64,
     ) {
         let entry = Entry { digest: self.digest(id), time, seq };
-        self.index(entry);
+        self.index(&[entry]);
         let Some(table) = table else { return };
         // Start a page if the last page is full, or if it has expired with room left and is
         // deleted.
@@ -150,81 +217,76 @@ impl DedupWindow {
 
     /// Loads the next page from the table.
     pub(crate) fn load_page(&mut self, page: u64, value: &[u8]) -> Result<(), InvalidState> {
-        let mut newest = WallTime::UNIX_EPOCH;
-        for entry in codec::series(value) {
-            let entry: Entry = entry?;
-            newest = entry.time.max(newest);
-            self.index(entry);
-        }
-        self.pages.push_back((page, newest));
+        let entries = codec::series(value).collect::<Result<Vec<Entry>, _>>()?;
+        let newest = entries.iter().map(|entry| entry.time).max();
+        self.pages.push_back((page, newest.unwrap_or(WallTime::UNIX_EPOCH)));
+        self.index(&entries);
         Ok(())
     }
 
-    fn index(&mut self, entry: Entry) {
-        let Entry { digest, time, .. } = entry;
-        let Self { log, index, .. } = self;
-        match index.find_mut(digest.hash(), |offset| log.at(*offset).digest == digest) {
-            Some(offset) => *offset = log.end,
-            None => {
-                index.insert_unique(digest.hash(), log.end, |offset| log.at(*offset).digest.hash());
+    fn index(&mut self, entries: &[Entry]) {
+        for entry in entries {
+            if let Some(earlier) = self.offset_of(entry.digest) {
+                self.index.remove(entry.digest.hash(), earlier);
             }
+            self.index.insert(entry.digest.hash(), self.log.end);
+            self.log.push_back(*entry);
+            self.newest = self.newest.max(entry.time);
         }
-        log.entries.push_back(entry);
-        log.end = log.end.wrapping_add(1);
-        self.newest = self.newest.max(time);
-        self.permit.resize(self.log.entries.len());
+        self.permit.resize(self.log.len());
     }
 
-    /// Expires the ids older than `window`, and frees a bounded number of them.
-    pub(crate) fn expire(&mut self, table: Option<&Partition>, date: WallTime, window: Duration) {
+    /// Expires the ids older than `window`, and frees a bounded number of them. Returns the cost in
+    /// subject visits, which is 0 if there was nothing to free.
+    pub(crate) fn expire(
+        &mut self,
+        table: Option<&Partition>,
+        date: WallTime,
+        window: Duration,
+    ) -> usize {
         if self.newest > date + window {
             self.backdate(date);
         }
         self.expired_until = Some(date.saturating_sub(window));
-        while let Some((page, newest)) = self.pages.front().copied()
-            && let Some(table) = table
+        let mut visits = 0;
+        if let Some((page, newest)) = self.pages.front().copied()
             && self.has_expired(newest)
         {
-            table.delete(&Key::Ids(page).encode());
+            table.inspect(|table| table.delete(&Key::Ids(page).encode()));
             self.pages.pop_front();
-        }
-        // Even the newest id has expired, so drop all ids at once instead of one by one.
-        if self.has_expired(self.newest) && self.log.entries.len() > CAPACITY_KEPT {
-            (self.log, self.index) = (Log::default(), HashTable::new());
+            visits += PAGE_VISITS;
         }
         for _ in 0..EXPIRED_PER_CALL {
-            let front = self.log.entries.front().filter(|entry| self.has_expired(entry.time));
+            let front = self.log.front().filter(|entry| self.has_expired(entry.time));
             let Some(front) = front else { break };
             // If the id was used again, the index points to the later entry, which stays.
-            if let Ok(found) =
-                self.index.find_entry(front.digest.hash(), |offset| *offset == self.log.start)
-            {
-                found.remove();
-            }
-            self.log.entries.pop_front();
-            self.log.start = self.log.start.wrapping_add(1);
+            self.index.remove(front.digest.hash(), self.log.start);
+            self.log.pop_front();
+            visits += ID_VISITS;
         }
-        let len = self.log.entries.len();
-        if self.log.entries.capacity() > 4 * len.max(CAPACITY_KEPT) {
-            self.log.entries.shrink_to(2 * len);
-            self.index.shrink_to(2 * len, |offset| self.log.at(*offset).digest.hash());
-        }
-        self.permit.resize(len);
+        self.permit.resize(self.log.len());
+        visits
     }
 
     /// After the clock has stepped back, gives the ids that are now in the future the timestamp
     /// `date`. Ids are freed in order, so those ids would otherwise keep all later ids in memory,
     /// until the account reaches its limit.
     fn backdate(&mut self, date: WallTime) {
-        let entries = self.log.entries.iter_mut().map(|entry| &mut entry.time);
-        let pages = self.pages.iter_mut().map(|(_, newest)| newest);
-        entries.chain(pages).for_each(|time| *time = date.min(*time));
+        self.log.backdate(date);
+        self.pages.iter_mut().for_each(|(_, newest)| *newest = date.min(*newest));
         self.newest = date;
     }
 
-    /// The timestamp of the entry that is removed next.
+    /// The timestamp of the id or the page that is freed next.
     pub(crate) fn oldest(&self) -> Option<WallTime> {
-        self.log.entries.front().map(|entry| entry.time)
+        let page = self.pages.front().map(|(_, newest)| *newest);
+        self.log.front().map(|entry| entry.time).into_iter().chain(page).min()
+    }
+
+    /// Returns the ids to the account's quota, and lets `partition` free them in steps.
+    pub(super) fn discard(self, partition: &Partition) {
+        partition.discard(self.log.chunks);
+        self.released.discard(partition);
     }
 }
 
@@ -273,6 +335,17 @@ mod tests {
     }
 
     #[test]
+    fn a_step_back_of_the_clock_reaches_every_chunk_and_spares_later_ids() {
+        let (mut ids, window) = (empty(), Duration::from_nanos(10));
+        (1..=3000_u64).for_each(|seq| ids.insert(None, date(1_000), &seq.to_le_bytes(), seq));
+        ids.expire(None, date(20), window);
+        ids.insert(None, date(25), b"later", 3001);
+        assert_eq!(ids.find(&1500_u64.to_le_bytes()), Some(1500));
+        while ids.expire(None, date(30), window) > 0 {}
+        assert_eq!((ids.permit.amount(), ids.find(b"later")), (1, Some(3001)));
+    }
+
+    #[test]
     fn the_table_holds_the_ids_within_the_window() {
         let (mut ids, table) = (empty(), Partition::volatile(ringmesh_storage::PartitionId(1)));
         (1..=3000_u64).for_each(|seq| ids.insert(Some(&table), date(seq), &seq.to_le_bytes(), seq));
@@ -292,7 +365,7 @@ mod tests {
         let mut ids = empty();
         (ids.log.start, ids.log.end) = (u32::MAX - 5, u32::MAX - 5);
         (1..=5000_u64).for_each(|seq| ids.insert(None, date(seq), &seq.to_le_bytes(), seq));
-        for left in [5000 - EXPIRED_PER_CALL, 1] {
+        for left in (1..5).map(|calls| 5000 - calls * EXPIRED_PER_CALL).chain([1]) {
             ids.expire(None, date(5000), Duration::from_nanos(1));
             assert_eq!((ids.permit.amount(), ids.index.len()), (left, left));
             assert_eq!([4999_u64, 5000].map(|id| ids.find(&id.to_le_bytes())), [None, Some(5000)]);

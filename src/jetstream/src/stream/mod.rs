@@ -370,6 +370,16 @@ impl Stream {
         }
     }
 
+    /// Drops a stream that has stopped. Its indexes can have millions of entries, so they are freed
+    /// over the next turns.
+    pub(crate) fn discard(mut self) {
+        if let Some(keys) = self.contents().take_stale_keys() {
+            self.log.messages.discard(keys);
+        }
+        self.ids.discard(&self.log.messages);
+        self.tasks.discard(&self.log.messages);
+    }
+
     /// Starts the timeout of a stream that was created for a restore.
     pub(crate) fn await_restore(&mut self, core: &mut Core) {
         self.restore_deadline = Some(core.now + RESTORE_TIMEOUT);

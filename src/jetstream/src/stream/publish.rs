@@ -417,7 +417,7 @@ impl Appender<'_> {
             return None;
         }
         let id = headers.msg_id?;
-        self.contents.expire_ids(core.date());
+        self.contents.expire_ids(core);
         let ids = &self.contents.ids;
         // An MQTT client can repeat PUBREL after its id has left the duplicate window. `released`
         // still knows that the message was stored, but not where, so we report sequence 0.

@@ -104,6 +104,10 @@ impl ReleasedRanges {
         Ok(())
     }
 
+    pub(super) fn discard(self, partition: &Partition) {
+        partition.discard(self.ranges);
+    }
+
     fn at_or_before(&self, seq: u64) -> Option<Range> {
         self.ranges.range(..=seq).next_back().map(|(_, range)| *range)
     }

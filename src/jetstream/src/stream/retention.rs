@@ -12,7 +12,7 @@ use ringmesh_ring::{Time, WallTime};
 use ringmesh_storage::{Meta, Pending};
 
 use super::config::{Discard, Retention, StreamConfig};
-use super::contents::Contents;
+use super::contents::{Contents, KEY_VISITS};
 use super::log::MessageLog;
 use super::messages::{Expires, Incoming, MARKER, message_size};
 use super::table::Key;
@@ -84,6 +84,7 @@ impl Expiry {
         if let Expires::At(date) = expires
             && self.ttls.remove(&(date, seq))
         {
+            log.messages.spend_work(KEY_VISITS);
             log.delete_key(Key::Expiry(seq));
         }
     }
@@ -223,7 +224,7 @@ impl<'a> Reaper<'a> {
                 }
             }
         }
-        self.contents.expire_ids(core.date());
+        while self.contents.expire_ids(core) && core.visited.get() <= visited_max {}
     }
 
     /// Removes at most one expired message. Returns whether there may be more.

@@ -16,7 +16,7 @@ use ringmesh_base::subject;
 use ringmesh_ring::{Time, WallTime};
 use ringmesh_storage::Pending;
 
-use super::contents::Contents;
+use super::contents::{Contents, KEY_VISITS};
 use super::cron::Cron;
 use super::headers::{PublishHeaders, extend_headers, line, ttl};
 use super::log::MessageLog;
@@ -182,6 +182,7 @@ impl Schedules {
 
     fn cancel(&mut self, log: &MessageLog, subject: &[u8]) {
         if let Some(schedule) = self.remove(subject) {
+            log.messages.spend_work(KEY_VISITS);
             log.delete_key(Key::Schedule(schedule.seq));
         }
     }

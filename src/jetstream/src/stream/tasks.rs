@@ -17,11 +17,11 @@ use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 use std::ops::ControlFlow;
 
 use ringmesh_base::subject;
-use ringmesh_storage::Pending;
+use ringmesh_storage::{Partition, Pending};
 use serde::{Deserialize, Serialize};
 
 use super::config::{Discard, Retention};
-use super::contents::{Contents, StaleKeys};
+use super::contents::{Contents, KEY_VISITS, StaleKeys};
 use super::gaps::GapScan;
 use super::headers::PublishHeaders;
 use super::messages::Expires;
@@ -141,6 +141,15 @@ impl Tasks {
     /// Whether a task is unfinished.
     pub(crate) fn is_running(&self) -> bool {
         !self.queue.is_empty()
+    }
+
+    /// Abandons the tasks, and lets `partition` free what is large in steps.
+    pub(super) fn discard(self, partition: &Partition) {
+        for task in self.queue {
+            if let Task::Sweep(keys) = task {
+                partition.discard(keys);
+            }
+        }
     }
 
     /// Whether the deliveries of the consumer in `slot` must wait. If so, it is woken later.
@@ -491,8 +500,8 @@ impl<'a> Runner<'a> {
             Task::Load(after) => self.step_load(core, after)?,
             Task::ApplyTtls(from) => self.step_apply_ttls(core, from)?,
             Task::Sweep(keys) => {
-                core.spend_work(4);
-                keys.pop().inspect(|key| self.contents.log.delete_key(*key)).is_none()
+                core.spend_work(KEY_VISITS);
+                keys.next().inspect(|key| self.contents.log.delete_key(*key)).is_none()
             }
             Task::Seek { slot, seek } => {
                 return seek.step(core, &mut self.contents.consumers[*slot], self.contents.log);

@@ -13,6 +13,7 @@ mod full_disk;
 mod key_value;
 mod keys;
 mod model;
+mod pauses;
 pub(super) mod process;
 mod quotas;
 mod redelivery;

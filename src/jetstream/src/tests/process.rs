@@ -132,6 +132,13 @@ impl Process {
             .unwrap();
     }
 
+    /// Stops an idle stream, and loads it from its partition again.
+    pub(crate) fn reload(&mut self, slot: usize) {
+        let partition: Partition = self.jetstream.streams[slot].messages.clone();
+        let definition = Definition::load(&partition).unwrap().unwrap();
+        self.serve(partition, definition);
+    }
+
     /// Does the catalog's part of a request.
     fn decide(&mut self, subject: &str, body: &str) {
         let Some((action, name)) =
