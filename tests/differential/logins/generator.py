@@ -58,6 +58,7 @@ class Generator:
         weights = [5 if self.suits(user, listener) else 1 for listener in listeners]
         (listener,) = self.rng.choices(list(listeners), weights)
         features = [user.credential, listener, listeners[listener]]
+        features += ["expiry"] if action == "expire_user" else []
         place = {"server": self.server("edge"), "listener": listener}
         name = f"{user.credential}-{listener}-{len(self.steps)}"
         self.emit(action, *features, name=name, user=user.name, **place, **arguments)

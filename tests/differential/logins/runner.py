@@ -37,31 +37,30 @@ class Runner(runner.Runner):
     def run_step(self, sessions, step, outcome):
         outcome.steps.append(step)
         both(sessions, lambda session: session.execute(step))
-        visitors, is_login = sessions[0].visitors, "name" in step.arguments
-        names = [step.arguments["name"]] if is_login else list(visitors)
         if step.action == "cut_link":
             return  # the probes after the next event cover this too
+        visitors, is_login = sessions[0].visitors, "name" in step.arguments
+        unsettled = [step.arguments["name"]] if is_login else list(visitors)
         expected, actual = outcome.results[step.number, step.action] = {}, {}
-
-        def explanation(name):
-            return explain(Case(sessions, outcome.steps, name, expected[name], actual[name]))
-
+        explanations = {}
         # An event can take effect after the server has confirmed it. A login's result is final.
         for _ in attempts(0 if is_login else sessions[0].deployment.patience_seconds):
-            observed = both(sessions, lambda session: session.observe(names))
+            observed = both(sessions, lambda session: session.observe(unsettled))
             expected |= observed[0]
             actual |= observed[1]
-            names = [
-                name for name in names if expected[name] != actual[name] and not explanation(name)
-            ]
-            if not names:
+            differing = [name for name in unsettled if expected[name] != actual[name]]
+            for name in differing:
+                case = Case(sessions, outcome.steps, name, expected[name], actual[name])
+                explanations[name] = explain(case)
+            unsettled = [name for name in differing if not explanations[name]]
+            if not unsettled:
                 break
         outcome.differences = self.compare(
-            step.action, {name: expected[name] for name in names}, actual
+            step.action, {name: expected[name] for name in unsettled}, actual
         )
         for name, result in expected.items():
-            if result != actual[name] and name not in names:
-                outcome.counts[explanation(name)] += 1
+            if explanation := explanations.get(name):
+                outcome.counts[explanation] += 1
             elif is_login or result["status"] == "disconnected":
                 outcome.counts[result["status"]] += 1
             visitors[name].agreed = result
