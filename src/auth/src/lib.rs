@@ -414,6 +414,17 @@ impl Authenticator {
         }
     }
 
+    /// The credentials of the `no_auth_user`, if a client becomes that user because it has
+    /// presented none. On a listener that maps certificates, no client does.
+    #[must_use]
+    pub fn implied_credentials(&self, presented: &Credentials<'_>) -> Option<Credentials<'_>> {
+        let Some(Anonymous::User(name)) = &self.anonymous else { return None };
+        let is_anonymous = presented.is_empty()
+            && self.key_of(presented).is_none()
+            && !self.maps_certificate(presented);
+        is_anonymous.then(|| self.credentials_of(name))
+    }
+
     /// The configured user that the client claims to be.
     fn known_user<'a>(&'a self, presented: &Credentials<'a>) -> Option<&'a str> {
         if let Some(user) = self.certificate_user(presented).ok()? {

@@ -646,6 +646,22 @@ fn the_jwt_of_an_mqtt_client_is_passed_on(kind: Kind) {
 }
 
 #[test]
+fn the_service_sees_only_a_client_without_credentials_as_the_no_auth_user() {
+    let server = Broker::new(&(Keys::PLAINTEXT.config(60, "") + "no_auth_user: app\n"));
+    let service = admit_everyone(&server);
+    for (fields, expected) in [
+        (r#""name":"guest""#, json!(["app", "app"])),
+        (r#""user":"app""#, json!(["app", null])),
+        (r#""auth_token":"secret""#, json!([null, null])),
+    ] {
+        server.connect(Listener::Client).handshake(fields).unwrap();
+        let request = decode(&service.requests.lock().unwrap().pop().unwrap());
+        let options = &request["nats"]["connect_opts"];
+        assert_eq!(json!([options["user"], options["pass"]]), expected, "{fields}");
+    }
+}
+
+#[test]
 fn the_service_decides_on_a_client_that_omits_connect() {
     let server = Broker::new(&(Keys::PLAINTEXT.config(60, "") + "no_auth_user: app\n"));
     let is_allowed = Arc::new(AtomicBool::new(false));

@@ -71,6 +71,12 @@ impl LoginDriver<'_> {
         if let Ok(Some(user)) = auth.certificate_user(&credentials) {
             // Services rely on `verify_and_map` having replaced the name that the client claimed.
             login.user = Some(user.into());
+        } else if let Some(implied) = auth.implied_credentials(&credentials) {
+            // As with nats-server, the service sees the `no_auth_user`. A service that admits its
+            // guests by that name would otherwise refuse them all.
+            login.user = implied.user.map(Box::from);
+            login.pass = implied.pass.map(Box::from);
+            login.nkey = implied.nkey.map(Box::from).or(login.nkey);
         }
         let tls = self.conns.tls_session(slot).map(|tls| {
             let (version, cipher) = tls.agreed();
