@@ -26,6 +26,18 @@ pub struct SlotIndex<S> {
     len: usize,
 }
 
+/// Builds a large [`SlotIndex`] in steps.
+///
+/// Inserting millions of slots in their own order misses the CPU's caches every time. The builder
+/// first sorts the slots by table, and then fills one table after the other, which is several times
+/// faster.
+#[derive(Debug)]
+pub struct Builder<S> {
+    index: SlotIndex<S>,
+    /// For each table, the entries that it has yet to get.
+    queued: Vec<Vec<Entry<S>>>,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Entry<S> {
     hash: u32,
@@ -39,6 +51,8 @@ const SPLIT_LEN: usize = 6144;
 const MERGE_LEN: usize = SPLIT_LEN / 4;
 /// The table is selected by the hash bits from here up. Lower bits select the bucket.
 const TABLE_SHIFT: u32 = 14;
+/// The most slots that one call of [`Builder::fill_some`] handles.
+const FILLED_PER_CALL: usize = 2048;
 /// Tables up to this capacity are never shrunk.
 const CAPACITY_KEPT: usize = 1024;
 
@@ -59,6 +73,38 @@ pub fn hash_of(hasher: &impl BuildHasher, key: impl Hash) -> u32 {
 #[must_use]
 pub fn spread(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
+}
+
+impl<S: Copy + PartialEq> Builder<S> {
+    /// A builder for about `len` slots.
+    #[must_use]
+    pub fn new(len: usize) -> Self {
+        let others = vec![HashTable::new(); len / SPLIT_LEN];
+        let queued = vec![Vec::new(); others.len() + 1];
+        Self { index: SlotIndex { others, ..SlotIndex::default() }, queued }
+    }
+
+    /// Queues a slot. All slots must be queued before the first call of `fill_some`.
+    #[inline]
+    pub fn push(&mut self, hash: u32, slot: S) {
+        self.queued[self.index.number_of(hash)].push(Entry { hash, slot });
+    }
+
+    /// Indexes up to 2,048 queued slots, and returns the index once it has them all. Of the slots
+    /// that have the same key, it keeps the slot that was queued last.
+    pub fn fill_some(&mut self, have_same_key: impl Fn(S, S) -> bool) -> Option<SlotIndex<S>> {
+        let Self { index, queued } = self;
+        let number = queued.len().checked_sub(1).expect("the index is returned only once");
+        let entries = &mut queued[number];
+        index.numbered_mut(number).reserve(entries.len().min(2 * SPLIT_LEN), Entry::spread);
+        for Entry { hash, slot } in std::iter::from_fn(|| entries.pop()).take(FILLED_PER_CALL) {
+            if index.find(hash, |later| have_same_key(slot, later)).is_none() {
+                index.insert(hash, slot);
+            }
+        }
+        queued.pop_if(|entries| entries.is_empty());
+        queued.is_empty().then(|| std::mem::take(index))
+    }
 }
 
 impl<S> Default for SlotIndex<S> {

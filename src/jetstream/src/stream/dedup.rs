@@ -13,7 +13,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use ringmesh_base::slot_index::SlotIndex;
+use ringmesh_base::slot_index::{Builder, SlotIndex};
 use ringmesh_ring::WallTime;
 use ringmesh_storage::Partition;
 use serde::{Deserialize, Serialize};
@@ -46,6 +46,7 @@ pub(crate) struct DedupWindow {
     log: Log,
     /// For each digest, the offset of its latest entry in `log`.
     index: SlotIndex<u32>,
+    indexing: Indexing,
     /// Entries up to this timestamp have expired, even if they are not removed yet.
     expired_until: Option<WallTime>,
     newest: WallTime,
@@ -59,6 +60,18 @@ pub(crate) struct DedupWindow {
     pub(super) released: ReleasedRanges,
     /// Charges the entries of `log` to the account's quota of message ids.
     pub(crate) permit: Permit,
+}
+
+/// How far a new leader has indexed the ids that it has loaded.
+#[derive(Debug)]
+enum Indexing {
+    NotStarted,
+    /// The builder has the entries of the log before the offset `next`.
+    Building {
+        builder: Box<Builder<u32>>,
+        next: u32,
+    },
+    Complete,
 }
 
 /// Entries in insertion order, addressed by wrapping offsets that survive removal from the front.
@@ -159,6 +172,7 @@ impl DedupWindow {
             keys,
             log,
             index,
+            indexing: Indexing::Complete,
             expired_until: None,
             newest: WallTime::UNIX_EPOCH,
             pages,
@@ -186,6 +200,7 @@ impl DedupWindow {
     }
 
     fn offset_of(&self, digest: Digest) -> Option<u32> {
+        debug_assert!(matches!(self.indexing, Indexing::Complete), "a loading stream is busy");
         self.index.find(digest.hash(), |offset| self.log.at(offset).digest == digest)
     }
 
@@ -199,7 +214,11 @@ impl DedupWindow {
         seq: u64,
     ) {
         let entry = Entry { digest: self.digest(id), time, seq };
-        self.index(&[entry]);
+        if let Some(earlier) = self.offset_of(entry.digest) {
+            self.index.remove(entry.digest.hash(), earlier);
+        }
+        self.index.insert(entry.digest.hash(), self.log.end);
+        self.append(&[entry]);
         let Some(table) = table else { return };
         // Start a page if the last page is full, or if it has expired with room left and is
         // deleted.
@@ -215,21 +234,46 @@ impl DedupWindow {
         table.extend(&Key::Ids(*page).encode(), &self.scratch);
     }
 
-    /// Loads the next page from the table.
+    /// Loads the next page from the table. After the last page, call
+    /// [`index_some`](Self::index_some) until it returns 0, and nothing else meanwhile.
     pub(crate) fn load_page(&mut self, page: u64, value: &[u8]) -> Result<(), InvalidState> {
         let entries = codec::series(value).collect::<Result<Vec<Entry>, _>>()?;
         let newest = entries.iter().map(|entry| entry.time).max();
         self.pages.push_back((page, newest.unwrap_or(WallTime::UNIX_EPOCH)));
-        self.index(&entries);
+        self.append(&entries);
+        self.indexing = Indexing::NotStarted;
         Ok(())
     }
 
-    fn index(&mut self, entries: &[Entry]) {
-        for entry in entries {
-            if let Some(earlier) = self.offset_of(entry.digest) {
-                self.index.remove(entry.digest.hash(), earlier);
+    /// Indexes some of the loaded ids. Returns the cost in subject visits, which is 0 if all were
+    /// indexed already.
+    pub(super) fn index_some(&mut self) -> usize {
+        let log = &self.log;
+        match &mut self.indexing {
+            Indexing::NotStarted => {
+                let builder = Box::new(Builder::new(log.len()));
+                self.indexing = Indexing::Building { builder, next: log.start };
             }
-            self.index.insert(entry.digest.hash(), self.log.end);
+            Indexing::Building { builder, next } if *next != log.end => {
+                for _ in 0..CHUNK_LEN.min(log.end.wrapping_sub(*next) as usize) {
+                    builder.push(log.at(*next).digest.hash(), *next);
+                    *next = next.wrapping_add(1);
+                }
+            }
+            Indexing::Building { builder, .. } => {
+                let is_same_id = |one, other| log.at(one).digest == log.at(other).digest;
+                if let Some(index) = builder.fill_some(is_same_id) {
+                    self.index = index;
+                    self.indexing = Indexing::Complete;
+                }
+            }
+            Indexing::Complete => return 0,
+        }
+        1 + 2 * log.len().min(CHUNK_LEN)
+    }
+
+    fn append(&mut self, entries: &[Entry]) {
+        for entry in entries {
             self.log.push_back(*entry);
             self.newest = self.newest.max(entry.time);
         }
@@ -356,8 +400,22 @@ mod tests {
             let Some(Key::Ids(page)) = Key::decode(key) else { panic!("{key:?}") };
             loaded.load_page(page, value).unwrap();
         });
+        while loaded.index_some() > 0 {}
         let found = [1024_u64, 1502, 2000].map(|id| loaded.find(&id.to_le_bytes()));
         assert_eq!(found, [None, Some(1502), Some(3001)]);
+    }
+
+    #[test]
+    fn every_loaded_id_is_found_with_its_latest_sequence() {
+        let mut ids = empty();
+        (ids.log.start, ids.log.end) = (u32::MAX - 5, u32::MAX - 5);
+        let id = |seq: u64| (seq % 12_000).to_le_bytes();
+        let entry = |seq| Entry { digest: ids.digest(&id(seq)), time: date(1), seq };
+        let page: Vec<u8> = (0..15_000).flat_map(|seq| codec::encode(&entry(seq))).collect();
+        ids.load_page(0, &page).unwrap();
+        while ids.index_some() > 0 {}
+        assert_eq!(ids.index.len(), 12_000);
+        assert!((3000..15_000).all(|seq| ids.find(&id(seq)) == Some(seq)));
     }
 
     #[test]

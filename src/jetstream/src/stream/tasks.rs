@@ -108,7 +108,8 @@ enum Task {
     /// Removes these acknowledged messages, unless another consumer still needs them.
     Release(VecDeque<u64>),
     /// Loads the message ids, TTLs and schedules whose table keys sort after this key. It becomes
-    /// `None` when all are loaded, and the task then removes the expired messages.
+    /// `None` when all are loaded, and the task then indexes the ids and removes the expired
+    /// messages.
     Load(Option<Vec<u8>>),
     /// Applies the TTLs of the messages from this sequence on, which were stored without them.
     ApplyTtls(u64),
@@ -599,6 +600,10 @@ impl<'a> Runner<'a> {
             if !self.contents.load_step(core, key) {
                 *after = None;
             }
+            return Ok(false);
+        }
+        if let visits @ 1.. = self.contents.ids.index_some() {
+            core.spend_work(visits);
             return Ok(false);
         }
         // Expire messages as part of the load, so that no client sees a message that expired while
