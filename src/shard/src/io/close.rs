@@ -152,7 +152,8 @@ impl Closer<'_> {
             if let Some(at) = drain.next_check(link, is_shutdown, now) {
                 self.conns.timers.schedule(at, drain.token, Timer::Linger);
             } else {
-                self.conns.end_drain(slot, "write_deadline exceeded");
+                let reason = drain.reason(now);
+                self.conns.end_drain(slot, reason);
                 self.stop_lingering(slot);
             }
         }

@@ -17,8 +17,12 @@
 //! | a server | until it is silent for [`LINGER`] | until the deadline |
 //!
 //! One write deadline, counted from the close, bounds all of this. Once the socket has taken all
-//! output, the time for which the peer was already stuck before the close counts too. Otherwise one
-//! device that lost power a minute ago, and lacks only a PING, would prolong a restart by 10 s.
+//! output, the time for which the peer was already stuck before the close counts too.
+//!
+//! A server with many devices nearly always has a peer that has just vanished, and the server's
+//! successor cannot start before the exit. So once the socket has taken all output, a shutdown does
+//! not wait for a peer that has been unreachable for [`LINGER`], nor for a silent peer that has
+//! read nothing for [`STALL_MAX`]. The kernel goes on sending after the exit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,6 +36,10 @@ use crate::scheduling::timers::LINGER;
 /// The bounds of the time between two samples, which doubles from one sample to the next.
 const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(1);
 const SAMPLE_INTERVAL_MAX: Duration = Duration::from_millis(250);
+/// In a shutdown, a reachable peer that has read nothing for this long counts as frozen. [`LINGER`]
+/// would be too short: a client that spends two seconds on a message, and then sends a PING, would
+/// lose the messages behind that message.
+const STALL_MAX: Duration = Duration::from_secs(4);
 
 /// The closing connections that still deliver their output.
 #[derive(Default)]
@@ -101,6 +109,10 @@ pub(super) struct Drain {
     /// The output that the socket held at the last check.
     socket_bytes: usize,
     was_behind: bool,
+    /// When a check last found that `socket_bytes` had changed.
+    progressed_at: Time,
+    /// The socket has all output, and at the last check the peer was unreachable or frozen.
+    has_vanished: bool,
 }
 
 impl Drain {
@@ -116,6 +128,8 @@ impl Drain {
             heard_at: now,
             socket_bytes: 0,
             was_behind: false,
+            progressed_at: now,
+            has_vanished: false,
         }
     }
 
@@ -137,6 +151,7 @@ impl Drain {
         let socket = link.is_receiving().then(sample).flatten().unwrap_or_default();
         // The kernel counts our FIN as one byte.
         let fin = u32::from(link.closing == Closing::Lingering);
+        let bytes_before = self.socket_bytes;
         self.socket_bytes =
             (socket.unsent_bytes + socket.unacked_bytes).saturating_sub(fin) as usize;
         self.was_behind |= link.refused || socket.unsent_bytes > fin;
@@ -146,11 +161,26 @@ impl Drain {
             // The kernel goes on trying after the close.
             self.deadline = now;
         }
+        if self.socket_bytes != bytes_before {
+            self.progressed_at = now;
+        }
+        let is_unreachable = socket.is_timing_out && is_stuck_for(&socket, LINGER);
+        // The kernel does not know the time while it retransmits into a closed window.
+        let since_delivery = socket.since_delivery.or_else(|| Some(now - self.progressed_at));
+        let is_frozen = now - self.heard_at >= LINGER
+            && is_stuck_for(&TcpStats { since_delivery, ..socket }, STALL_MAX);
+        self.has_vanished = link.closing == Closing::Lingering && (is_unreachable || is_frozen);
+    }
+
+    /// Why the wait has ended, for the log.
+    pub(super) fn reason(&self, now: Time) -> &'static str {
+        if now < self.deadline { "the peer does not respond" } else { "write_deadline exceeded" }
     }
 
     /// The time of the next check, or `None` if the socket is to be closed now.
     pub(super) fn next_check(&self, link: &Link, is_shutdown: bool, now: Time) -> Option<Time> {
         let at = match self.delivered_at.filter(|_| link.closing == Closing::Lingering) {
+            None if is_shutdown && self.has_vanished => now,
             None => now + (now - self.closed_at).clamp(SAMPLE_INTERVAL_MIN, SAMPLE_INTERVAL_MAX),
             Some(delivered_at) => match (link.leads_to_server(), self.was_behind) {
                 (false, false) if is_shutdown => delivered_at,
@@ -195,7 +225,7 @@ mod tests {
     use super::*;
     use crate::testing::Rig;
 
-    /// The second in which a socket closes. Its peer takes the output at second `reads_at`, sends
+    /// The second in which a socket closes. Its peer reads slowly until second `reads_at`, sends
     /// until second `talks_until`, and never sends an EOF.
     fn closes_at(kind: LinkKind, is_shutdown: bool, reads_at: u64, talks_until: u64) -> u64 {
         let second = |count| Time::ZERO + Duration::from_secs(count);
@@ -206,7 +236,7 @@ mod tests {
         link.receive = ReceiveState::Continuous;
         let mut drain = Drain::new(Token::new(0, 0), None, now, Duration::from_secs(10));
         loop {
-            let unsent_bytes = if now < second(reads_at) { 5000 } else { 0 };
+            let unsent_bytes = u32::try_from(second(reads_at).since(now).as_millis()).unwrap();
             // The FIN is never acknowledged.
             let socket = TcpStats { unsent_bytes, unacked_bytes: 1, ..TcpStats::default() };
             drain.heard_at = now.min(second(talks_until));
@@ -240,7 +270,7 @@ mod tests {
             link.receive = ReceiveState::Continuous;
             let mut drain = Drain::new(Token::new(0, 0), None, Time::ZERO, Duration::from_secs(10));
             drain.observe(&link, || Some(socket), Time::ZERO);
-            drain.next_check(&link, true, Time::ZERO).is_some()
+            drain.next_check(&link, false, Time::ZERO).is_some()
         };
         let distant = TcpStats { unacked_bytes: 7, ..TcpStats::default() };
         let unreachable = TcpStats { is_timing_out: true, ..distant };
@@ -251,6 +281,39 @@ mod tests {
             assert!(waits(Closing::Lingering, socket, 9));
             assert!(waits(Closing::Draining, socket, 60), "the queue would be discarded");
         }
+    }
+
+    #[test]
+    fn a_shutdown_waits_only_for_a_peer_that_shows_a_sign_of_life() {
+        let exits_at = |closing, socket: TcpStats, talks_until| {
+            let mut now = Time::ZERO;
+            let mut link = Link::new(OwnedSocket::simulated(0), now, false);
+            link.closing = closing;
+            link.receive = ReceiveState::Continuous;
+            let mut drain = Drain::new(Token::new(0, 0), None, now, Duration::from_secs(60));
+            loop {
+                drain.heard_at = now.min(Time::ZERO + Duration::from_secs(talks_until));
+                let since_delivery = socket.since_delivery.map(|idle| idle + (now - Time::ZERO));
+                let socket = TcpStats { since_delivery, ..socket };
+                drain.observe(&link, || Some(socket), now);
+                match drain.next_check(&link, true, now) {
+                    Some(at) => now = at,
+                    None => return (now - Time::ZERO).as_secs(),
+                }
+            }
+        };
+        let stalled =
+            |since_delivery| TcpStats { unsent_bytes: 5000, since_delivery, ..TcpStats::default() };
+        let frozen = stalled(Some(STALL_MAX));
+        let distant = TcpStats { unacked_bytes: 7, ..stalled(Some(LINGER)) };
+        assert_eq!(exits_at(Closing::Lingering, TcpStats { is_timing_out: true, ..distant }, 0), 0);
+        assert_eq!(exits_at(Closing::Lingering, distant, 0), 60);
+        assert_eq!(exits_at(Closing::Lingering, frozen, 0), 1);
+        assert_eq!(exits_at(Closing::Lingering, frozen, 20), 21);
+        for idle in [Some(Duration::ZERO), None] {
+            assert_eq!(exits_at(Closing::Lingering, stalled(idle), 0), 4);
+        }
+        assert_eq!(exits_at(Closing::Draining, frozen, 0), 60, "the queue would be discarded");
     }
 
     #[test]
