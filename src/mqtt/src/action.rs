@@ -114,6 +114,8 @@ pub enum Action {
     /// Call [`Session::read_retained`](crate::Session::read_retained). The session cannot call it
     /// directly, because whether the client is slow is known only after the preceding actions.
     ReadRetained,
+    /// Calls [`Session::on_turn`](crate::Session::on_turn) after other clients have been served.
+    Yield,
     /// Warn that the account's session stream does not have the configured number of replicas.
     ReplicaMismatch {
         /// The replica count of the stream.

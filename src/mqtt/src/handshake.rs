@@ -24,7 +24,8 @@ use crate::request::consumers_of;
 use crate::response::{Failure, NO_MESSAGE, WRONG_LAST_SEQUENCE};
 use crate::session::{Phase, random_id};
 use crate::{
-    Action, Close, Env, KeepAlive, Node, Options, Registry, Reply, Request, Session, Timer, Will,
+    Action, Close, Env, KeepAlive, Node, Options, PART_FILTERS, Registry, Reply, Request, Session,
+    Timer, Will,
 };
 
 /// The JetStream error for a stream that exists with another configuration.
@@ -283,7 +284,8 @@ impl Session {
                 return self.fail(env, "another client ID has the same hash");
             }
             // The earlier session had stopped using these consumers, but may not have deleted them.
-            for name in std::mem::take(&mut earlier.retired) {
+            // Any beyond the first part stay retired in the new record.
+            for name in std::iter::from_fn(|| earlier.retired.pop_first()).take(PART_FILTERS) {
                 self.delete_consumer(env, &name);
             }
             session_present = !earlier.is_clean && !self.record.is_clean;
@@ -295,6 +297,7 @@ impl Session {
                 // them until the new record is saved.
                 let names = consumers_of(&earlier).map(|consumer| consumer.durable_name.clone());
                 self.record.retired = names.collect();
+                self.record.retired.append(&mut earlier.retired);
             }
         }
         if !session_present {
@@ -339,17 +342,16 @@ impl Session {
                 self.save(env);
             }
             Handshake::Saving { session_present, .. } => {
-                self.phase = Phase::Connecting(Handshake::Reconciling { session_present });
                 env.node.on_session_started(&self.key(env.account));
-                // Create every consumer of the record again. A consumer may have expired, or the
-                // earlier request to create it may have been lost.
-                let creations = consumers_of(&self.record).map(Request::create_consumer).collect();
-                self.reconcile(env, creations);
-                if self.has_qos2() {
-                    self.load_ids(env);
+                self.reconcile_record(env, String::new(), session_present);
+            }
+            Handshake::Reconciling { session_present } => {
+                self.forget_deleted();
+                match self.next_consumer.take() {
+                    Some(from) => self.reconcile_record(env, from, session_present),
+                    None => self.accept(env, session_present),
                 }
             }
-            Handshake::Reconciling { session_present } => self.accept(env, session_present),
             Handshake::Queued
             | Handshake::Flapping
             | Handshake::Evicting
@@ -359,10 +361,30 @@ impl Session {
         }
     }
 
+    /// Starts the next part of deleting the retired consumers, and of creating the consumers of the
+    /// record from the key `from` on. Every consumer is created again, because it may have expired,
+    /// or the earlier request to create it may have been lost.
+    fn reconcile_record(&mut self, env: &mut Env<'_>, from: String, session_present: bool) {
+        self.phase = Phase::Connecting(Handshake::Reconciling { session_present });
+        if !self.delete_retired(env) {
+            self.next_consumer = Some(from);
+            return;
+        }
+        let consumers = self.record.consumers.range(from..);
+        self.next_consumer = consumers.clone().nth(PART_FILTERS).map(|(key, _)| key.clone());
+        let is_last = self.next_consumer.is_none();
+        let part = consumers.take(PART_FILTERS).map(|(_, consumer)| consumer);
+        let releases = self.record.releases.as_ref().filter(|_| is_last);
+        for request in part.chain(releases).map(Request::create_consumer) {
+            self.requests.send(env, Purpose::Step(Step::CreateConsumer), request);
+        }
+        if is_last && self.has_qos2() {
+            self.load_ids(env);
+        }
+    }
+
     /// Sends CONNACK and restores the session's subscriptions.
     fn accept(&mut self, env: &mut Env<'_>, session_present: bool) {
-        self.record.retired.clear();
-        self.phase = Phase::Open;
         let consumers = std::mem::take(&mut self.consumers);
         // A persistent session saves its QoS 2 packet ids. `released` has the saved ids whose
         // messages will not be delivered again. The client gets a PUBREL for each, so that the id
@@ -378,7 +400,7 @@ impl Session {
             connack(out, Connack::Accepted { session_present });
             released.into_iter().flatten().for_each(|id| acknowledge(out, AckKind::Released, id));
         });
-        self.restore_subscriptions(env);
+        self.restore_subscriptions(env, "");
     }
 
     /// Handles the PubAck of a record that another shard or server has saved for this session. If

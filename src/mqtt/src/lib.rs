@@ -81,7 +81,7 @@ mod tests;
 
 pub use action::{Action, Close, Env};
 pub use delivery::{FollowUp, FollowUps, MqttAdapter, published_qos};
-pub use disconnect::{Disconnected, Will};
+pub use disconnect::{Disconnected, Remains, Will};
 pub use handshake::{Rejection, check_packet, credentials};
 pub use jobs::{Attempt, Job};
 pub use link::{MqttLink, Resumption};
@@ -93,4 +93,4 @@ pub use response::{JobTag, Recipient, Reply, Tag, is_response};
 pub use retained::Retained;
 pub use ringmesh_base::mqtt::{Options, Timer};
 pub use session::{KeepAlive, Session};
-pub use subscribe::{Change, subject_filter, subjects};
+pub use subscribe::{Change, PART_FILTERS, subject_filter, subjects};

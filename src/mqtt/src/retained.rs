@@ -155,7 +155,7 @@ impl Session {
     /// Requests the next retained message, or waits if the client `is_slow`. Does nothing while a
     /// read is in flight (`reads_retained`) or a SUBACK is pending: the scans resume afterwards.
     pub fn read_retained(&mut self, env: &mut Env<'_>, is_slow: bool) {
-        if self.reads_retained || self.has_next_part() || !matches!(self.phase, Phase::Open) {
+        if self.reads_retained || !matches!(self.phase, Phase::Open) {
             return;
         }
         if is_slow && !self.scans.is_empty() {

@@ -75,6 +75,15 @@ impl RetainedScans {
         self.current.is_none() && self.waiting.is_empty()
     }
 
+    /// Frees up to `count` scans of a session that has closed.
+    pub(crate) fn free_some(&mut self, count: usize) {
+        self.current = None;
+        for _ in 0..count.min(self.waiting.len()) {
+            self.waiting.pop_first();
+            self.numbers.pop_first();
+        }
+    }
+
     /// Ends the scan in progress.
     pub(crate) fn finish(&mut self) {
         self.current = None;

@@ -26,7 +26,6 @@ use crate::publish::Inbound;
 use crate::request::EXPECTED_SEQUENCE;
 use crate::response::{ConsumerInfo, Failure};
 use crate::scans::RetainedScans;
-use crate::subscribe::Parts;
 use crate::{Action, Change, Close, Env, Reply, Request, SessionKey, Tag, Will};
 
 /// The limit on unsent acknowledgements, and on requests in flight, per connection.
@@ -51,12 +50,14 @@ pub struct Session {
     pub(crate) will: Option<Will>,
     /// The states of the consumers, by name, as the handshake has found them so far.
     pub(crate) consumers: BTreeMap<String, ConsumerInfo>,
+    /// The record's key of the consumer with which the handshake's next part begins; `None` once
+    /// the last part has begun.
+    pub(crate) next_consumer: Option<String>,
     /// Saves the packet ids of QoS 2 deliveries, so that the next connection can redeliver each
     /// message under the same id.
     pub(crate) ids: IdStore,
     pub(crate) requests: Requests,
     pub(crate) inbound: Inbound,
-    pub(crate) parts: Parts,
     /// Unfinished scans for retained messages.
     pub(crate) scans: RetainedScans,
     /// Whether a retained message is being read.
@@ -71,12 +72,18 @@ pub(crate) enum Phase {
     Authenticating,
     /// The client is authenticated, and CONNACK has not been sent.
     Connecting(Handshake),
+    /// CONNACK has been sent. The subscriptions from this filter on wait for a later turn.
+    Restoring { from: String },
     /// The session handles packets.
     Open,
+    /// The shard passes in the filters of a SUBSCRIBE or UNSUBSCRIBE over several turns.
+    Applying,
     /// A SUBSCRIBE or UNSUBSCRIBE waits for the record to be saved.
     Saving(Box<Change>),
     /// A SUBSCRIBE or UNSUBSCRIBE waits for its consumers to be created or deleted.
     Reconciling(Box<Change>),
+    /// A SUBSCRIBE or UNSUBSCRIBE waits for a later turn to reconcile its next part.
+    BetweenParts(Box<Change>),
     /// `packet`, a SUBACK, UNSUBACK or PINGRESP, waits for `remaining` shards to pass a barrier.
     Synchronizing { remaining: u32, packet: Vec<u8> },
     /// The connection is closing after a JetStream failure, and acknowledges nothing more.
@@ -205,7 +212,7 @@ impl Session {
             match std::mem::take(&mut self.phase) {
                 Phase::Connecting(handshake) => self.continue_handshake(env, handshake),
                 Phase::Saving(change) => self.reconcile_change(env, change),
-                Phase::Reconciling(change) => self.finish_change(env, &change),
+                Phase::Reconciling(change) => self.finish_part(env, change),
                 other => {
                     self.phase = other;
                     break;
@@ -227,11 +234,8 @@ impl Session {
         let shards = std::mem::take(env.touched_shards);
         if shards.is_empty() {
             self.phase = Phase::Open;
-            // The acknowledgement and the retained messages follow a packet's last part.
-            if !self.has_next_part() {
-                env.push(Action::Send(packet));
-                self.continue_scans(env);
-            }
+            env.push(Action::Send(packet));
+            self.continue_scans(env);
         } else {
             self.phase = Phase::Synchronizing { remaining: shards.len(), packet };
             env.push(Action::Barrier(shards));
@@ -253,9 +257,12 @@ impl Session {
             }
             Phase::Authenticating
             | Phase::Connecting(_)
+            | Phase::Restoring { .. }
             | Phase::Open
+            | Phase::Applying
             | Phase::Saving(_)
             | Phase::Reconciling(_)
+            | Phase::BetweenParts(_)
             | Phase::Failed
             | Phase::Replaced => {}
         }

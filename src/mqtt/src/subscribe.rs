@@ -12,14 +12,18 @@
 //! consumers to delete as *retired*. If the server fails in between, the next CONNECT reconciles
 //! the consumers with the record. In the other order, a failure could leave a consumer that no
 //! record names, which would retain messages for ever.
+//!
+//! A packet or a session can have 100,000 filters. Whatever visits all of them does so in *parts*
+//! of [`PART_FILTERS`], and the shard serves other clients in between. The next part begins when
+//! JetStream has answered the requests of this part, or else after an [`Action::Yield`].
 
-use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
-use std::iter::Take;
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Bound;
 use std::time::Duration;
 
 use ringmesh_proto::mqtt::record::Consumer;
-use ringmesh_proto::mqtt::{Filters, Qos, suback, topic};
+use ringmesh_proto::mqtt::{Qos, suback, topic};
 
 use crate::delivery::{STORED, Source, is_wide};
 use crate::pending::{Purpose, Step};
@@ -33,18 +37,7 @@ const CONSUMER_EXISTS: u32 = 10148;
 const CONSUMER_NOT_FOUND: u32 = 10014;
 
 /// The most filters that the shard applies without yielding to other clients.
-const PART_FILTERS: usize = 10_000;
-
-/// The progress through a packet with more than [`PART_FILTERS`] filters, as from a client that
-/// repeats all its subscriptions. Each *part* of that many filters is handled like a packet of its
-/// own, except that one acknowledgement follows the last part.
-#[derive(Debug, Default)]
-pub(crate) struct Parts {
-    /// The index of the next part's first filter; `None` if no part remains.
-    next: Option<usize>,
-    /// The results of the finished parts of a SUBSCRIBE.
-    granted: Vec<Option<Qos>>,
-}
+pub const PART_FILTERS: usize = 128;
 
 /// The progress through the filters of a SUBSCRIBE or UNSUBSCRIBE.
 #[derive(Debug)]
@@ -52,8 +45,10 @@ pub struct Change {
     id: u16,
     /// The QoS granted to each filter, or `None` if it is rejected. UNSUBACK has no such list.
     granted: Option<Vec<Option<Qos>>>,
-    /// The granted filters, in the order of the packet.
-    filters: Vec<(Box<str>, Qos)>,
+    /// The granted filters whose consumers may not exist yet, in the order of the packet.
+    filters: VecDeque<(Box<str>, Qos)>,
+    /// For how many of `filters` the consumers have been requested.
+    requested: usize,
     /// Whether the record names a consumer that it did not name before.
     has_new_consumers: bool,
 }
@@ -62,13 +57,25 @@ impl Change {
     /// Starts the SUBSCRIBE with this packet id.
     #[must_use]
     pub const fn subscribe(id: u16) -> Self {
-        Self { id, granted: Some(Vec::new()), filters: Vec::new(), has_new_consumers: false }
+        Self {
+            id,
+            granted: Some(Vec::new()),
+            filters: VecDeque::new(),
+            requested: 0,
+            has_new_consumers: false,
+        }
     }
 
     /// Starts the UNSUBSCRIBE with this packet id.
     #[must_use]
     pub const fn unsubscribe(id: u16) -> Self {
-        Self { id, granted: None, filters: Vec::new(), has_new_consumers: false }
+        Self { id, granted: None, filters: VecDeque::new(), requested: 0, has_new_consumers: false }
+    }
+
+    /// Whether the packet is a SUBSCRIBE.
+    #[must_use]
+    pub const fn is_subscribe(&self) -> bool {
+        self.granted.is_some()
     }
 
     /// Rejects the next filter of a SUBSCRIBE.
@@ -90,20 +97,10 @@ pub fn subject_filter(filter: &str) -> Option<String> {
 }
 
 impl Session {
-    /// The filters of a packet that the caller must pass in and [commit](Self::commit) now.
-    pub fn next_part<'a>(&mut self, mut filters: Filters<'a>) -> Take<Filters<'a>> {
-        let start = self.parts.next.unwrap_or(0);
-        filters.by_ref().take(start).for_each(drop);
-        let mut ahead = filters;
-        self.parts.next = ahead.nth(PART_FILTERS).map(|_| start + PART_FILTERS);
-        filters.take(PART_FILTERS)
-    }
-
-    /// Whether the last packet has further filters. If so, the caller must handle the same packet
-    /// again once the session is not blocked.
-    #[must_use]
-    pub const fn has_next_part(&self) -> bool {
-        self.parts.next.is_some()
+    /// Blocks the session until [`commit`](Self::commit), because the caller passes in the
+    /// remaining filters of a packet in later turns.
+    pub fn await_filters(&mut self) {
+        self.phase = Phase::Applying;
     }
 
     /// Adds the next filter of a SUBSCRIBE. `filter` is from [`subject_filter`], and authorized.
@@ -123,7 +120,7 @@ impl Session {
             }
             self.restore(env, filter, qos);
         }
-        change.filters.push((filter.into(), qos));
+        change.filters.push_back((filter.into(), qos));
         change.answer(Some(qos));
     }
 
@@ -149,54 +146,74 @@ impl Session {
         self.reconcile_change(env, Box::new(change));
     }
 
-    /// Creates the consumers of a packet's filters. It does so even for a filter that the session
-    /// already had, because the SUBACK promises that its consumer exists.
-    pub(crate) fn reconcile_change(&mut self, env: &mut Env<'_>, change: Box<Change>) {
-        let keys: BTreeSet<_> =
-            change.filters.iter().flat_map(|(filter, _)| keys(filter)).collect();
-        let has_qos2 = change.filters.iter().any(|(_, qos)| *qos == Qos::ExactlyOnce);
+    /// Starts the next part of a packet: deletes retired consumers, or creates the consumers of the
+    /// filters. It does so even for a filter that the session already had, because the SUBACK
+    /// promises that its consumer exists.
+    pub(crate) fn reconcile_change(&mut self, env: &mut Env<'_>, mut change: Box<Change>) {
+        let may_create = self.delete_retired(env);
+        change.requested = if may_create { change.filters.len().min(PART_FILTERS) } else { 0 };
+        let part = || change.filters.range(..change.requested);
+        let keys: BTreeSet<_> = part().flat_map(|(filter, _)| keys(filter)).collect();
+        let has_qos2 = part().any(|(_, qos)| *qos == Qos::ExactlyOnce);
         let releases = if has_qos2 { self.record.releases.as_ref() } else { None };
         let consumers = keys.iter().filter_map(|key| self.record.consumers.get(key));
-        let creations = consumers.chain(releases).map(Request::create_consumer).collect();
-        self.reconcile(env, creations);
+        for request in consumers.chain(releases).map(Request::create_consumer) {
+            self.requests.send(env, Purpose::Step(Step::CreateConsumer), request);
+        }
         if self.requests.has_steps() {
             self.phase = Phase::Reconciling(change);
         } else {
-            self.finish_change(env, &change);
+            self.finish_part(env, change);
         }
     }
 
-    pub(crate) fn finish_change(&mut self, env: &mut Env<'_>, change: &Change) {
+    /// Ends a part whose requests have succeeded, and acknowledges the packet after its last part.
+    pub(crate) fn finish_part(&mut self, env: &mut Env<'_>, mut change: Box<Change>) {
         // A session with QoS 2 stores which packet ids are in use. After deleting a consumer, store
         // them again: the next connection could not ask that consumer which of the stored ids have
         // become free.
-        if !std::mem::take(&mut self.record.retired).is_empty() && self.has_qos2() {
+        if self.forget_deleted() > 0 && self.has_qos2() {
             env.link.iter_mut().for_each(|link| link.mark_ids_unsaved());
             self.save_ids(env);
         }
         // Scan for retained messages only now. A retained message that was published up to this
         // point may have missed the new consumers, and the scan covers it.
-        for (filter, qos) in &change.filters {
-            self.scan_retained(env, filter, *qos);
+        for (filter, qos) in change.filters.drain(..change.requested) {
+            self.scan_retained(env, &filter, qos);
         }
-        self.parts.granted.extend(change.granted.iter().flatten());
+        if !change.filters.is_empty() || !self.record.retired.is_empty() {
+            self.phase = Phase::BetweenParts(change);
+            return env.push(Action::Yield);
+        }
         let mut packet = Vec::new();
-        if !self.has_next_part() {
-            let granted = std::mem::take(&mut self.parts.granted);
-            suback(&mut packet, change.id, change.granted.is_some().then_some(&granted));
-        }
+        suback(&mut packet, change.id, change.granted.as_deref());
         // The packet waits until the server's other threads know of the changed subscriptions.
         self.send_after_barrier(env, packet);
     }
 
-    /// Deletes the retired consumers, and sends the requests that create others.
-    pub(crate) fn reconcile(&mut self, env: &mut Env<'_>, creations: Vec<Request<'static>>) {
-        for name in self.record.retired.clone() {
-            self.delete_consumer(env, &name);
+    /// Continues after an [`Action::Yield`].
+    pub fn on_turn(&mut self, env: &mut Env<'_>) {
+        match std::mem::take(&mut self.phase) {
+            Phase::BetweenParts(change) => self.reconcile_change(env, change),
+            Phase::Restoring { from } => self.restore_subscriptions(env, &from),
+            // The session has failed or was replaced meanwhile.
+            other => self.phase = other,
         }
-        for request in creations {
-            self.requests.send(env, Purpose::Step(Step::CreateConsumer), request);
-        }
+    }
+
+    /// Deletes a part of the retired consumers. Returns whether that is the last part. New
+    /// consumers must wait for the last part, because the retired consumers count towards
+    /// `max_consumers`.
+    pub(crate) fn delete_retired(&mut self, env: &mut Env<'_>) -> bool {
+        let part: Vec<String> = self.record.retired.iter().take(PART_FILTERS).cloned().collect();
+        part.iter().for_each(|name| self.delete_consumer(env, name));
+        part.len() == self.record.retired.len()
+    }
+
+    /// Takes the consumers that [`delete_retired`](Self::delete_retired) has deleted off the
+    /// record, and returns their number.
+    pub(crate) fn forget_deleted(&mut self) -> usize {
+        std::iter::from_fn(|| self.record.retired.pop_first()).take(PART_FILTERS).count()
     }
 
     pub(crate) fn delete_consumer(&mut self, env: &mut Env<'_>, name: &str) {
@@ -307,14 +324,21 @@ impl Session {
         }
     }
 
-    /// Restores the subscriptions of a resumed session. Its user or the permissions may have
-    /// changed, so each is authorized again.
-    pub(crate) fn restore_subscriptions(&self, env: &mut Env<'_>) {
-        for (filter, qos) in &self.record.filters {
+    /// Restores a part of the subscriptions of a resumed session, beginning at the filter `from`.
+    /// Its user or the permissions may have changed, so each is authorized again.
+    pub(crate) fn restore_subscriptions(&mut self, env: &mut Env<'_>, from: &str) {
+        let mut filters =
+            self.record.filters.range::<str, _>((Bound::Included(from), Bound::Unbounded));
+        for (filter, qos) in filters.by_ref().take(PART_FILTERS) {
             if let Some(qos) = Qos::from_bits(*qos) {
                 env.push(Action::Reauthorize { filter: filter.clone(), qos });
             }
         }
+        if let Some((next, _)) = filters.next() {
+            self.phase = Phase::Restoring { from: next.clone() };
+            return env.push(Action::Yield);
+        }
+        self.phase = Phase::Open;
         self.subscribe_releases(env);
     }
 }

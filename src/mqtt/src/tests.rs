@@ -215,6 +215,62 @@ fn connect_creates_the_streams_and_saves_the_session_before_connack() {
 }
 
 #[test]
+fn a_session_subscribes_resumes_and_ends_in_parts() {
+    /// Answers and resumes a session until it is open. Returns its requests and restored filters.
+    fn finish(rig: &mut Rig) -> (usize, usize) {
+        let (mut requests, mut restored) = (0, 0);
+        loop {
+            let is_restored = |action: &&Action| matches!(action, Action::Reauthorize { .. });
+            let part = rig.actions.iter().filter(is_restored).count();
+            assert!(part.max(rig.requests.len()) <= PART_FILTERS);
+            restored += part;
+            if std::mem::take(&mut rig.actions).contains(&Action::Yield) {
+                rig.call(Session::on_turn);
+            } else if rig.session.is_blocked() {
+                assert!(rig.sent.is_empty(), "the acknowledgement follows the last part");
+                requests += usize::from(rig.requests[0].0.name().starts_with("CONSUMER."));
+                rig.respond("", &json!({ "seq": 5 }));
+            } else {
+                return (requests, restored);
+            }
+        }
+    }
+    for count in [4, 400] {
+        let names = || (0..count).map(|number| format!("t{number}"));
+        let mut registry = Registry::default();
+        let mut rig = Rig::open(CONNECT, &mut registry);
+        rig.call(|session, env| {
+            let mut change = Change::subscribe(9);
+            names().for_each(|name| session.subscribe(env, &mut change, &name, Qos::AtLeastOnce));
+            session.commit(env, change);
+        });
+        assert_eq!(finish(&mut rig), (count, 0));
+        assert!(rig.sent.ends_with(&[&[0, 9][..], &vec![1; count]].concat()));
+
+        let record = stored_record(&json!(rig.session.record));
+        let [mut resumed, mut cleaned] = [CONNECT, CONNECT_WITH_WILL].map(|connect| {
+            let mut rig = Rig::loading(connect, &mut Registry::default());
+            rig.respond(LOAD, &record);
+            rig
+        });
+        assert_eq!([finish(&mut resumed), finish(&mut cleaned)], [(count, count), (count, 0)]);
+        resumed.sent.clear();
+        resumed.call(|session, env| {
+            names().for_each(|name| session.unsubscribe(env, &name));
+            session.commit(env, Change::unsubscribe(10));
+        });
+        assert_eq!(finish(&mut resumed), (count, 0));
+
+        rig.session.record.is_clean = true;
+        let closed = rig.session.close(&mut registry, rig.account, conn(0, 7), Some(rig.link));
+        let Disconnected { mut jobs, mut remains, .. } = closed.unwrap();
+        assert!(jobs.len() <= PART_FILTERS);
+        while remains.as_mut().is_some_and(|remains| remains.take_part(&mut jobs)) {}
+        assert_eq!(jobs.len(), count + 1, "each consumer is deleted, and the record");
+    }
+}
+
+#[test]
 fn stored_record_decides_the_connack() {
     let persistent = json!({ "id": "dev", "subs": { "a": 0, "$MQTT.sess.>": 0 } });
     let cases: [(&[u8], Value, &[u8]); 4] = [

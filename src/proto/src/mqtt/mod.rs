@@ -162,6 +162,39 @@ impl<'a> Iterator for Filters<'a> {
     }
 }
 
+impl Filters<'_> {
+    /// Whether no filter is left.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+}
+
+/// A copy of [`Filters`] that outlives its packet.
+#[derive(Debug)]
+pub struct FiltersBuf {
+    bytes: Box<[u8]>,
+    /// The offset of the first filter that has not been read.
+    start: usize,
+    has_levels: bool,
+}
+
+impl FiltersBuf {
+    /// Lets `read` take some filters. The next call continues after those filters.
+    pub fn read<T>(&mut self, read: impl FnOnce(&mut Filters<'_>) -> T) -> T {
+        let mut filters = Filters { bytes: &self.bytes[self.start..], has_levels: self.has_levels };
+        let result = read(&mut filters);
+        self.start = self.bytes.len() - filters.bytes.len();
+        result
+    }
+}
+
+impl From<Filters<'_>> for FiltersBuf {
+    fn from(Filters { bytes, has_levels }: Filters<'_>) -> Self {
+        Self { bytes: bytes.into(), start: 0, has_levels }
+    }
+}
+
 /// The result of parsing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step<'a> {

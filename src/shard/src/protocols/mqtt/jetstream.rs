@@ -199,7 +199,8 @@ pub(crate) fn on_undelivered(pipeline: &mut Pipeline<'_>, message: &Message<'_>)
 }
 
 impl MqttDriver<'_> {
-    /// Sends the acknowledgements and handles the responses queued in this turn, and repeats jobs.
+    /// Sends the acknowledgements and handles the responses queued in this turn, continues
+    /// unfinished work, and repeats jobs.
     pub(crate) fn process_responses(&mut self) {
         for follow_up in self.services.mqtt.follow_ups.take() {
             match follow_up {
@@ -222,6 +223,7 @@ impl MqttDriver<'_> {
         for response in std::mem::take(&mut self.services.mqtt.responses) {
             self.on_response(&response);
         }
+        self.run_next_part();
         run_jobs(&mut self.pipeline());
     }
 

@@ -15,6 +15,7 @@ use ringmesh_proto::mqtt::{Connack, connack};
 use ringmesh_ring::Token;
 
 use super::authorize::authorize_will;
+use super::parts::Unfinished;
 use super::{jetstream, registry};
 use crate::drivers::{Closer, MqttDriver};
 use crate::owners::Connections;
@@ -104,7 +105,7 @@ impl MqttDriver<'_> {
     /// Publishes the wills and cleans up the sessions of the clients that disconnected in this
     /// turn.
     pub(crate) fn finish_disconnects(&mut self) {
-        for Disconnected { account, will, naks, jobs } in
+        for Disconnected { account, will, naks, jobs, remains } in
             std::mem::take(&mut self.services.mqtt.disconnected)
         {
             if let Some(will) = will {
@@ -118,6 +119,8 @@ impl MqttDriver<'_> {
             for job in jobs {
                 jetstream::submit(&mut self.pipeline(), account, job);
             }
+            let rest = remains.map(|remains| Unfinished::Closed(account, remains));
+            self.services.mqtt.unfinished.extend(rest);
         }
     }
 }

@@ -3,6 +3,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `read` | packets from the client |
+//! | `parts` | SUBSCRIBE, UNSUBSCRIBE and other work that may take several turns |
 //! | `lifecycle` | login, timers, takeover and disconnect |
 //! | `publish` | the path of a PUBLISH or will, and the delivery of retained messages |
 //! | `authorize` | permissions for wills, staged messages and subscriptions |
@@ -19,9 +20,11 @@
 mod authorize;
 mod jetstream;
 mod lifecycle;
+mod parts;
 mod publish;
 mod read;
 
+use std::collections::VecDeque;
 use std::sync::{MutexGuard, PoisonError};
 
 use ringmesh_base::close::CloseReason;
@@ -37,6 +40,7 @@ pub(crate) use publish::store_imported;
 pub(crate) use read::missing;
 pub(crate) use ringmesh_mqtt::Registry;
 
+use self::parts::Unfinished;
 use crate::Shared;
 use crate::drivers::MqttDriver;
 use crate::owners::Connections;
@@ -59,6 +63,8 @@ pub(crate) struct MqttState {
     responses: Vec<Delivered>,
     /// Clients that disconnected in this turn.
     disconnected: Vec<Disconnected>,
+    /// In round-robin order.
+    unfinished: VecDeque<Unfinished>,
 }
 
 impl MqttState {
@@ -71,6 +77,7 @@ impl MqttState {
             follow_ups: FollowUps::default(),
             responses: Vec::new(),
             disconnected: Vec::new(),
+            unfinished: VecDeque::new(),
         }
     }
 
@@ -87,7 +94,10 @@ impl MqttState {
 
     /// Whether no work is queued.
     pub(crate) fn is_idle(&self) -> bool {
-        self.follow_ups.is_empty() && self.responses.is_empty() && self.disconnected.is_empty()
+        self.follow_ups.is_empty()
+            && self.responses.is_empty()
+            && self.disconnected.is_empty()
+            && self.unfinished.is_empty()
     }
 }
 
@@ -193,6 +203,10 @@ impl MqttDriver<'_> {
             Action::Publish(released) => self.publish_released(slot, &released),
             Action::Deliver(retained) => self.deliver_retained(slot, account, &retained),
             Action::ReadRetained => self.read_retained(slot),
+            Action::Yield => {
+                let conn = self.conns.links.token(slot);
+                self.services.mqtt.unfinished.push_back(Unfinished::Session(conn));
+            }
             Action::ReplicaMismatch { current, configured } => {
                 let account = self.cx.options.accounts.name(account);
                 tracing::warn!(

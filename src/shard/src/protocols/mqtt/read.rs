@@ -11,7 +11,7 @@ use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::work;
 use ringmesh_conn::{Disconnect, Phase, ProtocolState};
 use ringmesh_mqtt::{Change, MqttAdapter, Rejection, Session};
-use ringmesh_proto::mqtt::{AckKind, Connect, Filters, Packet, PacketError, Step, connack, next};
+use ringmesh_proto::mqtt::{AckKind, Connect, Packet, PacketError, Step, connack, next};
 
 use super::jetstream::ack_delivery;
 use super::{account_at, session_mut};
@@ -56,16 +56,9 @@ impl MqttDriver<'_> {
                 if !self.conns.sessions.is_paused(slot) {
                     self.flow_control().pause_if_slow(slot);
                 }
-                if matches!(packet, Packet::Subscribe { .. } | Packet::Unsubscribe { .. })
-                    && session_mut(self.conns, slot).is_some_and(|session| session.has_next_part())
-                {
-                    // The packet stays in the input, and is read again when the connection resumes.
-                    // Each reading validates all its filters, at about a unit of work per byte.
-                    self.flow.budget.spend(len as u64);
-                    if !self.conns.sessions.is_paused(slot) {
-                        self.flow_control().await_turn(slot);
-                    }
-                    return Ok(0);
+                if matches!(packet, Packet::Subscribe { .. } | Packet::Unsubscribe { .. }) {
+                    // The parser has validated all filters, at about two units of work per byte.
+                    self.flow.budget.spend(2 * len as u64);
                 }
                 Ok(len)
             }
@@ -77,14 +70,11 @@ impl MqttDriver<'_> {
             Packet::Connect(connect) => return self.on_connect(slot, connect),
             Packet::Publish(publish) => return self.on_publish_packet(slot, publish),
             Packet::Ack(kind, id) => self.on_ack(slot, *kind, *id),
-            Packet::Subscribe { id, filters } => self.on_subscribe(slot, *id, *filters),
+            Packet::Subscribe { id, filters } => {
+                self.on_filters(slot, Change::subscribe(*id), *filters)
+            }
             Packet::Unsubscribe { id, filters } => {
-                let part = self.drive(slot, |session, _| session.next_part(*filters));
-                for (filter, _) in part.into_iter().flatten() {
-                    self.flow.budget.spend_change();
-                    self.drive(slot, |session, env| session.unsubscribe(env, filter));
-                }
-                self.drive(slot, |session, env| session.commit(env, Change::unsubscribe(*id)));
+                self.on_filters(slot, Change::unsubscribe(*id), *filters)
             }
             Packet::Ping => {
                 self.drive(slot, Session::on_ping);
@@ -120,25 +110,6 @@ impl MqttDriver<'_> {
             LoginProgress::Accepted => self.on_authenticated(slot),
             LoginProgress::Pending => Ok(()),
         }
-    }
-
-    fn on_subscribe(&mut self, slot: ConnSlot, id: u16, filters: Filters<'_>) {
-        let mut change = Change::subscribe(id);
-        let part = self.drive(slot, |session, _| session.next_part(filters));
-        for (filter, qos) in part.into_iter().flatten() {
-            self.flow.budget.spend_change();
-            match ringmesh_mqtt::subject_filter(filter)
-                .filter(|filter| self.authorize_filter(slot, filter))
-            {
-                Some(filter) => {
-                    self.drive(slot, |session, env| {
-                        session.subscribe(env, &mut change, &filter, qos)
-                    });
-                }
-                None => change.reject(),
-            }
-        }
-        self.drive(slot, |session, env| session.commit(env, change));
     }
 
     /// Handles PUBACK (`Acknowledged`), PUBREC (`Received`), PUBREL (`Released`) and PUBCOMP
