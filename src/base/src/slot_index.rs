@@ -159,14 +159,12 @@ impl<S: Copy + PartialEq> SlotIndex<S> {
         true
     }
 
-    /// Removes and returns the slots that match `predicate`.
-    pub fn take(&mut self, mut predicate: impl FnMut(S) -> bool) -> Vec<S> {
-        let mut taken = Vec::new();
-        for table in self.others.iter_mut().chain([&mut self.first]) {
-            taken.extend(table.extract_if(|entry| predicate(entry.slot)).map(|entry| entry.slot));
-        }
-        self.len -= taken.len();
-        taken
+    /// Takes the index apart, without visiting its entries yet.
+    #[must_use]
+    pub fn into_slots(self) -> IntoSlots<S> {
+        let mut tables = self.others;
+        tables.push(self.first);
+        IntoSlots { current: Vec::new().into_iter(), tables, len: self.len }
     }
 
     /// All slots, in no order.
@@ -248,6 +246,40 @@ const fn table_bits(hash: u32) -> usize {
     (hash >> TABLE_SHIFT) as usize
 }
 
+/// The slots of a former [`SlotIndex`], in no order. It frees the tables one by one, so a caller
+/// can spread millions of slots over many turns.
+#[derive(Debug)]
+pub struct IntoSlots<S> {
+    current: std::vec::IntoIter<S>,
+    tables: Vec<HashTable<Entry<S>>>,
+    len: usize,
+}
+
+impl<S> From<Vec<S>> for IntoSlots<S> {
+    fn from(slots: Vec<S>) -> Self {
+        Self { len: slots.len(), current: slots.into_iter(), tables: Vec::new() }
+    }
+}
+
+impl<S> Iterator for IntoSlots<S> {
+    type Item = S;
+
+    fn next(&mut self) -> Option<S> {
+        while self.current.as_slice().is_empty() {
+            let slots: Vec<S> = self.tables.pop()?.into_iter().map(|entry| entry.slot).collect();
+            self.current = slots.into_iter();
+        }
+        self.len -= 1;
+        self.current.next()
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        (self.len, Some(self.len))
+    }
+}
+
+impl<S> ExactSizeIterator for IntoSlots<S> {}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -267,7 +299,8 @@ mod tests {
         }
         assert!((0..many).all(|slot| index.find(hash(slot), |other| other == slot) == Some(slot)));
         assert_eq!(index.find(hash(many), |other| other == many), None);
-        let mut all: Vec<u32> = index.iter().collect();
+        assert_eq!(index.iter().count(), index.len());
+        let mut all: Vec<u32> = index.into_slots().collect();
         all.sort_unstable();
         assert!(all.into_iter().eq(0..many));
     }
@@ -288,8 +321,7 @@ mod tests {
         let many = u32::try_from(SPLIT_LEN * 4).unwrap();
         (0..many).for_each(|slot| index.insert(hash(slot), slot));
         assert!(index.heap_bytes() > SPLIT_LEN * 4 * size_of::<Entry<u32>>());
-        let odd = index.take(|slot| slot % 2 == 1);
-        assert_eq!((odd.len(), index.len()), (SPLIT_LEN * 2, SPLIT_LEN * 2));
+        assert!((1..many).step_by(2).all(|slot| index.remove(hash(slot), slot)));
         assert!((0..many).all(|slot| index.remove(hash(slot), slot) == (slot % 2 == 0)));
         assert!(index.is_empty());
         assert!(index.heap_bytes() < 16 << 10, "{} bytes are left", index.heap_bytes());

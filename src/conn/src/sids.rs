@@ -2,7 +2,7 @@
 
 use foldhash::quality::FixedState;
 use ringmesh_base::ids::SubscriptionId;
-use ringmesh_base::slot_index::{SlotIndex, hash_of};
+use ringmesh_base::slot_index::{IntoSlots, SlotIndex, hash_of};
 use ringmesh_routing::sublist::Subscription;
 use slab::Slab;
 
@@ -86,6 +86,14 @@ impl Sids {
         match self {
             Self::Few(ids) => ids.clone(),
             Self::Many(index) => index.table.iter().collect(),
+        }
+    }
+
+    /// Removes all subscriptions, in constant time.
+    pub fn take_ids(&mut self) -> IntoSlots<SubscriptionId> {
+        match std::mem::take(self) {
+            Self::Few(ids) => ids.into(),
+            Self::Many(index) => index.table.into_slots(),
         }
     }
 

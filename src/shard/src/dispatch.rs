@@ -21,6 +21,7 @@ use ringmesh_auth::Identity;
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::{ConnId, ConnSlot, ShardId, SubscriptionId};
 use ringmesh_base::report::{ConnectionKind as ReportedKind, Peer};
+use ringmesh_base::slot_index::IntoSlots;
 use ringmesh_conn::peer::Dialect;
 use ringmesh_conn::route::RoutePhase;
 use ringmesh_conn::{
@@ -473,12 +474,12 @@ impl Closer<'_> {
     pub(super) fn take_subscriptions(
         &mut self,
         slot: ConnSlot,
-        client: &Session,
-    ) -> Vec<SubscriptionId> {
+        client: &mut Session,
+    ) -> IntoSlots<SubscriptionId> {
         match client.kind.protocol() {
             Protocol::Leaf => protocols::leaf::unregister(self, slot, client.account),
             Protocol::Gateway => protocols::gateway::unregister(self, slot),
-            Protocol::Client | Protocol::Mqtt => client.sids.ids(),
+            Protocol::Client | Protocol::Mqtt => client.sids.take_ids(),
         }
     }
 

@@ -12,8 +12,8 @@
 
 use std::sync::Arc;
 
-use ringmesh_base::ids::{AccountId, SubscriptionId};
-use ringmesh_base::slot_index::hash_of;
+use ringmesh_base::ids::{AccountId, ConnSlot, SubscriptionId};
+use ringmesh_base::slot_index::{IntoSlots, SlotIndex, hash_of};
 use ringmesh_base::subject::{Filter, FilterBuf, Name, NameBuf, SubjectError};
 
 use super::local_subjects::OBJECTS;
@@ -300,7 +300,7 @@ impl Router {
         match (found, weight) {
             _ if weight == before => {}
             (Some(id), 0) => {
-                self.remote_index.remove(hash, id);
+                self.remote_indexes.entry(owner.link()).or_default().remove(hash, id);
                 self.unsubscribe(id);
             }
             (Some(id), _) => self.set_weight(id, weight),
@@ -315,7 +315,7 @@ impl Router {
                     max: 0,
                     delivered: 0,
                 });
-                self.remote_index.insert(hash, id);
+                self.remote_indexes.entry(owner.link()).or_default().insert(hash, id);
             }
         }
         (before, weight)
@@ -328,7 +328,7 @@ impl Router {
     }
 
     fn find_hashed(&self, hash: u32, owner: Owner, key: InterestKey<'_>) -> Option<SubscriptionId> {
-        self.remote_index.find(hash, |id: SubscriptionId| {
+        self.remote_indexes.get(&owner.link())?.find(hash, |id: SubscriptionId| {
             let subscription = &self.subscriptions[id.index()];
             subscription.owner == owner && subscription.key() == key
         })
@@ -343,28 +343,18 @@ impl Router {
         }
     }
 
-    /// Removes the interest of the matching owners from the index that `find_interest` searches.
-    /// Returns the ids of its subscriptions, which the caller must
+    /// Removes the interest of a link to another server from the index that `find_interest`
+    /// searches. Returns the ids of its subscriptions, which the caller must
     /// [unsubscribe](Self::unsubscribe).
     #[must_use]
-    pub fn detach_interest(
-        &mut self,
-        matches_owner: impl Fn(Owner) -> bool,
-    ) -> Vec<SubscriptionId> {
-        let subscriptions = &self.subscriptions;
-        self.remote_index.take(|id| matches_owner(subscriptions[id.index()].owner))
+    pub fn detach_interest(&mut self, link: ConnSlot) -> IntoSlots<SubscriptionId> {
+        self.remote_indexes.remove(&Some(link)).unwrap_or_default().into_slots()
     }
 
-    /// The interest of this shard's routes, leaf nodes or gateways.
-    pub fn interest_of(
-        &self,
-        matches_owner: impl Fn(Owner) -> bool,
-    ) -> impl Iterator<Item = &Subscription> {
-        let subscription = |id: SubscriptionId| self.subscriptions.get(id.index());
-        self.remote_index
-            .iter()
-            .filter_map(subscription)
-            .filter(move |sub| matches_owner(sub.owner))
+    /// The interest of one of this shard's routes, leaf nodes or gateways.
+    pub fn interest_of(&self, link: ConnSlot) -> impl Iterator<Item = &Subscription> {
+        let ids = self.remote_indexes.get(&Some(link)).into_iter().flat_map(SlotIndex::iter);
+        ids.map(|id| &self.subscriptions[id.index()])
     }
 
     /// All interest, local and remote, with its owner and its weight.
@@ -381,7 +371,7 @@ impl Router {
     /// The number of remote subscriptions, including proxies.
     #[must_use]
     pub fn remote_len(&self) -> usize {
-        self.remote_index.len() + self.proxies.len()
+        self.remote_indexes.values().map(SlotIndex::len).sum::<usize>() + self.proxies.len()
     }
 }
 
@@ -418,8 +408,8 @@ mod tests {
         assert_eq!((router.remote_len(), router.subscriptions.len()), (3, 3));
         assert_eq!(router.set_interest(route(1), a, 0), 1);
         assert_eq!(router.set_interest(route(1), a, 0), 0);
-        assert_eq!(router.interest_of(|owner| owner == route(1)).count(), 1);
-        let disowned = router.detach_interest(|owner| owner == route(1));
+        assert_eq!(router.interest_of(ConnSlot::at(1)).count(), 1);
+        let disowned: Vec<_> = router.detach_interest(ConnSlot::at(1)).collect();
         let weights: Vec<_> = disowned
             .iter()
             .filter_map(|id| router.unsubscribe(*id))

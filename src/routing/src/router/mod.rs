@@ -42,6 +42,7 @@ mod sublists;
 mod tests;
 mod traced;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use foldhash::quality::FixedState;
@@ -422,7 +423,10 @@ pub struct Router {
     /// All subscriptions, indexed by `SubscriptionId`. The sublists store only the ids.
     pub subscriptions: Slab<Subscription>,
     /// An index of remote subscriptions by owner and key.
-    remote_index: SlotIndex<SubscriptionId>,
+    ///
+    /// Each route, leaf node and gateway has its own index, so that closing it need not search the
+    /// interest of all the others. The key `None` has the interest of other shards.
+    remote_indexes: BTreeMap<Option<ConnSlot>, SlotIndex<SubscriptionId>>,
     hasher: FixedState,
     /// The subscriptions that stand for the interest of other shards.
     proxies: HashMap<(Owner, AccountId), interest::Proxy, FixedState>,
@@ -488,10 +492,10 @@ impl Router {
             sublists: Sublists::new(seed),
             accounts: Arc::default(),
             subscriptions: Slab::new(),
-            remote_index: SlotIndex::default(),
+            remote_indexes: BTreeMap::new(),
             hasher: FixedState::with_seed(seed),
             proxies: HashMap::with_hasher(FixedState::with_seed(seed)),
-            shadows: shadows::Shadows::new(seed),
+            shadows: shadows::Shadows::default(),
             marks,
             route_marks: marks,
             load: RecipientLoad::default(),

@@ -12,10 +12,9 @@
 //! never on a reserved subject such as `$JS.API.>`. So an exporter cannot call the importer's APIs
 //! or write its MQTT state.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use foldhash::quality::FixedState;
-use hashbrown::HashMap;
 use ringmesh_auth::account::imports::StreamImport;
 use ringmesh_auth::permissions::Rule;
 use ringmesh_auth::permissions::namespace::Namespace;
@@ -29,11 +28,13 @@ use super::{InternalId, Message, Router, WeightedInterest, fence};
 use crate::outbound::LinkTable;
 use crate::sublist::{Importer, Owner, Subscription};
 
-/// The links between subscriptions and their shadows.
+/// The links between subscriptions and their shadows. They are in trees, because a hash table with
+/// a million entries would stall the shard whenever it doubles.
+#[derive(Default)]
 pub(super) struct Shadows {
-    by_id: HashMap<SubscriptionId, Shadow, FixedState>,
+    by_id: BTreeMap<SubscriptionId, Shadow>,
     /// The shadows of each subscription that has any.
-    of: HashMap<SubscriptionId, Vec<SubscriptionId>, FixedState>,
+    of: BTreeMap<SubscriptionId, Vec<SubscriptionId>>,
 }
 
 struct Shadow {
@@ -71,11 +72,6 @@ pub(super) struct ImportingLeaf {
 }
 
 impl Shadows {
-    pub(super) fn new(seed: u64) -> Self {
-        let hasher = FixedState::with_seed(seed);
-        Self { by_id: HashMap::with_hasher(hasher.clone()), of: HashMap::with_hasher(hasher) }
-    }
-
     /// Looks up the shadow `id`, and translates the message's subject into the importing account.
     /// Returns `None` if the message is not imported.
     fn rename(&self, id: SubscriptionId, message: &Message<'_>) -> Option<(&Shadow, SubjectBuf)> {

@@ -3,9 +3,8 @@
 //! A single member, the common case, is stored inline. Large sets are indexed, so that removal
 //! takes constant time.
 
-use hashbrown::HashTable;
 use ringmesh_base::ids::SubscriptionId;
-use ringmesh_base::slot_index::spread;
+use ringmesh_base::slot_index::SlotIndex;
 
 use super::Member;
 use super::hashing::{owned, slot};
@@ -23,7 +22,7 @@ pub(super) enum Members {
 pub(super) struct MemberList {
     list: Vec<Member>,
     /// Positions in `list` by member id. Empty while the list is short.
-    positions: HashTable<u32>,
+    positions: SlotIndex<u32>,
 }
 
 impl Members {
@@ -82,7 +81,7 @@ impl Members {
 
 impl MemberList {
     fn new(first: Member, second: Member) -> Self {
-        Self { list: vec![first, second], positions: HashTable::new() }
+        Self { list: vec![first, second], positions: SlotIndex::default() }
     }
 
     fn push(&mut self, member: Member) {
@@ -117,29 +116,24 @@ impl MemberList {
         if self.positions.is_empty() {
             return self.list.iter().position(|member| member.id == id);
         }
-        let is_target = |position: &u32| self.list[*position as usize].id == id;
-        self.positions.find(hash(id), is_target).map(|position| *position as usize)
+        let is_target = |position: u32| self.list[position as usize].id == id;
+        self.positions.find(hash(id), is_target).map(|position| position as usize)
     }
 
     fn index(&mut self, position: usize) {
-        let Self { list, positions } = self;
-        let hasher = |position: &u32| hash(list[*position as usize].id);
-        positions.insert_unique(hash(list[position].id), slot(position), hasher);
+        self.positions.insert(hash(self.list[position].id), slot(position));
     }
 
     fn unindex(&mut self, position: usize) {
-        let wanted = slot(position);
-        self.positions
-            .find_entry(hash(self.list[position].id), |position| *position == wanted)
-            .expect("every position is indexed")
-            .remove();
+        let was_indexed = self.positions.remove(hash(self.list[position].id), slot(position));
+        assert!(was_indexed, "every position is indexed");
     }
 
     /// Frees memory after a removal. The index stays until the list is down to half of `LIST_MAX`,
     /// so that a list whose length hovers around `LIST_MAX` does not rebuild it again and again.
     fn shrink(&mut self) {
         if self.list.len() <= LIST_MAX / 2 {
-            self.positions = HashTable::new();
+            self.positions = SlotIndex::default();
         }
         if self.list.len() < self.list.capacity() / 4 {
             self.list.shrink_to(self.list.len() * 2);
@@ -147,9 +141,9 @@ impl MemberList {
     }
 }
 
-fn hash(id: SubscriptionId) -> u64 {
-    // `owned` serves here only to mix the id's bits, and `spread` widens the result to 64 bits.
-    spread(owned(slot(id.index()), 0))
+fn hash(id: SubscriptionId) -> u32 {
+    // `owned` serves here only to mix the id's bits.
+    owned(slot(id.index()), 0)
 }
 
 /// Longer lists are indexed instead of searched linearly.

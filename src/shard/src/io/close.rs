@@ -182,7 +182,7 @@ impl Closer<'_> {
             // limit. Otherwise a client could evade the limit by reconnecting.
             client.leave_rate_debt(&mut self.cx.shared.rate_debts(), self.cx.now);
         }
-        let ids = self.take_subscriptions(slot, &client);
+        let ids = self.take_subscriptions(slot, &mut client);
         self.tear_down(slot, ids, EndedSession::Client(client));
     }
 

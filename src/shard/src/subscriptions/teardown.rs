@@ -14,6 +14,7 @@
 use std::collections::VecDeque;
 
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
+use ringmesh_base::slot_index::IntoSlots;
 use ringmesh_base::work;
 use ringmesh_conn::Session;
 
@@ -27,7 +28,7 @@ pub(crate) struct Teardowns(VecDeque<Teardown>);
 struct Teardown {
     slot: ConnSlot,
     /// The subscriptions still to remove.
-    ids: Vec<SubscriptionId>,
+    ids: IntoSlots<SubscriptionId>,
     session: EndedSession,
 }
 
@@ -68,7 +69,7 @@ impl Closer<'_> {
                 // redelivery that the report causes cannot go to this closed connection.
                 limit -= self.pipeline().report_unacked(teardown.slot, client.account, limit);
             }
-            if teardown.ids.is_empty() && !self.conns.has_unacked(teardown.slot) {
+            if teardown.ids.len() == 0 && !self.conns.has_unacked(teardown.slot) {
                 self.finish_teardown(teardown);
             } else {
                 self.routing.teardowns.0.push_back(teardown);
@@ -80,14 +81,14 @@ impl Closer<'_> {
     pub(crate) fn tear_down(
         &mut self,
         slot: ConnSlot,
-        ids: Vec<SubscriptionId>,
+        ids: IntoSlots<SubscriptionId>,
         session: EndedSession,
     ) {
         let mut teardown = Teardown { slot, ids, session };
         self.remove_some(&mut teardown, self.flow.budget.changes());
         // Unacknowledged deliveries are not reported here. `continue_teardowns` reports them in the
         // next turn.
-        if teardown.ids.is_empty() && !self.conns.has_unacked(slot) {
+        if teardown.ids.len() == 0 && !self.conns.has_unacked(slot) {
             return self.finish_teardown(teardown);
         }
         if let Some(link) = self.conns.links.known_mut(slot) {
@@ -102,7 +103,7 @@ impl Closer<'_> {
         let Teardown { slot, ids, session } = teardown;
         let some = ids.len().min(usize::try_from(limit).unwrap_or(usize::MAX));
         self.flow.budget.spend(some as u64 * work::CHANGE);
-        for id in ids.drain(ids.len() - some..) {
+        for id in ids.take(some) {
             let Some(subscription) = self.routing.router.unsubscribe(id) else { continue };
             match session {
                 EndedSession::Client(client) => {

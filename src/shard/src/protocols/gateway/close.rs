@@ -2,8 +2,8 @@
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
+use ringmesh_base::slot_index::IntoSlots;
 use ringmesh_conn::ConnectionKind;
-use ringmesh_routing::sublist::Owner;
 
 use crate::ShardEvent;
 use crate::drivers::Closer;
@@ -38,9 +38,9 @@ pub(crate) fn on_closing(closer: &Closer<'_>, slot: ConnSlot, reason: CloseReaso
 }
 
 /// Unregisters a closed gateway. Returns its subscriptions for teardown.
-pub(crate) fn unregister(closer: &mut Closer<'_>, slot: ConnSlot) -> Vec<SubscriptionId> {
+pub(crate) fn unregister(closer: &mut Closer<'_>, slot: ConnSlot) -> IntoSlots<SubscriptionId> {
     closer.peers.gateways.inbound.retain(|other| *other != slot);
-    closer.routing.router.detach_interest(|owner| owner == Owner::Gateway(slot))
+    closer.routing.router.detach_interest(slot)
 }
 
 /// The slots of this shard's inbound and outbound gateways.

@@ -9,13 +9,13 @@
 
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::{AccountId, ConnId, ConnSlot, SubscriptionId};
+use ringmesh_base::slot_index::IntoSlots;
 use ringmesh_conn::Disconnect;
 use ringmesh_conn::leaf::{self, InterestChange, InterestVerdict, Recipient};
 use ringmesh_proto::encode::Violation;
 use ringmesh_proto::route::{Interest, encode_leaf_interest, interest_len_max};
 use ringmesh_routing::outbound::{DeniedImports, LinkTable};
 use ringmesh_routing::router::{InterestKey, Sum};
-use ringmesh_routing::sublist::Owner;
 
 use super::InterestSource;
 use crate::drivers::{Closer, LeafDriver, Subscriptions};
@@ -133,13 +133,12 @@ pub(crate) fn unregister(
     closer: &mut Closer<'_>,
     slot: ConnSlot,
     account: AccountId,
-) -> Vec<SubscriptionId> {
-    if !closer.peers.leafs.advertiser.remove(account, slot) {
-        // A connection that never registered has no subscriptions to search for.
-        return Vec::new();
+) -> IntoSlots<SubscriptionId> {
+    // A connection that never registered was not counted.
+    if closer.peers.leafs.advertiser.remove(account, slot) {
+        closer.telemetry.accounts.of(account).leafs -= 1;
     }
-    closer.telemetry.accounts.of(account).leafs -= 1;
-    closer.routing.router.detach_interest(|owner| owner == Owner::Leaf(slot))
+    closer.routing.router.detach_interest(slot)
 }
 
 /// Updates the interest that is advertised for mappings and service imports.

@@ -27,7 +27,7 @@ pub(crate) fn unregister(closer: &mut Closer<'_>, slot: ConnSlot) {
     let Some(mut route) = closer.conns.sessions.remove_route(slot) else { return };
     closer.conns.drop_input(&mut route.publisher.input);
     closer.peers.routes.registered.retain(|other| *other != slot);
-    let ids = closer.routing.router.detach_interest(|owner| owner.is_behind(slot));
+    let ids = closer.routing.router.detach_interest(slot);
     let rounds = route.pings.iter().filter_map(|ping| ping.round);
     // Rounds also wait for a route that is still being sent our existing subscriptions. `end_sync`
     // returns those rounds.

@@ -97,7 +97,7 @@ impl RouteDriver<'_> {
         slot: ConnSlot,
         should_remove: impl Fn(&InterestKey<'_>) -> bool,
     ) {
-        let theirs = self.routing.router.interest_of(|owner| owner.is_behind(slot));
+        let theirs = self.routing.router.interest_of(slot);
         let keys: Vec<(Owner, OwnedKey)> = theirs
             .filter(|subscription| should_remove(&subscription.key()))
             .map(|sub| (sub.owner, (sub.account, sub.subject.clone(), sub.queue.clone())))
