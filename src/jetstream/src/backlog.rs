@@ -342,7 +342,10 @@ impl Streams {
                 return core.busy.push_back(slot);
             }
             if is_running {
-                self.apply(slot, bus, |stream, core, _| stream.runner().run(core));
+                self.apply(slot, bus, |stream, core, bus| {
+                    stream.runner().run(core);
+                    stream.consumers.open_loaded(core, bus, &stream.log);
+                });
                 has_run_tasks = true;
             } else if let Some(request) = backlog.request.take() {
                 stream.tasks.has_request = false;

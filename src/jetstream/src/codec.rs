@@ -20,6 +20,8 @@ pub(crate) enum InvalidState {
     Consumer(Box<str>, serde_json::Error),
     #[error("unknown key")]
     UnknownKey,
+    #[error("the first page of a consumer's state is missing")]
+    NoPage,
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {

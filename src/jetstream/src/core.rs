@@ -30,6 +30,7 @@ use ringmesh_storage::Health;
 use slab::Slab;
 
 use super::bus::Destination;
+use super::consumer::closing::Closing;
 use super::consumer::push::Unbound;
 use super::json::{self, Stamp};
 use super::ledger::Ledger;
@@ -95,6 +96,7 @@ pub(crate) struct Core {
     pub(crate) ready: Vec<(u32, u32)>,
     /// Push consumers whose deliver subject has no interest.
     pub(crate) unbound: Unbound,
+    pub(crate) closing: Closing,
     /// The slots of the streams that have work left for later turns (requests in progress, or
     /// queued messages), in round-robin order.
     pub(crate) busy: VecDeque<u32>,
@@ -161,6 +163,8 @@ pub(crate) enum Event {
     ReadBarrier { group: GroupId, number: u64 },
     /// The stream's durable consumers may differ from their backup in the catalog.
     ConsumersChanged(GroupId),
+    /// The stream has found invalid state after it had started, and must be stopped.
+    LoadFailed(GroupId),
     /// The stream was restored from a backup.
     Restored(GroupId),
     /// The stream is incomplete and must be deleted.
@@ -210,6 +214,7 @@ impl Core {
             expired: VecDeque::new(),
             ready: Vec::new(),
             unbound: Unbound::default(),
+            closing: Closing::default(),
             busy: VecDeque::new(),
             accounts: Arc::default(),
             ledger,

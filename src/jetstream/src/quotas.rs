@@ -32,9 +32,8 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// How often a value in a stream's table is in memory: in the table, in the image of the last
 /// checkpoint, and in the checkpoint that is being written.
 pub(crate) const STORED_COPIES: usize = 3;
-/// The most memory for the keys of one consumer, and for the state of one consumer in a backup:
-/// millions of keys or unacknowledged messages. The state is stored as one value of the stream's
-/// table, which cannot exceed this size.
+/// The most memory for the state of one consumer in a backup: millions of keys or unacknowledged
+/// messages.
 pub(crate) const CONSUMER_BYTES_MAX: usize = 1 << 30;
 /// The memory of a message id: 40 bytes in the duplicate window, and its stored form. That form
 /// never changes, so only one of the two checkpoints has it.
@@ -67,6 +66,8 @@ pub(crate) enum Resource {
     /// The sequences that `last_per_subject` consumers deliver first: the last message of each
     /// subject.
     StartListBytes,
+    /// The unacknowledged messages of consumers.
+    PendingBytes,
     /// The keys of consumers that order by key, while they are busy or have a backlog.
     KeyBytes,
     /// The records of messages whose dead letters are not stored yet.
@@ -108,12 +109,13 @@ impl Resource {
     const COUNT: usize = Self::HeldReplyBytes as usize + 1;
 
     /// The resources that draw on the [`StateMemory`].
-    const STATE: [Self; 8] = [
+    const STATE: [Self; 9] = [
         Self::BackupBytes,
         Self::StagedBytes,
         Self::MessageIds,
         Self::MetadataBytes,
         Self::StartListBytes,
+        Self::PendingBytes,
         Self::KeyBytes,
         Self::SourceProgressBytes,
         Self::PullBytes,
@@ -151,6 +153,7 @@ impl Resource {
             Self::MessageIds => "message ids in duplicate windows",
             Self::MetadataBytes => "streams and consumers",
             Self::StartListBytes => "start lists of last_per_subject consumers",
+            Self::PendingBytes => "unacknowledged messages",
             Self::KeyBytes => "keys of consumers that order by key",
             Self::FailureBytes => "failed messages",
             Self::SourceProgressBytes => "source progress",
@@ -225,6 +228,7 @@ impl Usage {
             | R::MessageIds
             | R::MetadataBytes
             | R::StartListBytes
+            | R::PendingBytes
             | R::KeyBytes
             | R::SourceProgressBytes
             | R::PullBytes => self.state_limit(resource),

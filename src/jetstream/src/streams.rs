@@ -32,11 +32,15 @@ use super::backlog::Backlogs;
 use super::bus::{MessageBus, Subscription};
 use super::codec::InvalidState;
 use super::consumer::acks::AckSubject;
+use super::consumer::closing::StoppedStream;
 use super::consumer::failover::{LEADERSHIP_CHANGE, SERVER_SHUTDOWN};
+use super::consumer::push::Slots;
+use super::consumer::table::CONSUMERS_AT_ONCE;
 use super::core::{Core, Event, MESSAGE_VISITS, Timer};
 use super::jobs::Jobs;
 use super::operation::{Buffers, GatedBus};
 use super::stream::bodies::Reader;
+use super::stream::consumer_tasks::ConsumerTask;
 use super::stream::table::Definition;
 use super::stream::{Identity, Role, Stream, View};
 
@@ -179,7 +183,9 @@ impl Streams {
         }
         if matches!(self.core.health, Health::Failed(_)) {
             self.apply_to_all(bus, |stream, core, _| {
-                stream.consumers.unpersist_ordered_if_failed(core, &stream.log);
+                for consumer in stream.consumers.iter_mut() {
+                    consumer.unpersist_ordered_if_failed(core, &stream.log);
+                }
                 // Wake the parked reads. A consumer may be waiting for the response to its
                 // creation, which needs a commit that will never come.
                 stream.log.readers.on_commit(core);
@@ -195,11 +201,10 @@ impl Streams {
     }
 
     /// See [`Consumers::encode`](super::consumer::table::Consumers::encode). `None` unless this
-    /// shard leads the stream in a cluster.
+    /// shard leads the stream in a cluster, and has loaded its consumers.
     pub(crate) fn encode_consumers(&mut self, group: GroupId, bytes_max: usize) -> Option<String> {
         let stream = &mut self.streams[*self.groups.get(&group)? as usize];
-        stream
-            .backs_up_consumers(&self.core)
+        (stream.backs_up_consumers(&self.core) && !stream.consumers.is_loading)
             .then(|| stream.consumers.encode(&self.core, &stream.log, bytes_max))
     }
 
@@ -264,18 +269,19 @@ impl Streams {
     ) -> Result<(), InvalidState> {
         let (stream, is_restoring) = (&mut self.streams[slot as usize], definition.is_restoring);
         stream.log.charge_bytes(&mut self.core);
+        if self.core.closing.has_predecessor_of(&stream.log) {
+            stream.runner().start_consumer_task(&mut self.core, ConsumerTask::AwaitPredecessor);
+        }
         if is_new {
             stream.messages.skip_to(stream.config.first_seq.saturating_sub(1));
             stream.persist_config();
             stream.is_new = !is_restoring;
             stream.recreate_consumers(&mut self.core, &definition.consumers);
+            stream.request_consumer_backup(&mut self.core);
         } else {
             stream.load(&mut self.core)?;
-            stream.consumers.unpersist_ordered_if_failed(&self.core, &stream.log);
             stream.add_interim_consumers(&mut self.core, definition);
         }
-        // The former leader may not have saved its last change of the consumers to the catalog.
-        stream.request_consumer_backup(&mut self.core);
         // A restore does not survive its leader. If the upload was complete, report that again.
         // Otherwise a new stream waits for the upload, and a partly restored stream is given up.
         match (stream.is_complete, is_new) {
@@ -330,10 +336,6 @@ impl Streams {
         accounts[stream.account.index()].streams.remove(&*stream.config.name);
         stream.log.release_bytes(core);
         core.timers.cancel(stream.timer_key());
-        for consumer in stream.consumers.iter() {
-            core.unbound.remove(stream.account, slot, consumer);
-            core.timers.cancel(consumer.timer_key(slot));
-        }
         stream.log.readers.wake_all(core);
         if reason != Stop::Deleted {
             // Drop the stream's parked requests. A retry here would wrongly answer that the stream
@@ -353,10 +355,31 @@ impl Streams {
             if reason == Stop::Deleted && !stream.is_reader {
                 stream.on_deleted(&mut streams.core, bus);
             }
+            let stopped = StoppedStream::new(&stream.log, &mut stream.consumers, status);
             stream.suspend(&mut streams.core, bus, status);
+            // In a shutdown, clients must get their status before their connections close.
+            let count = if reason == Stop::Shutdown { usize::MAX } else { CONSUMERS_AT_ONCE };
+            stopped.close(&mut streams.core, bus, count);
         });
         self.detach_backlog(slot, reason == Stop::Deleted, bus);
         stream.discard();
+    }
+
+    /// Handles [`Event::LoadFailed`]: stops the stream, and returns why. `None` if the stream has
+    /// stopped for another reason since.
+    pub(crate) fn stop_invalid(
+        &mut self,
+        group: GroupId,
+        bus: &mut dyn MessageBus,
+    ) -> Option<StartError> {
+        let error = self.streams[*self.groups.get(&group)? as usize].consumers.load_error.take()?;
+        self.stop(group, Stop::LeadershipChange, bus);
+        Some(error.into())
+    }
+
+    /// Whether a stream is still loading its consumers.
+    pub(crate) fn is_loading_consumers(&self) -> bool {
+        self.core.busy.iter().any(|slot| self.streams[*slot as usize].consumers.is_loading)
     }
 
     /// Handles a commit in a group: wakes the parked reads that waited for it. The end of the
@@ -509,6 +532,7 @@ impl Streams {
         self.core.ready.is_empty()
             && !self.core.needs_turn
             && self.core.expired.is_empty()
+            && self.core.closing.is_empty()
             && self.core.ready_readers.is_empty()
             && self.core.events.is_empty()
             && self.jobs.is_idle()
@@ -594,6 +618,7 @@ impl Streams {
         self.rebind_push_consumers(bus);
         self.wake_readers(bus);
         self.expire(bus);
+        self.close_consumers(bus);
         self.run_backlogs(bus);
         self.run_jobs(bus);
         self.run_consumers(bus);
@@ -616,6 +641,18 @@ impl Streams {
             self.apply(stream, bus, |stream, core, bus| stream.serve(consumer, core, bus));
         }
         self.core.ready.splice(..0, ready);
+    }
+
+    /// Closes consumers of stopped streams. They have their own budget, so that they cannot starve
+    /// deliveries.
+    fn close_consumers(&mut self, bus: &mut dyn MessageBus) {
+        let visited = self.core.visited.take();
+        while !self.core.is_budget_spent()
+            && let Some(stopped) = self.core.closing.pop()
+        {
+            self.operate(None, bus, |streams, bus| stopped.close(&mut streams.core, bus, 1));
+        }
+        self.core.end_own_budget(visited);
     }
 
     /// Runs expired timers. They have their own budget, so that they cannot starve deliveries.
@@ -697,11 +734,15 @@ impl Streams {
         self.bind_push_consumers(slots, bus);
     }
 
-    fn bind_push_consumers(&mut self, slots: Vec<(u32, u32)>, bus: &mut dyn MessageBus) {
+    fn bind_push_consumers(&mut self, slots: Vec<Slots>, bus: &mut dyn MessageBus) {
         self.core.spend_work(slots.len());
-        for (stream_slot, slot) in slots {
+        for (stream_slot, slot, id) in slots {
             self.apply(stream_slot, bus, |stream, core, bus| {
-                stream.consumers[slot].bind(core, bus, stream.log.account, stream_slot);
+                if let Some(consumer) = stream.consumers.get_mut(slot)
+                    && consumer.id == id
+                {
+                    consumer.bind(core, bus, stream.log.account, stream_slot);
+                }
             });
         }
     }

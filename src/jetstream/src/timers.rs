@@ -18,6 +18,9 @@ use ringmesh_ring::Time;
 
 use super::core::Timer;
 
+/// The most timers that fire in one turn.
+const DUE_MAX: usize = 1024;
+
 /// At most one timer per owner.
 #[derive(Debug, Default)]
 pub(crate) struct Timers {
@@ -60,10 +63,12 @@ impl Timers {
         }
     }
 
-    /// Appends the timers that are due at `now`.
+    /// Appends the timers that are due at `now`, until `due` has [`DUE_MAX`]. The other timers stay
+    /// overdue for the next turn.
     pub(crate) fn advance(&mut self, now: Time, due: &mut Vec<Timer>) {
         while let Some(&(at, timer)) = self.by_deadline.first()
             && at <= now
+            && due.len() < DUE_MAX
         {
             self.by_deadline.pop_first();
             let before = self.states.insert(timer, Phase::Fired);

@@ -155,14 +155,8 @@ impl Consumer {
             cluster: None,
             delivered: self.state.delivered,
             ack_floor: self.state.ack_floor,
-            num_ack_pending: self.state.pending_count(),
-            // `redelivered_count` includes the messages that have used up `max_deliver`. With a
-            // limit of 1, those were never redelivered.
-            num_redelivered: if self.config.max_deliver == 1 {
-                0
-            } else {
-                self.state.redelivered_count()
-            },
+            num_ack_pending: 0,
+            num_redelivered: 0,
             num_waiting: self.pulls.waiting.len(),
             num_pending: self.state.cursor.num_pending,
             push_bound,
@@ -171,6 +165,18 @@ impl Consumer {
             ts: Stamp(core.date()),
             priority_groups: self.config.priority_groups.iter().map(group).collect(),
         }
+        .with_unacked(self.state.pending_count(), self.state.redelivered_count())
+    }
+}
+
+impl ConsumerInfo<'_> {
+    /// Sets the numbers of pending and of redelivered messages.
+    pub(crate) const fn with_unacked(mut self, pending: usize, redelivered: usize) -> Self {
+        self.num_ack_pending = pending;
+        // `redelivered` includes the messages that have used up `max_deliver`. With a limit of 1,
+        // those were never redelivered.
+        self.num_redelivered = if self.config.max_deliver == 1 { 0 } else { redelivered };
+        self
     }
 }
 

@@ -240,9 +240,9 @@ impl ConsumerHandle<'_> {
     ) -> ApiResult {
         let (stream, core, slot) = self.parts()?;
         let consumer = &mut stream.consumers[slot];
-        let reset_seq = consumer.reset(seq, core.clocks());
-        consumer.log_state(core);
+        let (reset_seq, old_pages) = consumer.reset(core, &stream.log.messages, seq);
         consumer.wake(core, stream.log.slot);
+        stream.runner().delete_pages(core, old_pages);
         stream.runner().recount(core, slot);
         if seq > 0 {
             // Under interest retention, remove the skipped messages that no other consumer needs.

@@ -22,7 +22,6 @@ use super::messages::DeleteRequest;
 use super::{ApiResult, Completion, PAGE_BYTES, Page, Request, json_response};
 use crate::bus::MessageBus;
 use crate::consumer::Consumer;
-use crate::consumer::state::Change;
 use crate::consumer::table::Consumers;
 use crate::core::Core;
 use crate::error::{ApiError, BAD_REQUEST, SEALED};
@@ -32,6 +31,7 @@ use crate::operation::GatedBus;
 use crate::refusals;
 use crate::stream::Stream;
 use crate::stream::config::StreamConfig;
+use crate::stream::consumer_tasks::ConsumerTask;
 use crate::stream::messages::Messages;
 use crate::streams::Streams;
 
@@ -296,7 +296,7 @@ impl Streams {
             let is_selected = |consumer: &&Consumer| {
                 request.consumer.is_empty() || *consumer.name == *request.consumer
             };
-            let selected = stream.consumers.by_name().filter(is_selected);
+            let selected = stream.consumers.monitored().filter(is_selected);
             detail["consumer_detail"] = selected.map(info).collect();
         }
         Some(detail)
@@ -379,16 +379,9 @@ pub(super) fn complete_purge(
 ) -> ApiResult {
     let PurgeRequest { filter, .. } = json::read_optional_lenient(request.body)?;
     let purged = stream.tasks.purged;
-    let first = stream.messages.last_seq() + 1;
     if purged > 0 && !filter.is_empty() {
-        for consumer in stream.consumers.iter_mut() {
-            core.spend_work(1 + consumer.filters.len());
-            let is_covered = !consumer.filters.is_empty()
-                && consumer.filters.iter().all(|own| subject::covers(filter.as_bytes(), own));
-            if is_covered && consumer.state.is_drained() {
-                consumer.record(core, Change::Purged { first });
-            }
-        }
+        let task = ConsumerTask::SkipCovered { slot: 0, filter: filter.as_bytes().into() };
+        stream.runner().start_consumer_task(core, task);
     }
     json_response(&Purged { success: true, purged })
 }

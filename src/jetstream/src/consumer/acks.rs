@@ -5,6 +5,7 @@
 //! records the change, and returns what the stream has left to do (`Applied`).
 
 use std::borrow::Cow;
+use std::rc::Rc;
 use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
@@ -15,11 +16,12 @@ use ringmesh_routing::router::Delivered;
 
 use super::config::AckPolicy;
 use super::deliver::MessageAdvisory;
-use super::state::Change;
+use super::state::{Change, MESSAGES_PER_STEP};
 use super::{Consumer, StreamRef};
 use crate::bus::Destination;
 use crate::core::{Core, MESSAGE_VISITS};
 use crate::operation::GatedBus;
+use crate::stream::consumer_tasks::ConsumerTask;
 use crate::stream::log::MessageLog;
 use crate::time::{duration, nanos};
 
@@ -137,10 +139,18 @@ fn delay(text: &[u8]) -> Duration {
     std::str::from_utf8(text).ok().and_then(duration).unwrap_or_default()
 }
 
+/// The messages that an acknowledgement covers.
+#[derive(Default)]
+pub(crate) struct Acked {
+    /// The messages that the consumer no longer needs.
+    pub(crate) seqs: Vec<u64>,
+    /// The task that acknowledges the other messages, if they were too many for one step.
+    pub(crate) rest: Option<Box<ConsumerTask>>,
+}
+
 /// What an acknowledgement leaves for the stream to do.
 pub(crate) struct Applied<'a> {
-    /// The messages that the consumer no longer needs.
-    pub(crate) acked: Vec<u64>,
+    pub(crate) acked: Acked,
     /// The pull request of a `+NXT`.
     pub(crate) pull: Option<&'a [u8]>,
     /// If this acknowledgement is not for the message's latest delivery, a redelivery may still be
@@ -212,7 +222,7 @@ impl Consumer {
         let redelivered_up_to =
             (message.reply.is_some() && !is_last()).then_some(self.state.delivered.consumer_seq);
         let parent = log.stream_ref();
-        let (mut acked, at) = (Vec::new(), core.date());
+        let (mut acked, at) = (Acked::default(), core.date());
         match kind {
             AckKind::Ack | AckKind::Next(_) => {
                 self.sample(core, bus, parent, ack);
@@ -249,14 +259,24 @@ impl Consumer {
     }
 
     /// Applies an ACK or a TERM. Returns the messages that it covers.
-    fn acknowledge(&mut self, core: &mut Core, seq: u64, at: WallTime) -> Vec<u64> {
+    fn acknowledge(&mut self, core: &mut Core, seq: u64, at: WallTime) -> Acked {
         if self.config.ack_policy != AckPolicy::All {
             self.record(core, Change::Acked { seq, at });
-            return vec![seq];
+            return Acked { seqs: vec![seq], rest: None };
         }
-        let acked = self.state.unacked_up_to(seq);
-        self.record(core, Change::AckedUpTo { seq, at });
-        acked
+        self.acknowledge_up_to(core, seq, at)
+    }
+
+    /// Applies a cumulative acknowledgement of `seq`, as far as one step goes.
+    pub(crate) fn acknowledge_up_to(&mut self, core: &Core, seq: u64, at: WallTime) -> Acked {
+        let seqs = self.state.unacked_up_to(seq, MESSAGES_PER_STEP);
+        let reached = seqs.get(MESSAGES_PER_STEP - 1).copied().unwrap_or(seq);
+        core.spend_work(seqs.len() * MESSAGE_VISITS);
+        self.record(core, Change::AckedUpTo { seq: reached, at });
+        let rest = (reached < seq).then(|| {
+            Box::new(ConsumerTask::Acknowledge { consumer: Rc::clone(&self.name), seq, at })
+        });
+        Acked { seqs, rest }
     }
 
     /// Called before the stream removes a message. If the message is pending, queues an advisory
@@ -265,7 +285,7 @@ impl Consumer {
         let Some(pending) = self.state.pending(stream_seq) else { return false };
         let (deliveries, consumer_seq) =
             (self.state.delivery_count(stream_seq), pending.consumer_seq);
-        self.terminated.push(Terminated { deliveries, stream_seq, consumer_seq });
+        self.terminated.push_back(Terminated { deliveries, stream_seq, consumer_seq });
         true
     }
 
@@ -279,7 +299,7 @@ impl Consumer {
         stream_slot: u32,
     ) {
         let count = self.terminated.len().min(ADVISORIES_PER_TURN);
-        for &Terminated { deliveries, stream_seq, consumer_seq } in &self.terminated[..count] {
+        for &Terminated { deliveries, stream_seq, consumer_seq } in self.terminated.range(..count) {
             let consumer = &self.name;
             let ack =
                 AckSubject { stream: stream.name, consumer, deliveries, stream_seq, consumer_seq };
@@ -288,7 +308,9 @@ impl Consumer {
         }
         core.spend_work(count * MESSAGE_VISITS);
         self.terminated.drain(..count);
-        if !self.terminated.is_empty() {
+        if self.terminated.is_empty() {
+            self.terminated.shrink_to(ADVISORIES_PER_TURN);
+        } else {
             self.wake(core, stream_slot);
         }
     }

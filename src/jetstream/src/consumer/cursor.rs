@@ -70,26 +70,9 @@ impl Cursor {
         result
     }
 
-    /// Removes a message from the start list. Returns whether it was there.
-    pub(super) fn unlist(&mut self, seq: u64) -> bool {
-        !self.listed.is_empty() && self.edit_list(|listed| listed.remove(seq))
-    }
-
     /// The first sequence in the start list, or `next` if the list is empty.
     pub(super) fn start(&self) -> u64 {
         self.listed.first().unwrap_or(self.next)
-    }
-
-    /// Moves past `seq`, and drops every listed sequence up to `seq`.
-    ///
-    /// Dropping only `seq` would not do. A start list that is replayed from the log still contains
-    /// messages that have since been deleted, and no delivery would ever remove those.
-    pub(super) fn advance_past(&mut self, seq: u64) {
-        while let Some(first) = self.listed.first().filter(|first| *first <= seq) {
-            self.unlist(first);
-        }
-        self.next = self.next.max(seq.saturating_add(1));
-        self.skipped_from = None;
     }
 
     /// Handles a new matching message.
@@ -110,9 +93,8 @@ impl Cursor {
         self.has_passed_removal = true;
     }
 
-    /// Handles a purge of the whole stream.
+    /// Handles a purge of the whole stream. A task empties the start list before the next delivery.
     pub(super) fn on_purged(&mut self) {
-        self.edit_list(StartList::clear);
         self.has_passed_removal |= self.num_pending > 0;
         self.num_pending = 0;
         self.evicted = None;

@@ -27,6 +27,7 @@
 //!   reply subject is a copy.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ringmesh_auth::permissions::Principal;
@@ -36,6 +37,7 @@ use ringmesh_base::report::DeadLetterMetrics;
 use ringmesh_proto::headers;
 use ringmesh_ring::{Time, WallTime};
 use ringmesh_routing::router::Delivered;
+use ringmesh_storage::Partition;
 use serde::{Deserialize, Serialize};
 
 use super::Consumer;
@@ -170,10 +172,13 @@ impl DeadLetters {
         self.permit.resize(self.permit.amount() - letter.failure.memory_size());
     }
 
-    pub(super) fn clear(&mut self) {
-        while let Some(seq) = self.letters.keys().next().copied() {
-            self.remove(seq);
-        }
+    /// Forgets all letters. The shard of `partition` frees their memory over the next turns.
+    pub(super) fn discard(&mut self, partition: &Partition) {
+        partition.discard(std::mem::take(&mut self.letters));
+        partition.discard(std::mem::take(&mut self.queue));
+        self.in_flight.clear();
+        self.metrics.blocked = 0;
+        self.permit.resize(0);
     }
 
     pub(super) fn contains(&self, seq: u64) -> bool {
@@ -184,8 +189,8 @@ impl DeadLetters {
         self.letters.len()
     }
 
-    pub(super) fn save(&self, progress: &mut Progress) {
-        let letters = self.letters.iter();
+    pub(super) fn save(&self, seqs: RangeInclusive<u64>, progress: &mut Progress) {
+        let letters = self.letters.range(seqs);
         progress.failures = letters.map(|(seq, letter)| (*seq, letter.failure.clone())).collect();
     }
 
@@ -740,7 +745,7 @@ mod tests {
             }
             assert_eq!(dead.in_flight.len(), most);
         }
-        dead.clear();
+        dead.discard(&Partition::volatile(ringmesh_storage::PartitionId(1)));
         assert_eq!(quotas.used(AccountId::GLOBAL, Resource::FailureBytes), 0);
     }
 }

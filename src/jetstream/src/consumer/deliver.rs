@@ -21,6 +21,7 @@
 
 use std::borrow::Cow;
 use std::rc::Rc;
+use std::time::Duration;
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::AccountId;
@@ -38,6 +39,8 @@ use crate::bus::{Destination, PublishOutcome};
 use crate::core::{Core, MESSAGE_VISITS};
 use crate::operation::GatedBus;
 use crate::outbox::Outgoing;
+use crate::quotas::Resource;
+use crate::refusals;
 use crate::stream::bodies::{Evicted, LoadedMessage, Reader, Wait};
 use crate::stream::headers::{extend_headers, line};
 use crate::stream::log::MessageLog;
@@ -45,6 +48,9 @@ use crate::time::{span, stored_at};
 
 /// Messages that a consumer delivers before yielding.
 const DELIVERIES_PER_TURN: usize = 256;
+/// How often a consumer that lacks memory tries again. Any account on any shard can free memory,
+/// and nothing signals that.
+const MEMORY_RETRY: Duration = Duration::from_secs(1);
 
 /// Whether the delivery loop continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,6 +151,7 @@ impl Consumer {
             let (seq, consumer_seq, at) = (last.stream_seq, last.consumer_seq, last.last_active.0);
             self.log(core, Change::Advanced { seq, consumer_seq, at });
         }
+        self.checkpoint_if_due(core);
         Some(acked)
     }
 
@@ -252,6 +259,11 @@ impl Consumer {
         let pick = pick.map_err(|pending| self.park(core, log, pending.into()))?;
         let (seq, deliveries, stored) = match pick {
             Pick::Nothing => return Err(Flow::Stop),
+            Pick::OutOfMemory => {
+                refusals::note(core, log.account, Resource::PendingBytes);
+                core.arm(self.timer_key(log.slot), core.now + MEMORY_RETRY);
+                return Err(Flow::Stop);
+            }
             // Every remaining message waits for the acknowledgement of an earlier message of its
             // key. A client that acknowledges only complete batches would block itself, so its pull
             // request may have to end early.
@@ -486,7 +498,7 @@ impl Consumer {
             && self.config.is_ordered()
             && self.config.ack_policy == AckPolicy::None;
         (self.config.max_deliver > 0 && !is_ordered_pull)
-            || !self.state.redeliveries().is_empty()
+            || self.state.first_redelivery().is_some()
             || self.state.keys.is_some()
     }
 

@@ -271,6 +271,9 @@ impl HeldDeliveries {
         (account, consumers): (AccountId, &mut Consumers),
         status: &str,
     ) {
+        if self.queue.is_empty() {
+            return;
+        }
         let mut inboxes = BTreeMap::<Box<[u8]>, _>::new();
         while let Some((_, tag, message)) = self.queue.front() {
             if tag.sender.is_pull && !inboxes.contains_key(message.to.subject) {

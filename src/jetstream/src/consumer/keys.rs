@@ -22,15 +22,16 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, RangeInclusive};
 use std::rc::Rc;
 
-use ringmesh_storage::{Pending, Scan};
+use ringmesh_storage::{Partition, Pending, Scan};
 
 use super::options::OrderBy;
 use super::state::{Change, Progress};
 use super::{Consumer, Pick};
 use crate::core::{Core, MESSAGE_VISITS};
-use crate::quotas::{CONSUMER_BYTES_MAX, Permit, Resource, STORED_COPIES};
+use crate::quotas::{Permit, Resource, STORED_COPIES};
 use crate::stream::bodies::Wait;
 use crate::stream::filters::any_matches;
 use crate::stream::log::MessageLog;
@@ -39,6 +40,9 @@ use crate::stream::scan::SEARCH_EFFORT_MAX;
 
 /// The messages that the cursor skips in one step.
 const SKIPPED_PER_STEP: usize = 256;
+/// The most memory, by [`key_size`], of the busy keys in a page, and likewise of its backlogs. That
+/// is 64 keys of 36 bytes.
+const PAGE_BYTES_MAX: usize = 32 << 10;
 
 /// A stream sequence and a key.
 pub(crate) type KeyAt = (u64, Rc<[u8]>);
@@ -114,6 +118,9 @@ pub(super) struct Keys {
     /// The keys whose first skipped message is not known yet, and where to continue searching for
     /// it.
     searches: BTreeMap<Rc<[u8]>, u64>,
+    /// After a purge or a change of filters, every backlog needs a new search. The backlogs from
+    /// this bound on have yet to be added to `searches`.
+    outdated: Option<Bound<KeyAt>>,
     permit: Permit,
 }
 
@@ -127,6 +134,7 @@ impl Keys {
             backlogs: BTreeSet::new(),
             deliverable: BTreeSet::new(),
             searches: BTreeMap::new(),
+            outdated: None,
             permit: account.sibling(Resource::KeyBytes),
         }
     }
@@ -214,17 +222,24 @@ impl Keys {
 
     /// Handles a purge of the messages below `first`.
     pub(super) fn on_purged(&mut self, first: u64) {
-        while let Some((_, key)) = self.backlogs.first().filter(|(from, _)| *from < first).cloned()
-        {
-            self.update(&key, |state| state.backlog = Some(Backlog::unsearched(first)));
+        if self.first_skipped().is_some_and(|from| from < first) {
+            self.outdated = Some(Bound::Unbounded);
         }
     }
 
     /// Handles an update of the consumer's filters, which changes the messages of each backlog.
     pub(super) fn on_new_filters(&mut self) {
-        for (from, key) in self.backlogs.clone() {
-            self.search_from(&key, from);
-        }
+        self.outdated = Some(Bound::Unbounded);
+    }
+
+    /// Schedules the search of one outdated backlog. Returns false if none was left.
+    fn schedule_outdated(&mut self) -> bool {
+        let Some(bound) = self.outdated.take() else { return false };
+        let next = self.backlogs.range((bound, Bound::Unbounded)).next().cloned();
+        let Some((from, key)) = next else { return false };
+        self.search_from(&key, from);
+        self.outdated = Some(Bound::Excluded((from, key)));
+        true
     }
 
     /// Handles the removal of a matching message below the cursor. Returns whether the cursor had
@@ -265,31 +280,61 @@ impl Keys {
             // The key is new and needs quota. A consumer without busy keys may exceed the quota by
             // one key, because no acknowledgement would come to wake it.
             None => {
-                let bytes = self.permit.amount() + key_size(key);
-                self.held.is_empty() || (bytes <= CONSUMER_BYTES_MAX && self.permit.allows(bytes))
+                self.held.is_empty() || self.permit.allows(self.permit.amount() + key_size(key))
             }
         }
     }
 
     pub(super) fn has_searches(&self) -> bool {
-        !self.searches.is_empty()
+        !self.searches.is_empty() || self.outdated.is_some()
     }
 
-    /// The number of entries that [`save`](Self::save) writes.
+    /// The number of entries that [`save`](Self::save) writes. A long key counts as several.
     pub(super) fn state_len(&self) -> usize {
-        self.held.len() + self.backlogs.len()
+        (self.held.len() + self.backlogs.len()).max(self.permit.amount() / 1024)
     }
 
-    pub(super) fn save(&self, progress: &mut Progress) {
-        progress.held_keys = self.held.iter().map(|(seq, key)| (*seq, Rc::clone(key))).collect();
-        progress.backlogs = self.backlogs.iter().cloned().collect();
+    /// Adds the keys of the messages in `seqs`, and the backlogs that begin there, to a checkpoint.
+    pub(super) fn save(&self, seqs: RangeInclusive<u64>, progress: &mut Progress) {
+        let backlogs = self.backlogs_from(*seqs.start());
+        progress.backlogs = backlogs.take_while(|(from, _)| from <= seqs.end()).cloned().collect();
+        progress.held_keys =
+            self.held.range(seqs).map(|(seq, key)| (*seq, Rc::clone(key))).collect();
     }
 
-    /// Replaces the state with the keys in a checkpoint.
-    pub(super) fn restore(&mut self, progress: &Progress) {
-        *self = Self::new(self.order_by, &self.permit);
+    /// The first sequence after `start` for whose key a page that begins at `start` has no room.
+    pub(super) fn page_end(&self, start: u64) -> Option<u64> {
+        let overflow = || {
+            let mut bytes = 0;
+            move |(seq, key): (&u64, &Rc<[u8]>)| {
+                bytes += key_size(key);
+                (bytes > PAGE_BYTES_MAX && *seq > start).then_some(*seq)
+            }
+        };
+        let held = self.held.range(start..).find_map(overflow());
+        let mut backlogs = self.backlogs_from(start).map(|(from, key)| (from, key));
+        held.into_iter().chain(backlogs.find_map(overflow())).min()
+    }
+
+    fn backlogs_from(&self, seq: u64) -> impl Iterator<Item = &KeyAt> {
+        self.backlogs.range((seq, Rc::default())..)
+    }
+
+    /// Forgets all keys. The shard of `partition` frees their memory over the next turns.
+    pub(super) fn discard(&mut self, partition: &Partition) {
+        let old = std::mem::replace(self, Self::new(self.order_by, &self.permit));
+        partition.discard(old.states);
+        partition.discard(old.held);
+        partition.discard(old.consumer_seqs);
+        partition.discard(old.backlogs);
+        partition.discard(old.deliverable);
+        partition.discard(old.searches);
+    }
+
+    /// Adds the keys in a checkpoint.
+    pub(super) fn extend(&mut self, progress: &Progress) {
         let pending = progress.pending.iter();
-        self.consumer_seqs = pending.map(|(seq, consumer_seq, _)| (*consumer_seq, *seq)).collect();
+        self.consumer_seqs.extend(pending.map(|(seq, consumer_seq, _)| (*consumer_seq, *seq)));
         for (seq, key) in &progress.held_keys {
             let key = self.update(key, |state| state.unacked += 1);
             self.held.insert(*seq, key);
@@ -392,10 +437,14 @@ impl Consumer {
     /// Takes one step in the search for the first message of a backlog. Returns false if no backlog
     /// needs a search.
     fn search_backlog(&mut self, core: &mut Core, messages: &Messages) -> Result<bool, Pending> {
+        if self.state.keys.as_mut().is_some_and(|keys| keys.schedule_outdated()) {
+            core.spend_work(8 * MESSAGE_VISITS);
+            return Ok(true);
+        }
         let Some(keys) = &self.state.keys else { return Ok(false) };
         let Some((key, from)) = keys.searches.first_key_value() else { return Ok(false) };
         let key = Rc::clone(key);
-        core.spend_work(MESSAGE_VISITS);
+        core.spend_work(8 * MESSAGE_VISITS);
         // Skipped messages are below the cursor, and count in `num_pending` (the undelivered
         // messages). Otherwise there is nothing to find.
         let scanned = if *from < self.state.cursor.next && self.state.cursor.num_pending > 0 {
@@ -482,15 +531,6 @@ mod tests {
                 );
             }
         }
-    }
-
-    #[test]
-    fn keys_fit_into_a_value_of_the_table_however_much_memory_there_is() {
-        let account = Quotas::default().charge(AccountId::GLOBAL, Resource::KeyBytes, 0);
-        let mut keys = Keys::new(OrderBy::Subject, &account);
-        keys.acquire(b"a", 1, 1);
-        keys.permit.resize(CONSUMER_BYTES_MAX - key_size(b"b"));
-        assert!(keys.is_available(b"b") && !keys.is_available(b"bb"));
     }
 
     #[test]

@@ -14,7 +14,9 @@ use serde::Serialize;
 
 use super::acks::stream_tokens;
 use super::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use super::pages::PageSet;
 use super::persist::Persistence;
+use super::state::Revision;
 use super::table::Consumers;
 use super::{Consumer, StreamRef};
 use crate::bus::{Destination, Subscription};
@@ -45,6 +47,10 @@ pub(crate) struct Updated {
     pub(crate) needs_recount: bool,
     /// The previous filters, if they have changed.
     pub(crate) old_filters: Option<Vec<Box<[u8]>>>,
+    /// What the pending messages need.
+    pub(crate) revisions: Vec<Revision>,
+    /// The pages to delete, if the update has reset the consumer.
+    pub(crate) old_pages: Option<PageSet>,
 }
 
 impl Consumers {
@@ -121,6 +127,28 @@ impl Consumers {
         self.attach(consumer)
     }
 
+    /// Opens the consumers that the stream has so far.
+    pub(crate) fn open_all(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, log: &MessageLog) {
+        if self.is_loading || !self.is_empty() {
+            self.subscribe_to_acks(core, bus, log);
+        }
+        self.unopened = self.by_name().map(|consumer| consumer.slot).collect();
+        self.open_loaded(core, bus, log);
+    }
+
+    /// Opens the consumers that have been loaded since, unless the stream does not serve.
+    pub(crate) fn open_loaded(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        log: &MessageLog,
+    ) {
+        let slots = std::mem::take(&mut self.unopened);
+        if self.is_open() {
+            slots.into_iter().for_each(|slot| self.open(core, bus, log, slot));
+        }
+    }
+
     /// Subscribes to the consumer's request subjects and starts push delivery if there is interest.
     pub(crate) fn open(
         &mut self,
@@ -187,14 +215,16 @@ impl Consumers {
         // `unbound` lists the push consumers whose deliver subject has no subscriber. The subject
         // may change, so take the consumer out; `bind` below checks for a subscriber again.
         core.unbound.remove(account, log.slot, consumer);
-        let old_filters = self.configure(slot, config);
+        let mut revisions = Vec::new();
+        let mut old_pages = None;
+        let old_filters = self.configure(slot, config, &mut revisions);
         let consumer = &mut self[slot];
         let is_reset = consumer.config.sourcing;
         if is_reset {
             // Redeliver what the sourcing stream has not acknowledged.
-            consumer.reset(0, core.clocks());
+            (_, old_pages) = consumer.reset(core, &log.messages, 0);
         } else if changes_subject {
-            consumer.state.redeliver_pending();
+            revisions.push(Revision::DeliverSubject);
             consumer.reset_flow_control();
         }
         consumer.bind(core, bus, account, log.slot);
@@ -207,24 +237,27 @@ impl Consumers {
         }
         consumer.log_state(core);
         self[slot].on_changed(core, log);
-        Ok(Updated { needs_recount: is_reset || old_filters.is_some(), old_filters })
+        let needs_recount = is_reset || old_filters.is_some();
+        Ok(Updated { needs_recount, old_filters, revisions, old_pages })
     }
 
-    /// Deletes a consumer from the stream. The caller must [`close`](Consumer::close) it.
+    /// Deletes a consumer from the stream. The caller must [`close`](Consumer::close) it, and
+    /// delete its pages.
     pub(crate) fn delete(
         &mut self,
         core: &mut Core,
         log: &MessageLog,
         slot: u32,
-    ) -> Option<Consumer> {
+    ) -> Option<(Consumer, Option<PageSet>)> {
         let mut consumer = self.detach(slot)?;
         core.unbound.remove(log.account, log.slot, &consumer);
         core.timers.cancel(consumer.timer_key(log.slot));
         // This only records the space that is freed on a full disk. A deletion is never refused.
         _ = resize_consumer(core, log, Some(&consumer.config), None);
-        consumer.log_deleted();
+        let pages = consumer.log_deleted();
+        consumer.state.discard(&log.messages);
         consumer.on_changed(core, log);
-        Some(consumer)
+        Some((consumer, pages))
     }
 }
 
@@ -239,7 +272,7 @@ impl Consumer {
 
     /// Unsubscribes a deleted consumer, fails its pull requests, and publishes the advisory.
     pub(crate) fn close(mut self, core: &mut Core, bus: &mut GatedBus<'_>, parent: StreamRef<'_>) {
-        self.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
+        self.unsubscribe(bus);
         for pull in self.pulls.waiting.drain(..) {
             let to = Destination::response(parent.account, &pull.reply);
             core.send_status_when_committed(bus, to, "409 Consumer Deleted", "");

@@ -21,6 +21,7 @@
 //! | [`Persistence`], [`Inboxes`] | what it has saved in the stream's key-value table |
 
 pub(super) mod acks;
+pub(super) mod closing;
 pub(super) mod config;
 mod cursor;
 pub(super) mod dead_letter;
@@ -30,8 +31,10 @@ pub(super) mod failover;
 pub(super) mod held;
 pub(crate) mod keys;
 pub(super) mod lifecycle;
+pub(super) mod load;
 pub(super) mod options;
 pub(super) mod pacing;
+pub(super) mod pages;
 pub(super) mod persist;
 pub(super) mod pull;
 pub(super) mod push;
@@ -43,10 +46,11 @@ mod start_list;
 pub(super) mod state;
 pub(super) mod table;
 
+use std::collections::VecDeque;
 use std::rc::Rc;
 
 use ringmesh_base::ids::{AccountId, SubscriptionId};
-use ringmesh_ring::{Clocks, Time, WallTime};
+use ringmesh_ring::{Time, WallTime};
 use ringmesh_storage::{Meta, Scan};
 use serde::{Deserialize, Serialize};
 
@@ -56,11 +60,12 @@ use self::failover::{Inboxes, PullSize};
 use self::held::Window;
 use self::options::Options;
 use self::pacing::Pace;
+use self::pages::PageSet;
 use self::persist::Persistence;
 use self::pull::Pulls;
 use self::push::Push;
-use self::state::{AckState, Change};
-use super::core::{Core, Timer};
+use self::state::{AckState, Change, MESSAGES_PER_STEP, Revision};
+use super::core::{Core, MESSAGE_VISITS, Timer};
 use super::json::Stamp;
 use super::outbox::Position;
 use super::quotas::Permit;
@@ -99,7 +104,7 @@ pub(crate) struct Consumer {
     pub(crate) filters: Vec<Box<[u8]>>,
     pub(crate) state: AckState,
     /// Unacknowledged messages that the stream has removed, until their advisories are sent.
-    terminated: Vec<Terminated>,
+    terminated: VecDeque<Terminated>,
     pub(crate) pulls: Pulls,
     inboxes: Inboxes,
     /// `None` unless it is an ordered consumer that has been pulled from.
@@ -159,6 +164,8 @@ pub(crate) enum Pick {
     /// With `order_by`: each remaining message must wait until an earlier message with the same key
     /// is acknowledged.
     Blocked,
+    /// The account's state has no room for another pending message.
+    OutOfMemory,
     /// Nothing can be delivered now.
     Nothing,
 }
@@ -183,7 +190,7 @@ impl Consumer {
             created: core.date(),
             state: AckState::new(&config, &options, &permit),
             options,
-            terminated: Vec::new(),
+            terminated: VecDeque::new(),
             pulls: Pulls::default(),
             inboxes: Inboxes::default(),
             largest_pull: None,
@@ -204,8 +211,8 @@ impl Consumer {
         }
     }
 
-    /// Applies a validated configuration, except for its filters.
-    fn configure(&mut self, config: ConsumerConfig) {
+    /// Applies a validated configuration, except for its filters and the returned revisions.
+    fn configure(&mut self, config: ConsumerConfig) -> Vec<Revision> {
         self.permit.resize(config.memory_size());
         self.options = Options::of(&config);
         let before = std::mem::replace(&mut *self.config, config);
@@ -213,7 +220,21 @@ impl Consumer {
             // The remaining delay was computed for the old rate.
             self.pace = Pace::default();
         }
-        self.state.configure(&self.config, &self.options);
+        self.state.configure(&self.config, &self.options)
+    }
+
+    /// Revises some of the pending messages at or after `from`. Returns the `from` of the next
+    /// step, or `None` at the end.
+    pub(crate) fn revise(&mut self, core: &Core, revision: Revision, from: u64) -> Option<u64> {
+        let next = (0..MESSAGES_PER_STEP).try_fold(from, |from, _| {
+            core.spend_work(2 * MESSAGE_VISITS);
+            self.state.revise(revision, from)?.checked_add(1)
+        });
+        // The next leader derives the other revisions from the configuration.
+        if revision == Revision::DeliverSubject {
+            self.checkpoint(core);
+        }
+        next
     }
 
     /// Applies a change and persists it.
@@ -222,10 +243,20 @@ impl Consumer {
         self.log(core, change);
     }
 
-    /// See [`AckState::reset`].
-    pub(crate) fn reset(&mut self, seq: u64, clocks: Clocks) -> u64 {
+    /// [Resets](AckState::reset) the state and persists it. Returns the new start sequence, and the
+    /// pages of the old state, which the caller must delete.
+    pub(crate) fn reset(
+        &mut self,
+        core: &Core,
+        messages: &Messages,
+        seq: u64,
+    ) -> (u64, Option<PageSet>) {
         self.reset_flow_control();
-        self.state.reset(seq, clocks)
+        let persistence = self.persistence.as_mut();
+        let pages = persistence.and_then(|persistence| persistence.abandon_pages(&mut self.state));
+        let start = self.state.reset(seq, messages, core.clocks());
+        self.checkpoint(core);
+        (start, pages)
     }
 
     /// Whether a pull request is waiting or a push subscriber is bound.
@@ -245,14 +276,31 @@ impl Consumer {
         self.config.pause_until.wall() > date
     }
 
-    /// Handles a purge of the whole stream. No unacknowledged message can be delivered again, so
-    /// all count as acknowledged.
-    fn on_purged(&mut self, core: &Core) {
-        for seq in self.state.pending_then_exhausted() {
+    /// One step of handling a purge of the messages below `first`. None of them can be delivered
+    /// again, so all count as acknowledged. Returns whether the consumer has reached `first`.
+    pub(crate) fn skip_purged(&mut self, core: &mut Core, stream: u32, first: u64) -> bool {
+        let mut dropped = 0;
+        while dropped < MESSAGES_PER_STEP
+            && let Some(seq) = self.state.first_tracked(0).filter(|seq| *seq < first)
+        {
             self.state.mark_acked(seq);
-            self.log_removed(core, seq);
+            self.state.unlist(seq);
+            dropped += 1;
         }
-        self.state.cursor.on_purged();
+        core.spend_work(2 * MESSAGE_VISITS * (1 + dropped));
+        if dropped > 0 {
+            self.checkpoint(core);
+        }
+        if dropped == MESSAGES_PER_STEP {
+            return false;
+        }
+        if self.state.ack_floor.stream_seq < first.saturating_sub(1) {
+            self.record(core, Change::Purged { first });
+        }
+        if self.has_demand() || self.state.has_own_work(core.now) {
+            self.wake(core, stream);
+        }
+        true
     }
 
     /// One step of dropping the consumer's state for messages that the stream no longer has.
@@ -280,8 +328,9 @@ impl Consumer {
                 self.log_removed(core, seq);
             }
             // A `last_per_subject` consumer may have selected the message at its start.
-            self.state.cursor.unlist(seq);
+            self.state.unlist(seq);
         }
+        self.checkpoint_if_due(core);
         Ok(seq.checked_add(1))
     }
 
@@ -300,7 +349,7 @@ impl Consumer {
         // `skipped_from` lets a change of filters move the cursor back over messages that did not
         // match. That is possible only until the next delivery.
         self.state.cursor.skipped_from = None;
-        if let Some(seq) = self.state.redeliveries().first().copied() {
+        if let Some(seq) = self.state.first_redelivery() {
             let Some(stored) = messages.get(seq)? else {
                 self.state.mark_acked(seq);
                 return Ok(Pick::Removed { seq });
@@ -320,8 +369,11 @@ impl Consumer {
             return Ok(Pick::Nothing);
         }
         // `max_ack_pending` is reached. That limits only first deliveries.
-        if self.state.is_full() {
+        if self.state.is_at_max_ack_pending() {
             return Ok(Pick::Nothing);
+        }
+        if self.state.lacks_memory() {
+            return Ok(Pick::OutOfMemory);
         }
         if self.state.keys.is_some() {
             return self.pick_by_key(core, messages);

@@ -6,6 +6,9 @@
 //! outnumber the entries of the state (or 256, if that is more), and then a new checkpoint replaces
 //! the value. With 1,000 pending messages, that is one checkpoint per 1,000 changes.
 //!
+//! A state with more than 4,096 entries keeps the lists of its checkpoint in
+//! [`pages`](super::pages). The second value then has only the position and up to 256 changes.
+//!
 //! A memory stream loses its table with its last replica. The definitions of its durable consumers
 //! are therefore also backed up in the catalog; see `Consumers::encode`.
 
@@ -19,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::config::{ConsumerConfig, DeliverPolicy};
 use super::dead_letter::Failure;
 use super::keys::KeyAt;
+use super::pages::{PageSet, Pages, Summary};
 use super::state::{AckState, Change, Progress};
 use super::table::Consumers;
 use super::{Consumer, SequencePair};
@@ -32,6 +36,8 @@ use crate::time::nanos;
 
 /// The fewest changes between two checkpoints.
 const CHANGES_MIN: usize = 256;
+/// A state with more entries than this moves into pages. It moves back at [`CHANGES_MIN`] entries.
+const UNPAGED_MAX: usize = 4096;
 /// Encoding this many bytes costs one subject visit.
 const BYTES_PER_VISIT: usize = 32;
 /// `Consumers::encode` stops once it has omitted this many definitions for lack of space.
@@ -41,37 +47,101 @@ const OMITTED_MAX: usize = 8;
 pub(crate) struct Persistence {
     pub(super) table: Partition,
     progress_key: Box<[u8]>,
-    /// The number of changes since the last checkpoint. `None` before the first checkpoint.
+    summary_key: Box<[u8]>,
+    /// `None` while the whole checkpoint fits into one value.
+    pages: Option<Pages>,
+    /// The number of changes since the last checkpoint. `None` until a checkpoint has been written
+    /// or loaded.
     changes: Option<usize>,
     scratch: Vec<u8>,
 }
 
 impl Persistence {
     pub(crate) fn new(table: &Partition, name: &str) -> Self {
-        let progress_key = Key::Progress(name).encode().into();
-        Self { table: table.clone(), progress_key, changes: None, scratch: Vec::new() }
+        Self {
+            table: table.clone(),
+            progress_key: Key::Progress(name).encode().into(),
+            summary_key: Key::Summary(name).encode().into(),
+            pages: None,
+            changes: None,
+            scratch: Vec::new(),
+        }
     }
 
     /// Persists a change that has been applied to `state`.
-    fn log(&mut self, core: &Core, state: &AckState, change: Change<'_>) {
+    fn log(&mut self, core: &Core, state: &mut AckState, change: Change<'_>) {
         // There is no checkpoint to append to yet. The first checkpoint will include this change.
         let Some(changes) = &mut self.changes else { return };
         *changes += 1;
-        // The interval grows with the state, so checkpoints add a constant cost per change.
-        if *changes > CHANGES_MIN.max(state.state_len()) {
+        // The interval grows with what a checkpoint rewrites, so checkpoints add a constant cost
+        // per change.
+        let is_due = match self.pages {
+            Some(_) => state.dirty_count().max(*changes) > CHANGES_MIN,
+            None => {
+                *changes > CHANGES_MIN.max(state.state_len()) || state.state_len() > UNPAGED_MAX
+            }
+        };
+        if is_due {
             return self.checkpoint(core, state);
         }
         self.scratch.clear();
         codec::append(&mut self.scratch, &change);
         self.table.extend(&self.progress_key, &self.scratch);
+        self.put_summary(state);
     }
 
-    fn checkpoint(&mut self, core: &Core, state: &AckState) {
-        let value = codec::encode(&Checkpoint::from(state.progress(core.clocks())));
-        core.spend_work(value.len() / BYTES_PER_VISIT);
-        self.table.put(&self.progress_key, &value);
+    fn checkpoint(&mut self, core: &Core, state: &mut AckState) {
+        if state.state_len() <= CHANGES_MIN
+            && let Some(set) = self.abandon_pages(state)
+        {
+            while set.delete_next(core, &self.table) {}
+        }
+        while self.write_new_page(core, state) {}
+        let progress = match &mut self.pages {
+            Some(pages) => {
+                pages.update(core, &self.table, state);
+                state.position()
+            }
+            None => state.progress(core.clocks()),
+        };
+        put_checkpoint(core, &self.table, &self.progress_key, progress);
+        self.put_summary(state);
         self.changes = Some(0);
     }
+
+    /// Writes one page of a state that has to move into pages. Returns false if none was left. The
+    /// pages become valid with the next checkpoint.
+    pub(super) fn write_new_page(&mut self, core: &Core, state: &mut AckState) -> bool {
+        if self.pages.is_none() && state.state_len() > UNPAGED_MAX {
+            self.pages = Some(Pages::create(&self.table));
+            state.start_tracking();
+        }
+        self.pages.as_mut().is_some_and(|pages| pages.write_next(core, &self.table, state))
+    }
+
+    /// Makes the pages obsolete, if there are any, and returns them for the caller to delete. A
+    /// checkpoint or the consumer's deletion must follow at once.
+    pub(super) fn abandon_pages(&mut self, state: &mut AckState) -> Option<PageSet> {
+        let pages = self.pages.take()?;
+        state.stop_tracking();
+        self.table.delete(&self.summary_key);
+        Some(pages.set)
+    }
+
+    fn put_summary(&mut self, state: &AckState) {
+        let Some(pages) = &self.pages else { return };
+        self.scratch.clear();
+        codec::append(&mut self.scratch, &Summary::new(pages.set, state));
+        self.table.put(&self.summary_key, &self.scratch);
+    }
+}
+
+/// Stores a checkpoint, or a page of a checkpoint, under `key`.
+pub(super) fn put_checkpoint(core: &Core, table: &Partition, key: &[u8], progress: Progress) {
+    let value = codec::encode(&Checkpoint::from(progress));
+    // A message takes about four bytes, and one visit.
+    core.spend_work(value.len() / 4);
+    table.put(key, &value);
 }
 
 impl ConsumerConfig {
@@ -102,7 +172,7 @@ impl Consumer {
     /// Persists a change that has been applied.
     pub(crate) fn log(&mut self, core: &Core, change: Change<'_>) {
         if let Some(persistence) = &mut self.persistence {
-            persistence.log(core, &self.state, change);
+            persistence.log(core, &mut self.state, change);
         }
     }
 
@@ -112,6 +182,49 @@ impl Consumer {
         self.log(core, Change::Acked { seq, at: self.state.ack_floor.last_active.0 });
     }
 
+    /// Persists all that has changed in the delivery state, including what no [`Change`] describes.
+    pub(super) fn checkpoint(&mut self, core: &Core) {
+        // Before the first checkpoint, the table does not have the consumer's definition.
+        if let Some(persistence) = self.persistence.as_mut().filter(|to| to.changes.is_some()) {
+            persistence.checkpoint(core, &mut self.state);
+        }
+    }
+
+    /// Must follow a change that is not logged, such as a removal from the start list. After a
+    /// million such changes, the next checkpoint would otherwise rewrite every page at once.
+    pub(super) fn checkpoint_if_due(&mut self, core: &Core) {
+        if self.state.dirty_count() > CHANGES_MIN {
+            self.checkpoint(core);
+        }
+    }
+
+    /// Loads the rest of the delivery state, after its `pages`. `num_pending` is not known yet.
+    pub(super) fn finish_loading(
+        &mut self,
+        core: &Core,
+        log: &MessageLog,
+        pages: Option<Pages>,
+    ) -> Result<(), InvalidState> {
+        if pages.is_some() {
+            self.state.start_tracking();
+        }
+        let changes = Some(self.load_progress(core, &log.messages)?);
+        let persistence = Persistence::new(&log.messages, &self.name);
+        self.persistence = Some(Persistence { pages, changes, ..persistence });
+        self.unpersist_ordered_if_failed(core, log);
+        Ok(())
+    }
+
+    /// Stops persisting an ordered consumer if the disk of the only replica has failed. Its next
+    /// change would never commit, and the responses to all later reads of the stream would wait for
+    /// that change.
+    pub(crate) fn unpersist_ordered_if_failed(&mut self, core: &Core, log: &MessageLog) {
+        if log.has_failed(core) && !log.commits.is_replicated && self.config.is_ordered() {
+            self.persistence = None;
+            self.state.stop_tracking();
+        }
+    }
+
     /// Persists the configuration and a checkpoint.
     pub(crate) fn log_state(&mut self, core: &Core) {
         let Some(persistence) = &mut self.persistence else { return };
@@ -119,12 +232,13 @@ impl Consumer {
         crate::json::write(&mut value, &*self.config);
         core.spend_work(value.len() / BYTES_PER_VISIT);
         persistence.table.put(&Key::Consumer(&self.name).encode(), &value);
-        persistence.checkpoint(core, &self.state);
+        persistence.checkpoint(core, &mut self.state);
     }
 
     /// Restores the delivery state. Returns the number of changes since its checkpoint.
     fn load_progress(&mut self, core: &Core, table: &Partition) -> Result<usize, InvalidState> {
         let value = table.value(&Key::Progress(&self.name).encode()).unwrap_or_default();
+        core.spend_work(value.len());
         let mut rest = &value[..];
         self.state.restore(codec::take::<Checkpoint>(&mut rest)?.into(), core.clocks());
         let mut changes = 0;
@@ -135,8 +249,13 @@ impl Consumer {
         Ok(changes)
     }
 
-    /// Decodes a consumer of a follower, for monitoring. Only the leader knows `num_pending`.
-    pub(crate) fn inspect(core: &mut Core, table: &Partition, name: &str) -> Option<Self> {
+    /// Describes a consumer of a follower, for monitoring. Only the leader knows `num_pending`.
+    pub(crate) fn inspect(
+        core: &mut Core,
+        table: &Partition,
+        stream: &str,
+        name: &str,
+    ) -> Option<serde_json::Value> {
         let value = table.value(&Key::Consumer(name).encode())?;
         let (created, config) = decode_definition(name, &value).ok()?;
         // `Consumer::new` needs a quota permit. This copy is only looked at, so it is charged 0
@@ -144,21 +263,28 @@ impl Consumer {
         let permit = core.quotas.charge(AccountId::SYSTEM, Resource::MetadataBytes, 0);
         let mut consumer = Self::new(core, "", 0, name, config, permit);
         consumer.created = created;
-        consumer.load_progress(core, table).ok()?;
-        consumer.state.cursor.num_pending = 0;
-        Some(consumer)
+        let info = if let Some(summary) = Summary::load(table, name).ok()? {
+            consumer.state.delivered = summary.delivered.into();
+            consumer.state.ack_floor = summary.ack_floor.into();
+            consumer.info(core, stream, false).with_unacked(summary.pending, summary.redelivered)
+        } else {
+            consumer.load_progress(core, table).ok()?;
+            consumer.info(core, stream, false)
+        };
+        Some(serde_json::json!(info))
     }
 
-    /// Deletes the consumer from the table.
-    pub(crate) fn log_deleted(&mut self) {
-        if let Some(Persistence { table, progress_key, .. }) = self.persistence.take() {
-            table.delete(&Key::Consumer(&self.name).encode());
-            table.delete(&progress_key);
-            table.delete(&Key::Inboxes(&self.name).encode());
-            if self.largest_pull.is_some() {
-                table.delete(&Key::LargestPull(&self.name).encode());
-            }
+    /// Deletes the consumer from the table, except for its pages, which the caller must delete.
+    pub(super) fn log_deleted(&mut self) -> Option<PageSet> {
+        let mut persistence = self.persistence.take()?;
+        let table = &persistence.table;
+        table.delete(&Key::Consumer(&self.name).encode());
+        table.delete(&persistence.progress_key);
+        table.delete(&Key::Inboxes(&self.name).encode());
+        if self.largest_pull.is_some() {
+            table.delete(&Key::LargestPull(&self.name).encode());
         }
+        persistence.abandon_pages(&mut self.state)
     }
 }
 
@@ -210,7 +336,9 @@ impl Consumers {
             })
             .ok()?;
         let name = name_of(&config).to_owned();
-        if self.slot_of(&name).is_some() {
+        // The stream may not have loaded all its consumers yet.
+        let is_stored = log.messages.value(&Key::Consumer(&name).encode()).is_some();
+        if is_stored || self.slot_of(&name).is_some() {
             return None;
         }
         if config.sourcing {
@@ -230,38 +358,24 @@ impl Consumers {
         Some(slot)
     }
 
-    /// Stops persisting ordered consumers if the disk of the only replica has failed. Their next
-    /// change would never commit, and the responses to all later reads of the stream would wait for
-    /// it.
-    pub(crate) fn unpersist_ordered_if_failed(&mut self, core: &Core, log: &MessageLog) {
-        if log.has_failed(core) && !log.commits.is_replicated {
-            for consumer in self.iter_mut() {
-                if consumer.config.is_ordered() {
-                    consumer.persistence = None;
-                }
-            }
-        }
-    }
-
-    /// Adds a consumer from its value in the table. Its `num_pending` is not known yet.
-    pub(crate) fn load(
+    /// Adds a consumer from its value in the table, without its delivery state. Returns its slot.
+    pub(super) fn load_definition(
         &mut self,
         core: &mut Core,
         log: &MessageLog,
         name: &str,
         value: &[u8],
-    ) -> Result<(), InvalidState> {
+    ) -> Result<u32, InvalidState> {
         let (created, config) = decode_definition(name, value)?;
         let slot = self.insert(core, log, name, config);
         let consumer = &mut self[slot];
         consumer.created = created;
-        let changes = consumer.load_progress(core, &log.messages)?;
         // The consumer is in the table, so keep persisting it, even if this server would not
         // persist a new consumer with the same configuration.
-        let persistence = Persistence::new(&log.messages, name);
-        consumer.persistence = Some(Persistence { changes: Some(changes), ..persistence });
+        consumer.persistence = Some(Persistence::new(&log.messages, name));
         consumer.take_over(core);
-        Ok(())
+        consumer.unpersist_ordered_if_failed(core, log);
+        Ok(slot)
     }
 }
 
@@ -286,10 +400,10 @@ fn decode_definition(
 /// The lists of numbers can be long, and neighbouring rows are similar. Each number is therefore
 /// stored as its wrapping difference from the row before, which mostly takes one byte.
 #[derive(Serialize, Deserialize)]
-struct Checkpoint {
+pub(super) struct Checkpoint {
     next: u64,
-    delivered: [u64; 3],
-    ack_floor: [u64; 3],
+    delivered: StoredPair,
+    ack_floor: StoredPair,
     listed: Vec<[u64; 1]>,
     pending: Vec<[u64; 3]>,
     deliveries: Vec<[u64; 2]>,
@@ -302,15 +416,12 @@ struct Checkpoint {
 
 impl From<Progress> for Checkpoint {
     fn from(progress: Progress) -> Self {
-        let pair = |pair: SequencePair| {
-            [pair.consumer_seq, pair.stream_seq, pair.last_active.0.unix_nanos()]
-        };
         let keys =
             |keys: Vec<KeyAt>| keys.into_iter().map(|(seq, key)| (seq, key[..].into())).collect();
         Self {
             next: progress.next,
-            delivered: pair(progress.delivered),
-            ack_floor: pair(progress.ack_floor),
+            delivered: progress.delivered.into(),
+            ack_floor: progress.ack_floor.into(),
             listed: to_deltas(progress.listed, |seq| [seq]),
             pending: to_deltas(progress.pending, |(seq, consumer_seq, since)| {
                 [seq, consumer_seq, since.unix_nanos()]
@@ -327,18 +438,13 @@ impl From<Progress> for Checkpoint {
 
 impl From<Checkpoint> for Progress {
     fn from(stored: Checkpoint) -> Self {
-        let pair = |[consumer_seq, stream_seq, date]: [u64; 3]| SequencePair {
-            consumer_seq,
-            stream_seq,
-            last_active: Stamp::from_unix_nanos(date),
-        };
         let keys = |keys: Vec<(u64, Box<[u8]>)>| {
             keys.into_iter().map(|(seq, key)| (seq, key.into())).collect()
         };
         Self {
             next: stored.next,
-            delivered: pair(stored.delivered),
-            ack_floor: pair(stored.ack_floor),
+            delivered: stored.delivered.into(),
+            ack_floor: stored.ack_floor.into(),
             listed: from_deltas(stored.listed, |[seq]| seq),
             pending: from_deltas(stored.pending, |[seq, consumer_seq, since]| {
                 (seq, consumer_seq, WallTime::from_unix_nanos(since))
@@ -352,6 +458,22 @@ impl From<Checkpoint> for Progress {
             backlogs: keys(stored.backlogs),
             failures: stored.failures,
         }
+    }
+}
+
+/// The stored form of a [`SequencePair`].
+#[derive(Serialize, Deserialize)]
+pub(super) struct StoredPair([u64; 3]);
+
+impl From<SequencePair> for StoredPair {
+    fn from(pair: SequencePair) -> Self {
+        Self([pair.consumer_seq, pair.stream_seq, pair.last_active.0.unix_nanos()])
+    }
+}
+
+impl From<StoredPair> for SequencePair {
+    fn from(StoredPair([consumer_seq, stream_seq, date]): StoredPair) -> Self {
+        Self { consumer_seq, stream_seq, last_active: Stamp::from_unix_nanos(date) }
     }
 }
 

@@ -51,9 +51,9 @@ pub(crate) struct Push {
 #[derive(Debug, Default)]
 pub(crate) struct Unbound(BTreeMap<AccountId, BTreeMap<Box<[u8]>, BTreeSet<Slots>>>);
 
-/// A stream's index in the shard's table of streams, and a consumer's index in that stream's table
-/// of consumers.
-type Slots = (u32, u32);
+/// A stream's slot, a consumer's slot in that stream, and the consumer's unique id. The consumer
+/// may be [closing](super::closing), and another consumer may then have the same slots.
+pub(crate) type Slots = (u32, u32, u32);
 
 impl Unbound {
     /// The consumers that deliver to `subject`.
@@ -77,7 +77,7 @@ impl Unbound {
     fn insert(&mut self, account: AccountId, stream: u32, consumer: &Consumer) {
         let subject = consumer.config.deliver_subject.as_bytes().into();
         let subjects = self.0.entry(account).or_default();
-        subjects.entry(subject).or_default().insert((stream, consumer.slot));
+        subjects.entry(subject).or_default().insert((stream, consumer.slot, consumer.id));
     }
 
     /// Removes a consumer, if present. Call it before its deliver subject changes.
@@ -85,7 +85,7 @@ impl Unbound {
         let subject = consumer.config.deliver_subject.as_bytes();
         if let Some(subjects) = self.0.get_mut(&account)
             && let Some(consumers) = subjects.get_mut(subject)
-            && consumers.remove(&(stream, consumer.slot))
+            && consumers.remove(&(stream, consumer.slot, consumer.id))
             && consumers.is_empty()
         {
             subjects.remove(subject);

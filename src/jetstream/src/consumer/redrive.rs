@@ -58,13 +58,15 @@ impl Redrive {
         consumer: &mut Consumer,
         messages: &Messages,
     ) -> Result<ControlFlow<Redriven>, Pending> {
-        let candidates = self.named.as_ref().unwrap_or_else(|| consumer.state.exhausted());
-        // Look at named messages even when `max_ack_pending` is reached, to count how many remain.
-        let may_continue = self.named.is_some() || !consumer.state.is_full();
-        let next = if may_continue { candidates.range(self.from..).next().copied() } else { None };
+        let next = match &self.named {
+            // Look at named messages even when the consumer is full, to count how many remain.
+            Some(named) => named.range(self.from..).next().copied(),
+            None if consumer.state.is_full() => None,
+            None => consumer.state.first_exhausted(self.from),
+        };
         let Some(seq) = next else {
             if self.named.is_none() {
-                self.result.remaining = consumer.state.exhausted().len();
+                self.result.remaining = consumer.state.exhausted_count();
             }
             return Ok(ControlFlow::Break(self.result));
         };
@@ -91,7 +93,7 @@ impl Redrive {
             self.result.remaining += 1;
             return;
         }
-        if !consumer.state.exhausted().contains(&seq) && !consumer.has_finished(core, stored) {
+        if !consumer.state.is_exhausted(seq) && !consumer.has_finished(core, stored) {
             return;
         }
         let keys = consumer.state.keys.as_ref();
@@ -141,8 +143,7 @@ impl Consumer {
         }
         // A message whose last allowed delivery got a NAK stays queued until a worker pulls. Mark
         // such messages as exhausted now, so that the redrive finds them.
-        core.spend_work(self.state.redeliveries().len());
-        let queued = self.state.redeliveries().iter().copied();
+        let queued = self.state.redeliveries().inspect(|_| core.spend_work(1));
         let spent: Vec<u64> =
             queued.filter(|seq| self.state.has_reached_max_deliver(*seq)).collect();
         let parent = log.stream_ref();

@@ -48,6 +48,8 @@ enum Goal {
     /// Move the cursor back to the first matching message, in place of a start list. This is the
     /// number of matches so far.
     AllMatches(u64),
+    /// Persist the new consumer. A long start list takes a step for each of its pages.
+    Persist,
 }
 
 /// An insertion into a start list is charged as much work as visiting this many subjects.
@@ -96,10 +98,10 @@ impl Seek {
                 let next = consumer.drop_if_missing(core, messages, from)?;
                 self.goal = next.map_or(Goal::Count(0), Goal::Reconcile);
             }
+            Goal::Persist => return Ok(persist(core, consumer)),
             Goal::Count(_) if needs_no_scan => {
                 self.goal = Goal::Count(messages.count_from(consumer.state.cursor.next)?);
-                self.finish(core, consumer);
-                return Ok(ControlFlow::Break(()));
+                return Ok(self.finish(core, consumer));
             }
             Goal::Count(_) | Goal::Last(_) | Goal::LastPerSubject | Goal::AllMatches(_)
                 if self.scan.is_done() =>
@@ -111,8 +113,7 @@ impl Seek {
                     let first = self.first.filter(|first| *first < messages.last_seq());
                     consumer.state.cursor.next = consumer.state.cursor.next.max(first.unwrap_or(0));
                 }
-                self.finish(core, consumer);
-                return Ok(ControlFlow::Break(()));
+                return Ok(self.finish(core, consumer));
             }
             Goal::Count(_) | Goal::Last(_) | Goal::LastPerSubject | Goal::AllMatches(_) => {
                 self.scan(consumer, messages)?;
@@ -160,32 +161,51 @@ impl Seek {
                     *count += state.count;
                     consumer.state.cursor.next = consumer.state.cursor.next.min(state.first);
                 }
-                Goal::Start | Goal::Reconcile(_) => unreachable!("these goals precede the scan"),
+                Goal::Start | Goal::Reconcile(_) | Goal::Persist => {
+                    unreachable!("these goals need no scan")
+                }
             }
             Ok(ControlFlow::Continue(()))
         });
         result.map(drop)
     }
 
-    fn finish(&self, core: &mut Core, consumer: &mut Consumer) {
+    fn finish(&mut self, core: &Core, consumer: &mut Consumer) -> ControlFlow<()> {
         let count = match self.goal {
             Goal::Count(count) | Goal::AllMatches(count) => count,
             Goal::Last(Some(last)) => {
                 consumer.state.cursor.next = last;
                 1
             }
-            Goal::Last(None) | Goal::LastPerSubject | Goal::Start | Goal::Reconcile(_) => 0,
+            Goal::Last(None)
+            | Goal::LastPerSubject
+            | Goal::Start
+            | Goal::Reconcile(_)
+            | Goal::Persist => 0,
         };
         consumer.state.cursor.num_pending = consumer.state.cursor.listed().len() as u64 + count;
         consumer.state.cursor.is_counted = true;
-        if self.is_new {
-            let start = consumer.state.cursor.start();
-            consumer.state.delivered =
-                SequencePair { stream_seq: start - 1, ..SequencePair::default() };
-            consumer.state.ack_floor = consumer.state.delivered;
-            consumer.log_state(core);
+        if !self.is_new {
+            return ControlFlow::Break(());
         }
+        let start = consumer.state.cursor.start();
+        consumer.state.delivered =
+            SequencePair { stream_seq: start - 1, ..SequencePair::default() };
+        consumer.state.ack_floor = consumer.state.delivered;
+        self.goal = Goal::Persist;
+        persist(core, consumer)
     }
+}
+
+/// Takes a step of [`Goal::Persist`].
+fn persist(core: &Core, consumer: &mut Consumer) -> ControlFlow<()> {
+    if let Some(persistence) = &mut consumer.persistence
+        && persistence.write_new_page(core, &mut consumer.state)
+    {
+        return ControlFlow::Continue(());
+    }
+    consumer.log_state(core);
+    ControlFlow::Break(())
 }
 
 impl Consumer {

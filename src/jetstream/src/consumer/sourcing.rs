@@ -8,8 +8,8 @@ use ringmesh_proto::headers;
 use ringmesh_routing::router::Delivered;
 
 use super::Consumer;
+use super::acks::Acked;
 use super::config::AckPolicy;
-use super::state::Change;
 use crate::core::Core;
 use crate::stream::headers::number;
 
@@ -20,17 +20,15 @@ impl Consumer {
         &mut self,
         core: &mut Core,
         message: &Delivered,
-    ) -> Option<Vec<u64>> {
+    ) -> Option<Acked> {
         if !self.push.as_mut()?.on_flow_response(&message.subject) {
             return None;
         }
         if self.config.ack_policy != AckPolicy::FlowControl {
-            return Some(Vec::new());
+            return Some(Acked::default());
         }
         let block = &message.body[..message.header_len as usize];
         let last = headers::value(block, b"Nats-Last-Stream").and_then(number).unwrap_or(0);
-        let acked = self.state.unacked_up_to(last);
-        self.record(core, Change::AckedUpTo { seq: last, at: core.date() });
-        Some(acked)
+        Some(self.acknowledge_up_to(core, last, core.date()))
     }
 }

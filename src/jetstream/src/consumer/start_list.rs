@@ -85,13 +85,9 @@ impl StartList {
     }
 }
 
-impl FromIterator<u64> for StartList {
-    fn from_iter<I: IntoIterator<Item = u64>>(seqs: I) -> Self {
-        let mut list = Self::default();
-        for seq in seqs {
-            list.insert(seq);
-        }
-        list
+impl Extend<u64> for StartList {
+    fn extend<I: IntoIterator<Item = u64>>(&mut self, seqs: I) {
+        seqs.into_iter().for_each(|seq| self.insert(seq));
     }
 }
 
@@ -132,7 +128,8 @@ mod tests {
 
     #[test]
     fn a_start_list_takes_a_few_bytes_per_key() {
-        let list: StartList = (0..50_000).map(|key| key * 5).collect();
+        let mut list = StartList::default();
+        list.extend((0..50_000).map(|key| key * 5));
         assert!(list.memory_size() < (3 + STORED_COPIES) * list.len());
     }
 }

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, IndexMut};
 use std::rc::Rc;
 
-use ringmesh_base::ids::SubscriptionId;
+use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_base::jetstream::AckFormat;
 use ringmesh_base::subject::Filter;
 use ringmesh_base::work;
@@ -25,17 +25,24 @@ use super::acks::stream_tokens;
 use super::config::ConsumerConfig;
 use super::held::Window;
 use super::pull::EXPIRED;
-use super::state::Change;
+use super::state::Revision;
 use crate::bus::{Destination, Subscription};
+use crate::codec::InvalidState;
 use crate::core::Core;
 use crate::operation::GatedBus;
 use crate::stream::config::Retention;
 use crate::stream::log::MessageLog;
-use crate::stream::messages::Messages;
+
+/// The cost of opening or closing a consumer, in subject visits.
+pub(crate) const CONSUMER_VISITS: usize = 160;
+/// This many consumers start and stop in the same step as their stream. Any others follow in later
+/// turns.
+pub(crate) const CONSUMERS_AT_ONCE: usize = 64;
 
 /// The consumer table of a stream.
 pub(crate) struct Consumers {
-    slots: Slab<Consumer>,
+    /// Boxed, so that the memory of a deleted consumer is freed although the slab never shrinks.
+    slots: Slab<Box<Consumer>>,
     by_name: BTreeMap<Rc<str>, u32>,
     /// Consumer slots by filter, allocated with the first filter. It is in a `RefCell` because a
     /// search needs the sublist's scratch buffers.
@@ -56,6 +63,13 @@ pub(crate) struct Consumers {
     /// Whether we have warned that some consumers are missing from the cluster's metadata. A
     /// clustered stream keeps its durable consumers' definitions there too, as far as they fit.
     pub(super) has_omitted: bool,
+    /// A [`Loader`](super::load::Loader) is at work, so consumers or their states may be missing.
+    pub(crate) is_loading: bool,
+    /// Why the loader has failed, until the stream is stopped.
+    pub(crate) load_error: Option<InvalidState>,
+    /// The consumers that the loader has added in this turn. Opening them takes the bus, which a
+    /// task does not have.
+    pub(super) unopened: Vec<u32>,
 }
 
 impl Consumers {
@@ -71,6 +85,9 @@ impl Consumers {
             seed,
             ack_subscriptions: Vec::new(),
             has_omitted: false,
+            is_loading: false,
+            load_error: None,
+            unopened: Vec::new(),
         }
     }
 
@@ -80,7 +97,7 @@ impl Consumers {
         consumer.slot = slot;
         consumer.window = Window::of(&consumer);
         self.by_name.insert(Rc::clone(&consumer.name), slot);
-        self.slots.insert(consumer);
+        self.slots.insert(Box::new(consumer));
         self.link(slot);
         slot
     }
@@ -90,21 +107,33 @@ impl Consumers {
         self.unlink(slot);
         let consumer = self.slots.remove(slot as usize);
         self.by_name.remove(&consumer.name);
-        Some(consumer)
+        Some(*consumer)
     }
 
-    /// Applies a validated configuration. Returns the previous filters if they have changed.
+    pub(super) fn detach_first(&mut self) -> Option<Consumer> {
+        self.detach(*self.by_name.values().next()?)
+    }
+
+    /// Moves all consumers to a new table. The subscriptions to acknowledgements stay here.
+    pub(super) fn take_all(&mut self) -> Self {
+        let ack_subscriptions = std::mem::take(&mut self.ack_subscriptions);
+        std::mem::replace(self, Self { ack_subscriptions, ..Self::new(self.seed) })
+    }
+
+    /// Applies a validated configuration. Returns the previous filters if they have changed, and
+    /// adds to `revisions` what the pending messages need.
     pub(super) fn configure(
         &mut self,
         slot: u32,
         config: ConsumerConfig,
+        revisions: &mut Vec<Revision>,
     ) -> Option<Vec<Box<[u8]>>> {
         if *self[slot].config == config {
             return None;
         }
         self.unlink(slot);
         let before = std::mem::replace(&mut self[slot].filters, config.filters());
-        self[slot].configure(config);
+        revisions.extend(self[slot].configure(config));
         self.link(slot);
         let consumer = &mut self[slot];
         if before == consumer.filters {
@@ -208,7 +237,17 @@ impl Consumers {
     }
 
     pub(crate) fn get_mut(&mut self, slot: u32) -> Option<&mut Consumer> {
-        self.slots.get_mut(slot as usize)
+        self.slots.get_mut(slot as usize).map(Box::as_mut)
+    }
+
+    /// Every consumer's slot is below this number.
+    pub(crate) fn slot_count(&self) -> usize {
+        self.slots.capacity()
+    }
+
+    /// Whether the stream has opened its consumers, and has not unsubscribed since.
+    pub(super) const fn is_open(&self) -> bool {
+        !self.ack_subscriptions.is_empty()
     }
 
     /// All consumers, sorted by name.
@@ -216,12 +255,18 @@ impl Consumers {
         self.by_name.values().map(|slot| &self[*slot])
     }
 
+    /// Like [`by_name`](Self::by_name), for monitoring. It omits consumers that are being loaded,
+    /// whose counters would seem to have gone back to 0.
+    pub(crate) fn monitored(&self) -> impl Iterator<Item = &Consumer> {
+        self.by_name().take_while(|_| !self.is_loading)
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Consumer> {
-        self.slots.iter().map(|(_, consumer)| consumer)
+        self.slots.iter().map(|(_, consumer)| &**consumer)
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Consumer> {
-        self.slots.iter_mut().map(|(_, consumer)| consumer)
+        self.slots.iter_mut().map(|(_, consumer)| &mut **consumer)
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -286,6 +331,7 @@ impl Consumers {
                     consumer.wake(core, stream);
                 }
             }
+            consumer.checkpoint_if_due(core);
             // Some work needs no waiting client, such as the search for a key's next message with
             // `order_by`.
             if consumer.state.has_own_work(core.now) {
@@ -294,27 +340,10 @@ impl Consumers {
         })
     }
 
-    /// Handles the removal of all messages.
-    pub(crate) fn on_cleared(&mut self, core: &mut Core, stream: u32) {
-        for consumer in self.iter_mut() {
-            consumer.on_purged(core);
-            if consumer.has_demand() {
-                consumer.wake(core, stream);
-            }
-        }
-    }
-
-    /// Moves the consumers that are behind the first message up to it, as nats-server does after a
-    /// purge.
-    pub(crate) fn skip_purged(&mut self, core: &mut Core, messages: &Messages) {
-        let first = messages.first_seq();
+    /// Handles the removal of all messages. [`Consumer::skip_purged`] must follow.
+    pub(crate) fn on_cleared(&mut self, core: &Core) {
         core.spend_work(self.len());
-        let last = first.saturating_sub(1);
-        for consumer in
-            self.iter_mut().filter(|consumer| consumer.state.ack_floor.stream_seq < last)
-        {
-            consumer.record(core, Change::Purged { first });
-        }
+        self.iter_mut().for_each(|consumer| consumer.state.cursor.on_purged());
     }
 
     /// Sets a consumer's `num_replicas` to the stream's if it is higher than the stream's, or if
@@ -345,7 +374,7 @@ impl Consumers {
         bus: &mut GatedBus<'_>,
         log: &MessageLog,
     ) {
-        if !self.ack_subscriptions.is_empty() {
+        if self.is_open() {
             return;
         }
         for format in [AckFormat::V1, AckFormat::V2] {
@@ -359,17 +388,15 @@ impl Consumers {
         }
     }
 
-    /// Removes the subscriptions of all consumers.
+    /// Unsubscribes from acknowledgements, and from the requests of the first consumers, because
+    /// the stream is about to stop. A pull request for another consumer waits until that consumer
+    /// [closes](super::closing).
     pub(crate) fn unsubscribe(&mut self, bus: &mut GatedBus<'_>) {
         self.ack_subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
-        for consumer in self.iter_mut() {
-            consumer.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
-            consumer.close_dead_letters();
-        }
+        self.iter_mut().take(CONSUMERS_AT_ONCE).for_each(|consumer| consumer.unsubscribe(bus));
     }
 
-    /// Ends waiting pull requests with `status`, and sends `status` to the mirrors and sources that
-    /// read the stream through a direct consumer.
+    /// Unsubscribes and [suspends](Consumer::suspend) all consumers, until they are opened again.
     pub(crate) fn suspend(
         &mut self,
         core: &mut Core,
@@ -378,17 +405,37 @@ impl Consumers {
         status: &str,
     ) {
         for consumer in self.iter_mut() {
-            // An ordered consumer hides a change of leader from its client, which sees an ordinary
-            // expiry instead.
-            let of_pulls = if consumer.hides(status) { EXPIRED } else { status };
-            while !consumer.pulls.waiting.is_empty() {
-                consumer.end_pull(core, bus, log.account, 0, of_pulls);
-            }
-            if consumer.config.direct && consumer.config.sourcing {
-                // The consumer ends with this leader, so its mirror or source must request another.
-                let to = consumer.config.deliver_subject.as_bytes();
-                core.send_status(bus, Destination::response(log.account, to), status, "");
-            }
+            consumer.unsubscribe(bus);
+            consumer.close_dead_letters();
+            consumer.suspend(core, bus, log.account, status);
+        }
+    }
+}
+
+impl Consumer {
+    pub(super) fn unsubscribe(&mut self, bus: &mut GatedBus<'_>) {
+        self.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
+    }
+
+    /// Ends waiting pull requests with `status`. A direct consumer sends `status` to its mirror or
+    /// source.
+    pub(super) fn suspend(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        account: AccountId,
+        status: &str,
+    ) {
+        // An ordered consumer hides a change of leader from its client, which sees an ordinary
+        // expiry instead.
+        let of_pulls = if self.hides(status) { EXPIRED } else { status };
+        while !self.pulls.waiting.is_empty() {
+            self.end_pull(core, bus, account, 0, of_pulls);
+        }
+        if self.config.direct && self.config.sourcing {
+            // The consumer ends with this leader, so its mirror or source must request another.
+            let to = self.config.deliver_subject.as_bytes();
+            core.send_status(bus, Destination::response(account, to), status, "");
         }
     }
 }

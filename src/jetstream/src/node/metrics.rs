@@ -76,7 +76,7 @@ fn consumers_page(ranges: &[(u64, Range<usize>)], ctx: &Context) -> MetricsPage 
     let children = ranges.iter().filter_map(|(group, range)| {
         let stream = ctx.streams.stream(GroupId(*group)).filter(|stream| !stream.is_reader)?;
         // Leave out `direct` consumers, the internal consumers through which mirrors read.
-        let listed = stream.consumers.by_name().filter(|consumer| !consumer.config.direct);
+        let listed = stream.consumers.monitored().filter(|consumer| !consumer.config.direct);
         let selected = listed.skip(range.start).take(range.len());
         let consumers = selected.map(|consumer| consumer_metrics(consumer, date)).collect();
         Some((*group, Children { consumers, sources: Vec::new() }))
@@ -307,7 +307,7 @@ fn children(stream: &Stream, limit: usize, core: &Core) -> Children {
         .take(limit)
         .map(|link| source_metrics(link, core.now))
         .collect();
-    let consumers = stream.consumers.by_name().filter(|consumer| !consumer.config.direct);
+    let consumers = stream.consumers.monitored().filter(|consumer| !consumer.config.direct);
     let consumers = consumers
         .take(limit - sources.len())
         .map(|consumer| consumer_metrics(consumer, core.date()));

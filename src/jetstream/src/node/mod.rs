@@ -593,7 +593,9 @@ impl JetStream {
     /// while the store is not writable, because the wait might never end there.
     #[must_use]
     pub fn is_recovered(&self) -> bool {
-        self.ctx.node.is_recovered()
+        // Until a consumer is loaded, its clients would get "no responders".
+        let is_loading = !self.is_clustered() && self.ctx.streams.is_loading_consumers();
+        self.ctx.node.is_recovered() && !is_loading
     }
 
     /// Hands this shard's leaderships to other servers, and takes no new ones.

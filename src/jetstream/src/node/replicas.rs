@@ -93,8 +93,8 @@ impl Replicas {
         let is_replicated = ctx.node.hosted(group).is_some_and(|hosted| hosted.replicas.len() > 1);
         let role = if is_replicated { Role::ReplicatedLeader } else { Role::Leader };
         let error = start(group, role, ctx, bus).err();
-        if let (Some(error), Some(assignment)) = (&error, ctx.node.hosted(group)) {
-            tracing::warn!("JetStream stream {assignment} is offline: {error}");
+        if let Some(error) = &error {
+            warn_offline(group, error, ctx);
         }
         ctx.streams.set_full(group, ctx.node.is_full(group));
         self.led.insert(group, Led { since: ctx.now, is_draining: false, error });
@@ -214,6 +214,7 @@ impl Replicas {
                 self.restored.extend(change_id.map(|change_id| (group, change_id)));
             }
             Event::ConsumersChanged(group) => self.consumer_backups.schedule(group, ctx),
+            Event::LoadFailed(group) => self.on_load_failed(group, ctx, bus),
             Event::RestoreFailed(group) => end_restore(group, false, ctx),
             Event::ReadBarrier { group, number } => match ctx.node.read_barrier(group) {
                 // A sole voter needs no confirmation.
@@ -225,6 +226,15 @@ impl Replicas {
                 None => {}
             },
         }
+    }
+
+    fn on_load_failed(&mut self, group: GroupId, ctx: &mut Context, bus: &mut dyn MessageBus) {
+        let error = ctx.with_streams(bus, |streams, bus| streams.stop_invalid(group, bus));
+        // The shard may have lost the leadership since the event.
+        let (Some(error), Some(led)) = (error, self.led.get_mut(&group)) else { return };
+        warn_offline(group, &error, ctx);
+        led.error = Some(error);
+        ctx.responses.fail(ctx.now, group, &mut ctx.transport);
     }
 
     pub(super) fn on_read_confirmed(
@@ -391,6 +401,12 @@ pub(super) fn start(
         definition.created = ctx.streams.core.date();
     }
     ctx.with_streams(bus, |streams, bus| streams.start(group, partition, definition, role, bus))
+}
+
+fn warn_offline(group: GroupId, error: &StartError, ctx: &Context) {
+    if let Some(assignment) = ctx.node.hosted(group) {
+        tracing::warn!("JetStream stream {assignment} is offline: {error}");
+    }
 }
 
 fn end_restore(group: GroupId, is_complete: bool, ctx: &mut Context) {

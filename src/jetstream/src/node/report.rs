@@ -293,8 +293,8 @@ fn follower_detail(
     }
     if request.consumers {
         let describe = |name: &String| {
-            let consumer = Consumer::inspect(&mut ctx.streams.core, &messages, name)?;
-            let mut info = json!(consumer.info(&ctx.streams.core, &assignment.name, false));
+            let mut info =
+                Consumer::inspect(&mut ctx.streams.core, &messages, &assignment.name, name)?;
             info["cluster"] = cluster.clone();
             Some(info)
         };

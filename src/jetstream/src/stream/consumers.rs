@@ -11,9 +11,10 @@ use ringmesh_auth::permissions::Principal;
 use ringmesh_routing::router::Delivered;
 
 use super::Stream;
+use super::consumer_tasks::ConsumerTask;
 use super::table::{Definition, Key};
 use crate::consumer::Announcement;
-use crate::consumer::acks::{AckSubject, Applied, confirmation, send_no_responders};
+use crate::consumer::acks::{AckSubject, Acked, Applied, confirmation, send_no_responders};
 use crate::consumer::config::{AckPolicy, ConsumerConfig, PriorityPolicy};
 use crate::consumer::lifecycle::Updated;
 use crate::core::Core;
@@ -46,8 +47,13 @@ impl Stream {
         slot: u32,
         config: ConsumerConfig,
     ) -> Result<(), ApiError> {
-        let Updated { needs_recount, old_filters } =
+        let Updated { needs_recount, old_filters, revisions, old_pages } =
             self.consumers.update(core, bus, &self.log, slot, config)?;
+        self.runner().delete_pages(core, old_pages);
+        for revision in revisions {
+            self.runner()
+                .start_consumer_task(core, ConsumerTask::Revise { slot, revision, from: 0 });
+        }
         if needs_recount {
             self.runner().recount(core, slot);
         }
@@ -61,7 +67,10 @@ impl Stream {
 
     /// Deletes a consumer, fails its pull requests and removes messages that only it retained.
     pub(crate) fn remove_consumer(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, slot: u32) {
-        let Some(mut consumer) = self.consumers.delete(core, &self.log, slot) else { return };
+        let Some((mut consumer, pages)) = self.consumers.delete(core, &self.log, slot) else {
+            return;
+        };
+        self.runner().delete_pages(core, pages);
         self.runner().release_matching(core, std::mem::take(&mut consumer.filters));
         consumer.close(core, bus, self.log.stream_ref());
     }
@@ -168,7 +177,7 @@ impl Stream {
         };
         let applied = self.consumers[slot].on_ack(core, bus, &self.log, ack, message);
         let Some(Applied { acked, pull, redelivered_up_to }) = applied else { return };
-        self.reaper().release(core, &acked);
+        self.on_acked(core, acked);
         // `+NXT` is both an acknowledgement and a pull request, and its reply subject is for the
         // messages.
         match (pull, &message.reply) {
@@ -177,6 +186,15 @@ impl Stream {
                 bus.reply(self.log.account, reply, &confirmation(message, redelivered_up_to));
             }
             (_, None) => {}
+        }
+    }
+
+    /// Releases acknowledged messages, and starts the rest of a large cumulative acknowledgement.
+    /// That task is persisted as an intent, so the confirmation need not wait for its end.
+    fn on_acked(&mut self, core: &mut Core, Acked { seqs, rest }: Acked) {
+        self.reaper().release(core, &seqs);
+        if let Some(task) = rest {
+            self.runner().start_consumer_task(core, *task);
         }
     }
 
@@ -189,7 +207,7 @@ impl Stream {
         message: &Delivered,
     ) {
         if let Some(acked) = self.consumers[slot].on_flow_message(core, message) {
-            self.reaper().release(core, &acked);
+            self.on_acked(core, acked);
             self.serve(slot, core, bus);
         }
     }

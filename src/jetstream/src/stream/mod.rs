@@ -26,6 +26,7 @@ pub(super) mod atomic_batch;
 pub(super) mod bodies;
 pub(super) mod commit;
 pub(super) mod config;
+pub(super) mod consumer_tasks;
 mod consumers;
 pub(super) mod contents;
 pub(super) mod counters;
@@ -67,6 +68,7 @@ use ringmesh_routing::router::fence;
 use ringmesh_storage::Partition;
 
 use self::atomic_batch::Batches;
+use self::consumer_tasks::ConsumerTask;
 use self::contents::Contents;
 use self::dedup::DedupWindow;
 use self::fast_batch::{FastBatches, is_fast};
@@ -80,6 +82,7 @@ use self::tasks::{Runner, Tasks};
 use super::bus::Subscription;
 use super::codec::InvalidState;
 use super::consumer::dead_letter::{self, strip_forged_hops};
+use super::consumer::load::Loader;
 use super::consumer::table::Consumers;
 use super::core::{Core, Event};
 use super::mirror::Sources;
@@ -240,18 +243,17 @@ impl Stream {
         Runner::new(contents, tasks)
     }
 
-    /// Loads the consumers and sources, and starts the tasks that load the rest.
+    /// Loads the sources and the first consumers, and starts the tasks that load the rest.
     pub(crate) fn load(&mut self, core: &mut Core) -> Result<(), InvalidState> {
         let table: Partition = self.log.messages.clone();
         let mut entries = Vec::new();
-        for prefix in [Key::Consumer(""), Key::Source(""), Key::LastMessageId] {
+        for prefix in [Key::Source(""), Key::LastMessageId] {
             table.for_each(&prefix.encode(), &mut |key, value| {
                 entries.push((key.to_vec(), value.to_vec()));
             });
         }
         for (key, value) in entries {
             match Key::decode(&key) {
-                Some(Key::Consumer(name)) => self.consumers.load(core, &self.log, name, &value)?,
                 Some(Key::Source(key)) => {
                     self.log.source_tracker.update(key, SourceProgress::decode(&value)?);
                 }
@@ -259,6 +261,8 @@ impl Stream {
                 Some(_) | None => return Err(InvalidState::UnknownKey),
             }
         }
+        let loader = Loader::start(core, &self.log, &mut self.consumers)?;
+        self.runner().start_consumer_task(core, ConsumerTask::Load(Box::new(loader)));
         // `Intents` lists the bulk removals, such as purges, that an earlier leader has not
         // finished.
         self.runner().resume_tasks(core, &table.value(&Key::Intents.encode()).unwrap_or_default())
@@ -344,10 +348,7 @@ impl Stream {
             return;
         }
         self.subscribe(bus, core.options.requires_domain_prefix);
-        let slots: Vec<u32> = self.consumers.by_name().map(|consumer| consumer.slot).collect();
-        for slot in slots {
-            self.consumers.open(core, bus, &self.log, slot);
-        }
+        self.consumers.open_all(core, bus, &self.log);
         self.inputs.sources.start(core, bus, &self.log);
     }
 
@@ -429,7 +430,7 @@ impl Stream {
         before.into_iter().for_each(|id| bus.unsubscribe(id));
     }
 
-    /// Removes the subscriptions of the stream and its consumers.
+    /// Removes the subscriptions of the stream; see also [`Consumers::unsubscribe`].
     pub(crate) fn unsubscribe(&mut self, bus: &mut GatedBus<'_>) {
         self.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
         self.consumers.unsubscribe(bus);

@@ -57,6 +57,15 @@ pub(crate) enum Key<'a> {
     Consumer(&'a str),
     /// A checkpoint of a consumer's delivery state, and the changes since.
     Progress(&'a str),
+    /// The [page set](crate::consumer::pages) and the totals of a consumer with a large state.
+    Summary(&'a str),
+    /// The part of a consumer's checkpoint for the stream sequences from `start` on.
+    Page {
+        set: u64,
+        start: u64,
+    },
+    /// The number of the newest page set.
+    LastPageSet,
     /// The reply subjects of a consumer's pull requests that have heartbeats.
     Inboxes(&'a str),
     /// The largest pull request of an ordered consumer.
@@ -79,6 +88,8 @@ pub(crate) enum Key<'a> {
 /// The prefix of the keys of which there can be as many as there are messages. A stream loads them
 /// a few at a time.
 pub(super) const PER_MESSAGE: u8 = b'm';
+/// The prefix of [`Key::Page`].
+pub(crate) const PAGES: u8 = b'h';
 
 impl<'a> Key<'a> {
     pub(crate) fn encode(self) -> Vec<u8> {
@@ -93,6 +104,11 @@ impl<'a> Key<'a> {
             Self::RestoredEpoch => vec![b'r'],
             Self::Consumer(name) => named(b'c', name),
             Self::Progress(name) => named(b'p', name),
+            Self::Summary(name) => named(b'g', name),
+            Self::Page { set, start } => {
+                [&[PAGES][..], &set.to_be_bytes(), &start.to_be_bytes()].concat()
+            }
+            Self::LastPageSet => vec![b'o'],
             Self::Inboxes(name) => named(b'w', name),
             Self::LargestPull(name) => named(b'b', name),
             Self::Source(key) => named(b's', key),
@@ -116,6 +132,12 @@ impl<'a> Key<'a> {
             b"r" => Self::RestoredEpoch,
             [b'c', rest @ ..] => Self::Consumer(name(rest)?),
             [b'p', rest @ ..] => Self::Progress(name(rest)?),
+            [b'g', rest @ ..] => Self::Summary(name(rest)?),
+            [PAGES, rest @ ..] => {
+                let (set, start) = rest.split_at_checked(size_of::<u64>())?;
+                Self::Page { set: number(set)?, start: number(start)? }
+            }
+            b"o" => Self::LastPageSet,
             [b'w', rest @ ..] => Self::Inboxes(name(rest)?),
             [b'b', rest @ ..] => Self::LargestPull(name(rest)?),
             [b's', rest @ ..] => Self::Source(name(rest)?),
@@ -176,6 +198,8 @@ mod tests {
         let named = [
             Key::Consumer("a"),
             Key::Progress("a"),
+            Key::Summary("a"),
+            Key::Page { set: 1, start: 2 },
             Key::LargestPull("a"),
             Key::Source("a > >"),
             Key::SourceConsumer("a"),
@@ -187,6 +211,7 @@ mod tests {
             Key::Intents,
             Key::LastMessageId,
             Key::LastSkipped,
+            Key::LastPageSet,
             Key::RestoredEpoch,
         ];
         for key in named.into_iter().chain(numbered).chain(single) {

@@ -17,10 +17,12 @@ use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 use std::ops::ControlFlow;
 
 use ringmesh_base::subject;
+use ringmesh_ring::WallTime;
 use ringmesh_storage::{Partition, Pending};
 use serde::{Deserialize, Serialize};
 
 use super::config::{Discard, Retention};
+use super::consumer_tasks::ConsumerTask;
 use super::contents::{Contents, KEY_VISITS, StaleKeys};
 use super::gaps::GapScan;
 use super::headers::PublishHeaders;
@@ -32,6 +34,7 @@ use super::scan::{MessageScan, Scanned, SubjectScan};
 use super::select::{Query, Selected, Selection};
 use super::table::Key;
 use crate::codec::{self, InvalidState};
+use crate::consumer::pages::PageSet;
 use crate::consumer::redrive::{Redrive, Redriven};
 use crate::consumer::seek::Seek;
 use crate::core::{Core, MESSAGE_VISITS};
@@ -126,6 +129,7 @@ enum Task {
         slot: u32,
         redrive: Redrive,
     },
+    Consumers(ConsumerTask),
     Select(Selection),
     Gaps(GapScan),
     List {
@@ -176,7 +180,14 @@ impl Task {
             Self::Interest { .. } => Some(Intent::Interest),
             Self::Release(seqs) => Some(Intent::Release(seqs.iter().copied().collect())),
             Self::ApplyTtls(_) => Some(Intent::ApplyTtls),
-            Self::KeepAny(_)
+            Self::Consumers(ConsumerTask::SkipPurged { first, .. }) => {
+                Some(Intent::SkipPurged { first: *first })
+            }
+            Self::Consumers(ConsumerTask::Acknowledge { consumer, seq, at }) => {
+                Some(Intent::Acknowledge { consumer, seq: *seq, unix_nanos: at.unix_nanos() })
+            }
+            Self::Consumers(_)
+            | Self::KeepAny(_)
             | Self::Keep { .. }
             | Self::Load(_)
             | Self::Sweep(_)
@@ -198,6 +209,8 @@ enum Intent<'a> {
     Interest,
     Release(Vec<u64>),
     ApplyTtls,
+    SkipPurged { first: u64 },
+    Acknowledge { consumer: &'a str, seq: u64, unix_nanos: u64 },
 }
 
 fn scan_of(filter: &[u8], below: u64) -> MessageScan {
@@ -234,7 +247,7 @@ impl<'a> Runner<'a> {
             (b"", 0) if below == end => {
                 self.tasks.purged = self.take_all(core);
                 self.contents.log.messages.skip_to(seq.saturating_sub(1));
-                return self.contents.consumers.skip_purged(core, &self.contents.log.messages);
+                return self.skip_purged(core);
             }
             (_, 0) => Task::purge(filter, below),
             (b"", _) => Task::KeepAny(keep),
@@ -253,7 +266,7 @@ impl<'a> Runner<'a> {
             if let Some(keys) = self.contents.clear(core) {
                 self.start(core, Task::Sweep(keys));
             }
-            self.contents.consumers.on_cleared(core, self.contents.log.slot);
+            self.contents.consumers.on_cleared(core);
         }
         count
     }
@@ -292,6 +305,23 @@ impl<'a> Runner<'a> {
         let covers_all = self.contents.consumers.iter().any(|consumer| consumer.filters.is_empty());
         let filters = if covers_all { Vec::new() } else { filters.into_iter().cloned().collect() };
         self.release_matching(core, filters);
+    }
+
+    pub(crate) fn start_consumer_task(&mut self, core: &mut Core, task: ConsumerTask) {
+        self.start(core, Task::Consumers(task));
+    }
+
+    /// Moves the consumers that are behind the first message up to that message.
+    fn skip_purged(&mut self, core: &mut Core) {
+        let first = self.contents.log.messages.first_seq();
+        self.start_consumer_task(core, ConsumerTask::SkipPurged { slot: 0, first });
+    }
+
+    /// Deletes the obsolete pages of a consumer, if it had any.
+    pub(crate) fn delete_pages(&mut self, core: &mut Core, pages: Option<PageSet>) {
+        if let Some(set) = pages {
+            self.start_consumer_task(core, ConsumerTask::DeletePages(set));
+        }
     }
 
     /// Positions a new consumer according to its deliver policy, then persists it.
@@ -379,6 +409,17 @@ impl<'a> Runner<'a> {
                 Intent::Interest => Task::Interest { scan: scan_of(b"", u64::MAX) },
                 Intent::Release(seqs) => Task::Release(seqs.into()),
                 Intent::ApplyTtls => Task::ApplyTtls(0),
+                Intent::SkipPurged { first } => {
+                    Task::Consumers(ConsumerTask::SkipPurged { slot: 0, first })
+                }
+                Intent::Acknowledge { consumer, seq, unix_nanos } => {
+                    let at = WallTime::from_unix_nanos(unix_nanos);
+                    Task::Consumers(ConsumerTask::Acknowledge {
+                        consumer: consumer.into(),
+                        seq,
+                        at,
+                    })
+                }
             });
         }
         self.tasks.has_intents = !removals.is_empty();
@@ -390,9 +431,7 @@ impl<'a> Runner<'a> {
 
     /// Reconciles every consumer with the messages.
     pub(super) fn recount_all(&mut self, core: &mut Core) {
-        let slots: Vec<u32> =
-            self.contents.consumers.iter().map(|consumer| consumer.slot).collect();
-        slots.into_iter().for_each(|slot| self.reconcile(core, slot));
+        self.start_consumer_task(core, ConsumerTask::Reconcile { slot: 0, seek: None });
     }
 
     /// Drops a consumer's state of messages that are gone, and recomputes `num_pending`.
@@ -407,7 +446,14 @@ impl<'a> Runner<'a> {
     fn start(&mut self, core: &mut Core, mut task: Task) {
         // The order of purges does not matter, so a purge may run ahead of queued purges. That lets
         // each roll-up in a batch take effect at once.
-        let is_purge = |task: &Task| matches!(task, Task::Purge { .. } | Task::Sweep(_));
+        let is_purge = |task: &Task| {
+            matches!(
+                task,
+                Task::Purge { .. }
+                    | Task::Sweep(_)
+                    | Task::Consumers(ConsumerTask::SkipPurged { .. })
+            )
+        };
         let may_run =
             self.tasks.queue.front().is_none_or(|first| is_purge(first) && is_purge(&task));
         if !(may_run && self.advance(core, &mut task) == Ok(true)) {
@@ -515,6 +561,7 @@ impl<'a> Runner<'a> {
                 )?;
                 return Ok(flow.map_break(|result| self.tasks.redriven = result));
             }
+            Task::Consumers(task) => task.step(core, &mut self.contents)?,
             Task::Condition(filter, selection) => {
                 let is_done = selection.step(&self.contents.log.messages)?.is_break();
                 let last = selection.selected.seqs.last().copied().unwrap_or(0);
@@ -570,7 +617,7 @@ impl<'a> Runner<'a> {
                 // As in nats-server, a purge without a filter moves the consumers that are behind
                 // the new first message up to that message.
                 if filter.is_empty() && self.tasks.purged > 0 {
-                    self.contents.consumers.skip_purged(core, &self.contents.log.messages);
+                    self.skip_purged(core);
                 }
                 return Ok(true);
             }

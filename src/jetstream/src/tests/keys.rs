@@ -291,6 +291,7 @@ impl Server {
         let (stream, core) = (&mut jetstream.streams[0], &mut jetstream.core);
         let consumer = &mut stream.consumers[0];
         let state = ConsumerState::from(consumer.state.backup_progress(core.clocks()));
+        consumer.reset(core, &stream.log.messages, 0);
         consumer.state.restore_backup(state.into_exact().into(), core.clocks());
         consumer.log_state(core);
         consumer.wake(core, 0);

@@ -12,6 +12,7 @@ mod flow_control;
 mod full_disk;
 mod key_value;
 mod keys;
+mod large_consumers;
 mod model;
 mod pauses;
 pub(super) mod process;

@@ -178,8 +178,11 @@ fn a_backup_keeps_the_deadline_of_a_nak() {
     server.pull("C", 1);
     server.ack("C", 1, "-NAK 1h");
     let clocks = server.process.jetstream.core.clocks();
-    let consumer = &mut server.process.jetstream.streams[0].consumers[0];
+    let stream = &mut server.process.jetstream.streams[0];
+    let consumer = &mut stream.consumers[0];
     let deadline = consumer.state.next_deadline();
-    consumer.state.restore_backup(consumer.state.backup_progress(clocks), clocks);
+    let backup = consumer.state.backup_progress(clocks);
+    consumer.state.discard(&stream.log.messages);
+    consumer.state.restore_backup(backup, clocks);
     assert_eq!(consumer.state.next_deadline(), deadline);
 }

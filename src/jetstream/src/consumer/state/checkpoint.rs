@@ -3,10 +3,14 @@
 //!
 //! A checkpoint, `Progress`, is a complete copy of the state as plain lists. It has dates instead
 //! of monotonic deadlines, so that another server can restore it.
+//! Each list is ordered by stream sequence, so a large state can be copied and restored one range
+//! of sequences at a time; see [`pages`](crate::consumer::pages).
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ringmesh_ring::{Clocks, WallTime};
+use ringmesh_storage::Partition;
 
 use super::{AckState, Due, Pending};
 use crate::consumer::SequencePair;
@@ -16,6 +20,11 @@ use crate::time::past_time_at;
 
 /// The latest timestamp that nats-server can read.
 const BACKUP_DATE_MAX: WallTime = WallTime::from_unix_nanos(i64::MAX.unsigned_abs());
+/// The most unacknowledged messages in a page. An acknowledgement in random order rewrites a whole
+/// page, while each page costs the stream's table about 100 bytes beyond its contents.
+const PAGE_MESSAGES_MAX: usize = 64;
+/// The most sequences of a start list in a page. They are smaller, and leave in order.
+const PAGE_LISTED_MAX: usize = 1024;
 
 /// A checkpoint of a consumer's delivery state.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -58,28 +67,71 @@ impl AckState {
 
     /// Takes a checkpoint.
     pub(crate) fn progress(&self, clocks: Clocks) -> Progress {
-        let delayed = self.pending.iter().filter(|(_, pending)| pending.is_delayed);
-        let pending = self.pending.iter();
+        let Progress { next, delivered, ack_floor, .. } = self.position();
+        Progress { next, delivered, ack_floor, ..self.lists(0..=u64::MAX, clocks) }
+    }
+
+    /// A checkpoint without its lists.
+    pub(crate) fn position(&self) -> Progress {
+        let Self { delivered, ack_floor, .. } = *self;
+        Progress { next: self.cursor.next, delivered, ack_floor, ..Progress::default() }
+    }
+
+    /// The lists of a checkpoint for a range of stream sequences, without a position.
+    pub(crate) fn lists(&self, seqs: RangeInclusive<u64>, clocks: Clocks) -> Progress {
+        let from = *seqs.start();
+        let is_within = |seq: &u64| seq <= seqs.end();
+        let deliveries = self.deliveries.iter_from(from);
         let mut progress = Progress {
-            next: self.cursor.next,
-            listed: self.cursor.listed().iter_from(0).collect(),
-            delivered: self.delivered,
-            ack_floor: self.ack_floor,
-            pending: pending
-                .map(|(seq, open)| (*seq, open.consumer_seq, clocks.wall_at(open.since)))
-                .collect(),
-            deliveries: self.deliveries.iter().map(|(seq, count)| (*seq, *count)).collect(),
-            exhausted: self.exhausted.iter().copied().collect(),
-            delays: delayed.map(|(seq, open)| (*seq, open.delay())).collect(),
+            listed: self.cursor.listed().iter_from(from).take_while(is_within).collect(),
+            deliveries: deliveries.take_while(|(seq, _)| is_within(seq)).collect(),
+            exhausted: self.exhausted.keys_from(from).take_while(is_within).collect(),
             ..Progress::default()
         };
+        for (seq, open) in self.pending.iter_from(from).take_while(|(seq, _)| is_within(seq)) {
+            progress.pending.push((seq, open.consumer_seq, clocks.wall_at(open.since)));
+            if open.is_delayed {
+                progress.delays.push((seq, open.delay()));
+            }
+        }
         if let Some(keys) = &self.keys {
-            keys.save(&mut progress);
+            keys.save(seqs.clone(), &mut progress);
         }
         if let Some(dead) = &self.dead_letters {
-            dead.save(&mut progress);
+            dead.save(seqs, &mut progress);
         }
         progress
+    }
+
+    /// The first sequence for which a page that begins at `start` has no room; `None` if all the
+    /// rest of the state fits.
+    pub(crate) fn page_end(&self, start: u64) -> Option<u64> {
+        let ends = [
+            self.cursor.listed().iter_from(start).nth(PAGE_LISTED_MAX),
+            self.pending.keys_from(start).nth(PAGE_MESSAGES_MAX),
+            self.deliveries.keys_from(start).nth(PAGE_MESSAGES_MAX),
+            self.keys.as_ref().and_then(|keys| keys.page_end(start)),
+        ];
+        ends.into_iter().flatten().min()
+    }
+
+    /// From now on, remembers the sequences whose entries in a checkpoint change.
+    pub(crate) fn start_tracking(&mut self) {
+        self.dirty = Some(Vec::new());
+    }
+
+    pub(crate) fn stop_tracking(&mut self) {
+        self.dirty = None;
+    }
+
+    /// The number of sequences that [`take_dirty`](Self::take_dirty) would return.
+    pub(crate) fn dirty_count(&self) -> usize {
+        self.dirty.as_ref().map_or(0, Vec::len)
+    }
+
+    /// The sequences whose entries have changed since the last call, in no order and with repeats.
+    pub(crate) fn take_dirty(&mut self) -> Vec<u64> {
+        std::mem::take(self.dirty.as_mut().expect("a state with pages tracks its changes"))
     }
 
     /// A checkpoint for a backup, whose format has no NAK delays. As in nats-server, a delayed
@@ -95,7 +147,9 @@ impl AckState {
             failures: Vec::new(),
             ..self.progress(clocks)
         };
-        for ((seq, _, since), pending) in progress.pending.iter_mut().zip(self.pending.values()) {
+        for ((seq, _, since), (_, pending)) in
+            progress.pending.iter_mut().zip(self.pending.iter_from(0))
+        {
             if pending.is_delayed {
                 let delay = if self.has_failed(*seq) { Duration::ZERO } else { pending.delay() };
                 let due = clocks.wall_at(pending.since + delay);
@@ -121,7 +175,8 @@ impl AckState {
 
     /// Restarts at `seq`, or after the ack floor if it is 0. Returns the new start sequence. The
     /// caller must recompute `num_pending`.
-    pub(crate) fn reset(&mut self, seq: u64, clocks: Clocks) -> u64 {
+    pub(crate) fn reset(&mut self, seq: u64, partition: &Partition, clocks: Clocks) -> u64 {
+        self.discard(partition);
         let next = if seq > 0 { seq } else { self.ack_floor.stream_seq.saturating_add(1) };
         let start = SequencePair { stream_seq: next - 1, ..SequencePair::default() };
         let progress = Progress { next, delivered: start, ack_floor: start, ..Progress::default() };
@@ -129,46 +184,49 @@ impl AckState {
         next
     }
 
-    /// Replaces the state with a checkpoint.
+    /// Takes the position and the lists of a checkpoint. The state must have no messages, except
+    /// from the pages of the same checkpoint.
     pub(crate) fn restore(&mut self, progress: Progress, clocks: Clocks) {
         self.cursor.next = progress.next;
         self.cursor.skipped_from = None;
-        if let Some(keys) = &mut self.keys {
-            keys.restore(&progress);
-        }
-        if let Some(dead) = &mut self.dead_letters {
-            dead.clear();
-        }
-        self.cursor.edit_list(|listed| *listed = progress.listed.into_iter().collect());
         self.delivered = progress.delivered;
         self.ack_floor = progress.ack_floor;
-        self.deliveries = progress.deliveries.into_iter().collect();
-        self.exhausted = progress.exhausted.into_iter().collect();
-        self.redeliveries.clear();
-        self.due.clear();
-        self.pending.clear();
+        self.extend(progress, clocks);
+    }
+
+    /// Adds the [lists](Self::lists) of a checkpoint.
+    pub(crate) fn extend(&mut self, progress: Progress, clocks: Clocks) {
+        if let Some(keys) = &mut self.keys {
+            keys.extend(&progress);
+        }
+        self.cursor.edit_list(|listed| listed.extend(progress.listed));
+        for (seq, count) in progress.deliveries {
+            self.deliveries.insert(seq, count);
+        }
+        for seq in progress.exhausted {
+            self.exhausted.insert(seq, ());
+        }
         for (seq, consumer_seq, since) in progress.pending {
             let since = past_time_at(clocks, since);
-            // `Due::Queued` is only a placeholder until `start_ack_wait` sets the deadline.
-            let pending = Pending { consumer_seq, since, due: Due::Queued, is_delayed: false };
-            self.pending.entry(seq).or_insert(pending);
+            self.add_pending(seq, consumer_seq, since);
             self.start_ack_wait(seq, since);
         }
         for (seq, delay) in progress.delays {
-            if let Some(pending) = self.pending.get(&seq) {
+            if let Some(pending) = self.pending.get(seq) {
                 self.start_delay(seq, pending.since, delay);
             }
         }
         for (seq, failure) in progress.failures {
             self.add_failure(seq, failure);
         }
+        self.charge();
     }
 }
 
 impl Pending {
     /// The length of the message's ack wait or NAK delay; zero once it is queued for redelivery.
     fn delay(&self) -> Duration {
-        match self.due {
+        match self.due() {
             Due::Queued => Duration::ZERO,
             Due::At(due) => due - self.since,
         }

@@ -25,25 +25,37 @@
 //! ends at most 30 s after the new leader has loaded it.
 
 mod checkpoint;
+mod dense_map;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ringmesh_ring::{Clocks, Time, WallTime};
+use ringmesh_storage::Partition;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::checkpoint::Progress;
+use self::dense_map::{DenseMap, DenseSet};
 use super::SequencePair;
 use super::config::{AckPolicy, ConsumerConfig};
 use super::cursor::Cursor;
 use super::dead_letter::{DeadLetters, Failure};
 use super::keys::Keys;
 use super::options::Options;
+use super::start_list::StartList;
 use crate::json::Stamp;
-use crate::quotas::Permit;
+use crate::quotas::{Permit, Resource, STORED_COPIES};
 use crate::time::{past_time_at, span, unix_nanos};
+
+/// How many of a consumer's messages one step of a task handles. It is above the default of
+/// `max_ack_pending`, so most consumers need no second step.
+pub(crate) const MESSAGES_PER_STEP: usize = 1024;
+/// The memory of a pending message: its entries in `pending` and `due`, and its stored form.
+const PENDING_BYTES: usize =
+    size_of::<(u64, Pending)>() + size_of::<(Time, u64)>() + 5 * STORED_COPIES;
+/// The memory of a delivery count, with an entry in `exhausted` and the stored form.
+const DELIVERY_COUNT_BYTES: usize = size_of::<(u64, u32)>() + size_of::<u64>() + 2 * STORED_COPIES;
 
 /// The delivery and acknowledgement state of one consumer.
 ///
@@ -58,20 +70,25 @@ pub(crate) struct AckState {
     /// The *ack floor*, up to which no message awaits an acknowledgement. Only exhausted and
     /// redriven messages can be unacknowledged below it.
     pub(crate) ack_floor: SequencePair,
-    pending: BTreeMap<u64, Pending>,
+    pending: DenseMap<u64, Pending>,
     /// The deadlines of pending messages, with their stream sequences.
-    due: BTreeSet<(Time, u64)>,
+    due: DenseSet<(Time, u64)>,
     /// The pending messages that are queued for redelivery.
-    redeliveries: BTreeSet<u64>,
+    redeliveries: DenseSet<u64>,
     /// The delivery counts that are not 1: redelivered messages, and redriven messages (0). An
     /// exhausted message always has an entry.
-    deliveries: BTreeMap<u64, u32>,
+    deliveries: DenseMap<u64, u32>,
     /// Unacknowledged messages that reached `max_deliver`.
-    exhausted: BTreeSet<u64>,
+    exhausted: DenseSet<u64>,
     /// `None` unless the consumer orders by key.
     pub(super) keys: Option<Box<Keys>>,
     /// `None` unless the consumer has, or has had, the option for dead letters.
     pub(super) dead_letters: Option<Box<DeadLetters>>,
+    /// The sequences whose entries in a checkpoint have changed since the last checkpoint. `None`
+    /// unless the state is stored in [pages](super::pages).
+    dirty: Option<Vec<u64>>,
+    /// Charges the memory of the unacknowledged messages to the account.
+    permit: Permit,
 }
 
 /// The part of a consumer's configuration that governs its [`AckState`].
@@ -183,6 +200,17 @@ pub(crate) enum Change<'a> {
     },
 }
 
+/// What the update of a consumer requires for each pending message; see [`AckState::revise`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Revision {
+    /// The ack wait has changed. NAK delays are kept.
+    AckWait,
+    /// A queued message may have reached a new `max_deliver`, and must then become a dead letter.
+    MaxDeliver,
+    /// The deliver subject has changed, so messages without a NAK delay are redelivered.
+    DeliverSubject,
+}
+
 /// A delivered message that is not acknowledged yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pending {
@@ -190,10 +218,25 @@ pub(crate) struct Pending {
     pub(crate) consumer_seq: u64,
     /// The start of its wait: its latest delivery, NAK or in-progress acknowledgement.
     pub(crate) since: Time,
-    due: Due,
-    /// `due` does not come from the ack wait, so a change of the ack wait leaves it alone. That is
-    /// the case after a NAK, a redrive, a failure or `redeliver_pending`.
+    /// `deadline` and `is_queued` hold a [`Due`], which as one field would take 8 bytes more.
+    deadline: Time,
+    is_queued: bool,
+    /// The deadline does not come from the ack wait, so a change of the ack wait leaves it alone.
+    /// That is the case after a NAK, a redrive, a failure or a new deliver subject.
     is_delayed: bool,
+}
+
+impl Pending {
+    const fn due(&self) -> Due {
+        if self.is_queued { Due::Queued } else { Due::At(self.deadline) }
+    }
+
+    const fn set_due(&mut self, due: Due) {
+        self.is_queued = matches!(due, Due::Queued);
+        if let Due::At(deadline) = due {
+            self.deadline = deadline;
+        }
+    }
 }
 
 /// When a pending message is redelivered.
@@ -221,38 +264,60 @@ impl AckState {
             cursor: Cursor::new(account),
             delivered: SequencePair::default(),
             ack_floor: SequencePair::default(),
-            pending: BTreeMap::new(),
-            due: BTreeSet::new(),
-            redeliveries: BTreeSet::new(),
-            deliveries: BTreeMap::new(),
-            exhausted: BTreeSet::new(),
+            pending: DenseMap::default(),
+            due: DenseSet::default(),
+            redeliveries: DenseSet::default(),
+            deliveries: DenseMap::default(),
+            exhausted: DenseSet::default(),
             keys: options.order_by.map(|order_by| Box::new(Keys::new(order_by, account))),
             dead_letters: None,
+            dirty: None,
+            permit: account.sibling(Resource::PendingBytes),
         }
     }
 
-    /// Applies an updated configuration to the messages in flight. NAK delays are kept.
-    pub(super) fn configure(&mut self, config: &ConsumerConfig, options: &Options) {
+    /// Applies an updated configuration. The caller must apply the returned revisions.
+    pub(super) fn configure(
+        &mut self,
+        config: &ConsumerConfig,
+        options: &Options,
+    ) -> Vec<Revision> {
         let before = std::mem::replace(&mut self.rules, Rules::new(config, options));
         // The cursor may keep a copy of a message that a stream limit has removed before its
         // delivery. That message need not match the new filters.
         self.cursor.evicted = None;
+        let mut revisions = Vec::new();
         if before.ack_waits != self.rules.ack_waits {
-            let waiting = self.pending.iter().filter(|(_, pending)| !pending.is_delayed);
-            let waiting: Vec<_> = waiting.map(|(seq, pending)| (*seq, pending.since)).collect();
-            waiting.into_iter().for_each(|(seq, since)| self.start_ack_wait(seq, since));
+            revisions.push(Revision::AckWait);
         }
         if before.has_dead_letters != self.rules.has_dead_letters {
             self.dead_letters_mut().retry_all();
         }
         if self.rules.has_dead_letters {
-            // A queued message may have reached a new `max_deliver`.
-            for seq in self.redeliveries.clone() {
-                self.set_deadline(seq, self.immediate_deadline(seq), self.pending[&seq].is_delayed);
-            }
+            revisions.push(Revision::MaxDeliver);
         }
+        revisions
     }
 
+    /// Revises the first pending message at or after `from`, and returns its sequence.
+    pub(super) fn revise(&mut self, revision: Revision, from: u64) -> Option<u64> {
+        let (seq, pending) = self.pending.iter_from(from).next()?;
+        match revision {
+            Revision::AckWait if !pending.is_delayed => self.start_ack_wait(seq, pending.since),
+            Revision::MaxDeliver if self.redeliveries.contains(seq) => {
+                self.set_deadline(seq, self.immediate_deadline(seq), pending.is_delayed);
+            }
+            Revision::DeliverSubject if !pending.is_delayed => {
+                self.set_deadline(seq, self.immediate_deadline(seq), true);
+                self.mark_dirty(seq);
+            }
+            Revision::AckWait | Revision::MaxDeliver | Revision::DeliverSubject => {}
+        }
+        Some(seq)
+    }
+
+    /// Applies a change. `AckedUpTo` and `Purged` visit each message that they cover, so a leader
+    /// records them only for [`MESSAGES_PER_STEP`] messages at a time.
     pub(crate) fn apply(&mut self, change: Change<'_>, clocks: Clocks) {
         let since = |at| past_time_at(clocks, at);
         match change {
@@ -261,7 +326,7 @@ impl AckState {
                 self.on_delivered(seq, deliveries, since(at));
             }
             Change::Advanced { seq, consumer_seq, at } => {
-                self.cursor.advance_past(seq);
+                self.advance_past(seq);
                 let last_active = Stamp(at);
                 self.delivered = SequencePair { consumer_seq, stream_seq: seq, last_active };
                 self.ack_floor = self.delivered;
@@ -274,19 +339,26 @@ impl AckState {
                 self.mark_acked_up_to(seq);
                 self.ack_floor.last_active = Stamp(at);
             }
-            Change::Delayed { seq, at, delay } => self.start_delay(seq, since(at), delay),
-            Change::InProgress { seq, at } => self.start_ack_wait(seq, since(at)),
+            Change::Delayed { seq, at, delay } => {
+                self.start_delay(seq, since(at), delay);
+                self.mark_dirty(seq);
+            }
+            Change::InProgress { seq, at } => {
+                self.start_ack_wait(seq, since(at));
+                self.mark_dirty(seq);
+            }
             // As in nats-server, the ack floor stays below the message.
             Change::Exhausted { seq } => {
                 self.drop_failure(seq);
                 if self.remove_pending(seq).is_some() {
-                    self.deliveries.entry(seq).or_insert(1);
-                    self.exhausted.insert(seq);
+                    self.deliveries.insert(seq, self.delivery_count(seq));
+                    self.exhausted.insert(seq, ());
                 }
+                self.mark_dirty(seq);
             }
             Change::Purged { first } => self.skip_below(first),
             Change::Skipped { seq } => {
-                self.cursor.advance_past(seq);
+                self.advance_past(seq);
                 self.delivered.stream_seq = seq;
                 if self.rules.ack_policy == AckPolicy::None {
                     self.ack_floor.stream_seq = seq;
@@ -297,42 +369,97 @@ impl AckState {
                 self.acquire_key(seq, key);
             }
             Change::Blocked { seq, key } => {
-                self.cursor.advance_past(seq);
+                self.advance_past(seq);
                 self.set_backlog(key, Some(seq));
             }
             Change::Unblocked { key } => self.set_backlog(key, None),
             Change::Failed { seq, at, term } => {
                 self.add_failure(seq, Failure { at, term: term.map(Into::into) });
+                self.mark_dirty(seq);
             }
             Change::Redriven { seq, at, key } => {
-                self.exhausted.remove(&seq);
+                self.exhausted.remove(seq);
                 self.deliveries.insert(seq, 0);
                 // Give the message the consumer sequence just above the ack floor, so that its
                 // acknowledgement lets the floor move on.
                 let consumer_seq = self.ack_floor.consumer_seq.saturating_add(1);
-                let since = since(at);
-                let pending = Pending { consumer_seq, since, due: Due::Queued, is_delayed: true };
-                self.pending.entry(seq).or_insert(pending);
+                self.add_pending(seq, consumer_seq, since(at));
                 self.set_deadline(seq, Due::Queued, true);
                 self.acquire_key(seq, key);
             }
         }
+        self.charge();
+    }
+
+    /// Makes a message pending unless it already is. The caller must set its deadline.
+    fn add_pending(&mut self, seq: u64, consumer_seq: u64, since: Time) {
+        if !self.pending.contains(seq) {
+            let pending = Pending {
+                consumer_seq,
+                since,
+                deadline: since,
+                is_queued: true,
+                is_delayed: false,
+            };
+            self.pending.insert(seq, pending);
+        }
+        self.mark_dirty(seq);
+    }
+
+    fn mark_dirty(&mut self, seq: u64) {
+        if let Some(dirty) = self.dirty.as_mut().filter(|dirty| dirty.last() != Some(&seq)) {
+            dirty.push(seq);
+        }
+    }
+
+    fn charge(&mut self) {
+        let counts = self.deliveries.len() * DELIVERY_COUNT_BYTES;
+        self.permit.resize(self.pending.len() * PENDING_BYTES + counts);
+    }
+
+    /// Removes a message from the start list. Returns whether it was there.
+    pub(super) fn unlist(&mut self, seq: u64) -> bool {
+        let was_listed =
+            !self.cursor.listed().is_empty() && self.cursor.edit_list(|listed| listed.remove(seq));
+        if was_listed {
+            self.mark_dirty(seq);
+        }
+        was_listed
+    }
+
+    /// Moves the cursor past `seq`, and drops every listed sequence up to `seq`.
+    ///
+    /// Dropping only `seq` would not do. A start list that is replayed from the log still contains
+    /// messages that have since been deleted, and no delivery would ever remove those.
+    fn advance_past(&mut self, seq: u64) {
+        while let Some(first) = self.cursor.listed().first().filter(|first| *first <= seq) {
+            self.unlist(first);
+        }
+        self.cursor.next = self.cursor.next.max(seq.saturating_add(1));
+        self.cursor.skipped_from = None;
     }
 
     /// Makes a key busy with a pending message, if the consumer orders by key.
     pub(super) fn acquire_key(&mut self, seq: u64, key: &[u8]) {
-        if let Some(keys) = &mut self.keys
-            && let Some(pending) = self.pending.get(&seq)
-        {
-            keys.acquire(key, seq, pending.consumer_seq);
+        if let Some(&Pending { consumer_seq, .. }) = self.pending.get(seq) {
+            self.mark_dirty(seq);
+            self.edit_key(key, |keys| keys.acquire(key, seq, consumer_seq));
         }
     }
 
     fn set_backlog(&mut self, key: &[u8], first: Option<u64>) {
-        if let Some(keys) = &mut self.keys {
-            keys.set_backlog(key, first);
-        }
+        self.edit_key(key, |keys| keys.set_backlog(key, first));
         self.raise_keyed_floor();
+    }
+
+    /// Changes a key, if the consumer orders by key. A backlog is stored in the page of the
+    /// sequence at which it begins, so moving it changes two pages.
+    fn edit_key(&mut self, key: &[u8], edit: impl FnOnce(&mut Keys)) {
+        let Some(keys) = &mut self.keys else { return };
+        let Some(dirty) = &mut self.dirty else { return edit(keys) };
+        dirty.extend(keys.backlog_from(key));
+        edit(keys);
+        dirty.extend(keys.backlog_from(key));
     }
 
     fn add_failure(&mut self, seq: u64, failure: Failure) {
@@ -350,33 +477,29 @@ impl AckState {
         self.delivered.consumer_seq = self.delivered.consumer_seq.saturating_add(1);
         if deliveries > 1 {
             self.deliveries.insert(seq, deliveries);
-        } else if self.pending.contains_key(&seq) {
+        } else if self.pending.contains(seq) {
             // The message was redriven.
-            self.deliveries.remove(&seq);
+            self.deliveries.remove(seq);
         } else {
             // A message that has waited for its key may precede the last delivery.
-            self.cursor.advance_past(seq);
+            self.advance_past(seq);
             self.delivered.stream_seq = self.delivered.stream_seq.max(seq);
         }
         if self.rules.ack_policy == AckPolicy::None {
             self.ack_floor = self.delivered;
             return;
         }
-        let consumer_seq = self.delivered.consumer_seq;
-        let pending = Pending { consumer_seq, since, due: Due::Queued, is_delayed: false };
-        self.pending.entry(seq).or_insert(pending);
+        self.add_pending(seq, self.delivered.consumer_seq, since);
         self.start_ack_wait(seq, since);
     }
 
     /// Treats everything below `first` as delivered and acknowledged.
     fn skip_below(&mut self, first: u64) {
         let last = first.saturating_sub(1);
-        let open = self.pending.range(..first).map(|(seq, _)| seq);
-        let open: Vec<u64> = open.chain(self.exhausted.range(..first)).copied().collect();
-        for seq in open {
+        for seq in self.unacked_up_to(last, usize::MAX) {
             self.mark_acked(seq);
         }
-        self.cursor.advance_past(last);
+        self.advance_past(last);
         self.delivered.stream_seq = self.delivered.stream_seq.max(last);
         self.ack_floor.stream_seq = self.ack_floor.stream_seq.max(last);
         if let Some(keys) = &mut self.keys {
@@ -385,13 +508,13 @@ impl AckState {
     }
 
     fn start_ack_wait(&mut self, seq: u64, at: Time) {
-        let Some(pending) = self.pending.get_mut(&seq) else { return };
+        let Some(pending) = self.pending.get_mut(seq) else { return };
         pending.since = at;
         self.set_deadline(seq, Due::At(at + self.ack_wait(seq)), false);
     }
 
     fn start_delay(&mut self, seq: u64, at: Time, delay: Duration) {
-        let Some(pending) = self.pending.get_mut(&seq) else { return };
+        let Some(pending) = self.pending.get_mut(seq) else { return };
         pending.since = at;
         let due = if delay.is_zero() { self.immediate_deadline(seq) } else { Due::At(at + delay) };
         self.set_deadline(seq, due, true);
@@ -409,41 +532,39 @@ impl AckState {
         if self.has_failed(seq) {
             return;
         }
-        let Some(pending) = self.pending.get_mut(&seq) else { return };
+        let Some(pending) = self.pending.get_mut(seq) else { return };
         pending.is_delayed = is_delayed;
-        match std::mem::replace(&mut pending.due, due) {
-            Due::Queued => self.redeliveries.remove(&seq),
-            Due::At(before) => self.due.remove(&(before, seq)),
+        match pending.due() {
+            Due::Queued => self.redeliveries.remove(seq),
+            Due::At(before) => self.due.remove((before, seq)),
         };
+        pending.set_due(due);
         match due {
-            Due::Queued => self.redeliveries.insert(seq),
-            Due::At(due) => self.due.insert((due, seq)),
-        };
+            Due::Queued => self.redeliveries.insert(seq, ()),
+            Due::At(due) => self.due.insert((due, seq), ()),
+        }
         self.assert_indexed();
-    }
-
-    /// Queues all unacknowledged messages for redelivery, except those with a NAK delay.
-    pub(crate) fn redeliver_pending(&mut self) {
-        let waiting = self.pending.iter().filter(|(_, pending)| !pending.is_delayed);
-        let waiting: Vec<u64> = waiting.map(|(seq, _)| *seq).collect();
-        waiting
-            .into_iter()
-            .for_each(|seq| self.set_deadline(seq, self.immediate_deadline(seq), true));
     }
 
     /// Queues one message whose deadline has passed for redelivery, and returns its sequence.
     pub(crate) fn expire_next(&mut self, now: Time) -> Option<u64> {
-        let (_, seq) = *self.due.first().filter(|(at, _)| *at <= now)?;
-        self.set_deadline(seq, Due::Queued, self.pending[&seq].is_delayed);
+        let (_, seq) = self.due.first_key().filter(|(at, _)| *at <= now)?;
+        let pending = self.pending.get(seq).expect("only a pending message has a deadline");
+        self.set_deadline(seq, Due::Queued, pending.is_delayed);
         Some(seq)
     }
 
     /// Drops the state of a message. Returns whether it was unacknowledged.
     pub(super) fn mark_acked(&mut self, seq: u64) -> bool {
-        self.deliveries.remove(&seq);
+        let had_count = self.deliveries.remove(seq).is_some();
         self.drop_failure(seq);
-        let was_exhausted = self.exhausted.remove(&seq);
-        let Some(pending) = self.remove_pending(seq) else { return was_exhausted };
+        let was_exhausted = self.exhausted.remove(seq).is_some();
+        let pending = self.remove_pending(seq);
+        if had_count || was_exhausted || pending.is_some() {
+            self.mark_dirty(seq);
+            self.charge();
+        }
+        let Some(pending) = pending else { return was_exhausted };
         // Move the ack floor. With nothing pending above it, it rises to the last delivery.
         // Otherwise it moves only if this message was directly above it. Say the floor is 4, and 5,
         // 6 and 7 are pending: an ack of 6 leaves the floor at 4, and then an ack of 5 raises it to
@@ -472,7 +593,7 @@ impl AckState {
     /// Acknowledges all messages up to `seq`. Unlike single acknowledgements, this moves the ack
     /// floor past exhausted messages.
     fn mark_acked_up_to(&mut self, seq: u64) {
-        let covered = self.unacked_up_to(seq);
+        let covered = self.unacked_up_to(seq, usize::MAX);
         covered.iter().for_each(|seq| _ = self.mark_acked(*seq));
         if !covered.is_empty()
             && let Some((next, open)) = self.first_above_floor()
@@ -482,10 +603,10 @@ impl AckState {
     }
 
     fn remove_pending(&mut self, seq: u64) -> Option<Pending> {
-        let pending = self.pending.remove(&seq)?;
-        match pending.due {
-            Due::Queued => self.redeliveries.remove(&seq),
-            Due::At(due) => self.due.remove(&(due, seq)),
+        let pending = self.pending.remove(seq)?;
+        match pending.due() {
+            Due::Queued => self.redeliveries.remove(seq),
+            Due::At(due) => self.due.remove((due, seq)),
         };
         self.assert_indexed();
         if let Some(keys) = &mut self.keys {
@@ -518,7 +639,7 @@ impl AckState {
         // The message is undelivered if a `last_per_subject` consumer has selected it at its start
         // and has yet to deliver it, if the cursor has not reached it, or if it is in a key's
         // backlog.
-        let is_undelivered = self.cursor.unlist(seq)
+        let is_undelivered = self.unlist(seq)
             || seq >= self.cursor.next
             || self.keys.as_mut().is_some_and(|keys| keys.on_removed(seq, subject));
         if is_undelivered {
@@ -530,7 +651,24 @@ impl AckState {
 
     /// Empties the queue of redeliveries. The messages stay pending, without a deadline.
     pub(super) fn cancel_redeliveries(&mut self) {
-        self.redeliveries.clear();
+        self.redeliveries = DenseSet::default();
+    }
+
+    /// Forgets all messages. The shard of `partition` frees their memory over the next turns.
+    pub(crate) fn discard(&mut self, partition: &Partition) {
+        partition.discard(self.pending.take_garbage());
+        partition.discard(self.due.take_garbage());
+        partition.discard(self.redeliveries.take_garbage());
+        partition.discard(self.deliveries.take_garbage());
+        partition.discard(self.exhausted.take_garbage());
+        if let Some(keys) = &mut self.keys {
+            keys.discard(partition);
+        }
+        if let Some(dead) = &mut self.dead_letters {
+            dead.discard(partition);
+        }
+        self.cursor.edit_list(StartList::clear);
+        self.charge();
     }
 
     pub(super) fn dead_letters_mut(&mut self) -> &mut DeadLetters {
@@ -541,16 +679,16 @@ impl AckState {
 /// Methods that only read the state.
 impl AckState {
     pub(super) fn pending(&self, seq: u64) -> Option<&Pending> {
-        self.pending.get(&seq)
+        self.pending.get(seq)
     }
 
     pub(super) fn is_pending(&self, seq: u64) -> bool {
-        self.pending.contains_key(&seq)
+        self.pending.contains(seq)
     }
 
     /// Whether a message is pending or exhausted.
     pub(super) fn is_unacked(&self, seq: u64) -> bool {
-        self.is_pending(seq) || self.exhausted.contains(&seq)
+        self.is_pending(seq) || self.exhausted.contains(seq)
     }
 
     /// Whether a message has failed, and waits until its dead letter is stored.
@@ -566,18 +704,31 @@ impl AckState {
         self.deliveries.len()
     }
 
-    /// The messages that are queued for redelivery.
-    pub(super) const fn redeliveries(&self) -> &BTreeSet<u64> {
-        &self.redeliveries
+    /// The messages that are queued for redelivery, in ascending order.
+    pub(super) fn redeliveries(&self) -> impl Iterator<Item = u64> {
+        self.redeliveries.keys_from(0)
     }
 
-    pub(super) const fn exhausted(&self) -> &BTreeSet<u64> {
-        &self.exhausted
+    pub(super) fn first_redelivery(&self) -> Option<u64> {
+        self.redeliveries.first_key()
+    }
+
+    pub(super) fn is_exhausted(&self, seq: u64) -> bool {
+        self.exhausted.contains(seq)
+    }
+
+    /// The first exhausted message at or after `from`.
+    pub(super) fn first_exhausted(&self, from: u64) -> Option<u64> {
+        self.exhausted.keys_from(from).next()
+    }
+
+    pub(super) const fn exhausted_count(&self) -> usize {
+        self.exhausted.len()
     }
 
     /// How often an unacknowledged message has been delivered.
     pub(super) fn delivery_count(&self, seq: u64) -> u32 {
-        self.deliveries.get(&seq).copied().unwrap_or(1)
+        self.deliveries.get(seq).copied().unwrap_or(1)
     }
 
     /// Whether an unacknowledged message may not be delivered again.
@@ -585,9 +736,20 @@ impl AckState {
         self.delivery_count(seq) >= self.rules.max_deliver
     }
 
-    /// Whether `max_ack_pending` is reached.
+    /// Whether no further message may become pending, because of `max_ack_pending` or for lack of
+    /// memory.
     pub(super) fn is_full(&self) -> bool {
+        self.is_at_max_ack_pending() || self.lacks_memory()
+    }
+
+    pub(super) fn is_at_max_ack_pending(&self) -> bool {
         self.rules.max_ack_pending.is_some_and(|max| self.pending.len() >= max)
+    }
+
+    /// Whether the account's state has no room for another pending message. Every consumer may have
+    /// one, so that the hung workers of one consumer cannot stop the account's other consumers.
+    pub(super) fn lacks_memory(&self) -> bool {
+        !self.pending.is_empty() && !self.permit.allows(self.permit.amount() + PENDING_BYTES)
     }
 
     /// The number of undelivered messages plus queued redeliveries.
@@ -621,36 +783,36 @@ impl AckState {
     /// The first message at or after `from` that is unacknowledged, or that a `last_per_subject`
     /// consumer has selected at its start and has yet to deliver.
     pub(super) fn first_tracked(&self, from: u64) -> Option<u64> {
-        let pending = self.pending.range(from..).next().map(|(seq, _)| seq);
-        let unacked = self.exhausted.range(from..).take(1).chain(pending).copied();
+        let unacked = self.pending.keys_from(from).take(1).chain(self.first_exhausted(from));
         unacked.chain(self.cursor.listed().iter_from(from).next()).min()
     }
 
-    /// The unacknowledged messages that a cumulative acknowledgement of `seq` covers.
-    pub(super) fn unacked_up_to(&self, seq: u64) -> Vec<u64> {
-        let pending = self.pending.range(..=seq).map(|(seq, _)| seq);
-        self.exhausted.range(..=seq).chain(pending).copied().collect()
-    }
-
-    /// All unacknowledged messages.
-    pub(super) fn pending_then_exhausted(&self) -> Vec<u64> {
-        self.pending.keys().chain(&self.exhausted).copied().collect()
+    /// The first `limit` unacknowledged messages that a cumulative acknowledgement of `last`
+    /// covers, in ascending order.
+    pub(crate) fn unacked_up_to(&self, last: u64, limit: usize) -> Vec<u64> {
+        let is_covered = |seq: &u64| *seq <= last;
+        let pending = self.pending.keys_from(0).take_while(is_covered).take(limit);
+        let exhausted = self.exhausted.keys_from(0).take_while(is_covered).take(limit);
+        let mut seqs: Vec<u64> = exhausted.chain(pending).collect();
+        seqs.sort_unstable();
+        seqs.truncate(limit);
+        seqs
     }
 
     /// The earliest deadline of a pending message.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
-        self.due.first().map(|(at, _)| *at)
+        self.due.first_key().map(|(at, _)| at)
     }
 
     /// The latest deadline of a pending message.
     pub(super) fn last_deadline(&self) -> Option<Time> {
-        self.due.last().map(|(at, _)| *at)
+        self.due.last_key().map(|(at, _)| at)
     }
 
     /// When the ack wait of a message ends; `None` if it is acknowledged, queued or delayed.
     pub(super) fn ack_wait_end(&self, seq: u64) -> Option<Time> {
-        let pending = self.pending.get(&seq)?;
-        match pending.due {
+        let pending = self.pending.get(seq)?;
+        match pending.due() {
             Due::At(end) if !pending.is_delayed => Some(end),
             Due::At(_) | Due::Queued => None,
         }
@@ -672,7 +834,6 @@ impl AckState {
     /// The first pending message above the ack floor, which is what holds the floor back. A
     /// redriven message can be pending below the floor, and does not count.
     fn first_above_floor(&self) -> Option<(u64, Pending)> {
-        let mut above = self.pending.range(self.ack_floor.stream_seq.saturating_add(1)..);
-        above.next().map(|(seq, pending)| (*seq, *pending))
+        self.pending.iter_from(self.ack_floor.stream_seq.saturating_add(1)).next()
     }
 }

@@ -92,7 +92,12 @@ fn each_delivery_waits_for_its_step_of_the_backoff() {
 fn a_new_ack_wait_moves_deadlines_but_not_nak_delays() {
     let mut state = delivered(&json!({}), &[1, 2]);
     state.nak(2, SECOND * 20);
-    state.configure(&config(&json!({"ack_wait": 3_000_000_000_u64})), &Options::default());
+    let config = config(&json!({"ack_wait": 3_000_000_000_u64}));
+    assert_eq!(state.configure(&config, &Options::default()), [Revision::AckWait]);
+    assert_eq!(
+        [1, 2, 3].map(|from| state.revise(Revision::AckWait, from)),
+        [Some(1), Some(2), None]
+    );
     assert_eq!([3, 19, 20].map(|seconds| state.expired(seconds)), [vec![1], vec![], vec![2]]);
 }
 
@@ -112,7 +117,7 @@ fn a_failed_message_is_not_redelivered_whatever_its_worker_says() {
     let mut state = delivered(&json!({}), &[1]);
     state.apply(Change::Failed { seq: 1, at: clocks(0).wall, term: None }, clocks(0));
     state.nak(1, Duration::ZERO);
-    state.redeliver_pending();
+    state.revise(Revision::DeliverSubject, 0);
     assert_eq!((state.expired(1_000_000), state.available()), (vec![], 0));
     assert!(state.is_pending(1) && state.has_own_work(clocks(0).now));
     state.ack(1);
@@ -171,6 +176,7 @@ fn any_checkpoint_and_the_encoded_changes_after_it_give_the_leaders_state() {
             }
         }
         assert_eq!(successor.progress(clocks(50)), leader.progress(clocks(50)), "seed {seed}");
-        assert_eq!((successor.due, successor.redeliveries), (leader.due, leader.redeliveries));
+        assert!(successor.due.keys_from((Time::ZERO, 0)).eq(leader.due.keys_from((Time::ZERO, 0))));
+        assert!(successor.redeliveries().eq(leader.redeliveries()));
     }
 }
