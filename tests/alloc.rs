@@ -4,6 +4,7 @@
 //! inside a turn. Each case first warms up its pools and buffers. Without io_uring the test reports
 //! SKIPPED.
 
+#![expect(clippy::disallowed_types, reason = "the allocator counts in thread-locals")]
 #![allow(clippy::print_stderr, reason = "what allocates is named")]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -20,13 +21,15 @@ use ringmesh_base::secrets::Secrets;
 use ringmesh_base::subject::valid;
 use ringmesh_conn::EngineOptions;
 use ringmesh_ring::uring::{Uring, UringOptions};
-use ringmesh_ring::{Clocks, Completion, Counters, Doorbell, Op, Ring, Time, Token};
+use ringmesh_ring::{
+    Batch, Clocks, Completion, Counters, Doorbell, Errno, Op, Ring, Socket, Time, Token,
+};
 use ringmesh_routing::mailbox;
 use ringmesh_routing::outbound::PendingWatermarks;
 use ringmesh_routing::router::{InterestKey, Router};
 use ringmesh_routing::sublist::Owner;
 use ringmesh_shard::event_loop::Shard;
-use ringmesh_shard::{Engine, Shared};
+use ringmesh_shard::{Engine, ParkingSlot, Shared, Wakeup};
 
 /// An allocator that counts allocations on threads that opt in.
 struct Counting;
@@ -112,6 +115,10 @@ impl Ring for SteppedClock {
         self.uring.turn(wait, done)
     }
 
+    fn send_direct(&mut self, socket: Socket, batch: &Batch) -> (usize, Option<Errno>) {
+        self.uring.send_direct(socket, batch)
+    }
+
     fn counters(&self) -> Counters {
         self.uring.counters()
     }
@@ -153,7 +160,9 @@ impl Rig {
             Secrets::simulated(seed),
             clocks,
         );
-        let mut shard = Shard::new(SteppedClock { uring, now: clocks.now }, engine);
+        let slots = vec![ParkingSlot::new(uring.doorbell())];
+        let ring = SteppedClock { uring, now: clocks.now };
+        let mut shard = Shard::new(ring, engine, slots, Wakeup::Inline);
         shard.listen(listener, mailbox::ListenerKind::Clients, 1);
         Some(Self { shard, address })
     }

@@ -12,6 +12,7 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 thread_local! {
     /// The affinity that this thread had before it dedicated a CPU to itself.
+    #[expect(clippy::disallowed_types, reason = "it describes the thread, and no engine reads it")]
     static SHARED: Cell<Option<CpuSet>> = const { Cell::new(None) };
 }
 

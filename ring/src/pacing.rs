@@ -19,6 +19,7 @@ const SHARE_DIVISOR: u32 = 8;
 
 thread_local! {
     /// When this thread offers its CPU next; `None` unless it is a background thread.
+    #[expect(clippy::disallowed_types, reason = "only background threads set it")]
     static DUE: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 

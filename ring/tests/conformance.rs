@@ -46,6 +46,7 @@ suite! {
     a_receive_that_is_armed_late_gets_what_came_before
     try_send_completes_in_the_next_turn
     try_send_is_short_when_the_peer_stalls
+    another_ring_sends_directly_and_never_waits
     waiting_send_resumes_when_the_peer_reads
     waiting_send_does_not_block_receives
     one_shot_receive_completes_once
@@ -250,6 +251,32 @@ fn try_send_is_short_when_the_peer_stalls<W: World>(mut harness: Harness<W>) {
     assert_eq!(output.len(), taken, "the count matches the bytes sent");
     let output = harness.send_all(socket, own(b"again"), SendMode::Try, &mut peer);
     assert_eq!(output, b"again");
+}
+
+fn another_ring_sends_directly_and_never_waits<W: World>(mut harness: Harness<W>) {
+    let (mut peer, socket) = harness.connection();
+    let mut other = harness.world.sibling();
+    harness.push(Op::Receive { socket });
+    read_nothing(&mut peer);
+    let chunk = pattern(50_000);
+    let mut sent = Vec::new();
+    loop {
+        let (bytes, error) = other.send_direct(socket, &own(&chunk));
+        assert_eq!(error, None);
+        sent.extend_from_slice(&chunk[..bytes]);
+        if bytes == 0 && !sent.is_empty() {
+            break;
+        }
+    }
+    let mut output = Vec::new();
+    harness.until(|_| {
+        peer.read(&mut output);
+        (output.len() >= sent.len()).then_some(())
+    });
+    assert!(output == sent, "the counts match the bytes sent");
+    harness.push(Op::Shutdown { socket, how: Direction::Both });
+    harness.turn();
+    assert_eq!(other.send_direct(socket, &own(b"late")), (0, Some(Errno::BROKEN_PIPE)));
 }
 
 /// Switches the peer to explicit reads.

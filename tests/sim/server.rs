@@ -108,6 +108,14 @@ impl Server {
         process::shards(&mut self.sim).nth(index).unwrap()
     }
 
+    /// Runs a turn of one shard, and no inline turn of the others.
+    pub fn turn_only(&mut self, index: usize) {
+        for shard in process::shards(&mut self.sim) {
+            shard.engine_mut();
+        }
+        self.shard(index).turn(Duration::ZERO).unwrap();
+    }
+
     /// Steps until `is_done` returns true.
     #[track_caller]
     pub fn run_until(&mut self, what: &str, mut is_done: impl FnMut() -> bool) {

@@ -54,6 +54,10 @@ pub struct Faults {
     pub connect_silent: u32,
     /// A ring's wait ends although nothing happened.
     pub spurious_wake: u32,
+    /// [`Race::LockTaken`](crate::Race::LockTaken).
+    pub lock_taken: u32,
+    /// [`Race::Preempted`](crate::Race::Preempted).
+    pub preempted: u32,
     /// The clock of a server leaps forward at a turn, by at most
     /// [`clock_jump_max`](Self::clock_jump_max).
     pub clock_jump: u32,
@@ -115,6 +119,8 @@ impl Faults {
         connect_refused: 0,
         connect_silent: 0,
         spurious_wake: 0,
+        lock_taken: 0,
+        preempted: 0,
         clock_jump: 0,
         clock_jump_max: Duration::from_secs(5),
         partition: 0,
@@ -140,7 +146,14 @@ impl Faults {
         if rng.happens(5_000) {
             faults.sockets_per_turn_max = rng.between(1, 20);
         }
-        faults
+        faults.with_races(seed)
+    }
+
+    /// Adds races between the threads of a server, at random rates.
+    #[must_use]
+    pub fn with_races(self, seed: u64) -> Self {
+        let mut rng = Rng::new(seed).fork("races");
+        Self { lock_taken: pick(&mut rng, 5_000), preempted: pick(&mut rng, 7_000), ..self }
     }
 
     /// A random subset of all faults at random rates. This is swarm testing: one fault can mask a

@@ -1,6 +1,6 @@
 //! Per-shard counters.
 //!
-//! Only the shard's thread writes them, and reports take a copy, so no atomics are needed. All
+//! Only the shard's engine writes them, and reports take a copy, so no atomics are needed. All
 //! counters are monotonic.
 
 /// Generates the struct, `merge` and `each` from one list. The doc comments become the help texts
@@ -97,6 +97,11 @@ counters! {
     mailbox_in_msgs,
     /// Event loop iterations.
     turns,
+    /// Turns that this shard has had without a wake-up of its thread.
+    inline_turns,
+    /// Times this shard has asked the thread of another shard for a turn, which wakes it if it
+    /// sleeps.
+    doorbells,
     /// Waits satisfied by busy polling.
     spins,
     /// Waits that slept.

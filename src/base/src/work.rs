@@ -38,6 +38,12 @@ pub const DESCRIPTION: u64 = 20_000;
 /// The cost of each step in a connection's life that needs the kernel: greeting it, handling its
 /// CONNECT, and closing its socket.
 pub const SOCKET: u64 = 15_000;
+/// The cost of a send, apart from its bytes. Most of it is in the kernel's TCP.
+pub const SEND: u64 = 10_000;
+/// The cost of a receive, apart from its bytes.
+pub const RECEIVE: u64 = 5_000;
+/// The cost of a turn that finds nothing to do.
+pub const TURN: u64 = 1_000;
 /// The cost of any other protocol operation, such as PING.
 pub const OPERATION: u64 = 60;
 /// Bytes received or sent per unit.
@@ -57,6 +63,7 @@ pub const fn stream_message(len: usize) -> u64 {
 }
 
 thread_local! {
+    #[expect(clippy::disallowed_types, reason = "a number that every turn resets")]
     static INCURRED: Cell<u64> = const { Cell::new(0) };
 }
 

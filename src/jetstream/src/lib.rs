@@ -76,7 +76,8 @@
 //! - Work that grows with a stream is a task with a budget per turn. No request observes a partial
 //!   removal, and recovery completes a removal that has begun.
 
-#![forbid(unsafe_code)]
+// The one exception is in `node::send`.
+#![deny(unsafe_code)]
 #![cfg_attr(
     not(feature = "migrate"),
     allow(dead_code, unused_imports, reason = "some items serve only `convert`")
@@ -118,6 +119,6 @@ mod timers;
 
 pub use api::system_account_rejection;
 pub use bus::{MessageBus, PublishOutcome, Waiter};
-pub use node::{FORMAT_LEVEL, JetStream, SharedState};
+pub use node::{FORMAT_LEVEL, JetStream, SealedStore, SharedState};
 pub use overload::StreamBacklog;
 pub use ringmesh_storage::Gather;

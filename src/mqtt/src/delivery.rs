@@ -13,8 +13,7 @@
 //! permissions and its output queue.
 
 use std::any::Any;
-use std::cell::RefCell;
-use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use ringmesh_auth::permissions::Rule;
 use ringmesh_base::ids::AccountId;
@@ -74,23 +73,28 @@ pub enum FollowUp {
 
 /// The queue of [`FollowUp`]s that a shard shares with the [`MqttAdapter`]s of its connections.
 #[derive(Clone, Debug, Default)]
-pub struct FollowUps(Rc<RefCell<Vec<FollowUp>>>);
+pub struct FollowUps(Arc<Mutex<Vec<FollowUp>>>);
 
 impl FollowUps {
     fn push(&self, follow_up: FollowUp) {
-        self.0.borrow_mut().push(follow_up);
+        self.lock().push(follow_up);
     }
 
     /// Empties the queue, oldest first.
     #[must_use]
     pub fn take(&self) -> Vec<FollowUp> {
-        self.0.take()
+        std::mem::take(&mut self.lock())
     }
 
     /// Whether nothing is queued.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.borrow().is_empty()
+        self.lock().is_empty()
+    }
+
+    /// The lock is never contended. It only lets the shard's engine change threads.
+    fn lock(&self) -> MutexGuard<'_, Vec<FollowUp>> {
+        self.0.lock().expect("nothing panics with the lock")
     }
 }
 

@@ -11,7 +11,7 @@
 //! writes to the same topic or consumer, the job's *target*.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
@@ -40,7 +40,7 @@ const TIME_HEADER: &str = "Nmqtt-RTime";
 /// A request that is repeated until JetStream responds.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Job {
-    request: Rc<Request<'static>>,
+    request: Arc<Request<'static>>,
     target: Option<Target>,
     /// For a retained message, when it was published.
     published_at: WallTime,
@@ -62,7 +62,7 @@ impl Job {
     #[must_use]
     pub fn new(request: Request<'_>) -> Self {
         Self {
-            request: Rc::new(request.into_owned()),
+            request: Arc::new(request.into_owned()),
             target: None,
             published_at: WallTime::UNIX_EPOCH,
         }
@@ -112,7 +112,7 @@ pub enum Attempt {
         /// The account of the request.
         account: AccountId,
         /// The request.
-        request: Rc<Request<'static>>,
+        request: Arc<Request<'static>>,
         /// The subject of the response. `None` if the account has too many jobs: the request is
         /// then sent only once, and nobody waits for the response.
         reply: Option<String>,
@@ -122,7 +122,7 @@ pub enum Attempt {
         /// The account of the job.
         account: AccountId,
         /// The request that was never answered.
-        request: Rc<Request<'static>>,
+        request: Arc<Request<'static>>,
     },
 }
 
@@ -195,7 +195,7 @@ impl Jobs {
     pub(crate) fn poll(&mut self, now: Time, timeout: Duration, node: &str) -> Option<Attempt> {
         let &(_, id) = self.schedule.first().filter(|(due, _)| *due <= now)?;
         let Entry { account, ref job, next, expires_at, bytes, .. } = self.entries[&id];
-        let original = Rc::clone(&job.request);
+        let original = Arc::clone(&job.request);
         if expires_at <= now {
             self.remove(id);
             return Some(Attempt::GiveUp { account, request: original });

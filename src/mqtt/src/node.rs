@@ -4,7 +4,7 @@
 //! all sessions of a shard arrive through one subscription per account, which the `Node` sets up.
 //! The node also holds the shard's jobs.
 
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ringmesh_base::ids::{AccountId, ShardId};
@@ -23,7 +23,7 @@ pub struct Node {
     /// The hash that identifies this server and shard in reply subjects. It is empty until the
     /// first session listens for responses.
     name: String,
-    origin: Rc<str>,
+    origin: Arc<str>,
     /// Accounts in which this shard has subscribed to responses.
     listening: Vec<AccountId>,
     /// Accounts whose streams are known to exist.
@@ -54,7 +54,7 @@ impl Node {
 
     /// The hash of the server's name, which all shards store as the origin of what they persist.
     #[must_use]
-    pub const fn origin(&self) -> &Rc<str> {
+    pub const fn origin(&self) -> &Arc<str> {
         &self.origin
     }
 

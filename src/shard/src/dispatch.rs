@@ -324,6 +324,7 @@ impl Engine {
 
     /// Runs the handler of a timer.
     pub(super) fn on_timer(&mut self, token: Token, timer: Timer, sample: crate::SampleSocket<'_>) {
+        debug_assert_eq!(self.cx.turn, crate::inline::Turn::Own, "a timer fires in an inline turn");
         let slot = ConnSlot::of(token);
         match timer {
             Timer::Dial => self.dialer().on_dial_timeout(token),

@@ -32,6 +32,7 @@ use super::subscriptions::cluster_barrier::BarrierWaiter;
 use super::subscriptions::shard_barrier::Upstream;
 use crate::Engine;
 use crate::drivers::{MailboxDriver, Pipeline, Reloader};
+use crate::inline::Turn;
 
 /// Mailbox input left over from the previous turn.
 #[derive(Default)]
@@ -297,12 +298,15 @@ impl Engine {
     pub(crate) fn read_shard_messages(&mut self) {
         self.routing.incoming.has_more = false;
         let mut batches = 0;
-        while let Some(command) = self.cx.mail.next_command() {
+        // Whoever sends a command also rings the doorbell, so an own turn follows.
+        while self.cx.turn == Turn::Own
+            && let Some(command) = self.cx.mail.next_command()
+        {
             self.on_command(command);
             self.reader().resume_woken();
         }
         let bulk_work = self.flow.bulk_work(&self.cx);
-        self.flow.budget.begin_part(bulk_work.min(self.cx.options.work_per_turn / BUDGET_DIVISOR));
+        self.flow.budget.begin_part(bulk_work.min(self.cx.work_per_turn() / BUDGET_DIVISOR));
         for _ in 0..MESSAGES_PER_TURN {
             let Some((from, message)) = self.next_shard_message() else { return };
             if let ShardMessage::Batch(mut batch) = message {

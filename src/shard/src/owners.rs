@@ -31,6 +31,7 @@ use crate::handshake::proxy_protocol::Proxied;
 use crate::handshake::tls::Handshakes;
 use crate::handshake::websocket::Upgrades;
 use crate::imports::Imports;
+use crate::inline::Turn;
 use crate::io::drain::Drains;
 use crate::io::flush::Sends;
 use crate::io::read::ReadMemory;
@@ -58,6 +59,8 @@ use crate::{HashRequest, ShardCommand, Shared};
 pub(crate) struct Context {
     pub(crate) options: Arc<EngineOptions>,
     pub(crate) shared: Arc<Shared>,
+    /// The kind of this turn.
+    pub(crate) turn: Turn,
     /// When this turn began.
     pub(crate) now: Time,
     /// The wall-clock time at `now`.
@@ -87,7 +90,27 @@ impl Context {
         let random = fastrand::Rng::with_seed(secrets.number());
         let events = PendingEvents::default();
         let rule_throttle = RuleThrottle::default();
-        Self { options, shared, now, wall, seed, random, secrets, mail, events, rule_throttle }
+        Self {
+            options,
+            shared,
+            turn: Turn::Own,
+            now,
+            wall,
+            seed,
+            random,
+            secrets,
+            mail,
+            events,
+            rule_throttle,
+        }
+    }
+
+    /// The budget of this turn.
+    pub(crate) fn work_per_turn(&self) -> u64 {
+        match self.turn {
+            Turn::Own => self.options.work_per_turn,
+            Turn::Inline { budget } => budget.min(self.options.work_per_turn),
+        }
     }
 
     /// Both clocks, as of the beginning of this turn.

@@ -96,7 +96,7 @@ mod wal;
 pub use directory::Directory;
 pub use error::Error;
 pub use gather::Gather;
-pub use io::TOKEN_INDEX;
+pub use io::{FileReads, TOKEN_INDEX};
 pub use options::Options;
 pub use partition::{
     Annotation, Applied, ChangeId, InstallProgress, InvalidEntry, Partition, Pin, SendProgress,

@@ -191,6 +191,7 @@ pub struct Entry {
 pub struct LogMark(pub u64);
 
 thread_local! {
+    #[expect(clippy::disallowed_types, reason = "a flag that is set only during one call")]
     static IS_BLOCKING: Cell<bool> = const { Cell::new(false) };
 }
 

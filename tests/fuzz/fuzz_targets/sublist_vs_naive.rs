@@ -1,5 +1,6 @@
 //! The sublist matches the same subscriptions as a linear scan.
 
+#![expect(clippy::disallowed_types, reason = "`Arbitrary` counts its recursion in a thread-local")]
 #![no_main]
 
 use std::collections::BTreeMap;

@@ -11,11 +11,11 @@ use ringmesh_base::jetstream::{JetStreamOptions, Peers};
 use ringmesh_base::report::Step;
 use ringmesh_base::secrets::Secrets;
 use ringmesh_base::subject;
-use ringmesh_jetstream::{JetStream, MessageBus, PublishOutcome, SharedState};
+use ringmesh_jetstream::{JetStream, MessageBus, PublishOutcome, SealedStore, SharedState};
 use ringmesh_ring::sim::{SimOptions, SimRing, SimWorld};
 use ringmesh_ring::{Completion, Outcome, Ring};
 use ringmesh_routing::router::{Delivered, InterestKey, InternalId, Message};
-use ringmesh_storage::{Directory, Store};
+use ringmesh_storage::Directory;
 
 use super::damage::Damage;
 
@@ -171,7 +171,7 @@ impl Harness {
         let (seed, now) = (ring.random_seed(), ring.now());
         let settings = ringmesh_storage::Options::tiny("store".into(), seed);
         let directory = Directory::open(Arc::new(ring.disk()), settings, 1).ok()?;
-        let store = Store::open(&directory, 0, now).ok()?;
+        let store = SealedStore::open(&directory, 0, now).ok()?;
         let shard = (SharedState::new(1, seed), ShardId::FIRST);
         let mut jetstream = JetStream::open(
             Arc::clone(&options),

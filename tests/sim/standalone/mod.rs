@@ -6,6 +6,7 @@
 #![allow(clippy::print_stderr, reason = "a failure names its seed")]
 
 mod client;
+mod inline;
 mod oracle;
 mod scenarios;
 mod turns;
@@ -80,6 +81,8 @@ fn faults_cause_no_duplicates_reordering_or_leaks() {
         "auth_errors",
         "stale_clients",
         "mailbox_in_msgs",
+        "inline_turns",
+        "doorbells",
     ] {
         assert!(moved(counter), "{counter} has not moved");
     }

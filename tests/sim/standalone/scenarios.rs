@@ -12,15 +12,15 @@ use super::oracle::History;
 use crate::server::{Config, Server};
 
 /// A server, its clients and their history.
-struct Scenario {
-    server: Server,
-    history: History,
-    clients: Vec<Client>,
+pub(super) struct Scenario {
+    pub(super) server: Server,
+    pub(super) history: History,
+    pub(super) clients: Vec<Client>,
 }
 
 impl Scenario {
     /// Starts a server with authenticated clients, assigned to shards round-robin.
-    fn new(config: &Config, clients: usize) -> Self {
+    pub(super) fn new(config: &Config, clients: usize) -> Self {
         let mut scenario = Self {
             server: Server::start(config),
             history: History::default(),
@@ -49,7 +49,7 @@ impl Scenario {
     }
 
     #[track_caller]
-    fn wait(&mut self, what: &str, is_done: impl Fn(&mut Self) -> bool) {
+    pub(super) fn wait(&mut self, what: &str, is_done: impl Fn(&mut Self) -> bool) {
         for _ in 0..crate::server::STEPS_MAX {
             if is_done(self) {
                 return;
@@ -64,14 +64,14 @@ impl Scenario {
     }
 
     /// Advances time, then lets the clients read.
-    fn run_for(&mut self, span: Duration) {
+    pub(super) fn run_for(&mut self, span: Duration) {
         self.server.run_for(span);
         for client in &mut self.clients {
             client.read(&mut self.history);
         }
     }
 
-    fn subscribe(&mut self, at: usize, filter: &str) -> usize {
+    pub(super) fn subscribe(&mut self, at: usize, filter: &str) -> usize {
         let sub = self.clients[at].subscribe(&mut self.history, filter, None, 0, None);
         self.flush(at);
         sub
@@ -81,7 +81,7 @@ impl Scenario {
     fn turn_only(&mut self, shard: usize, times: usize) {
         for _ in 0..times {
             self.server.sim.world().advance(Duration::from_millis(10));
-            self.server.shard(shard).turn(Duration::ZERO).unwrap();
+            self.server.turn_only(shard);
         }
     }
 
@@ -95,12 +95,12 @@ impl Scenario {
         }
     }
 
-    fn publish(&mut self, at: usize, subject: &str, len: usize) {
+    pub(super) fn publish(&mut self, at: usize, subject: &str, len: usize) {
         self.clients[at].publish(&mut self.history, subject, None, None, len);
     }
 
     /// The number of messages that a subscription has received.
-    fn got(&self, sub: usize) -> usize {
+    pub(super) fn got(&self, sub: usize) -> usize {
         self.history.subs[sub].got.values().map(Vec::len).sum()
     }
 
@@ -573,6 +573,10 @@ fn every_stage_of_a_message_between_shards_is_measured() {
     let sub = scenario.subscribe(0, "far");
     scenario.publish(1, "far", 16);
     scenario.wait("the message", |scenario| scenario.got(sub) == 1);
+    // A shard that sleeps between its sends times only every 17th.
+    for _ in 0..17 {
+        (0..2).for_each(|client| scenario.flush(client));
+    }
     let reports = scenario.server.reports();
     let counted = |shard: ShardId, stage: Stage| -> u64 {
         let latencies = reports.iter().filter(|report| report.shard == shard);

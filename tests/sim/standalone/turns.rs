@@ -68,7 +68,7 @@ impl Bench {
     /// Runs only one shard, without advancing time.
     fn turn_only(&mut self, shard: usize, times: usize) {
         for _ in 0..times {
-            self.server.shard(shard).turn(Duration::ZERO).unwrap();
+            self.server.turn_only(shard);
         }
     }
 }

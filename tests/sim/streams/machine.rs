@@ -4,10 +4,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use ringmesh_jetstream::SealedStore;
 use ringmesh_ring::file::Disk;
 use ringmesh_ring::sim::{Rng, SimDisk};
 use ringmesh_ring::{FileOp, Time};
-use ringmesh_storage::{Directory, Store};
+use ringmesh_storage::Directory;
 
 use super::plan::Plan;
 use crate::process::{CLIENT_PORT, MQTT_PORT, Process, ROUTE_PORT, Sim};
@@ -94,20 +95,20 @@ impl Machine {
             return self.disk.crash();
         }
         let stores = stores.unwrap_or_else(|error| panic!("{} cannot start: {error}", self.name));
-        let damage: Vec<_> = stores.iter().flat_map(Store::damage).collect();
+        let damage: Vec<_> = stores.iter().flat_map(SealedStore::damage).collect();
         assert!(self.faults.is_corrupt || damage.is_empty(), "{} finds {damage:?}", self.name);
         let config = format!("{}\nshards: {}", self.config, self.shards);
         let stores = stores.into_iter().map(Some).collect();
         self.process = Some(Process::start(sim, self.ip, &config, stores, &mut self.rng));
     }
 
-    fn recover(&mut self, now: Time) -> Result<Vec<Store>, ringmesh_storage::Error> {
+    fn recover(&mut self, now: Time) -> Result<Vec<SealedStore>, ringmesh_storage::Error> {
         let options = ringmesh_storage::Options::tiny(STORE.into(), self.rng.any());
         if !self.faults.is_corrupt {
             self.verify(&options);
         }
         let directory = Directory::open(Arc::new(self.disk.clone()), options, self.shards)?;
-        (0..self.shards).map(|shard| Store::open(&directory, shard, now)).collect()
+        (0..self.shards).map(|shard| SealedStore::open(&directory, shard, now)).collect()
     }
 
     /// Checks the files. A server would rebuild an index or fetch a segment, and hide the defect.

@@ -84,7 +84,7 @@ fn timing(seed: u64, rng: &mut Rng) -> Faults {
         latency_min: network / 5,
         latency_max: network,
         disk: DiskFaults { latency_min: disk / 10, latency_max: disk, ..DiskFaults::NONE },
-        ..base
+        ..base.with_races(seed)
     }
 }
 

@@ -79,7 +79,8 @@ impl Network {
 
     /// Like [`start`](Self::start), with top-level `settings` for all servers.
     pub fn start_with(seed: u64, sites: &[Site], leafs_know_mark: bool, settings: &str) -> Self {
-        let faults = Faults { latency_max: Duration::from_millis(2), ..Faults::NONE };
+        let faults =
+            Faults { latency_max: Duration::from_millis(2), ..Faults::NONE.with_races(seed) };
         let world = SimWorld::with(SimOptions { seed, faults, ..SimOptions::default() });
         let mut rng = world.rng("network");
         let mut network = Self { sim: Simulation::new(world), servers: Vec::new() };

@@ -13,7 +13,7 @@
 
 use std::fmt;
 use std::ops::Deref;
-use std::rc::Rc;
+use std::sync::Arc;
 
 use ref_cast::{RefCastCustom, ref_cast_custom};
 
@@ -294,7 +294,7 @@ impl Subject {
 
 /// A reference-counted [`Name`], which the publish path clones without allocating.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SharedName(Rc<[u8]>);
+pub struct SharedName(Arc<[u8]>);
 
 impl Deref for SharedName {
     type Target = Name;

@@ -49,6 +49,7 @@ mod report;
 mod rescue;
 mod responses;
 mod scheduler;
+mod send;
 mod subscriptions;
 mod surveys;
 mod transport;
@@ -64,7 +65,7 @@ use ringmesh_base::memory::{MemoryShare, StateMemory};
 use ringmesh_base::secrets::Secrets;
 use ringmesh_replication::{Limits, Node, OpenError, Profile, Topology};
 use ringmesh_ring::{Clocks, FileOutcome, Op, Time, Token};
-use ringmesh_storage::Store;
+use ringmesh_storage::FileReads;
 
 use self::calls::Calls;
 pub(crate) use self::consumer_backup::BYTES_MAX as CONSUMER_BACKUP_BYTES_MAX;
@@ -74,6 +75,7 @@ use self::dispatch::Handlers;
 use self::extension::{Access, Extender};
 use self::nats_servers::NatsServers;
 use self::responses::Responses;
+pub use self::send::SealedStore;
 use self::subscriptions::Subscriptions;
 use self::transport::Transport;
 
@@ -92,6 +94,7 @@ use super::bus::{MessageBus, Subscription};
 use super::ledger::SharedUsage;
 use super::overload::StreamBacklog;
 use super::quotas::{Quotas, SharedQuotas};
+use super::stream::config::Retention;
 use super::streams::Streams;
 
 /// The highest level of disk and wire formats that this version supports. A change that the
@@ -175,6 +178,8 @@ impl SharedState {
 /// in the *packets* that JetStream on other shards and servers has sent, calls
 /// [`poll`](Self::poll), passes in the messages of clients, and calls [`end_turn`](Self::end_turn).
 /// The host then collects the output with the `take_` methods.
+///
+/// No public method may keep or return a value that is not `Send`; the module `send` says why.
 pub struct JetStream {
     ctx: Context,
     handlers: Handlers,
@@ -200,7 +205,7 @@ impl JetStream {
     pub fn open(
         options: Arc<JetStreamOptions>,
         (shared, shard): (Arc<SharedState>, ShardId),
-        store: Store,
+        SealedStore(store): SealedStore,
         cluster: &str,
         (mut secrets, clocks): (Secrets, Clocks),
     ) -> Result<Self, OpenError> {
@@ -455,6 +460,62 @@ impl JetStream {
         // Dispatch now, so that a request for this shard takes effect before the client's next
         // message.
         handlers.dispatch(ctx, bus);
+    }
+
+    /// Whether an idle JetStream can [handle](Self::handle) a message, and end the turn, without
+    /// waiting for the disk.
+    ///
+    /// A read that misses the caches is suspended, and continues in a later turn. A change cannot
+    /// be suspended, so the removal of a file stream's message may block to find that message. A
+    /// publish can remove messages, and so can a consumer unless the retention is `limits`.
+    #[must_use]
+    pub fn is_nonblocking(&self, message: &Delivered) -> bool {
+        let stream = self.ctx.streams.target_of(message);
+        // A busy stream would continue its backlog, which can hold any kind of request.
+        let Some(stream) = stream.filter(|stream| !stream.tasks.is_busy) else { return false };
+        let has_files = stream.messages.is_durable();
+        let may_consume = !has_files || stream.config.retention == Retention::Limits;
+        match Subscription::of(message) {
+            Subscription::DirectGet | Subscription::MirrorGet(_) => true,
+            Subscription::Stream(_) => !has_files,
+            Subscription::Ack(_) | Subscription::FlowControl(_) => may_consume,
+            // A consumer also takes requests to reset it, which can search the stream by time.
+            Subscription::Consumer => {
+                may_consume && message.subject.starts_with(b"$JS.API.CONSUMER.MSG.NEXT.")
+            }
+            Subscription::Api
+            | Subscription::DomainApi
+            | Subscription::Forwarded
+            | Subscription::Rescue
+            | Subscription::Replication
+            | Subscription::Discarded
+            | Subscription::DeadLetterAck
+            | Subscription::Snapshot(_)
+            | Subscription::Restore(_)
+            | Subscription::Upstream(_)
+            | Subscription::InterestOnly => false,
+        }
+    }
+
+    /// Runs `turn`, in which the store reads no file on this thread, not even from the page cache.
+    /// The turn must handle only messages that [do not block](Self::is_nonblocking).
+    pub fn without_file_reads(&mut self, turn: impl FnOnce(&mut Self)) {
+        self.ctx.node.store().set_file_reads(FileReads::Forbidden);
+        turn(self);
+        self.ctx.node.store().set_file_reads(FileReads::Allowed);
+    }
+
+    /// Whether a timer that follows the wall clock is due. After a step of that clock, this can be
+    /// earlier than [`next_deadline`](Self::next_deadline) has said.
+    #[must_use]
+    pub fn has_due_date(&self, clocks: Clocks) -> bool {
+        self.ctx.streams.core.calendar.next_deadline(clocks).is_some_and(|at| at <= clocks.now)
+    }
+
+    /// Whether a push consumer waits for a subscriber to `subject`.
+    #[must_use]
+    pub fn awaits_interest(&self, account: AccountId, subject: &[u8]) -> bool {
+        self.ctx.streams.core.unbound.on_subject(account, subject).next().is_some()
     }
 
     /// Responds with error 429 to a message that was not queued. Its body is not read.

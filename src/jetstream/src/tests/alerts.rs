@@ -8,13 +8,13 @@ use ringmesh_base::secrets::Secrets;
 use ringmesh_ring::sim::SimRing;
 use ringmesh_ring::{Completion, Outcome, Ring};
 use ringmesh_routing::router::Delivered;
-use ringmesh_storage::{Directory, Options, Store};
+use ringmesh_storage::{Directory, Options};
 
 use super::bus::TestBus;
 use super::process::server_options;
 use super::*;
 use crate::bus::Subscription;
-use crate::node::{JetStream, SharedState};
+use crate::node::{JetStream, SealedStore, SharedState};
 
 const OUT_OF_STORAGE: &str = "$JS.EVENT.ADVISORY.SERVER.OUT_OF_STORAGE";
 const LIMIT_REACHED: &str = "$JS.EVENT.ADVISORY.API.LIMIT_REACHED";
@@ -32,7 +32,7 @@ impl Shard {
         let ring = sim.ring_at([10, 0, 0, 1].into());
         let (disk, now) = (Arc::new(ring.disk()), ring.now());
         let directory = Directory::open(disk, Options::new("store".into(), 1), 1).unwrap();
-        let store = Store::open(&directory, 0, now).unwrap();
+        let store = SealedStore::open(&directory, 0, now).unwrap();
         ring.disk().set_free_space(free_bytes);
         let (options, shard) = (Arc::new(server_options()), (SharedState::new(1, 1), ShardId(0)));
         let jetstream =

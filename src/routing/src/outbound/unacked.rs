@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::BuildHasher;
-use std::rc::Rc;
+use std::sync::Arc;
 
 use foldhash::fast::FixedState;
 use ringmesh_base::subject::{Name, Subject};
@@ -48,8 +48,8 @@ const INBOXES_MAX: usize = 1024;
 /// Ack subjects in the order of their delivery.
 #[derive(Debug, Default)]
 pub struct Unacked {
-    by_subject: BTreeMap<Rc<[u8]>, u64>,
-    by_age: BTreeMap<u64, Rc<[u8]>>,
+    by_subject: BTreeMap<Arc<[u8]>, u64>,
+    by_age: BTreeMap<u64, Arc<[u8]>>,
     inserted: u64,
     /// The reply subjects of the connection's pull requests, the latest last. This server cannot
     /// know which consumers redeliver on disconnect, so it records every pull request, and keeps
@@ -103,9 +103,9 @@ impl Unacked {
         if self.by_age.len() == SUBJECTS_MAX {
             self.pop_oldest();
         }
-        let subject = Rc::<[u8]>::from(subject);
+        let subject = Arc::<[u8]>::from(subject);
         self.inserted += 1;
-        self.by_subject.insert(Rc::clone(&subject), self.inserted);
+        self.by_subject.insert(Arc::clone(&subject), self.inserted);
         self.by_age.insert(self.inserted, subject);
     }
 
@@ -117,7 +117,7 @@ impl Unacked {
     }
 
     /// Removes the ack subject of the oldest delivery.
-    pub fn pop_oldest(&mut self) -> Option<Rc<[u8]>> {
+    pub fn pop_oldest(&mut self) -> Option<Arc<[u8]>> {
         let (_, subject) = self.by_age.pop_first()?;
         self.by_subject.remove(&subject);
         Some(subject)

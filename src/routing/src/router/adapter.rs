@@ -19,7 +19,7 @@ use crate::outbound::{Frame, Link, LinkKind, PendingWatermarks, Pool, SHARE_BYTE
 use crate::sublist::Subscription;
 
 /// Encodes the deliveries to one client, and owns whatever state its protocol needs for that.
-pub trait Adapter: Any {
+pub trait Adapter: Any + Send {
     /// Delivers a message, or withholds it. Returns whether the client counts as a recipient.
     fn deliver(&mut self, outlet: &mut Outlet<'_>) -> bool;
 

@@ -201,6 +201,17 @@ impl Router {
         }
     }
 
+    /// Forgets the new interest for whose account and subject `is_awaited` returns false.
+    pub fn retain_new_interest(&mut self, is_awaited: impl Fn(AccountId, &[u8]) -> bool) {
+        if let Some(added) = &mut self.new_interest {
+            added.shared.retain(|key| is_awaited(key.account, &key.subject));
+            added.subscriptions.retain(|id| {
+                let subscription = self.subscriptions.get(id.index());
+                subscription.is_some_and(|added| is_awaited(added.account, &added.subject))
+            });
+        }
+    }
+
     /// Whether [`take_new_interest`](Self::take_new_interest) has anything to visit.
     #[must_use]
     pub fn has_new_interest(&self) -> bool {

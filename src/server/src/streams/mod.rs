@@ -23,10 +23,10 @@ use ringmesh_base::jetstream::JetStreamOptions;
 use ringmesh_base::memory::MemoryShare;
 use ringmesh_base::secrets::Secrets;
 use ringmesh_base::store_dir::{STORE, has_store, home, refuse_misplaced};
-use ringmesh_jetstream::{JetStream, SharedState};
+use ringmesh_jetstream::{JetStream, SealedStore, SharedState};
 use ringmesh_ring::Clocks;
 use ringmesh_ring::file::{Disk, LocalDisk};
-use ringmesh_storage::{Directory, Store};
+use ringmesh_storage::Directory;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
@@ -285,7 +285,7 @@ impl StoreDir {
         clocks: Clocks,
     ) -> Result<JetStream, String> {
         let store =
-            Store::open(&self.directory, shard.index(), clocks.now).map_err(cannot_start)?;
+            SealedStore::open(&self.directory, shard.index(), clocks.now).map_err(cannot_start)?;
         for damage in store.damage() {
             tracing::error!("JetStream storage is damaged: {damage}");
         }
@@ -364,7 +364,7 @@ mod tests {
         let open = || {
             quarantine_if_lost(home.path(), &settings).unwrap();
             let directory = Directory::open(Arc::new(LocalDisk), settings.clone(), 2).unwrap();
-            Store::open(&directory, 1, ringmesh_ring::Time::ZERO).unwrap();
+            SealedStore::open(&directory, 1, ringmesh_ring::Time::ZERO).unwrap();
             has_quarantined_store(home.path())
         };
         let damage = |copy: &str| {
@@ -391,7 +391,7 @@ mod tests {
             drive.set_free_space(Some(free));
             let directory = open_directory(&disk, &settings, None, 3).unwrap();
             assert_eq!(directory.shards(), 2);
-            Store::open(&directory, 1, ringmesh_ring::Time::ZERO).unwrap();
+            SealedStore::open(&directory, 1, ringmesh_ring::Time::ZERO).unwrap();
         }
         drive.set_free_space(None);
         assert_eq!(open_directory(&disk, &settings, None, 3).unwrap().shards(), 3);

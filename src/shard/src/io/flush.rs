@@ -16,11 +16,13 @@ use std::sync::atomic::Ordering;
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::work;
 use ringmesh_conn::EngineOptions;
 use ringmesh_ring::{Batch, Errno, Op, SendMode, Socket, TcpStats, Time, Token, ZeroCopy};
 use ringmesh_routing::outbound::{Closing, Link, SendState};
 
 use crate::drivers::Writer;
+use crate::inline::Turn;
 use crate::io::evict;
 use crate::telemetry::incidents::Recipient;
 
@@ -60,6 +62,14 @@ impl Sends {
         self.has_follow_up || is_much
     }
 
+    /// Returns [`is_awaited`](Self::is_awaited) and resets it, for a caller that makes the sends
+    /// itself and provides the next turn.
+    pub(crate) fn take_awaited(&mut self) -> bool {
+        let is_awaited = self.is_awaited();
+        self.reset();
+        is_awaited
+    }
+
     /// This shard's part of the server's pending bytes, as of the last flush.
     pub(crate) const fn held_bytes(&self) -> usize {
         self.held_bytes
@@ -70,7 +80,7 @@ impl Sends {
         self.pending_change += link.count_bytes();
     }
 
-    fn begin_flush(&mut self) {
+    fn reset(&mut self) {
         self.count = 0;
         self.bytes = 0;
         self.has_follow_up = false;
@@ -91,12 +101,11 @@ pub(crate) struct Sent {
 impl Writer<'_> {
     /// Starts a send on each dirty link that has no send in flight.
     pub(crate) fn flush(&mut self, clock: &dyn Fn() -> Time) {
-        self.conns.sends.begin_flush();
+        self.conns.sends.reset();
         evict::evict_if_exhausted(&mut self.conns.links, &mut self.conns.sessions, self.cx.now);
         let dirty = self.conns.links.take_dirty();
         for slot in &dirty {
-            // Once this turn has sent `FLUSH_BYTES_PER_TURN`, only small queues are still sent.
-            if self.conns.sends.bytes >= FLUSH_BYTES_PER_TURN && self.has_much_to_send(*slot) {
+            if self.exceeds_turn(*slot) {
                 self.conns.links.postpone_flush(*slot);
             } else {
                 self.flush_link(*slot, clock);
@@ -115,8 +124,20 @@ impl Writer<'_> {
         self.conns.sends.has_follow_up |= self.conns.sends.count > 0 && is_awaited;
     }
 
-    fn has_much_to_send(&self, slot: ConnSlot) -> bool {
-        self.conns.links.at(slot).is_some_and(|link| link.pending_bytes() > UNREAPED_BYTES_MAX)
+    /// Whether a dirty link must wait for the next turn.
+    fn exceeds_turn(&self, slot: ConnSlot) -> bool {
+        let pending_bytes = || self.conns.links.at(slot).map_or(0, Link::pending_bytes);
+        match self.cx.turn {
+            // Once this turn has sent `FLUSH_BYTES_PER_TURN`, only small queues are still sent.
+            Turn::Own => {
+                self.conns.sends.bytes >= FLUSH_BYTES_PER_TURN
+                    && pending_bytes() > UNREAPED_BYTES_MAX
+            }
+            // Of a message for 1,000 subscribers, the shard's own thread encrypts and sends most.
+            Turn::Inline { budget } => {
+                self.flow.budget.done() + send_work(pending_bytes()) > budget
+            }
+        }
     }
 
     /// Applies this turn's change to the server's pending bytes.
@@ -206,6 +227,7 @@ impl Writer<'_> {
         link.arrived_at = self.telemetry.latency.send();
         self.conns.sends.count += 1;
         self.conns.sends.bytes += batch.remaining();
+        self.flow.budget.record(send_work(batch.remaining()));
         // Collect the completion promptly if the link has more to send or is closing.
         self.conns.sends.has_follow_up |= link.has_work() || link.closing != Closing::No;
         self.conns.ops.push((token, Op::Send { socket: link.socket, batch, mode }));
@@ -309,6 +331,10 @@ impl Writer<'_> {
             Some(_) | None => self.closer().close(slot, CloseReason::WriteError.into()),
         }
     }
+}
+
+const fn send_work(bytes: usize) -> u64 {
+    work::SEND + work::bytes(bytes as u64)
 }
 
 /// Records whether a link is behind.

@@ -14,6 +14,10 @@
 //!
 //! An idle JetStream runs only for its timers, and every `OVERDUE_AFTER` while the shard is awake
 //! anyway.
+//!
+//! An [inline turn](crate::inline) must not block. It runs JetStream only if all that JetStream has
+//! to do is to handle messages that never block on the disk, such as gets and pull requests.
+//! Anything else leaves the engine with work, for which the shard's own thread is woken.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,13 +34,14 @@ use ringmesh_base::report::{
 use ringmesh_base::work;
 use ringmesh_conn::INLINE_MESSAGE_MAX;
 use ringmesh_jetstream::{Gather, JetStream, MessageBus, PublishOutcome, SharedState};
-use ringmesh_ring::{FileOutcome, Time, Token};
+use ringmesh_ring::{Clocks, FileOutcome, Time, Token};
 use ringmesh_routing::mailbox::{HoldCause, ShardMessage};
 use ringmesh_routing::router::{Delivered, InterestKey, InternalId, Message, Requester};
 
 use super::inbox::{Inbox, Ingress};
 use crate::drivers::{FlowControl, JetStreamDriver, Pipeline};
 use crate::imports::rules::ImportRules;
+use crate::inline::Turn;
 use crate::owners::Connections;
 use crate::scheduling::PublisherId;
 use crate::scheduling::stalls::Holds;
@@ -153,6 +158,18 @@ impl JetStreamHost {
             || now.since(self.ran_at) >= OVERDUE_AFTER
             || !matches!(self.phase, Phase::Running)
             || !self.is_idle(holds)
+    }
+
+    /// Whether a run would handle messages that cannot block, and do nothing else. The deadline of
+    /// the schedule has not come, or there would be no inline turn.
+    fn is_due_inline(&self, jetstream: &JetStream, holds: &Holds, clocks: Clocks) -> bool {
+        matches!((&self.phase, self.schedule), (Phase::Running, Schedule::Idle(_)))
+            && self.packets.is_empty()
+            && self.barriers.is_empty()
+            && self.inbox.has_only(|message| {
+                !is_blocked(jetstream, holds, message.account) && jetstream.is_nonblocking(message)
+            })
+            && !jetstream.has_due_date(clocks)
     }
 
     /// Whether JetStream must run even in a turn that yields. On a busy machine turns are far
@@ -368,10 +385,22 @@ impl JetStreamDriver<'_> {
     /// Runs JetStream for one turn, if it has anything to do. If it has run, returns what leaf
     /// node connections need to know about it.
     pub(crate) fn run_jetstream(&mut self) -> Option<ExtensionStatus> {
-        let host = &self.services.jetstream_host;
-        let is_due = host.jetstream.is_some()
-            && (host.is_due(self.cx.now, &self.flow.backpressure.holds)
-                || self.routing.router.has_new_interest());
+        let host = &mut self.services.jetstream_host;
+        let jetstream = host.jetstream.as_deref()?;
+        // A client that fetches single messages subscribes for each fetch. That must not run
+        // JetStream on every shard.
+        let router = &mut self.routing.router;
+        router.retain_new_interest(|account, subject| jetstream.awaits_interest(account, subject));
+        // These two are due in this very turn, which may have brought the end of a link's hold.
+        // If the turn is inline, `Busy` gets them an own turn.
+        if router.has_new_interest() || matches!(host.schedule, Schedule::Polling(_)) {
+            host.schedule = Schedule::Busy;
+        }
+        let holds = &self.flow.backpressure.holds;
+        let is_due = match self.cx.turn {
+            Turn::Own => host.is_due(self.cx.now, holds),
+            Turn::Inline { .. } => host.is_due_inline(jetstream, holds, self.cx.clocks()),
+        };
         if !is_due {
             return None;
         }
@@ -380,10 +409,16 @@ impl JetStreamDriver<'_> {
         // JetStream publishes.
         let unpaid_work = self.routing.router.work;
         let status = self.with_jetstream(|jetstream, bus| {
-            bus.run_turn(jetstream);
+            match bus.cx.turn {
+                Turn::Own => bus.run_turn(jetstream),
+                Turn::Inline { .. } => {
+                    jetstream.without_file_reads(|jetstream| bus.run_turn(jetstream));
+                }
+            }
             jetstream.extension_status()
         });
-        self.routing.router.work = unpaid_work;
+        let work = std::mem::replace(&mut self.routing.router.work, unpaid_work);
+        self.flow.budget.record(work.saturating_sub(unpaid_work));
         let host = &mut self.services.jetstream_host;
         if host.has_ended() {
             // The next server may open the store while this shard still drains its connections, so
@@ -414,8 +449,7 @@ impl JetStreamDriver<'_> {
         self.update_backlogs(jetstream);
         // Reset the counts of work that has not been charged, so that the next message or
         // connection does not pay for it.
-        jetstream.take_visits();
-        work::take_incurred();
+        self.flow.budget.record(jetstream.take_visits() + work::take_incurred());
         self.enqueue_forwarded(jetstream);
         let shards = self.cx.mail.shards();
         for (shard, packet) in jetstream.take_packets().filter(|(shard, _)| shard.index() < shards)
@@ -467,6 +501,7 @@ impl JetStreamDriver<'_> {
                 break;
             }
         }
+        self.flow.budget.record(visits);
         // Let another account go first in the next turn.
         self.services.jetstream_host.inbox.end_quantum();
     }

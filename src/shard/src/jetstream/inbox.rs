@@ -152,6 +152,15 @@ impl Inbox {
             || self.active.iter().any(|account| !is_blocked(*account))
     }
 
+    /// Whether there are messages of tenants and nothing else, and `test` holds for all of them.
+    pub(crate) fn has_only(&self, test: impl Fn(&Delivered) -> bool) -> bool {
+        let queues = self.active.iter().map(|account| &self.queues[account.index()]);
+        self.len > 0
+            && self.replication.is_empty()
+            && self.rejected.is_empty()
+            && queues.flat_map(|queue| &queue.messages).all(test)
+    }
+
     /// The size of a queue or backlog at which its local publishers are throttled.
     fn high_water(&self) -> InboxLimits {
         let InboxLimits { messages, bytes } = self.limits.halved();

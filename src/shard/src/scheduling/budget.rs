@@ -38,6 +38,8 @@ use super::bulk_limit::BulkLimit;
 pub(crate) struct Budget {
     /// Work that this turn may still do.
     left: u64,
+    /// Work that this turn has done, including the work that `left` does not limit.
+    done: u64,
     /// The part of `left` that one session may use.
     share: u64,
     /// The current session stops when `left` falls to this.
@@ -67,6 +69,7 @@ impl Budget {
     pub(crate) fn new() -> Self {
         Self {
             left: 0,
+            done: 0,
             share: 0,
             stop_at: 0,
             changes: 0,
@@ -96,6 +99,7 @@ impl Budget {
         self.delivered_before = delivered;
         let changes = std::mem::take(&mut self.changes);
         self.left = work;
+        self.done = work::TURN;
         self.share = bulk_work.min(work / SMALL_READ_DIVISOR);
         (bulk_work / 2).max(changes).max(1).div_ceil(work::CHANGE)
     }
@@ -108,6 +112,17 @@ impl Budget {
     /// Counts work that was done.
     pub(crate) const fn spend(&mut self, work: u64) {
         self.left = self.left.saturating_sub(work);
+        self.record(work);
+    }
+
+    /// Counts work that takes nothing from the sessions' shares, such as a send.
+    pub(crate) const fn record(&mut self, work: u64) {
+        self.done = self.done.saturating_add(work);
+    }
+
+    /// The work of this turn so far.
+    pub(crate) const fn done(&self) -> u64 {
+        self.done
     }
 
     /// Counts a change of interest.

@@ -21,7 +21,7 @@ use ringmesh_base::timer::TICK;
 use ringmesh_ring::Time;
 
 /// The limit while low-rate sources are active, in the unit of [`work`](ringmesh_base::work).
-pub(super) const SHORT_WORK: u64 = 100_000;
+pub(crate) const SHORT_WORK: u64 = 100_000;
 /// What each socket that bulk work uses adds to the limit: several times the cost of its send or
 /// receive.
 const BULK_SOCKET_WORK: u64 = 50_000;

@@ -49,6 +49,11 @@ impl Churn {
         self.has_stepped = false;
     }
 
+    /// Starts a turn that defers all steps. Each step needs the ring, which an inline turn lacks.
+    pub(crate) fn skip_turn(&mut self) {
+        self.left = 0;
+    }
+
     /// Whether no step waits.
     pub(crate) fn is_empty(&self) -> bool {
         self.connects.is_empty() && self.sockets.is_empty()

@@ -20,6 +20,8 @@ pub(super) mod timers;
 use ringmesh_base::ids::ShardId;
 use ringmesh_ring::Token;
 
+pub(crate) use bulk_limit::SHORT_WORK;
+
 /// The polling interval for paused publishers and the memory limit, while nothing else happens.
 pub(super) const TICK: std::time::Duration = std::time::Duration::from_millis(10);
 

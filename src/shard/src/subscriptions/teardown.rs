@@ -55,7 +55,7 @@ impl Teardowns {
 impl Closer<'_> {
     /// Resets the work budget for a new turn, and spends its first part on teardowns.
     pub(crate) fn continue_teardowns(&mut self) {
-        let work = self.cx.options.work_per_turn;
+        let work = self.cx.work_per_turn();
         let bulk_work = self.flow.bulk_work(self.cx);
         // How many subscriptions and unacknowledged deliveries the teardowns may handle.
         let mut limit =

@@ -37,6 +37,16 @@ pub(crate) struct Io {
 /// The result of an operation or job, once it completes. Dropping it cancels nothing.
 pub(crate) struct Task<T>(Rc<RefCell<Option<Result<T>>>>);
 
+/// Whether the thread that calls a store may read files itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileReads {
+    /// The thread reads small batches from the page cache, and blocks where it cannot suspend.
+    Allowed,
+    /// A read that misses the store's caches is always [`Pending`](crate::Pending). The caller must
+    /// not remove messages of a durable partition, or use [`blocking`](crate::blocking) on one.
+    Forbidden,
+}
+
 struct Shared {
     fs: Fs,
     queued: RefCell<Vec<(Token, FileOp)>>,
@@ -46,6 +56,7 @@ struct Shared {
     /// failed.
     errors: RefCell<Vec<Error>>,
     blocking_reads: Cell<u64>,
+    file_reads: Cell<FileReads>,
     now: Cell<Time>,
 }
 
@@ -68,6 +79,7 @@ impl Io {
             ready: RefCell::default(),
             errors: RefCell::default(),
             blocking_reads: Cell::new(0),
+            file_reads: Cell::new(FileReads::Allowed),
             now: Cell::new(Time::ZERO),
         };
         Self { shared: Rc::new(shared), owner: None }
@@ -111,7 +123,16 @@ impl Io {
 
     /// Counts a read that stalls the shard.
     pub(crate) fn count_blocking_read(&self) {
+        debug_assert!(self.may_read_files(), "a blocking read would stall another shard");
         self.shared.blocking_reads.update(|count| count + 1);
+    }
+
+    pub(crate) fn may_read_files(&self) -> bool {
+        self.shared.file_reads.get() == FileReads::Allowed
+    }
+
+    pub(crate) fn set_file_reads(&self, reads: FileReads) {
+        self.shared.file_reads.set(reads);
     }
 
     /// The disk, for recovery and for handing to other threads.

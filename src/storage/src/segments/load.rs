@@ -149,7 +149,7 @@ impl SegmentList {
         // Try to read the batch without a wait, from the queued writes or the kernel's page cache.
         if found.is_none()
             && !self.loads.is_loading(key, entry)
-            && let Some(loaded) = self.read_inline(index, entry, with_bodies)
+            && let Some(loaded) = self.read_immediately(index, entry, with_bodies)
         {
             let batch = (Arc::new(loaded.records), loaded.bodies.map(Arc::new));
             if self.is_worth_caching() {

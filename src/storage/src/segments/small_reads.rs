@@ -3,7 +3,7 @@
 //! Handing a small read to another thread can cost more than the read itself. The shard has two
 //! cheaper ways, and tries them in order:
 //!
-//! 1. An *inline read* takes the batch from the page cache at once, so the caller does not have to
+//! 1. An *immediate read* takes the batch from the page cache at once, so the caller does not have to
 //!    wait and start over.
 //! 2. If the page cache does not have the batch, the shard submits a read to the ring. The ring
 //!    passes all reads of one turn to the disk together.
@@ -34,11 +34,11 @@ pub(super) struct SmallReads {
     /// Buffers of completed reads on the ring. Unlike a new buffer, a reused buffer need not be
     /// zeroed.
     spare: RefCell<Vec<Pages>>,
-    /// The buffer of all inline reads, which thus stays in the CPU's cache.
-    inline: RefCell<Vec<u8>>,
+    /// The buffer of all immediate reads, which thus stays in the CPU's cache.
+    immediate: RefCell<Vec<u8>>,
     /// Set while the disk is slow, so that worker threads do all reads of files. The kernel starts
     /// a read on the thread that submits it, and would put the shard to sleep while the disk's
-    /// queue is full. An inline read that misses the page cache has the same problem.
+    /// queue is full. An immediate read that misses the page cache has the same problem.
     pub(super) is_suspended: Cell<bool>,
 }
 
@@ -47,7 +47,7 @@ impl SegmentList {
     ///
     /// Returns `None` after any kind of failure, a bad checksum included. The caller then starts a
     /// regular load, which tells corruption from a page that was not cached.
-    pub(super) fn read_inline(
+    pub(super) fn read_immediately(
         &self,
         index: usize,
         entry: Entry,
@@ -55,14 +55,16 @@ impl SegmentList {
     ) -> Option<Loaded> {
         let summary = &self.segments[index].summary;
         let len = self.small_len(entry, with_bodies)?;
-        let mut buffer = self.shared.small_reads.inline.borrow_mut();
+        let mut buffer = self.shared.small_reads.immediate.borrow_mut();
         if buffer.len() < len {
             buffer.resize(len, 0);
         }
         let bytes = &mut buffer[..len];
         if let Some(queued) = self.writer.queued(summary.file, entry.offset, len) {
             bytes.copy_from_slice(queued);
-        } else if !self.readable_file(summary, entry)?.read_cached(entry.offset, bytes) {
+        } else if !self.io.may_read_files()
+            || !self.readable_file(summary, entry)?.read_cached(entry.offset, bytes)
+        {
             return None;
         }
         self.decoder(summary).batch(&entry, with_bodies, bytes).ok()

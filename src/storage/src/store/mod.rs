@@ -279,6 +279,13 @@ impl Store {
         self.durable.as_ref().map_or(&[], |durable| &durable.damage)
     }
 
+    /// Sets whether the following calls may read files on the caller's thread.
+    pub fn set_file_reads(&self, reads: crate::FileReads) {
+        if let Some(durable) = &self.durable {
+            durable.io.set_file_reads(reads);
+        }
+    }
+
     /// The store's counters.
     #[must_use]
     pub fn stats(&self) -> Stats {

@@ -12,12 +12,13 @@ pub(crate) const EXPECTED: [&str; 11] = [
     "repair",
     "erasure",
     "full disk",
-    "inline read",
-    "failed inline read",
+    "immediate read",
+    "failed immediate read",
     "removal of a partition",
 ];
 
 thread_local! {
+    #[expect(clippy::disallowed_types, reason = "only this test uses it")]
     static COUNTS: RefCell<BTreeMap<&'static str, u64>> = RefCell::default();
 }
 

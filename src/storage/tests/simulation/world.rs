@@ -48,8 +48,8 @@ impl World {
         }
         world.finish();
         for server in &world.servers {
-            count_if(server.disk.counts().cache_hits > 0, "inline read");
-            count_if(server.disk.counts().cache_misses > 0, "failed inline read");
+            count_if(server.disk.counts().cache_hits > 0, "immediate read");
+            count_if(server.disk.counts().cache_misses > 0, "failed immediate read");
         }
     }
 

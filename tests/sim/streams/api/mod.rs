@@ -8,6 +8,7 @@
 
 mod failover;
 mod forwarding;
+mod inline;
 mod memory_only;
 mod placement;
 mod sources;

@@ -8,7 +8,7 @@
 //!
 //! A Sparkplug B birth is also retained under another topic, as its certificate.
 
-use std::rc::Rc;
+use std::sync::Arc;
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot};
@@ -214,7 +214,7 @@ impl MqttDriver<'_> {
     /// otherwise replace a newer retained message.
     fn retain(&mut self, message: Outgoing<'_>, reply: Option<&str>, id: Option<&str>) {
         let Outgoing { account, subject, packet, user } = message;
-        let origin = Rc::clone(self.services.mqtt.node.origin());
+        let origin = Arc::clone(self.services.mqtt.node.origin());
         if reply.is_some() {
             let request = Request::retain(subject, packet, &origin, user).with_id(id);
             jetstream::send(&mut self.pipeline(), account, &request, reply);

@@ -87,7 +87,7 @@ impl Flow {
     /// The most work that each throughput task, such as bulk input or JetStream, may do in this
     /// turn. It is lower while a low-rate source is active.
     pub(crate) fn bulk_work(&self, cx: &Context) -> u64 {
-        self.budget.bulk_work(cx.now, cx.options.work_per_turn)
+        self.budget.bulk_work(cx.now, cx.work_per_turn())
     }
 }
 
@@ -123,7 +123,7 @@ impl Reader<'_> {
 
     /// Serves the run queue, then this turn's bulk input.
     pub(crate) fn serve_waiting(&mut self) {
-        let work = self.cx.options.work_per_turn;
+        let work = self.cx.work_per_turn();
         let bulk_work = self.flow.bulk_work(self.cx);
         let queued = self.flow.budget.begin_bulk(work, bulk_work);
         let dirty_before = self.conns.links.dirty_count();

@@ -5,6 +5,7 @@
 //! between.
 
 use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::work;
 use ringmesh_conn::ReadState;
 
 use crate::drivers::{FlowControl, Reader};
@@ -38,6 +39,7 @@ impl Reader<'_> {
     }
 
     fn run_step(&mut self, step: Step) {
+        self.flow.budget.record(work::SOCKET);
         match step {
             Step::Adopt { socket, peer, kind } => self.handshaker().adopt(socket, peer, kind),
             Step::Connect(token) if self.conns.links.is_live(token) => {

@@ -17,7 +17,7 @@ fn options() -> Options {
 }
 
 /// A restarted shard with one segment, whose directory and descriptor are cached. Its file
-/// system has no inline reads.
+/// system has no immediate reads.
 fn cold(settings: Settings, count: u64, len: usize) -> Shard {
     cold_with(options(), settings, count, len)
 }
