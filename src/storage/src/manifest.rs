@@ -329,6 +329,11 @@ impl SharedImage {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether both handles refer to one image. A partition that reuses an id has a new image.
+    pub(crate) fn ptr_eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
     fn set_table(&self, table: CowMap) {
         let old = std::mem::replace(&mut self.lock().table, table);
         // Freeing can take long, and a shard must not wait for the lock meanwhile.

@@ -334,10 +334,14 @@ impl Checkpointer {
             assembly;
         publication.removed = std::mem::take(&mut self.removed);
         for id in publication.removed.iter().map(|member| member.log.id()) {
-            // If a new partition has reused the id, the removal must come first, or it would remove
-            // the new partition. Otherwise it comes last, after any update of the partition that
-            // was assembled before its removal.
-            let position = if members.contains_key(&id) { 0 } else { updates.len() };
+            // If the transaction updates a new partition that has reused the id, the removal must
+            // come first, or it would remove the new partition. But assembling can take several
+            // turns, so the update may belong to the removed partition even if the id is in use
+            // again. The removal then comes last, or the update would bring that partition back.
+            let updates_successor = members.get(&id).is_some_and(|member| {
+                images.get(&id).is_some_and(|image| image.ptr_eq(&member.log.image()))
+            });
+            let position = if updates_successor { 0 } else { updates.len() };
             updates.insert(position, Update::Remove(id));
         }
         for Member { log, .. } in
