@@ -29,14 +29,14 @@ use ringmesh_base::memory::StateMemory;
 
 /// The bytes of responses, and likewise of deliveries, that an account may have under way.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 64 << 20;
-/// How often a value in a stream's table is in memory: in the table, in the image of the last
-/// checkpoint, and in the checkpoint that is being written.
+/// How often a value in a stream's table can be in memory: in the table, in the image of the last
+/// checkpoint, and in the checkpoint that is being written. They share a value until it changes.
 pub(crate) const STORED_COPIES: usize = 3;
 /// The most memory for the state of one consumer in a backup: millions of keys or unacknowledged
 /// messages.
 pub(crate) const CONSUMER_BYTES_MAX: usize = 1 << 30;
 /// The memory of a message id: 40 bytes in the duplicate window, and its stored form. That form
-/// never changes, so only one of the two checkpoints has it.
+/// counts twice, because the last checkpoint still holds the ids that have expired since.
 const MESSAGE_ID_BYTES: usize = 40 + (STORED_COPIES - 1) * 28;
 /// A message of an atomic batch counts this many times, for the copies that its commit makes.
 const STAGED_COPIES: usize = 2;
