@@ -491,8 +491,14 @@ impl JetStreamDriver<'_> {
         let before = self.routing.router.work;
         let mut visits = 0;
         let budget = self.flow.bulk_work(self.cx);
-        // Messages queued during the loop wait for the next turn.
-        for _ in 0..self.services.jetstream_host.inbox.len() {
+        let is_inline = matches!(self.cx.turn, Turn::Inline { .. });
+        // Handling a message can queue further messages, which must not prolong the loop.
+        for left in (1..=self.services.jetstream_host.inbox.len()).rev() {
+            // A new message can overtake the messages of another account, and may block: the
+            // advisory of a NAK, for example, can be a publish to a file stream.
+            if is_inline && self.services.jetstream_host.inbox.len() > left {
+                break;
+            }
             let waits = |account| is_blocked(jetstream, &self.flow.backpressure.holds, account);
             let Some(message) = self.services.jetstream_host.inbox.pop(waits) else { break };
             jetstream.handle(message, self);
