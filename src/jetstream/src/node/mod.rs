@@ -65,7 +65,7 @@ use ringmesh_base::memory::{MemoryShare, StateMemory};
 use ringmesh_base::secrets::Secrets;
 use ringmesh_replication::{Limits, Node, OpenError, Profile, Topology};
 use ringmesh_ring::{Clocks, FileOutcome, Op, Time, Token};
-use ringmesh_storage::FileReads;
+use ringmesh_storage::{FileReads, Health};
 
 use self::calls::Calls;
 pub(crate) use self::consumer_backup::BYTES_MAX as CONSUMER_BACKUP_BYTES_MAX;
@@ -655,8 +655,11 @@ impl JetStream {
     #[must_use]
     pub fn is_recovered(&self) -> bool {
         // Until a consumer is loaded, its clients would get "no responders".
-        let is_loading = !self.is_clustered() && self.ctx.streams.is_loading_consumers();
-        self.ctx.node.is_recovered() && !is_loading
+        let streams = &self.ctx.streams;
+        let is_loading = !self.is_clustered() && streams.is_loading_consumers();
+        // A full disk can pause all tasks, and with them the loading.
+        let is_writable = matches!(streams.core.health, Health::Ok | Health::Congested);
+        self.ctx.node.is_recovered() && !(is_loading && is_writable)
     }
 
     /// Hands this shard's leaderships to other servers, and takes no new ones.
