@@ -55,8 +55,10 @@ pub(crate) fn note(core: &Core, account: AccountId, resource: Resource) {
         let (own, others) = (state.own >> 20, state.others >> 20);
         // Message ids, for example, can leave no memory for a new consumer.
         let largest = core.quotas.largest_state(account).name();
+        let is_delay = matches!(resource, Resource::PendingBytes);
+        let effect = if is_delay { "delays deliveries" } else { "refuses requests" };
         tracing::warn!(
-            "JetStream refuses requests of account {name:?}: no memory is left for {what}. \
+            "JetStream {effect} of account {name:?}: no memory is left for {what}. \
              Its state takes {own} MiB here, above all for {largest}, and the state of other \
              accounts {others} MiB. To allow more, give the server more memory"
         );
