@@ -1,6 +1,6 @@
 //! The log explains each rule that nats-server lacks, when it drops a message or refuses a login.
 
-use ringmesh_test_support::jwt::Operator;
+use ringmesh_test_support::jwt::{Operator, jwt};
 use ringmesh_test_support::tls::Authority;
 use ringmesh_test_support::websocket::WebSocket;
 use ringmesh_test_support::{Broker, Client, Listener, await_interest, mqtt};
@@ -78,4 +78,49 @@ fn a_claim_that_cannot_be_enforced_is_explained() {
     let user = tree.user_jwt(&tree.account, &json!({}), &json!({"proxy_required": true}));
     assert!(broker.connect(Listener::Client).jwt_handshake(&user, &tree.user).is_err());
     broker.await_log("Refused the login: the user's JWT has proxy_required");
+}
+
+#[test]
+fn a_dropped_allow_entry_is_explained() {
+    let tree = Operator::new();
+    let broker = Broker::new(&tree.config(&[(&tree.account, tree.usual_account(&json!({})))]));
+    let account = tree.account.public_key();
+    let nats = json!({"type": "user", "version": 2, "issuer_account": account, "tags": ["team:*"]});
+    let user = jwt(&tree.scope, &tree.user, "ann", &json!({}), &nats);
+    assert!(broker.connect(Listener::Client).jwt_handshake(&user, &tree.user).is_ok());
+    broker.await_log("a permission template allows nothing");
+}
+
+#[test]
+fn an_import_that_renames_beyond_the_bounds_is_explained() {
+    for (sender, receiver) in [
+        (
+            r#"exports: [{ stream: "a.>" }]"#,
+            r#"imports: [{ stream: { account: A, subject: "a.>" }, prefix: b }]"#,
+        ),
+        (
+            r#"imports: [{ service: { account: B, subject: "b.a.>" }, to: "a.>" }]"#,
+            r#"exports: [{ service: "b.a.>" }]"#,
+        ),
+    ] {
+        let broker = Broker::new(&format!(
+            "accounts {{
+               A {{ users: [{{ user: a, password: p }}], {sender} }}
+               B {{ users: [{{ user: b, password: p }}], {receiver} }}
+             }}"
+        ));
+        let [mut sender, mut receiver] = ["a", "b"].map(|user| broker.login(user, "p"));
+        receiver.subscribe("b.>");
+        receiver.flush();
+        sender.publish(&["a"; 512].join("."), "");
+        broker.await_log("the result of its mapping or import is out of bounds");
+    }
+}
+
+#[test]
+fn an_oversized_subscription_of_a_leaf_node_is_explained() {
+    let hub = Broker::new("leafnodes { listen: {leaf} }");
+    let mut leaf = hub.connect(Listener::Leaf).leaf_handshake("").unwrap();
+    leaf.subscribe(&("a.".repeat(1024) + "a"));
+    hub.await_log("another server's subscription is ignored");
 }

@@ -185,6 +185,8 @@ pub struct Identity {
     pub issuer: Option<Box<str>>,
     /// The user's permissions; `None` allows everything.
     pub permissions: Option<Arc<Permissions>>,
+    /// The permissions lack an allow entry whose template could not be expanded for this user.
+    pub has_dropped_allow_entry: bool,
     /// User and account limits, in addition to the server's.
     pub limits: SessionLimits,
     /// When the authentication expires.

@@ -282,7 +282,7 @@ impl Trust {
         account.admit(&user, rights, presented.address)?;
         let expires_at = connect_times::expiry(rights, user.validity.expires_at, now)
             .map_err(JwtRejection::ConnectTimes)?;
-        let permissions = account.permissions_of(&user, rights)?;
+        let (permissions, has_dropped_allow_entry) = account.permissions_of(&user, rights)?;
         let user_rate = RateLimit::from_tags(&user.claims.tags).map_err(JwtRejection::User)?;
         let account_rate =
             RateLimit::from_tags(&account.jwt.claims.tags).map_err(JwtRejection::Account)?;
@@ -290,6 +290,7 @@ impl Trust {
         Ok(Identity {
             // If the account has an auth callout, its users must not publish callout requests.
             permissions: if has_service { callout::limited(permissions) } else { permissions },
+            has_dropped_allow_entry,
             limits: SessionLimits {
                 payload: least(rights.payload, limits.payload),
                 subscriptions: least(rights.subs, limits.subs),
@@ -350,24 +351,28 @@ impl JwtAccount {
         Ok(())
     }
 
+    /// A user's permissions, and whether the expansion of templates has dropped an allow entry.
     fn permissions_of(
         &self,
         user: &Jwt<User>,
         rights: &Rights,
-    ) -> Result<Option<Arc<Permissions>>, JwtRejection> {
+    ) -> Result<(Option<Arc<Permissions>>, bool), JwtRejection> {
         // `rights_of` returns either the user's own rights or a scoped key's template. Only
         // templates are expanded.
         let is_scoped = !std::ptr::eq(rights, &raw const user.claims.rights);
         let [mut publish, mut subscribe] = [&rights.r#pub, &rights.sub].map(Clone::clone);
+        let mut has_dropped_allow_entry = false;
         if is_scoped {
             let context = TemplateContext { user, account: &self.jwt };
             for lists in [&mut publish, &mut subscribe] {
-                *lists = context.expand(lists).ok_or(JwtRejection::Permissions)?;
+                let expansion = context.expand(lists).ok_or(JwtRejection::Permissions)?;
+                has_dropped_allow_entry |= expansion.has_dropped_allow_entry;
+                *lists = expansion.lists;
             }
         }
         let own = compile(rights, publish, subscribe)
             .map_err(|InvalidSubject| JwtRejection::Permissions)?;
-        Ok(own.or_else(|| self.permissions.clone()))
+        Ok((own.or_else(|| self.permissions.clone()), has_dropped_allow_entry))
     }
 }
 

@@ -32,14 +32,23 @@ pub(super) struct TemplateContext<'a> {
     pub(super) account: &'a Jwt<Account>,
 }
 
+/// An allow list and its deny list, without templates.
+pub(super) struct Expansion {
+    pub(super) lists: Lists,
+    /// An allow entry has expanded to an invalid subject, which the list omits.
+    pub(super) has_dropped_allow_entry: bool,
+}
+
 impl TemplateContext<'_> {
     /// Expands all templates; `None` if one is invalid or exceeds the limits.
-    pub(super) fn expand(&self, lists: &Lists) -> Option<Lists> {
+    pub(super) fn expand(&self, lists: &Lists) -> Option<Expansion> {
         let mut filled = Lists::default();
         let mut budget = WORK_MAX;
+        let mut expanded = 0;
         for entry in &lists.allow {
             // An invalid expansion allows nothing.
             let subjects = self.subjects(entry, &mut budget)?;
+            expanded += subjects.len();
             filled.allow.extend(subjects.into_iter().filter(|subject| is_subscription(subject)));
         }
         for entry in &lists.deny {
@@ -54,7 +63,9 @@ impl TemplateContext<'_> {
             // No allow entry is left, and an empty allow list would allow everything.
             filled.deny.push(">".into());
         }
-        (filled.allow.len().max(filled.deny.len()) <= SUBJECTS_MAX).then_some(filled)
+        let has_dropped_allow_entry = filled.allow.len() < expanded;
+        let fits = filled.allow.len().max(filled.deny.len()) <= SUBJECTS_MAX;
+        fits.then_some(Expansion { lists: filled, has_dropped_allow_entry })
     }
 
     /// Expands one entry; `None` for an unknown function or an exceeded limit.
@@ -152,7 +163,10 @@ mod tests {
         let user = jwt("UX", "ann", User { tags, ..User::default() });
         let context = TemplateContext { user: &user, account: &jwt("AX", "", Account::default()) };
         let allow = vec!["$JS.API.CONSUMER.CREATE.{{tag(device)}}.>".into(); 20];
-        assert_eq!(context.expand(&Lists { allow, deny: Vec::new() }).unwrap().allow.len(), 4000);
+        assert_eq!(
+            context.expand(&Lists { allow, deny: Vec::new() }).unwrap().lists.allow.len(),
+            4000
+        );
     }
 
     #[test]
@@ -161,7 +175,7 @@ mod tests {
         let user = jwt("UX", "ann", User { tags, ..User::default() });
         let context = TemplateContext { user: &user, account: &jwt("AX", "", Account::default()) };
         let lists = Lists { allow: vec!["{{tag(device)}}".into()], deny: Vec::new() };
-        assert_eq!(context.expand(&lists).unwrap().allow.len(), SUBJECTS_MAX);
+        assert_eq!(context.expand(&lists).unwrap().lists.allow.len(), SUBJECTS_MAX);
     }
 
     #[test]
@@ -176,7 +190,7 @@ mod tests {
             let filled = context.expand(&Lists { allow: list(allow), deny: list(deny) });
             let expected =
                 expected.map(|(allow, deny)| Lists { allow: list(allow), deny: list(deny) });
-            assert_eq!(filled, expected, "{allow} / {deny}");
+            assert_eq!(filled.map(|filled| filled.lists), expected, "{allow} / {deny}");
         };
         check("a|b q", "c", Some(("a|b q", "c")));
         check("u.{{name()}}.{{ SUBJECT() }}.>", "", Some(("u.ann.UX.>", "")));

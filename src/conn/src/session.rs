@@ -258,8 +258,9 @@ impl Session {
 
     /// Binds the session to an identity. This is the only transition to [`Phase::Open`].
     pub fn open(&mut self, identity: Identity) {
-        let Identity { user, display_name, tags, account, issuer, permissions, limits, expiry } =
-            identity;
+        let Identity {
+            user, display_name, tags, account, issuer, permissions, limits, expiry, ..
+        } = identity;
         self.phase = Phase::Open(Authenticated(()));
         self.account = account;
         self.permissions = permissions;

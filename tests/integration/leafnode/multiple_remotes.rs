@@ -70,6 +70,9 @@ fn hubs_of_a_leaf_node_stay_isolated(kind: Kind) {
         await_interest(&mut there, &mut two);
         assert!(two.take_all().is_empty());
         assert_eq!(there.take_all().len(), usize::from(kind != Kind::NatsServer));
+        if kind != Kind::NatsServer {
+            leaf.broker.await_log("does not forward messages from one hub to another");
+        }
     }
 }
 

@@ -48,6 +48,8 @@ pub enum Refusal {
     /// A filter in the subject, or a header, would make a stream of the exporter read or change
     /// subjects that the importer has not imported.
     ExceedsImports,
+    /// In the exporter's account, the subject would be too long or have too many tokens.
+    OutOfBounds,
 }
 
 /// What an importer's stream may store of an exporter's message.
@@ -84,7 +86,8 @@ impl Crossing {
 /// Takes a request with the header block `block` from `importer` through one of its imports.
 ///
 /// # Errors
-/// The import does not apply, or the request would reach beyond the importer's imports.
+/// The import does not apply, the renamed subject is out of bounds, or the request would reach
+/// beyond the importer's imports.
 pub fn to_exporter(
     accounts: &Accounts,
     importer: AccountId,
@@ -94,6 +97,7 @@ pub fn to_exporter(
 ) -> Result<Crossing, Refusal> {
     let subject = service.request(subject).ok_or(Refusal::NotImported)?;
     let exporter = accounts.find(service.exporter.as_bytes()).ok_or(Refusal::NotImported)?;
+    let subject = subject.map_err(|_| Refusal::OutOfBounds)?;
     let is_imported = |filter: &[u8]| {
         accounts.get(importer).services.iter().any(|other| {
             other.exporter == service.exporter

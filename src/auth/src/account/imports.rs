@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmesh_base::subject::transform::Transform;
-use ringmesh_base::subject::{self, FilterBuf, SubjectBuf};
+use ringmesh_base::subject::{self, FilterBuf, SubjectBuf, SubjectError};
 
 /// The response policy of a service export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -180,11 +180,12 @@ impl ServiceImport {
         self.outward.source()
     }
 
-    /// Translates a request subject for the exporter; `None` if the import does not match.
+    /// Translates a request subject for the exporter; `None` if the import does not match, and an
+    /// error if the result would exceed the bounds of a subject.
     #[must_use]
-    pub fn request(&self, subject: &[u8]) -> Option<SubjectBuf> {
+    pub fn request(&self, subject: &[u8]) -> Option<Result<SubjectBuf, SubjectError>> {
         let is_request = subject::matches(self.local().as_bytes(), subject);
-        is_request.then(|| self.outward.rename(subject))?.ok()
+        is_request.then(|| self.outward.rename(subject))
     }
 }
 

@@ -35,6 +35,8 @@ pub enum Rule {
     HubPermission,
     /// A message is too large for a hub.
     HubPayload,
+    /// A message from one hub has a subscriber at another hub.
+    BetweenHubs,
     /// An object is stored here, and so is withheld from leaf node connections.
     LocalObject,
     /// A subject of JetStream would cross a gateway to another JetStream.
@@ -43,8 +45,10 @@ pub enum Rule {
     DeniedAlias,
     /// A subject cannot be written as an MQTT topic.
     NoTopic,
-    /// A subject from another server, or the result of a mapping, is out of bounds.
+    /// A subject from another server, or the result of a mapping or import, is out of bounds.
     SubjectBounds,
+    /// The filter or queue group of another server's subscription is out of bounds.
+    InterestBounds,
     /// Login: the peer has no certificate that the listener of its protocol trusts.
     Certificate,
     /// Login: an MQTT client or leaf node lacks the credentials of the WebSocket listener.
@@ -55,6 +59,8 @@ pub enum Rule {
     UserClaims,
     /// Login: a permission template cannot be expanded safely.
     Template,
+    /// A user has logged in without an allow entry whose template cannot be expanded safely.
+    DroppedAllowEntry,
     /// Login: the JWT that an auth callout has issued does not admit this connection.
     CalloutRestriction,
     /// Strict: no allow entry covers the whole filter of a subscription.
@@ -126,6 +132,10 @@ impl Rule {
                 "the message exceeds the max_payload of a hub, and is not forwarded there: raise \
                  that limit"
             }
+            Self::BetweenHubs => {
+                "a leaf node does not forward messages from one hub to another: if the other hub \
+                 needs them, connect the hubs, or set hub: true in the remotes"
+            }
             Self::LocalObject => {
                 "an object that is stored here does not cross leaf node connections: mirror the \
                  bucket to have it on both sides"
@@ -143,8 +153,13 @@ impl Rule {
                  instead of slashes"
             }
             Self::SubjectBounds => {
-                "the subject, its reply subject or the result of its mapping is out of bounds: \
-                 use at most 8 KiB, 512 tokens and no control characters"
+                "the subject, its reply subject or the result of its mapping or import is out of \
+                 bounds: use at most 8 KiB, 512 tokens and no control characters"
+            }
+            Self::InterestBounds => {
+                "another server's subscription is ignored if it is out of bounds: use a valid \
+                 filter of at most 8 KiB and 512 tokens, a queue group of at most 4 KiB, and no \
+                 control characters"
             }
             Self::Certificate => {
                 "the listener's verify, ca_file and pinned_certs also apply by WebSocket and with \
@@ -166,6 +181,10 @@ impl Rule {
             Self::Template => {
                 "a permission template must expand to valid subjects of at most 2 MiB in all, \
                  with no wildcard in the user's name or tags: issue the user anew"
+            }
+            Self::DroppedAllowEntry => {
+                "a permission template allows nothing for a name or tag that is empty, or has a \
+                 wildcard or space: put the wildcard in the template, and issue the user anew"
             }
             Self::CalloutRestriction => {
                 "resolver_pinned_accounts, src and allowed_connection_types also apply to the \

@@ -87,6 +87,8 @@ pub struct Update<'a> {
 pub enum Received<'a> {
     /// Drop the update silently.
     Ignored,
+    /// Drop the update and log that, because its subject or queue group is out of bounds.
+    OutOfBounds(AccountId),
     /// Send `-ERR`, because the subject is malformed.
     Invalid,
     /// Set the interest in the router, and [count](GatewayInterest::count) the difference.
@@ -210,7 +212,7 @@ impl GatewayInterest {
             }
             Err(SubjectError::Token) => Received::Invalid,
             // The peer may have laxer limits, and an error would make it close the gateway.
-            Err(_) => Received::Ignored,
+            Err(_) => Received::OutOfBounds(account),
         }
     }
 

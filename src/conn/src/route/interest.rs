@@ -96,6 +96,8 @@ impl<'a> Update<'a> {
 pub enum Received<'a> {
     /// Drop the update silently.
     Ignored,
+    /// Drop the update and log that, because its subject or queue group is out of bounds.
+    OutOfBounds(AccountId),
     /// Send `-ERR`, because the subject is malformed.
     Invalid,
     /// Set the interest of the peer's clients.
@@ -240,7 +242,7 @@ impl RouteInterest {
             Ok(key) => key,
             Err(SubjectError::Token) => return Received::Invalid,
             // The peer may have laxer limits, and an error would make it close the route.
-            Err(_) => return Received::Ignored,
+            Err(_) => return Received::OutOfBounds(account),
         };
         if !export.permits(key.subject) || !self.understands(&key) {
             return Received::Ignored;

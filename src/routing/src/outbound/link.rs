@@ -787,8 +787,8 @@ pub struct LinkTable {
     dirty: Vec<ConnSlot>,
     /// Links that the current flush has put off until the next turn.
     postponed: Vec<ConnSlot>,
-    /// A rule that has kept the message being routed from a link. It is a cell because the checks
-    /// also run as filters, while the member of a queue group is drawn.
+    /// A rule that has kept the message being routed from a recipient. It is a cell because the
+    /// checks also run as filters, while the member of a queue group is drawn.
     pub(crate) withheld_by: Cell<Option<Rule>>,
     /// The buffer pool shared by all queues.
     pub pool: Pool,

@@ -24,7 +24,7 @@ pub const UNNAMED: &Name = Name::from_static("_");
 
 /// The id of the origin cluster that stands for all hubs. Because the hubs share it, this server
 /// never forwards a message from one hub to another.
-const HUBS: u32 = 0;
+pub(super) const HUBS: u32 = 0;
 /// The id of the origin cluster for the interest that leaf nodes have in other accounts, through
 /// stream imports.
 ///

@@ -17,7 +17,7 @@ use ringmesh_base::work;
 use ringmesh_proto::encode::{CRLF, MsgHead};
 
 use super::balanced::{BalancedRequest, draws_responses};
-use super::forward::Scope;
+use super::forward::{Scope, is_between_hubs};
 use super::local_subjects::is_stored_here;
 use super::{Delivered, Delivery, InternalId, Message, Outcome, Refusal, RemoteTarget, Router};
 use crate::outbound::{Link, LinkTable, Pool, Queue, SHARE_BYTES_MIN, Unacked};
@@ -250,6 +250,9 @@ impl Publication<'_> {
                 if message.origin.may_cross_shards() =>
             {
                 self.outcome.delivery.shards.insert(shard);
+            }
+            None if is_between_hubs(self.links, owner, message) => {
+                self.links.withheld_by.set(Some(Rule::BetweenHubs));
             }
             Some(_) | None => {}
         }

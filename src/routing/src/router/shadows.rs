@@ -74,14 +74,23 @@ pub(super) struct ImportingLeaf {
 impl Shadows {
     /// Looks up the shadow `id`, and translates the message's subject into the importing account.
     /// Returns `None` if the message is not imported.
-    fn rename(&self, id: SubscriptionId, message: &Message<'_>) -> Option<(&Shadow, SubjectBuf)> {
+    fn rename(
+        &self,
+        links: &LinkTable,
+        id: SubscriptionId,
+        message: &Message<'_>,
+    ) -> Option<(&Shadow, SubjectBuf)> {
         // A reply subject under `_R_.` marks a request that has entered the exporting account
         // through a service import. Such a request is not passed on through stream imports.
         if message.reply.is_some_and(|reply| reply.starts_with(b"_R_.")) {
             return None;
         }
         let shadow = self.by_id.get(&id)?;
-        Some((shadow, shadow.import.rename(message.subject)?))
+        let Some(subject) = shadow.import.rename(message.subject) else {
+            links.withheld_by.set(Some(Rule::SubjectBounds));
+            return None;
+        };
+        Some((shadow, subject))
     }
 
     /// Like [`rename`](Self::rename), for a stream or leaf node. Returns `None` also for a message
@@ -92,7 +101,8 @@ impl Shadows {
         id: SubscriptionId,
         message: &Message<'_>,
     ) -> Option<(&Shadow, SubjectBuf)> {
-        let (shadow, subject) = self.rename(id, message).filter(|_| !message.is_trace_only())?;
+        let (shadow, subject) =
+            self.rename(links, id, message).filter(|_| !message.is_trace_only())?;
         if Namespace::of(shadow.account, &subject) != Namespace::Application {
             links.withheld_by.set(Some(Rule::ApiImport));
             return None;
@@ -198,7 +208,9 @@ impl Publication<'_> {
         slot: ConnSlot,
         message: &Message<'_>,
     ) -> bool {
-        let Some((shadow, subject)) = self.router.shadows.rename(id, message) else { return false };
+        let Some((shadow, subject)) = self.router.shadows.rename(self.links, id, message) else {
+            return false;
+        };
         let message = Message { subject: &subject, ..*message };
         let is_delivered = self.publish_to_client(shadow.of, slot, &message, false);
         // `publish_to_client` has recorded the attempt for the trace, under the client's own

@@ -280,6 +280,9 @@ impl LoginDriver<'_> {
             Some(_) | None => identity,
         };
         self.end_anonymous_subscriptions(slot, &identity)?;
+        if identity.has_dropped_allow_entry {
+            self.cx.log_dropped_allow_entry(&identity);
+        }
         self.open_session(slot, identity);
         // Schedule the first PING, unless that was done before or a PING has already been sent.
         if let Some(client) = self.conns.sessions.known_mut(slot)

@@ -496,7 +496,7 @@ impl Authorizer<'_> {
         let imports_api = |subject: &[u8]| {
             services
                 .iter()
-                .filter_map(|service| service.request(subject))
+                .filter_map(|service| service.request(subject)?.ok())
                 .any(|wanted| is_api(&wanted))
         };
         is_api(subject)

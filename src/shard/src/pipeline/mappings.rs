@@ -24,8 +24,8 @@ impl Pipeline<'_> {
             publisher.invalidate_publish_cache();
         }
         mapping.apply(subject, &self.cx.options.cluster_name, &mut self.cx.random).unwrap_or_else(
-            |error| {
-                self.conns.log(self.cx).error(slot, format_args!("Mapped subject {error}"));
+            |_| {
+                self.recorder().log_rule(slot, subject, Rule::SubjectBounds);
                 self.responder().refuse(slot, ErrorText::InvalidPublishSubject);
                 Some(Subject::UNROUTABLE.into())
             },

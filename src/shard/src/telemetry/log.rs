@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use ringmesh_auth::Identity;
 use ringmesh_auth::permissions::Rule;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot};
@@ -79,6 +80,18 @@ impl Context {
             rules.push((rule, self.now));
         }
         is_due
+    }
+
+    /// Logs that a user gets fewer permissions than its template lists, unless that was logged
+    /// recently for any user.
+    #[cold]
+    pub(crate) fn log_dropped_allow_entry(&self, identity: &Identity) {
+        if self.admits_rule(Rule::DroppedAllowEntry) {
+            let account = self.options.accounts.name(identity.account);
+            let user = identity.user.as_deref().unwrap_or_default();
+            let remedy = Rule::DroppedAllowEntry.remedy();
+            tracing::warn!("Restricted user {user:?} in account {account:?}: {remedy}");
+        }
     }
 
     /// Logs that a rule keeps a message from some or all of its recipients, unless the same rule

@@ -228,6 +228,10 @@ impl Pipeline<'_> {
                 let crossing = match chain.apply(&hop, service, message.headers()) {
                     Ok(crossing) => crossing,
                     Err(Refusal::NotImported) => continue,
+                    Err(Refusal::OutOfBounds) => {
+                        self.cx.log_withheld(hop.account, &hop.subject, Rule::SubjectBounds);
+                        continue;
+                    }
                     Err(Refusal::ExceedsImports) => {
                         if let Some(slot) = slot {
                             self.recorder().log_rule(slot, message.subject, Rule::BeyondImport);

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use ringmesh_auth::permissions::Rule;
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::gateway::{Pong, Received, SyncProgress, Update};
@@ -46,6 +47,9 @@ impl GatewayDriver<'_> {
         }
         match gateway.interest.on_remote(interest, account) {
             Received::Ignored => {}
+            Received::OutOfBounds(account) => {
+                self.cx.log_withheld(account, interest.subject, Rule::InterestBounds);
+            }
             Received::Invalid => self.responder().refuse(slot, ErrorText::InvalidSubscription),
             Received::Set { key, is_subscribed } => self.set_interest(slot, key, is_subscribed),
         }

@@ -7,6 +7,7 @@
 //! We also advertise *implicit* interest in the subjects of mappings and service imports. They have
 //! no subscription, but their messages must come here to be mapped or imported.
 
+use ringmesh_auth::permissions::Rule;
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::{AccountId, ConnId, ConnSlot, SubscriptionId};
 use ringmesh_base::slot_index::IntoSlots;
@@ -56,7 +57,10 @@ impl LeafDriver<'_> {
         match leaf::judge_interest(interest, session, self.cx.options.limits.max_subscriptions) {
             InterestVerdict::Apply(key, weight) => self.set_interest(slot, key, weight),
             InterestVerdict::Ignore => {}
-            InterestVerdict::Invalid => self.responder().refuse(slot, ErrorText::InvalidSubject),
+            InterestVerdict::Invalid => {
+                self.recorder().log_rule(slot, interest.subject, Rule::InterestBounds);
+                self.responder().refuse(slot, ErrorText::InvalidSubject);
+            }
             InterestVerdict::OverLimit => {
                 self.recorder().log_subscription_limit(slot);
                 self.responder().refuse(slot, ErrorText::MaxSubscriptionsExceeded);

@@ -5,6 +5,7 @@
 //! router, and pass it on to the other shards.
 
 use ringmesh_auth::account::Accounts;
+use ringmesh_auth::permissions::Rule;
 use ringmesh_base::close::ErrorText;
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::subject::Name;
@@ -29,6 +30,9 @@ impl RouteDriver<'_> {
         route.publisher.active_at = self.cx.now;
         match route.interest.on_remote(interest, account, &self.cx.options.routes.export) {
             Received::Ignored => return,
+            Received::OutOfBounds(account) => {
+                return self.cx.log_withheld(account, interest.subject, Rule::InterestBounds);
+            }
             Received::Invalid => {
                 return self
                     .conns
