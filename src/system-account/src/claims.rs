@@ -59,6 +59,8 @@ impl Events {
                 ClaimsRequest::Pack { digest: body.to_vec() }
             }
             ClaimsTopic::Delete => {
+                // The deletion would miss an account whose JWT still waits to be stored.
+                self.merge_all(out);
                 ClaimsRequest::Delete { jwt: String::from_utf8_lossy(body).into_owned() }
             }
         };

@@ -72,6 +72,8 @@ pub(super) enum Purpose {
     Claims(Option<ReplyTo>),
     /// Send the digest of this server's account JWTs over the resolver link with this number.
     ResolverSync(u64),
+    /// Store the next account JWTs of a pack.
+    ResolverMerge,
     /// Respond with the number of matching subscriptions.
     Subscribers(ReplyTo),
 }
@@ -83,6 +85,7 @@ impl Purpose {
             Self::Heartbeat
             | Self::Counts { .. }
             | Self::ResolverSync(_)
+            | Self::ResolverMerge
             | Self::Done(None)
             | Self::Claims(None) => None,
             Self::Statistics(reply)

@@ -437,6 +437,7 @@ impl Events {
         out: &mut Vec<Action>,
     ) {
         match (purpose, response) {
+            (Purpose::ResolverMerge, _) => self.on_merged(out),
             (Purpose::Heartbeat, QueryResult::Statistics(statistics)) => {
                 self.publish_statsz(now, *statistics, None, out);
             }
@@ -569,6 +570,7 @@ impl Events {
             | Purpose::Done(_)
             | Purpose::Claims(_)
             | Purpose::ResolverSync(_)
+            | Purpose::ResolverMerge
             | Purpose::AccountStats(_)
             | Purpose::AccountDetail(_)
             | Purpose::AccountJetStream { .. }

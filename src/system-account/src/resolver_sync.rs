@@ -20,7 +20,7 @@
 //! The links take turns. A new server with 40 routes thus fetches one pack, after which its digest
 //! matches on the other 39 routes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use ringmesh_base::ids::ConnId;
@@ -36,6 +36,9 @@ use super::topic::ClaimsTopic;
 const INBOX: &str = "accounts-";
 /// How long a link keeps its turn while no response begins. A later response is still accepted.
 const PATIENCE: Duration = Duration::from_millis(50);
+/// Maximum JWTs that are stored in one step. The control plane verifies each new JWT and syncs its
+/// file, and meanwhile serves neither `/healthz` nor a login that needs a callout.
+const MERGE_MAX: usize = 32;
 
 /// The requests that a resolver serves.
 #[derive(Clone, Copy, Debug)]
@@ -78,7 +81,9 @@ pub(super) struct ResolverSync {
     schedule: BTreeSet<(Time, u64)>,
     turn: Option<Turn>,
     /// The JWTs that have arrived and are not stored yet.
-    arrived: Vec<String>,
+    arrived: VecDeque<String>,
+    /// The resolver is storing the JWTs of one step.
+    is_merging: bool,
 }
 
 #[derive(Debug)]
@@ -106,13 +111,15 @@ impl ResolverSync {
             links: BTreeMap::new(),
             schedule: BTreeSet::new(),
             turn: None,
-            arrived: Vec::new(),
+            arrived: VecDeque::new(),
+            is_merging: false,
         }
     }
 
-    /// When the next request is due; `None` without links.
+    /// When the next request is due; `None` without links, and while JWTs wait to be stored. The
+    /// digest lacks those JWTs, so a request would fetch the same pack again.
     pub(super) fn deadline(&self) -> Option<Time> {
-        let (due, _) = *self.schedule.first()?;
+        let (due, _) = *self.schedule.first().filter(|_| self.arrived.is_empty())?;
         Some(self.turn.as_ref().map_or(due, |turn| turn.ends_at.max(due)))
     }
 
@@ -131,7 +138,7 @@ impl ResolverSync {
             self.reschedule(number, now + if was_new { timeout.min(interval) } else { interval });
             self.turn.take_if(|turn| turn.link == number);
         } else {
-            self.arrived.push(String::from_utf8_lossy(payload).into_owned());
+            self.arrived.push_back(String::from_utf8_lossy(payload).into_owned());
             self.reschedule(number, now + timeout);
             // A pack that trickles over a slow link must not hold up a revocation on another link.
             if let Some(turn) = self.turn.as_mut().filter(|turn| turn.link == number) {
@@ -228,12 +235,30 @@ impl Events {
         }));
     }
 
-    /// Stores the JWTs that have arrived. They are merged as one batch, because every change of the
-    /// accounts must be sent to all shards.
+    /// Stores the next of the JWTs that have arrived, unless a step is running. They are merged in
+    /// batches, because every change of the accounts must be sent to all shards.
     pub(super) fn merge_received(&mut self, out: &mut Vec<Action>) {
+        if let Some(sync) = &mut self.resolver_sync
+            && !sync.is_merging
+            && !sync.arrived.is_empty()
+        {
+            sync.is_merging = true;
+            let count = sync.arrived.len().min(MERGE_MAX);
+            let request = ClaimsRequest::Merge { accounts: sync.arrived.drain(..count).collect() };
+            self.queries.start(Query::Claims(request), Purpose::ResolverMerge, out);
+        }
+    }
+
+    pub(super) fn on_merged(&mut self, out: &mut Vec<Action>) {
+        self.resolver_sync.as_mut().expect("only a full resolver merges").is_merging = false;
+        self.merge_received(out);
+    }
+
+    /// Stores all the JWTs that have arrived, ahead of any later request to the resolver.
+    pub(super) fn merge_all(&mut self, out: &mut Vec<Action>) {
         let arrived = self.resolver_sync.as_mut().map(|sync| std::mem::take(&mut sync.arrived));
         if let Some(accounts) = arrived.filter(|accounts| !accounts.is_empty()) {
-            let request = ClaimsRequest::Merge { accounts };
+            let request = ClaimsRequest::Merge { accounts: accounts.into() };
             self.queries.start(Query::Claims(request), Purpose::Claims(None), out);
         }
     }

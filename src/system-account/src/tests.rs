@@ -471,8 +471,27 @@ fn a_link_is_synchronized_at_once_then_again_and_then_at_each_interval() {
         assert!(queries(&to_itself).is_empty(), "the server answers itself");
         let merged = about_claims(&world.publish(system, &inbox, "", "AX|jwt"));
         assert_eq!(merged[0].1, ClaimsRequest::Merge { accounts: vec!["AX|jwt".to_owned()] });
+        world.handle(Event::QueryResult { query_id: merged[0].0, response: QueryResult::Nothing });
         assert!(queries(&world.publish(system, &inbox, "", "")).is_empty());
     }
+}
+
+#[test]
+fn a_pack_is_stored_in_steps_but_before_a_deletion() {
+    let mut world = resolver_with_links(1);
+    let system = AccountId::SYSTEM;
+    let (_, _, inbox) = next_pack_request(&mut world);
+    let merge = |count: usize| ClaimsRequest::Merge { accounts: vec!["AX|jwt".to_owned(); count] };
+    let first = about_claims(&world.publish(system, &inbox, "", "AX|jwt"));
+    for _ in 0..100 {
+        assert!(about_claims(&world.publish(system, &inbox, "", "AX|jwt")).is_empty());
+    }
+    assert!(world.events.resolver_sync.as_ref().unwrap().deadline().is_none());
+    let done = Event::QueryResult { query_id: first[0].0, response: QueryResult::Nothing };
+    assert_eq!(about_claims(&world.handle(done))[0].1, merge(32));
+    let last = about_claims(&world.publish(system, "$SYS.REQ.CLAIMS.DELETE", "reply", "jwt"));
+    assert_eq!(last[0].1, merge(68));
+    assert_eq!(last[1].1, ClaimsRequest::Delete { jwt: "jwt".to_owned() });
 }
 
 #[test]
