@@ -7,7 +7,8 @@
 //! together, so that the first client already has its imports.
 //!
 //! A cache also loads its accounts again when a link to a full resolver comes up, because it has
-//! missed the pushes, and so the revocations, of the time in which it was cut off.
+//! missed the pushes, and so the revocations, of the time in which it was cut off. It repeats that
+//! after each `ttl`, because the link that was down may have been further away.
 //!
 //! A peer that has not authenticated can cause a load just by naming an account, so the work is
 //! bounded:
@@ -191,8 +192,8 @@ impl Lookups {
         match control.options().operator.as_ref().map(|operator| &operator.resolver) {
             Some(Resolver::Memory | Resolver::Url(_)) | None => return,
             Some(Resolver::Full(_)) => {}
-            Some(cache @ Resolver::Cache(_)) => {
-                spawn_local(keep_current(Rc::clone(control), cache.timeout()));
+            Some(cache @ Resolver::Cache(directory)) => {
+                spawn_local(keep_current(Rc::clone(control), cache.timeout(), directory.ttl));
             }
         }
         control.send_to_first(ShardCommand::Internal(InternalCommand::Subscribe {
@@ -253,7 +254,12 @@ impl Lookups {
             drop(slot);
             receiver.wait_for(is_complete).await.ok()?.jwt.clone()
         };
-        let jwt = timeout(limit, response).await.map_err(|_| timed_out())?;
+        let jwt = timeout(limit, response).await;
+        // Other caches never respond, so the lookup of a deleted account may also time out.
+        if !matches!(jwt, Ok(Some(_))) && receiver.borrow().empty > 0 {
+            control.on_account_not_found(account);
+        }
+        let jwt = jwt.map_err(|_| timed_out())?;
         jwt.ok_or_else(|| format!("account jwt of {account} not found"))
     }
 
@@ -287,15 +293,19 @@ fn expected(control: &Control, recipients: Delivery) -> usize {
 
 /// Refreshes a cache whenever a link comes up, and once more after `settling`. At first, the link
 /// may not carry responses yet, or a resolver may respond that has yet to catch up itself.
-async fn keep_current(control: Rc<Control>, settling: Duration) {
+/// From then on, it refreshes the cache after each `ttl`.
+async fn keep_current(control: Rc<Control>, settling: Duration, ttl: Option<Duration>) {
     let link_up = &control.lookups.link_up;
+    let mut delay: Option<Duration> = None;
     loop {
-        link_up.notified().await;
+        let is_new_link = if let Some(delay) = delay {
+            timeout(delay, link_up.notified()).await.is_ok()
+        } else {
+            link_up.notified().await;
+            true
+        };
         refresh(&control).await;
-        while timeout(settling, link_up.notified()).await.is_ok() {
-            refresh(&control).await;
-        }
-        refresh(&control).await;
+        delay = if is_new_link { Some(settling) } else { ttl.map(|ttl| ttl.max(settling)) };
     }
 }
 

@@ -140,12 +140,24 @@ impl AccountStore {
     /// keeps its size.
     fn evict(&mut self) {
         let Resolver::Cache(directory) = &self.resolver else { return };
-        let age = |at: i64| Duration::from_secs(u64::try_from(unix_now() - at).unwrap_or(0));
         let is_stale = |(at, _): &&(i64, _)| directory.ttl.is_some_and(|ttl| age(*at) > ttl);
         let is_full = directory.accounts_max.is_some_and(|max| self.cached.len() > max);
         let count = self.cached.iter().take_while(is_stale).count().max(is_full.into());
         let evicted: Vec<_> = self.cached.drain(..count).map(|(_, account)| account).collect();
         for path in evicted.iter().filter_map(|account| self.path(account)) {
+            remove(&path).unwrap_or_else(|error| tracing::warn!("{error}"));
+        }
+    }
+
+    /// Removes an account's file from a cache if the file has reached the `ttl`. A cache that has
+    /// missed the account's deletion would otherwise load the account again at every start.
+    pub(super) fn evict_if_stale(&mut self, account: &str) {
+        let Resolver::Cache(AccountDirectory { ttl: Some(ttl), .. }) = self.resolver else {
+            return;
+        };
+        let stale = self.cached.iter().position(|(at, name)| **name == *account && age(*at) >= ttl);
+        if let Some((index, path)) = stale.zip(self.path(account)) {
+            self.cached.remove(index);
             remove(&path).unwrap_or_else(|error| tracing::warn!("{error}"));
         }
     }
@@ -624,6 +636,11 @@ fn define<'a>(
     options.accounts = resolved.accounts;
     operator.outdated_at = resolved.outdated_at;
     (resolved.notices, resolved.positions)
+}
+
+/// The time since the Unix second `at`.
+fn age(at: i64) -> Duration {
+    Duration::from_secs(u64::try_from(unix_now() - at).unwrap_or(0))
 }
 
 fn unix_now() -> i64 {

@@ -646,6 +646,13 @@ impl Control {
         Ref::filter_map(self.accounts.borrow(), Option::as_ref).ok()
     }
 
+    /// Tells the resolver that the full resolvers lack an account.
+    pub(super) fn on_account_not_found(&self, account: &str) {
+        if let Some(store) = &mut *self.accounts.borrow_mut() {
+            store.evict_if_stale(account);
+        }
+    }
+
     /// Handles a resolver request. Changes take effect immediately.
     fn handle_claims(self: &Rc<Self>, request: ClaimsRequest) -> QueryResult {
         let response = {

@@ -126,6 +126,25 @@ fn a_cache_learns_of_a_missed_revocation() {
     catches_up(Listener::Leaf, CACHE, Kind::DEFAULT, Kind::DEFAULT);
 }
 
+/// The hub lacks the account, as it does after a deletion that the cache has missed.
+#[test]
+#[ignore = "slow"]
+fn a_cache_asks_again_after_each_ttl_and_removes_a_file_that_its_hub_lacks() {
+    let world = World::new();
+    let tree = &world.tree;
+    let [old, revoking] = world.jwts();
+    let hub = world.server(Kind::DEFAULT, FULL, None, HUB);
+    let cache = r#"resolver { type: cache, dir: {dir}, ttl: "2s", timeout: "500ms" }"#;
+    let edge = world.server(Kind::DEFAULT, cache, Some(&old), &world.remotes(&[&tree.system]));
+    let mut client = login(&edge, &tree.account, &json!({})).unwrap();
+    let name = format!("{}.jwt", tree.account.public_key());
+    assert!(edge.dir().join(&name).exists());
+    world.relay.forward_to(&hub.address(Listener::Leaf));
+    eventually("the removal of the file", || !edge.dir().join(&name).exists());
+    std::fs::write(hub.dir().join(&name), revoking).unwrap();
+    client.await_text(REVOKED);
+}
+
 #[test]
 #[ignore = "slow"]
 fn a_missed_revocation_arrives_from_nats_server_over_every_kind_of_link() {
