@@ -11,11 +11,11 @@ use ringmesh_test_support::{Broker, Client, await_interest, credentials, root};
 
 const USERS: &str = "authorization { users: [{ user: ann, password: secret }] }";
 
-/// The section's first code block in this language, with its sockets in `dir`.
-fn example(language: &str, dir: &Path) -> String {
+/// The section's configuration, with its sockets in `dir`.
+fn example(dir: &Path) -> String {
     let text = std::fs::read_to_string(root().join("docs/latency-tuning.md")).unwrap();
     let (_, section) = text.split_once("## Unix sockets").unwrap();
-    let (_, rest) = section.split_once(&format!("```{language}\n")).unwrap();
+    let (_, rest) = section.split_once("```conf\n").unwrap();
     rest.split_once("```").unwrap().0.replace("/run/ringmesh", dir.to_str().unwrap())
 }
 
@@ -45,7 +45,7 @@ fn clients_and_leaf_nodes_log_in_and_exchange_messages() {
     for io in ["auto", "epoll"] {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path();
-        let hub = Broker::new(&format!("{}{USERS}\nio: {io}", example("conf", dir)));
+        let hub = Broker::new(&format!("{}{USERS}\nio: {io}", example(dir)));
         let mode = dir.join("clients.sock").metadata().unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o660);
         assert!(login(dir, "wrong").unwrap_err().contains("Authorization Violation"));
@@ -105,8 +105,10 @@ fn nightly_the_go_example_connects() {
     }
     let home = tempfile::tempdir().unwrap();
     let dir = home.path();
-    let _broker = Broker::new(&example("conf", dir));
-    std::fs::write(dir.join("main.go"), example("go", dir)).unwrap();
+    let _broker = Broker::new(&example(dir));
+    let program = std::fs::read_to_string(root().join("docs/examples/unix-socket.go")).unwrap();
+    let program = program.replace("/run/ringmesh", dir.to_str().unwrap());
+    std::fs::write(dir.join("main.go"), program).unwrap();
     let go = |args: &[&str]| {
         let output = Command::new("go")
             .args(args)
