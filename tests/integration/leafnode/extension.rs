@@ -363,8 +363,9 @@ fn an_account_bound_to_another_name_has_no_jetstream() {
 
     // The hub revokes it by binding the same user to another account.
     let swapped = ACCOUNTS.replace("user: a,", "user: c,").replace("user: b,", "user: a,");
+    // A reload could send the leaf node to the other hub, which still has the old binding.
+    hubs[0].write_config(&hub_config(&swapped));
     hubs.iter_mut().for_each(Broker::restart);
-    hubs[0].reload(&hub_config(&swapped));
     assert_withheld(&leaf);
 }
 
