@@ -33,7 +33,8 @@ impl ClientDriver<'_> {
         // a client without any restrictions.
         let is_reserved = queue.is_some_and(is_reserved_group)
             || Namespace::of(account, subject) == Namespace::Replication;
-        if is_reserved {
+        // nats-server reserves `_sys_` too, so that refusal needs no explanation.
+        if is_reserved && queue != Some(subject::RESERVED_QUEUE.as_bytes()) {
             self.recorder().log_rule(slot, subject, Rule::ServerOnly);
         }
         if is_reserved || (is_restricted && !self.authorizer().may_subscribe(slot, subject, queue))
