@@ -62,8 +62,9 @@ fn run_seeds(name: &'static str, usual: Range<u64>, plan: fn(u64) -> Plan) -> St
 
 #[test]
 fn one_seed() {
-    play(&Plan::fault_free(0));
-    play(&Plan::with_faults(0));
+    // Seed 0 has a dozen servers or more, and takes minutes. The slow tests run it.
+    play(&Plan::fault_free(2));
+    play(&Plan::with_faults(2));
 }
 
 #[test]
