@@ -105,7 +105,7 @@ impl Mapping {
     #[must_use]
     pub fn names_first_token_of(&self, mapped: &[u8]) -> bool {
         let Some(first) = mapped.split_inclusive(|byte| *byte == b'.').next() else { return false };
-        let scoped = self.by_cluster.iter().flat_map(|(_, list)| list);
+        let scoped = self.by_cluster.values().flatten();
         let mut all = self.destinations.iter().chain(scoped);
         all.any(|target| target.subject.as_bytes().starts_with(first))
     }
