@@ -183,6 +183,7 @@ impl MessageLog {
         self.commits.outbox.send(reached, bus);
         if !staged.responses.is_empty() {
             // A response may reveal any change so far, even if its own operation has only read.
+            self.messages.request_commit();
             let gate =
                 Gate { change_id: self.messages.change_id(), read_barrier: self.barrier(core) };
             let commits = &mut self.commits;
@@ -232,6 +233,9 @@ impl MessageLog {
                 Needs::Commit if commit_confirms => Gate { change_id, ..Gate::default() },
                 Needs::Commit => Gate { change_id, read_barrier },
             };
+            if needs == Needs::Commit {
+                self.messages.request_commit();
+            }
             needs_barrier |= gate.read_barrier > 0;
             gate
         });
@@ -296,7 +300,9 @@ impl MessageLog {
     /// Records one commit latency for each turn that has changed the stream, and notes when a
     /// commit confirms the leader.
     fn time_commits(&mut self, core: &mut Core) {
-        let (latest, committed) = (self.messages.change_id(), self.messages.committed_change_id());
+        // The store delays changes that are not urgent, which would look like a slow disk.
+        let latest = self.messages.urgent_change_id();
+        let committed = self.messages.committed_change_id();
         let timed = &mut self.commits.timed;
         while let Some((_, since)) = timed.front().filter(|(change_id, _)| *change_id <= committed)
         {

@@ -48,6 +48,12 @@ impl History {
         self.proposed_bytes += bytes;
     }
 
+    /// The last change id of the entries before the uncommitted entry `index`.
+    pub(super) fn change_id_before(&self, index: u64) -> ChangeId {
+        let earlier = self.proposed.iter().map(|(mark, _)| mark).rfind(|mark| mark.index < index);
+        earlier.unwrap_or(&self.committed).change_id
+    }
+
     pub(super) fn has_proposals(&self) -> bool {
         !self.proposed.is_empty()
     }

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::Partition;
+use super::{ChangeId, Partition};
 use crate::types::{Entry, LogMark, Lost, Pending};
 use crate::wal::{Log, Urgency};
 
@@ -24,10 +24,38 @@ impl Partition {
     /// With a [`sync_interval`](crate::Options::sync_interval) they [may be
     /// acknowledged](Self::persisted_mark) once they are written, before the fsync. A power failure
     /// may then leave only a prefix of them. Their write is delayed if the partition [is
-    /// asynchronous](super::Settings::is_async).
+    /// asynchronous](super::Settings::is_async), or if none of their changes is
+    /// [urgent](Self::urgent_change_id).
     pub fn append_unreplicated(&self, entries: &[Entry]) {
-        let urgency = if self.state().settings.is_async { Urgency::Delay } else { Urgency::Write };
-        self.log().append(entries, urgency);
+        let state = self.state();
+        let Some(first) = entries.first() else { return };
+        let before = state.history.change_id_before(first.index);
+        let can_wait = state.settings.is_async
+            || (before < state.change_id && state.urgent_change_id <= before);
+        self.log().append(entries, if can_wait { Urgency::Delay } else { Urgency::Write });
+    }
+
+    /// The last *urgent* change: a change that must commit as soon as possible.
+    ///
+    /// Every change is urgent, except [`extend`](Self::extend) on a partition without other
+    /// replicas. Consumers record their deliveries and acknowledgements in that way, and mostly
+    /// nobody waits for those records. A worker that fetches 2,000 single messages a second would
+    /// otherwise keep the disk busy with fsyncs, and publishes would queue behind them.
+    pub fn urgent_change_id(&self) -> ChangeId {
+        self.state().urgent_change_id
+    }
+
+    /// Makes all changes so far [urgent](Self::urgent_change_id). Whoever waits for their commit
+    /// without this call can wait 10 ms longer.
+    pub fn request_commit(&self) {
+        let state = &mut *self.state_mut();
+        let before = std::mem::replace(&mut state.urgent_change_id, state.change_id);
+        if before < state.change_id
+            && !state.settings.is_async
+            && let Some(durable) = state.messages.as_durable()
+        {
+            durable.log.request_write();
+        }
     }
 
     /// Persists Raft's hard state, such as its term and vote, in order with the entries. The store

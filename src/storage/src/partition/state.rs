@@ -40,6 +40,8 @@ pub(super) struct PartitionData {
     /// The change id of the leader's last removal. It tells the sender of a snapshot whether the
     /// data may lack a message whose removal has not committed yet.
     pub(super) removal_change_id: ChangeId,
+    /// See [`Partition::urgent_change_id`](super::Partition::urgent_change_id).
+    pub(super) urgent_change_id: ChangeId,
     /// Changes when the state is replaced, which cancels the transfers of that state to and from
     /// other replicas.
     pub(super) generation: u64,
@@ -72,6 +74,7 @@ impl PartitionData {
             change_id: ChangeId(0),
             messages_change_id: ChangeId(0),
             removal_change_id: ChangeId(0),
+            urgent_change_id: ChangeId(0),
             generation: 0,
             partial_snapshot: None,
             consistent_from: 0,
@@ -164,6 +167,9 @@ impl PartitionData {
                 self.messages_change_id = self.change_id;
             }
             Effect::Put(..) | Effect::Extend(..) | Effect::Delete(_) => {}
+        }
+        if self.is_replicated || !matches!(effect, Effect::Extend(..)) {
+            self.urgent_change_id = self.change_id;
         }
         // This is the first effect of a new log entry. Ask the shard to write that entry at the end
         // of this iteration of its event loop.

@@ -89,7 +89,8 @@ impl Partition {
         self.state_mut().mutate(Effect::Put(key, value));
     }
 
-    /// Appends to a value, creating it if necessary.
+    /// Appends to a value, creating it if necessary. The change may not be
+    /// [urgent](Self::urgent_change_id).
     pub fn extend(&self, key: &[u8], bytes: &[u8]) {
         assert!(key.len() <= KEY_BYTES_MAX && bytes.len() <= VALUE_BYTES_MAX);
         self.state_mut().mutate(Effect::Extend(key, bytes));

@@ -248,6 +248,11 @@ impl Writer {
         number
     }
 
+    /// Writes the records up to `record` as soon as possible.
+    pub(super) fn request_write(&mut self, record: u64) {
+        self.urgent_record = self.urgent_record.max(record);
+    }
+
     /// Makes all records so far durable as soon as possible.
     pub(super) const fn request_sync(&mut self) {
         self.urgent_record = self.next_record - 1;

@@ -3,7 +3,7 @@
 use ringmesh_base::report::ReportRequest;
 use serde_json::{Value, json};
 
-use super::{APP, Cluster, Message, SECOND, api};
+use super::{APP, Cluster, MILLISECOND, Message, SECOND, api};
 
 const SHARDS: usize = 2;
 
@@ -52,6 +52,35 @@ fn cached_gets_and_memory_streams_need_no_wake_up() {
         let rung = doorbells(&mut cluster) - before;
         assert!(rung < ROUNDS, "{rung} doorbells");
     }
+}
+
+#[test]
+fn the_progress_of_a_consumer_is_written_at_once_only_if_a_client_waits() {
+    const ROUNDS: u64 = 30;
+    let mut cluster = start();
+    fill(&mut cluster, "FILE", json!({}), SHARDS as u64 * (ROUNDS + 1));
+    cluster.put_durable("FILE", "COUNTED", json!({ "max_deliver": 2 }));
+    let fetch = |consumer| api(&format!("CONSUMER.MSG.NEXT.FILE.{consumer}"), &json!(1));
+    for _ in 0..SHARDS {
+        cluster.clients.remove(&APP);
+        cluster.request(APP, &fetch("C"));
+        let before = doorbells(&mut cluster);
+        for _ in 0..ROUNDS {
+            cluster.request(APP, &fetch("C"));
+        }
+        let rung = doorbells(&mut cluster) - before;
+        assert!(rung < ROUNDS * 2 / 3, "{rung} doorbells");
+    }
+    // A delayed write would take 10 ms.
+    let request_promptly = |cluster: &mut Cluster, message: &Message| {
+        let start = cluster.world.now();
+        let response = cluster.request(APP, message);
+        assert!(cluster.world.now() <= start + 8 * MILLISECOND);
+        response
+    };
+    cluster.run_for(SECOND);
+    let delivery = request_promptly(&mut cluster, &fetch("COUNTED"));
+    request_promptly(&mut cluster, &Message::new(delivery.reply.unwrap(), "+ACK"));
 }
 
 /// The store asserts that an inline turn makes no blocking read.

@@ -19,6 +19,10 @@ fn start(seed: u64, sync_interval: Option<Duration>) -> (Server, Partition) {
 
 fn log(partition: &Partition, body: &[u8]) -> u64 {
     append(partition, body);
+    log_changes(partition)
+}
+
+fn log_changes(partition: &Partition) -> u64 {
     let index = partition.last_index() + 1;
     let data = partition.take_changes(index).unwrap();
     partition.append_unreplicated(&[Entry { index, term: 1, kind: 0, hash: 0, data }]);
@@ -159,4 +163,26 @@ fn the_entries_of_an_asynchronous_partition_share_writes() {
     }
     assert!(is_durable(&partition));
     assert_eq!(server.stores[0].stats().wal_writes.count - before, 10);
+}
+
+#[test]
+fn an_extension_of_a_value_is_written_when_somebody_waits_or_after_the_delay() {
+    let causes: [fn(&mut Server, &Partition); 4] = [
+        |_, partition| partition.request_commit(),
+        |_, partition| _ = log(partition, b"body"),
+        |server, _| server.wait(10 * MILLISECOND),
+        |server, _| server.shut_down(),
+    ];
+    for (number, cause) in causes.into_iter().enumerate() {
+        let (mut server, partition) = start(1, None);
+        log(&partition, b"urgent, and not committed yet");
+        server.run();
+        partition.extend(b"key", b"value");
+        log_changes(&partition);
+        server.wait(MILLISECOND);
+        assert!(!is_durable(&partition), "cause {number}");
+        cause(&mut server, &partition);
+        server.run();
+        assert!(is_durable(&partition), "cause {number}");
+    }
 }

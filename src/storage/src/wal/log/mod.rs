@@ -198,6 +198,11 @@ impl Log {
         }
     }
 
+    /// Ends the delay of the entries that were appended with [`Urgency::Delay`].
+    pub(crate) fn request_write(&self) {
+        self.0.wal.0.writer.borrow_mut().request_write(self.0.state.borrow().last_record);
+    }
+
     /// Persists an opaque state, in order with the entries.
     pub(crate) fn set_hard_state(&self, hard_state: Bytes) {
         let mut state = self.0.state.borrow_mut();
