@@ -57,7 +57,7 @@ impl Streams {
         // restore the count afterwards. Otherwise jobs could use up the budget for deliveries.
         let visited = self.core.visited.take();
         self.step_next_job(bus);
-        self.core.visited.set(visited);
+        self.core.end_own_budget(visited);
     }
 
     fn step_next_job(&mut self, bus: &mut dyn MessageBus) {
