@@ -46,18 +46,17 @@ impl Envelope {
         header
     }
 
-    /// Splits a frame into its envelope and its body.
-    pub(crate) fn parse(frame: &Bytes) -> Option<(Self, Bytes)> {
+    /// Parses the first [`FRAME_HEADER_BYTES`] of a frame.
+    pub(crate) fn parse(frame: &[u8]) -> Option<Self> {
         let [FORMAT, kind, rest @ ..] = frame.first_chunk::<FRAME_HEADER_BYTES>()? else {
             return None;
         };
         let kinds = [Kind::Raft, Kind::Heartbeat, Kind::Control, Kind::Local];
-        let envelope = Self {
+        Some(Self {
             kind: *kinds.get(usize::from(*kind))?,
             cluster: u64::from_le_bytes(*rest.first_chunk()?),
             boot: u64::from_le_bytes(*rest.last_chunk()?),
-        };
-        Some((envelope, frame.slice(FRAME_HEADER_BYTES..)))
+        })
     }
 }
 

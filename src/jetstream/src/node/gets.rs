@@ -113,6 +113,15 @@ impl Gets {
         gate.rounds.back_mut().expect("a round was just added")
     }
 
+    /// Whether a confirmation gives a follower little to do: it starts no reader, and no round has
+    /// a burst of gets.
+    pub(super) fn is_quickly_confirmed(&self, group: GroupId) -> bool {
+        self.gates.get(&group).is_some_and(|gate| {
+            gate.currency == Currency::Current
+                && gate.rounds.iter().all(|round| round.gets.len() <= 1)
+        })
+    }
+
     fn is_idle(&self, group: GroupId) -> bool {
         self.gates.get(&group).is_none_or(|gate| gate.rounds.is_empty())
     }

@@ -467,9 +467,16 @@ impl JetStream {
     ///
     /// A read that misses the caches is suspended, and continues in a later turn. A change cannot
     /// be suspended, so the removal of a file stream's message may block to find that message. A
-    /// publish can remove messages, and so can a consumer unless the retention is `limits`.
+    /// publish can remove messages, and so can a consumer unless the retention is `limits`. So can
+    /// any packet that makes a replica apply an entry.
     #[must_use]
     pub fn is_nonblocking(&self, message: &Delivered) -> bool {
+        if Self::is_replication(message) {
+            let Context { node, gets, .. } = &self.ctx;
+            let frame = message.body.strip_suffix(b"\r\n").and_then(Transport::frame_of);
+            let may_confirm = |group| gets.is_quickly_confirmed(group);
+            return frame.is_some_and(|frame| node.has_only_reads(frame, may_confirm));
+        }
         let stream = self.ctx.streams.target_of(message);
         // A busy stream would continue its backlog, which can hold any kind of request.
         let Some(stream) = stream.filter(|stream| !stream.tasks.is_busy) else { return false };

@@ -195,6 +195,11 @@ impl Transport {
         }
     }
 
+    /// The frame in a packet, if the packet is a frame.
+    pub(super) fn frame_of(packet: &[u8]) -> Option<&[u8]> {
+        packet.strip_prefix(&[FRAME])
+    }
+
     /// Handles a packet from another shard or server. Malformed ones are dropped.
     pub(super) fn handle_packet(&mut self, now: Time, packet: &Bytes, node: &mut Node) {
         match packet.first() {

@@ -33,7 +33,7 @@ impl Priority {
 
 /// The start of a frame, which describes the sending shard. A frame without fragments is a
 /// heartbeat.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Header {
     pub(super) from: Address,
     /// The number of shards of the sending server.
@@ -51,10 +51,10 @@ pub(super) struct Header {
 
 impl Header {
     /// Splits the header off a frame.
-    pub(super) fn parse(frame: &mut Bytes) -> Option<Self> {
-        let (&VERSION, rest) = frame.split_first()? else { return None };
+    pub(super) fn parse(frame: &mut impl Buf) -> Option<Self> {
+        let (&VERSION, rest) = frame.chunk().split_first()? else { return None };
         let (header, rest) = postcard::take_from_bytes::<Self>(rest).ok()?;
-        frame.advance(frame.len() - rest.len());
+        frame.advance(frame.remaining() - rest.len());
         (header.from.shard < header.shards).then_some(header)
     }
 
@@ -186,6 +186,13 @@ impl Reassembly {
             }
         }
     }
+}
+
+/// Splits the first fragment off `fragments`, if that fragment is a whole `Control` message.
+pub(super) fn take_control_message<'a>(fragments: &mut &'a [u8]) -> Option<&'a [u8]> {
+    fragments.try_get_u8().ok().filter(|flags| *flags == Priority::Control as u8 | FIRST | LAST)?;
+    let length = fragments.try_get_u32_le().ok()? as usize;
+    fragments.split_off(..length)
 }
 
 const fn message_bytes_max(priority: Priority) -> usize {

@@ -213,6 +213,13 @@ impl Links {
         }
     }
 
+    /// Whether the sender's link is up, and its condition is the same as in its last frame.
+    pub(super) fn is_unchanged(&self, header: Header) -> bool {
+        let link = self.links.get(&header.from).filter(|link| !link.is_down);
+        link.and_then(|link| link.remote)
+            .is_some_and(|(last, _)| header == Header { sequence: header.sequence, ..last })
+    }
+
     /// Appends the messages that a frame completes, and returns its header.
     pub(super) fn handle_frame(
         &mut self,

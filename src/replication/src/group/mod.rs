@@ -39,7 +39,7 @@ pub(crate) use inspect::apply_log;
 use replica::Replica;
 use shard::Shard;
 pub use types::*;
-use wire::Envelope;
+use wire::{Body, Envelope};
 
 /// Drives the Raft groups of one shard.
 ///
@@ -253,6 +253,30 @@ impl Groups {
                 });
             }
         }
+    }
+
+    /// Whether a frame has only the requests and responses of [follower
+    /// reads](Self::follower_read), and makes no replica apply an entry. The only events that it
+    /// can cause confirm reads, in groups for which `may_confirm` holds.
+    pub fn has_only_reads(&self, mut frame: &[u8], may_confirm: impl Fn(GroupId) -> bool) -> bool {
+        let is_read = |mut message: &[u8]| match Envelope::parse(&mut message) {
+            Some(Envelope { body: Body::ReadRequest { .. }, .. }) => true,
+            Some(Envelope { body: Body::ReadIndex { index, .. }, group, .. }) => {
+                self.replicas.get(&group).is_some_and(|replica| index <= replica.applied())
+                    && may_confirm(group)
+            }
+            Some(_) | None => false,
+        };
+        let header = frame::Header::parse(&mut frame);
+        if !header.is_some_and(|header| self.shard.links.is_unchanged(header)) {
+            return false;
+        }
+        while !frame.is_empty() {
+            if !frame::take_control_message(&mut frame).is_some_and(is_read) {
+                return false;
+            }
+        }
+        true
     }
 
     /// Runs timers, and commits and applies what the input of this turn allows.

@@ -113,8 +113,8 @@ struct EntryHeader {
 
 impl Envelope {
     /// Splits the envelope off a message, leaving the payload. `None` if the envelope is invalid.
-    pub(super) fn parse(message: &mut Bytes) -> Option<Self> {
-        let head = &message[..message.len().min(ENVELOPE_BYTES_MAX)];
+    pub(super) fn parse(message: &mut impl Buf) -> Option<Self> {
+        let head = &message.chunk()[..message.chunk().len().min(ENVELOPE_BYTES_MAX)];
         let (envelope, rest) = postcard::take_from_bytes::<Self>(head).ok()?;
         message.advance(head.len() - rest.len());
         (envelope.from.0 != 0 && envelope.from != envelope.to && envelope.term <= INDEX_MAX)

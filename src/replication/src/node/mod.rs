@@ -81,7 +81,8 @@ impl Node {
     /// Handles a frame from another shard or server. A malformed frame is dropped, and so is any
     /// frame from another cluster except a heartbeat.
     pub fn handle_frame(&mut self, now: Time, frame: Bytes) {
-        let Some((envelope, body)) = Envelope::parse(&frame) else { return };
+        let Some(envelope) = Envelope::parse(&frame) else { return };
+        let body = frame.slice(FRAME_HEADER_BYTES..);
         let shard = &mut self.shard;
         // The boot id is random for each start of a process, so it identifies frames from the
         // shards of this server. A cluster id of 0 means that the sender has no cluster.
@@ -101,6 +102,17 @@ impl Node {
             (Kind::Control, _) if is_own => shard.inbox.push_back((Kind::Control, body)),
             (Kind::Raft | Kind::Heartbeat | Kind::Control | Kind::Local, _) => {}
         }
+    }
+
+    /// Whether handling a frame can do no more than confirm follower reads; see
+    /// [`Groups::has_only_reads`](group::Groups::has_only_reads).
+    pub fn has_only_reads(
+        &self,
+        frame: &[u8],
+        may_confirm: impl Fn(group::GroupId) -> bool,
+    ) -> bool {
+        Envelope::parse(frame).is_some_and(|envelope| envelope.kind == Kind::Raft)
+            && self.shard.groups.has_only_reads(&frame[FRAME_HEADER_BYTES..], may_confirm)
     }
 
     /// Runs timers, and applies what the input of this turn allows.

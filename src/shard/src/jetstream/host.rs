@@ -433,6 +433,7 @@ impl JetStreamDriver<'_> {
     fn run_turn(&mut self, jetstream: &mut JetStream) {
         self.services.jetstream_host.ran_at = self.cx.now;
         let host = &mut self.services.jetstream_host;
+        let queued = host.inbox.len();
         host.packets.drain(..).for_each(|packet| jetstream.handle_packet(&packet));
         while let Some(message) = host.inbox.pop_replication() {
             jetstream.handle_replication(message);
@@ -444,7 +445,10 @@ impl JetStreamDriver<'_> {
         jetstream.poll(self);
         self.enqueue_forwarded(jetstream);
         self.respond_to_rejected(jetstream);
-        self.serve_inbox(jetstream);
+        // `poll` may have published to JetStream itself, and `is_due_inline` has not seen that.
+        if self.cx.turn == Turn::Own || self.services.jetstream_host.inbox.len() == queued {
+            self.serve_inbox(jetstream);
+        }
         jetstream.end_turn(self);
         self.update_backlogs(jetstream);
         // Reset the counts of work that has not been charged, so that the next message or

@@ -152,13 +152,12 @@ impl Inbox {
             || self.active.iter().any(|account| !is_blocked(*account))
     }
 
-    /// Whether there are messages of tenants and nothing else, and `test` holds for all of them.
+    /// Whether there are messages, none was rejected, and `test` holds for all of them.
     pub(crate) fn has_only(&self, test: impl Fn(&Delivered) -> bool) -> bool {
         let queues = self.active.iter().map(|account| &self.queues[account.index()]);
-        self.len > 0
-            && self.replication.is_empty()
+        (self.len > 0 || !self.replication.is_empty())
             && self.rejected.is_empty()
-            && queues.flat_map(|queue| &queue.messages).all(test)
+            && self.replication.iter().chain(queues.flat_map(|queue| &queue.messages)).all(test)
     }
 
     /// The size of a queue or backlog at which its local publishers are throttled.

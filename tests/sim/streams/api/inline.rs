@@ -21,7 +21,11 @@ fn fill(cluster: &mut Cluster, stream: &str, mut config: Value, count: u64) {
 }
 
 fn doorbells(cluster: &mut Cluster) -> u64 {
-    let process = cluster.world.machines[0].process.as_ref().unwrap();
+    doorbells_of(cluster, 0)
+}
+
+fn doorbells_of(cluster: &mut Cluster, server: usize) -> u64 {
+    let process = cluster.world.machines[server].process.as_ref().unwrap();
     let reports = process.reports(&mut cluster.world.sim, &ReportRequest::default(), 10_000);
     reports.iter().map(|report| report.counters.doorbells).sum()
 }
@@ -81,6 +85,30 @@ fn the_progress_of_a_consumer_is_written_at_once_only_if_a_client_waits() {
     cluster.run_for(SECOND);
     let delivery = request_promptly(&mut cluster, &fetch("COUNTED"));
     request_promptly(&mut cluster, &Message::new(delivery.reply.unwrap(), "+ACK"));
+}
+
+#[test]
+fn a_get_at_a_follower_wakes_only_the_shards_of_its_connections() {
+    const ROUNDS: u64 = 60;
+    let mut cluster = Cluster::with_shards(vec![SHARDS; 2], "");
+    // A server's consecutive streams are on different shards, so one is not on its route's shard.
+    for stream in ["A", "B"] {
+        cluster.create(stream, json!({ "num_replicas": 2, "allow_direct": true, "max_msgs": 1 }));
+        let follower = ("app", 1 - cluster.leader(stream));
+        let get = |seq: u64| api(&format!("DIRECT.GET.{stream}"), &json!({ "seq": seq }));
+        // These gets find the follower with an entry to apply, which removes a message.
+        for seq in 1..=2 {
+            cluster.store(stream, seq, "x");
+            assert_eq!(cluster.request(follower, &get(seq)).status, None);
+            cluster.run_for(2 * SECOND);
+        }
+        let before = doorbells_of(&mut cluster, 0) + doorbells_of(&mut cluster, 1);
+        for _ in 0..ROUNDS {
+            assert_eq!(cluster.request(follower, &get(2)).status, None);
+        }
+        let rung = doorbells_of(&mut cluster, 0) + doorbells_of(&mut cluster, 1) - before;
+        assert!(rung < ROUNDS / 2, "{rung} doorbells for {stream}");
+    }
 }
 
 /// The store asserts that an inline turn makes no blocking read.

@@ -397,6 +397,10 @@ impl Replica {
         self.membership.has_quorum(|member| member.replica.0 == self.id())
     }
 
+    pub(super) const fn applied(&self) -> u64 {
+        self.applied
+    }
+
     fn committed(&self) -> u64 {
         self.consensus.committed()
     }

@@ -26,9 +26,31 @@ fn no_message_panics() {
                 frame[at] = rng.u8(..);
             }
             cluster.now = cluster.now + std::time::Duration::from_millis(rng.u64(..60));
+            cluster.process(server).groups.has_only_reads(&frame, |_| true);
             exchange(&mut cluster, server, frame.into());
         }
     });
+}
+
+#[test]
+fn a_frame_has_only_reads_if_it_can_make_no_replica_apply_an_entry() {
+    let mut cluster = cluster(0, 1, true, false);
+    commit(&mut cluster, 0, 10);
+    cluster.run(500);
+    let (status, now) = (cluster.status(1, 0).unwrap(), cluster.now);
+    let frame = |body| frame(1, 2, status.term, body, Bytes::new());
+    let response = |index| frame(Body::ReadIndex { token: 1, index, position: None });
+    let request = frame(Body::ReadRequest { token: 1 });
+    let groups = &mut cluster.process(1).groups;
+    assert!(!groups.has_only_reads(&request, |_| true), "the sender is new");
+    groups.handle_frame(now, request.clone().into());
+    assert!(groups.has_only_reads(&request, |_| false));
+    assert!(groups.has_only_reads(&response(status.last_index), |_| true));
+    assert!(!groups.has_only_reads(&response(status.last_index), |_| false));
+    let truncated = request[..request.len() - 1].to_vec();
+    for other in [response(status.last_index + 1), frame(Body::NotLeader), truncated] {
+        assert!(!groups.has_only_reads(&other, |_| true));
+    }
 }
 
 #[test]
