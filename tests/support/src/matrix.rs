@@ -34,7 +34,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// What a user gets without `--shards`, on up to seven CPUs. The count is given all the same,
+    /// What a user gets without `--shards`, on up to three CPUs. The count is given all the same,
     /// so that a test does the same on every machine.
     pub const DEFAULT: Self = Self::Ringmesh { shards: 1 };
 
