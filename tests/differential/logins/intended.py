@@ -1,11 +1,15 @@
 """The differences in logins that are not failures. Each quotes its entry in a document."""
 
+import contextlib
+import copy
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from ..credentials import parse_jwt
+from .deployment import Deployment
 from .plan import PERMISSIONS
 from .registry import BEARER_SCOPE_ACCOUNT, account_key
+from .session import Session
 
 # The keys of a result that say what a connection can do, each with its key in permissions.
 RIGHTS = {"publishes": "pub", "receives": "sub"}
@@ -26,10 +30,26 @@ class Case:
         others = (self.reference | self.ours).keys() - keys
         return all(self.reference.get(key) == self.ours.get(key) for key in others)
 
-    @property
-    def allows_more(self):
-        """Whether the visitor can do anything on our server that it cannot on the reference."""
-        return any(set(self.ours.get(key, ())) - set(self.reference.get(key, ())) for key in RIGHTS)
+    def allows_more_than(self, result):
+        """Whether the visitor can do anything on our server that it cannot in `result`."""
+        if self.ours["status"] != "connected":
+            return False
+        if result["status"] != "connected" or result["account"] != self.ours["account"]:
+            return True
+        return any(set(self.ours.get(key, ())) - set(result.get(key, ())) for key in RIGHTS)
+
+    def log_in_anew(self):
+        """The result of the same login at a new nats-server with our server's account files."""
+        reference, ours = (session.deployment for session in self.sessions)
+        server = self.login.server
+        binary = reference.servers[server].binary
+        deployment = Deployment(binary, binary, self.plan, reference.patience_seconds)
+        vars(deployment.registry).update(copy.deepcopy(vars(self.registry)))
+        deployment.configs[server].first_files = ours.account_files(server)
+        with contextlib.closing(Session(deployment)) as session:
+            session.start_server(server, "restored")
+            session.visit("anew", self.login)
+            return session.describe("anew")
 
     @property
     def unrestricted_rights(self):
@@ -207,7 +227,12 @@ INTENDED = (
 
 def explain(case):
     """A line for the summary if the difference is intended, or else None."""
-    for entry in INTENDED:
-        if entry.applies(case):
-            return f"documented{', allows more' if case.allows_more else ''}: {entry.quotation}"
-    return None
+    entry = next((entry for entry in INTENDED if entry.applies(case)), None)
+    if not entry:
+        return None
+    if not case.allows_more_than(case.reference):
+        return f"documented: {entry.quotation}"
+    # No document excuses access that nats-server would not grant to the same credentials.
+    if case.allows_more_than(case.log_in_anew()):
+        return None
+    return f"documented, as after a new login: {entry.quotation}"

@@ -55,8 +55,10 @@ class Session:
         self.deployment.check_running()
 
     def login(self, name, user, server, listener, flaw="", expires=0):
-        login = Login(self.registry.users[user], server, listener, flaw, expires)
-        if callout := self.callouts.get(server):
+        self.visit(name, Login(self.registry.users[user], server, listener, flaw, expires))
+
+    def visit(self, name, login):
+        if callout := self.callouts.get(login.server):
             callout.login, callout.requests = login, []
         visitor = self.visitors[name] = Visitor(login, self.connect(name, login))
         if callout:
