@@ -462,7 +462,7 @@ impl Authenticator {
 
     /// Whether clients authenticate by JWT. Otherwise their JWTs are ignored.
     #[must_use]
-    pub(crate) const fn wants_jwt(&self) -> bool {
+    pub const fn wants_jwt(&self) -> bool {
         matches!(self.rule, Rule::Jwts(_))
     }
 

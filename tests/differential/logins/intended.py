@@ -7,12 +7,11 @@ from dataclasses import dataclass
 
 from ..credentials import parse_jwt
 from .deployment import Deployment
-from .plan import PERMISSIONS
 from .registry import BEARER_SCOPE_ACCOUNT, account_key
 from .session import Session
 
-# The keys of a result that say what a connection can do, each with its key in permissions.
-RIGHTS = {"publishes": "pub", "receives": "sub"}
+# The keys of a result that say what a connection can do.
+RIGHTS = ("publishes", "receives")
 
 
 class Case:
@@ -50,10 +49,6 @@ class Case:
             session.start_server(server, "restored")
             session.visit("anew", self.login)
             return session.describe("anew")
-
-    @property
-    def unrestricted_rights(self):
-        return [key for key in RIGHTS if RIGHTS[key] not in PERMISSIONS[self.user.permissions]]
 
     @property
     def is_from_callout(self):
@@ -182,15 +177,6 @@ INTENDED = (
             case.login.listener == "leaf"
             and case.statuses == ("connected", "disconnected")
             and case.has_new_rights
-        ),
-    ),
-    Intended(
-        "A leaf node that a callout admits is told only the permissions that the callout issues",
-        lambda case: (
-            case.is_from_callout
-            and case.login.listener == "leaf"
-            and case.plan.authority == "users"
-            and case.differs_only_in(*case.unrestricted_rights)
         ),
     ),
     Intended(

@@ -400,6 +400,7 @@ fn callout_responses_are_handled_like_nats_server() {
 
 on_each_kind! {
     callout_authenticates_leaf_nodes
+    a_leaf_node_keeps_its_configured_permissions_if_the_service_issues_none
     a_user_of_a_full_account_causes_no_callout
     the_jwt_of_an_mqtt_client_is_passed_on
     the_verified_chain_has_only_the_certification_path
@@ -445,6 +446,19 @@ fn callout_authenticates_leaf_nodes(kind: Kind) {
     assert_eq!(response("refused").unwrap_err(), "-ERR 'Authorization Violation'");
     let requests = service.requests.lock().unwrap();
     assert_eq!(decode(&requests[0])["nats"]["client_info"]["kind"], "Leafnode");
+}
+
+fn a_leaf_node_keeps_its_configured_permissions_if_the_service_issues_none(kind: Kind) {
+    let restricted = "APP { default_permissions { publish: { deny: [secret] } },";
+    let config = Keys::PLAINTEXT.config(60, "").replace("APP {", restricted);
+    let server = Broker::with_config(kind, &(config + "leafnodes { listen: {leaf} }\n"));
+    let _service = admit_everyone(&server);
+    for (name, expected) in
+        [("app", json!(["secret"])), ("hashed", json!(["secret"])), ("ok", Value::Null)]
+    {
+        let fields = format!(r#""name":"{name}","server_id":"{name}"{}"#, login(name, name));
+        assert_eq!(server.leaf(&fields).info["export"]["deny"], expected, "{name}");
+    }
 }
 
 fn client_is_disconnected_when_its_jwt_expires(kind: Kind) {

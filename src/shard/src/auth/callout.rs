@@ -7,8 +7,10 @@
 //! The number of pending requests is bounded only by the limits on connections. If it had a lower
 //! limit of its own, anybody could reach that limit with bogus logins and lock other clients out.
 
+use std::sync::Arc;
+
 use ringmesh_auth::callout::{Admission, CalloutClient, CalloutClientTls};
-use ringmesh_auth::permissions::Rule;
+use ringmesh_auth::permissions::{Permissions, Rule};
 use ringmesh_auth::{Identity, JwtRejection, Login, Recheck, Verdict};
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
@@ -127,6 +129,7 @@ impl LoginDriver<'_> {
         slot: ConnSlot,
         admission: Result<(AccountId, Admission), CalloutRefusal>,
     ) -> Result<LoginProgress, Disconnect> {
+        let configured = self.configured_leaf_permissions(slot);
         let Some(client) = self.conns.sessions.known_mut(slot) else {
             return Ok(LoginProgress::Pending);
         };
@@ -143,6 +146,7 @@ impl LoginDriver<'_> {
             return self.admit_by_jwt(slot, admission);
         }
         let Admission { user, permissions, limits, expiry, .. } = admission;
+        let permissions = permissions.or(configured);
         // `delegation` is the callout configuration. A client in the service's own account is
         // denied publishing to `$SYS.REQ.USER.AUTH`, or it could forge authorization requests.
         let permissions = match self.cx.options.auth_of(client).delegation() {
@@ -158,6 +162,24 @@ impl LoginDriver<'_> {
         let identity =
             Identity { user, account, permissions, limits, expiry, ..Identity::default() };
         self.accept_login(slot, identity)
+    }
+
+    /// The permissions of the configured user that a leaf node matches. As in nats-server, they
+    /// apply if the service issues none. A client never inherits permissions in this way.
+    fn configured_leaf_permissions(&self, slot: ConnSlot) -> Option<Arc<Permissions>> {
+        let (auth, credentials) = self.credentials(slot)?;
+        if auth.wants_jwt() || !self.conns.sessions.known(slot)?.kind.is_leaf() {
+            return None;
+        }
+        match auth.check(&credentials) {
+            Verdict::Accepted(identity) => identity.permissions,
+            // The password needs no check, because these permissions only take rights away.
+            Verdict::Hash(job) => job.into_identity().permissions,
+            Verdict::Rejected
+            | Verdict::Unsigned(_)
+            | Verdict::Untrusted(_)
+            | Verdict::Uncertified(_) => None,
+        }
     }
 
     /// Logs a client in with the JWT that the service has issued. That JWT replaces the client's
