@@ -156,6 +156,14 @@ INTENDED = (
         ),
     ),
     Intended(
+        "A push of `disallow_bearer` also closes the users whose scoped key makes them bearers",
+        lambda case: (
+            case.statuses == ("connected", "disconnected")
+            and (case.user.account, case.user.signer) == (BEARER_SCOPE_ACCOUNT, "scoped")
+            and case.registry.accounts[case.user.account].disallow_bearer
+        ),
+    ),
+    Intended(
         "An account outside its validity period has no users",
         lambda case: (
             case.is_from_callout and case.ours["status"] == "refused" and case.has_account_expired
