@@ -170,6 +170,16 @@ INTENDED = (
         ),
     ),
     Intended(
+        "nats-server keeps its leaf nodes if a reload brings a JWT that has already expired",
+        lambda case: (
+            case.login.listener == "leaf"
+            and case.is_after_reload
+            and case.has_account_expired
+            and case.statuses == ("connected", "disconnected")
+            and case.ours["error"] == ["'Account Authentication Expired'"]
+        ),
+    ),
+    Intended(
         "A resolver keeps an expired JWT, so that an older JWT cannot revive the account",
         lambda case: (
             case.plan.has_directory
