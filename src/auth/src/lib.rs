@@ -251,6 +251,9 @@ pub struct Login {
     pub signature: Option<Box<str>>,
     /// `jwt`, in operator mode
     pub jwt: Option<Box<str>>,
+    /// The user JWT that an auth callout has issued for these credentials, in operator mode. It
+    /// decides the client's rights, whereas `jwt` only leads to the service.
+    pub issued_jwt: Option<Box<str>>,
 }
 
 /// The result of authentication.

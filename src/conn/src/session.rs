@@ -182,8 +182,8 @@ pub struct Session {
     pub state: ProtocolState,
     /// Whether the session counts towards its account's connection limit.
     pub is_counted: bool,
-    /// Whether an auth callout, rather than the configuration, admitted it.
-    pub is_from_callout: bool,
+    /// The account of the auth callout service that decides on its login, if a service does.
+    pub callout_account: Option<AccountId>,
     /// The peer tunnels MQTT or the leaf protocol through WebSocket, with a certificate that the
     /// listener of that protocol would reject. Such a certificate is not a credential.
     pub has_untrusted_certificate: bool,
@@ -237,7 +237,7 @@ impl Session {
             kind: ConnectionKind::Client,
             state: ProtocolState::None,
             is_counted: false,
-            is_from_callout: false,
+            callout_account: None,
             has_untrusted_certificate: false,
             is_tls_first: false,
             permissions: None,

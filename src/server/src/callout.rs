@@ -142,13 +142,22 @@ impl Control {
     /// Spawns the callout for a client.
     pub(super) fn call_out(self: &Rc<Self>, request: CalloutRequest) {
         let control = Rc::clone(self);
-        let token = request.token;
-        LoginTasks::spawn(self, request.shard, token, async move {
-            let service = request.account;
-            let admission = control.authorize(request).await;
-            let admission = admission.map_err(|reason| CalloutRefusal { account: service, reason });
-            ShardCommand::Callout(Box::new(CalloutOutcome { token, admission }))
-        });
+        let shard = request.shard;
+        let service = request.account;
+        let refusal = move |reason: String| CalloutRefusal { account: service, reason };
+        if let Some(token) = request.token {
+            LoginTasks::spawn(self, shard, token, async move {
+                let admission = control.authorize(request).await.map_err(refusal);
+                ShardCommand::Callout(Box::new(CalloutOutcome { token, admission }))
+            });
+        } else {
+            // A check after a reload is never cancelled, because the shard's next check waits for
+            // its result.
+            spawn_local(async move {
+                let result = control.authorize(request).await.map_err(refusal);
+                control.send_to(shard, ShardCommand::CalloutRechecked(Box::new(result)));
+            });
+        }
     }
 
     /// Returns the client's account and permissions, or the reason for a denial or timeout.
@@ -196,6 +205,11 @@ impl Control {
         // public key. That key or one of the account's signing keys must sign the response.
         let jwt = options.accounts.iter().find(|account| account.name == name)?.jwt.as_ref()?;
         let claims = &jwt.jwt.claims;
+        // The account may have dropped its callout since the client logged in. Its users must then
+        // not be sent the client's password.
+        if claims.authorization.auth_users.is_empty() {
+            return None;
+        }
         let signing = claims.signing_keys.iter().map(|key| key.key().to_owned());
         let target_accounts = claims.authorization.allowed_accounts.iter().cloned();
         let xkey = Some(&claims.authorization.xkey).filter(|key| !key.is_empty());

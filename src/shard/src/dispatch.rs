@@ -424,7 +424,11 @@ impl Reloader<'_> {
             Some(Protocol::Leaf) => self.closer().close(slot, CloseReason::ClientClosed.into()),
             Some(Protocol::Client | Protocol::Mqtt | Protocol::Gateway) | None => {
                 self.login().open_session(slot, identity);
-                self.recheck_subscriptions(slot);
+                // This empties the account's match cache, which must not happen for each of 100,000
+                // clients whose rights an auth callout only confirms.
+                if !keeps_handshake {
+                    self.recheck_subscriptions(slot);
+                }
                 self.recheck_limits(slot);
             }
         }

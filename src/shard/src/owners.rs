@@ -21,6 +21,7 @@ use ringmesh_routing::mailbox::Mailboxes;
 use ringmesh_routing::outbound::LinkTable;
 use ringmesh_routing::router::Router;
 
+use crate::auth::callout_recheck::CalloutRechecks;
 use crate::auth::reload::Rechecks;
 use crate::control::events::PendingEvents;
 use crate::control::resolvers::ResolverLinks;
@@ -177,6 +178,7 @@ pub(crate) struct Logins {
     pub(crate) upgrades: Upgrades,
     /// The bcrypt checks that worker threads have yet to finish.
     pub(crate) rechecks: Rechecks,
+    pub(crate) callout_rechecks: CalloutRechecks,
 }
 
 impl Logins {
@@ -186,6 +188,7 @@ impl Logins {
             handshakes: Handshakes::new(cx.seed),
             upgrades: Upgrades::new(cx.seed),
             rechecks: Rechecks::new(cx.seed, hashing),
+            callout_rechecks: CalloutRechecks::default(),
         }
     }
 }

@@ -4,6 +4,7 @@ import contextlib
 import copy
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cached_property
 
 from ..credentials import parse_jwt
 from .deployment import Deployment
@@ -37,7 +38,8 @@ class Case:
             return True
         return any(set(self.ours.get(key, ())) - set(result.get(key, ())) for key in RIGHTS)
 
-    def log_in_anew(self):
+    @cached_property
+    def new_login(self):
         """The result of the same login at a new nats-server with our server's account files."""
         reference, ours = (session.deployment for session in self.sessions)
         server = self.login.server
@@ -59,14 +61,22 @@ class Case:
         return self.login.server in self.sessions[0].reloaded
 
     @property
-    def is_unaffected(self):
-        return self.ours == self.visitor.agreed
+    def is_rechecked(self):
+        return self.is_from_callout and self.is_after_reload and self.login.listener != "leaf"
 
     @property
-    def empties_account(self):
-        """Whether the step must disconnect all users of the visitor's account."""
-        is_for_all = self.step.action == "expire_account" or self.step.arguments.get("user") == "*"
-        return is_for_all and self.step.arguments["account"] == self.user.account
+    def is_admitted_again(self):
+        """Whether the callout service would admit the same login to the visitor's account."""
+        # nats-server ignores the connection types in a JWT that the service issues.
+        is_barred = self.registry.users[self.user.name].barred_from == self.login.listener
+        if is_barred and self.plan.has_operator:
+            return False
+        anew = self.new_login
+        return bool(anew["callout"]) and anew.get("account") == self.visitor.account
+
+    @property
+    def is_unaffected(self):
+        return self.ours == self.visitor.agreed
 
     @property
     def has_new_rights(self):
@@ -118,13 +128,32 @@ INTENDED = (
         ),
     ),
     Intended(
-        "Authorized clients survive a reload as long as their account exists",
+        "A reload keeps the clients that the service admits again to the same account",
         lambda case: (
-            case.is_from_callout
-            and case.is_after_reload
-            and case.login.listener != "leaf"
-            and (case.is_unaffected or case.plan.authority == "memory")
-            and not (case.ours["status"] == "connected" and case.empties_account)
+            case.is_rechecked
+            and case.ours["status"] == "connected"
+            and all(
+                case.ours.get(key) == case.new_login.get(key)
+                for key in ("status", "account", *RIGHTS)
+            )
+        ),
+    ),
+    Intended(
+        "A client that the service does not admit again to its account is closed without an error",
+        lambda case: (
+            case.is_rechecked
+            and case.ours["status"] == "disconnected"
+            and not case.ours["error"]
+            and not case.is_admitted_again
+        ),
+    ),
+    Intended(
+        "A reloaded account JWT closes a callout's clients as a push of that JWT would",
+        lambda case: (
+            case.is_rechecked
+            and case.plan.authority == "memory"
+            and case.step.arguments.get("account") == case.visitor.account
+            and case.ours["status"] == "disconnected"
         ),
     ),
     Intended(
@@ -237,6 +266,6 @@ def explain(case):
     if not case.allows_more_than(case.reference):
         return f"documented: {entry.quotation}"
     # No document excuses access that nats-server would not grant to the same credentials.
-    if case.allows_more_than(case.log_in_anew()):
+    if case.allows_more_than(case.new_login):
         return None
     return f"documented, as after a new login: {entry.quotation}"

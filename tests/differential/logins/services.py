@@ -1,5 +1,6 @@
 """What the servers depend on. Each service has threads, so it responds while a session waits."""
 
+import collections
 import contextlib
 import http.server
 import select
@@ -31,6 +32,8 @@ class Callout:
         self.login = None
         # What the service has learned from each request for that login.
         self.requests = []
+        # The connection id of the latest login, and for each id the responses after reloads.
+        self.cid, self.rechecks = None, collections.Counter()
         peer.subscribe("$SYS.REQ.USER.AUTH", self.handle_request)
         peer.flush()
         spawn(self.serve)
@@ -47,15 +50,19 @@ class Callout:
         request = parse_jwt(data.decode())["nats"]
         if request["server_id"]["name"] != self.server:
             return
-        self.requests.append(summarise(request) + (" sealed" if box else ""))
+        cid = request["client_info"]["id"]
+        is_recheck = cid in self.rechecks
+        if not is_recheck:
+            self.cid = cid
+            self.requests.append(summarise(request) + (" sealed" if box else ""))
         response = self.respond(request).encode()
         if box:
             response = SEALED + box.encrypt(response)
         self.peer.publish(message.reply, response.decode("latin-1"))
+        self.rechecks[cid] += is_recheck
 
     def respond(self, request):
         subject, server = request["user_nkey"], request["server_id"]["id"]
-        # nats-server also asks during a reload, when no login is in progress.
         flaw, expires = (self.login.flaw, self.login.expires) if self.login else ("", 0)
         verdict = {"error": "unknown user"}
         for user in self.registry.users.values():

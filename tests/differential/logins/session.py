@@ -6,7 +6,8 @@ from dataclasses import dataclass, field
 
 from ..config import SYSTEM
 from ..credentials import key
-from ..polling import TIMEOUT_SECONDS, Stalled, attempts
+from ..deployment import is_reference
+from ..polling import TIMEOUT_SECONDS, Stalled, attempts, poll_until
 from . import peers
 from .plan import GLOBAL, TOPICS
 from .registry import ALL_ACCOUNTS, CALLOUT, Account, Login, account_key
@@ -22,6 +23,7 @@ class Visitor:
     login: Login
     peer: peers.Peer
     callout_requests: list = field(default_factory=list)
+    cid: int = None  # the connection id, if a callout service was asked
     account: str = None  # as monitoring showed it after the login
     agreed: dict = None  # the last result that was the same in both deployments
 
@@ -59,10 +61,11 @@ class Session:
 
     def visit(self, name, login):
         if callout := self.callouts.get(login.server):
-            callout.login, callout.requests = login, []
+            callout.login, callout.requests, callout.cid = login, [], None
         visitor = self.visitors[name] = Visitor(login, self.connect(name, login))
         if callout:
             callout.login, visitor.callout_requests = None, list(callout.requests)
+            visitor.cid = callout.cid
         with visitor.peer.batch():
             for topic in TOPICS if visitor.peer.is_admitted else ():
                 visitor.peer.listen(f"{topic}.to.{name}")
@@ -114,8 +117,12 @@ class Session:
         time.sleep(max(expires + 1.1 - time.time(), 0))
 
     def reload(self, server):
-        self.deployment.reload(server)
         self.reloaded.add(server)
+        if is_reference(self.deployment.servers[server].binary):
+            self.deployment.reload(server)
+        elif self.reload_and_await_rechecks(server):
+            # Ringmesh asks about a client once more only when it has applied the last response.
+            self.reload_and_await_rechecks(server)
 
     def restart(self, server, files):
         self.deployment.servers[server].stop()
@@ -141,6 +148,25 @@ class Session:
             if not peer.is_admitted:
                 raise Stalled(f"{server} refuses the callout service")
             self.callouts[server] = Callout(self.registry, server, peer)
+
+    def reload_and_await_rechecks(self, server):
+        """Waits until each client of the callout service is judged again or closed. Returns whether
+        any is still connected."""
+        callout = self.callouts.get(server)
+        clients = [
+            (visitor, callout.rechecks[visitor.cid])
+            for visitor in self.visitors.values()
+            if visitor.cid and visitor.login.server == server and visitor.login.listener != "leaf"
+        ]
+        self.deployment.reload(server)
+        poll_until(
+            lambda: all(
+                callout.rechecks[visitor.cid] > before or not visitor.peer.flush()
+                for visitor, before in clients
+            ),
+            "the callout service is not asked again",
+        )
+        return any(visitor.peer.flush() for visitor, _ in clients)
 
     def connect(self, name, login):
         port = self.deployment.servers[login.server].port(login.listener)

@@ -19,7 +19,7 @@ use ringmesh_test_support::jwt::{Operator, now};
 use ringmesh_test_support::mqtt;
 use ringmesh_test_support::tls::{Authority, secure};
 use ringmesh_test_support::websocket::WebSocket;
-use ringmesh_test_support::{Broker, Kind, before_expiry, on_each_kind, poll};
+use ringmesh_test_support::{Broker, Client, Kind, Message, before_expiry, on_each_kind, poll};
 
 /// The bcrypt hash of `hashed`.
 pub(crate) const HASH: &str = "$2a$04$abcdefghijklmnopqrstuu369LYjJlegQeGD0CWsjs58fASePKjWq";
@@ -407,6 +407,7 @@ on_each_kind! {
     the_service_judges_a_certificate_that_maps_to_no_user
     unresponsive_callout_service_does_not_delay_other_clients
     client_is_disconnected_when_its_jwt_expires
+    a_reload_asks_the_service_again_on_the_open_connection
 }
 
 fn unresponsive_callout_service_does_not_delay_other_clients(kind: Kind) {
@@ -471,19 +472,123 @@ fn client_is_disconnected_when_its_jwt_expires(kind: Kind) {
     assert_eq!(client.read_until_closed(), "-ERR 'User Authentication Expired'\r\n<closed>");
 }
 
+/// A callout service whose test decides when and how it responds.
+struct ManualService(Client);
+
+impl ManualService {
+    fn start(server: &Broker) -> Self {
+        let mut client = server.login("auth", "auth");
+        client.subscribe("$SYS.REQ.USER.AUTH");
+        client.flush();
+        Self(client)
+    }
+
+    fn request(&mut self) -> Message {
+        self.0.message()
+    }
+
+    /// Sends the response that [`response`] has for the user `name`.
+    fn respond(&mut self, request: Message, name: &str) {
+        let mut claims = decode(std::str::from_utf8(&request.payload).unwrap());
+        assert_eq!(claims["nats"]["connect_opts"]["auth_token"], "secret");
+        claims["nats"]["connect_opts"]["user"] = name.into();
+        self.0.publish(&request.reply.unwrap(), response(&Keys::PLAINTEXT, &claims).unwrap());
+    }
+
+    fn respond_to_next(&mut self, name: &str) {
+        let request = self.request();
+        self.respond(request, name);
+    }
+
+    fn admit(&mut self, mut client: Client) -> Client {
+        client.send_lines(TOKEN_CONNECT);
+        self.respond_to_next("ok");
+        client.flush();
+        client
+    }
+}
+
+const TOKEN_CONNECT: &str = r#"CONNECT {"verbose":false,"auth_token":"secret"}"#;
+
+fn a_reload_asks_the_service_again_on_the_open_connection(kind: Kind) {
+    let config = Keys::PLAINTEXT.config(60, "");
+    let server = Broker::with_config(kind, &config);
+    let mut service = ManualService::start(&server);
+    for (listener, last) in [(Listener::Client, "refused"), (Listener::WebSocket, "global")] {
+        let mut client = service.admit(server.connect(listener));
+        server.reload(&config);
+        let request = service.request();
+        client.send_lines("SUB other 1\nSUB may.a 2\nPUB other 0\n");
+        assert_eq!(client.message().sid, 1);
+        // The response to the first reload's request does not settle this second reload.
+        server.reload(&config);
+        service.respond(request, "rights");
+        client.await_text("Permissions Violation for Subscription to \"other\"");
+        client.await_text("\r\n");
+        client.publish("may.a", "");
+        assert_eq!(client.message().sid, 2);
+        service.respond_to_next(last);
+        assert_eq!(client.read_until_closed(), "<closed>");
+    }
+}
+
 #[test]
-fn reload_keeps_clients_while_their_account_exists() {
-    let keys = Keys::PLAINTEXT;
-    let config = keys.config(60, "");
-    let server = Broker::with_config(Kind::SHARDED, &config);
-    let _service = Service::start(&server, &keys);
-    let mut client = server.bare_client(&login("rights", "x")[1..]);
+fn a_reload_during_a_login_asks_the_service_again() {
+    let config = Keys::PLAINTEXT.config(60, "");
+    let server = Broker::with_config(Kind::DEFAULT, &config);
+    let mut service = ManualService::start(&server);
+    let mut client = service.admit(server.connect(Listener::Client));
     server.reload(&config);
-    let denied = "-ERR 'Permissions Violation for Publish to \"other\"'\r\n";
-    assert_eq!(client.exchange("PUB other 0\n"), denied);
+    let outdated = service.request();
+    // A new login does not wait for the check of the earlier login, nor take its result.
+    client.send_lines(TOKEN_CONNECT);
+    let request = service.request();
+    server.reload(&config);
+    service.respond(outdated, "refused");
+    service.respond(request, "ok");
+    let recheck = service.request();
+    client.flush();
+    service.respond(recheck, "refused");
+    assert_eq!(client.read_until_closed(), "<closed>");
+}
+
+#[test]
+fn a_reload_closes_the_clients_of_a_silent_service_without_an_error() {
+    let config = Keys::PLAINTEXT.config(60, "");
+    let server = Broker::with_config(Kind::DEFAULT, &config);
+    let mut service = ManualService::start(&server);
+    let clients = [(); 2].map(|()| service.admit(server.connect(Listener::Client)));
+    server.reload(&config.replace("timeout: 60", "timeout: 0.1"));
+    for mut client in clients {
+        assert_eq!(client.read_until_closed(), "<closed>");
+    }
+}
+
+#[test]
+fn a_reload_keeps_the_connections_of_a_callout_while_their_account_exists() {
+    let more = "leafnodes { listen: {leaf} }\nmqtt { port: -1 }\n\
+                server_name: A\njetstream { store_dir: {dir} }\n";
+    let config = Keys::PLAINTEXT.config(60, "").replace("APP {", "APP { jetstream: true,") + more;
+    let server = Broker::with_config(Kind::SHARDED, &config);
+    let service = admit_everyone(&server);
+    let options = mqtt::Options { login: Some(("ok", "x")), ..mqtt::Options::new("a") };
+    let mut device = mqtt::Client::connect(&server, &options);
+    let mut leaf = server.leaf(&format!(r#""name":"L","server_id":"L"{}"#, login("ok", "x")));
+    let first = decode(&service.requests.lock().unwrap()[0]);
+    // The second request shows that the server has applied the response to the first.
+    for index in [2, 3] {
+        server.reload(&config);
+        let again = decode(&poll(|| service.requests.lock().unwrap().get(index).cloned()).unwrap());
+        for part in ["client_info", "connect_opts"] {
+            assert_eq!(again["nats"][part], first["nats"][part]);
+        }
+    }
+    device.expect_nothing();
+    leaf.flush();
     server.reload(&config.replace("APP {", "ELSE {"));
-    assert_eq!(client.ping(), "<closed>");
-    std::fs::write(server.config_path(), keys.config(60, "allowed_accounts: [APP]")).unwrap();
+    device.expect("END");
+    assert!(leaf.read_until_closed().ends_with("<closed>"));
+    server.write_config(&config.replace("auth_users:", "allowed_accounts: [APP], auth_users:"));
     server.signal("HUP");
     server.await_log(
         "config reload not supported for AuthCallout: a change of authorization.auth_callout",
@@ -625,7 +730,7 @@ fn the_service_is_not_asked_about_an_untrusted_certificate() {
         let (server, service) = with_websocket_tls(Kind::DEFAULT, &web.block(tls), &leafnodes);
         let stream = secure(server.dial(Listener::WebSocket), &web.client(Some("device")));
         let socket = WebSocket::connect_at(stream, "/leafnode", "");
-        let leaf = ringmesh_test_support::Client::new(socket).read_info();
+        let leaf = Client::new(socket).read_info();
         assert!(leaf.leaf_handshake(&login("ok", "x")[1..]).is_err());
         server.await_log("present a trusted certificate");
         assert!(service.requests.lock().unwrap().is_empty());

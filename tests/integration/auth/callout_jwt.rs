@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::callout::{Service, decode, login, run_scenario, sign, without_keys};
 use ringmesh_test_support::jwt::{Operator, jwt, key, merge, now};
-use ringmesh_test_support::{Broker, Kind};
+use ringmesh_test_support::{Broker, Kind, Listener, poll};
 
 /// An operator with a callout service in `AUTH` that assigns clients to `APP`.
 struct Fixture {
@@ -173,4 +173,29 @@ fn operator_mode_callout_responses_are_handled_like_nats_server() {
         );
         assert_eq!(without_keys(our_requests), without_keys(reference_requests));
     }
+}
+
+#[test]
+fn a_reload_asks_the_service_again_in_operator_mode() {
+    let fixture = Fixture::new(None);
+    let config = fixture.config().replace("{ timeout: 1 }", "{ timeout: 60 }");
+    let server = Broker::with_config(Kind::DEFAULT, &config);
+    let service = fixture.start_service(&server);
+    let sentinel = fixture.user(&fixture.sentinel, "sentinel", &json!({}));
+    let client = server.connect(Listener::Client);
+    let mut client = client.jwt_handshake(&sentinel, &fixture.sentinel).unwrap();
+    let first = decode(&service.requests.lock().unwrap()[0]);
+    // The second request shows that the server has applied the response to the first.
+    for index in [1, 2] {
+        server.reload(&config);
+        let again = decode(&poll(|| service.requests.lock().unwrap().get(index).cloned()).unwrap());
+        for part in ["client_info", "connect_opts"] {
+            assert_eq!(again["nats"][part], first["nats"][part]);
+        }
+    }
+    client.flush();
+    // A repeated CONNECT must not inherit the issued JWT, which would bypass the service.
+    client.send_lines("CONNECT {}");
+    client.flush();
+    assert_eq!(service.requests.lock().unwrap().len(), 4);
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use ringmesh_auth::callout::{Admission, CalloutClient, CalloutClientTls};
 use ringmesh_auth::permissions::{Permissions, Rule};
-use ringmesh_auth::{Identity, JwtRejection, Login, Recheck, Verdict};
+use ringmesh_auth::{Credentials, Identity, JwtRejection, Recheck, Verdict};
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
 use ringmesh_base::system::CalloutRefusal;
@@ -27,21 +27,24 @@ use crate::drivers::{LoginDriver, Reloader};
 pub struct CalloutRequest {
     /// The requesting shard.
     pub shard: ShardId,
-    /// The client's connection.
-    pub token: Token,
+    /// The connection that is logging in; `None` for a check after a reload.
+    pub token: Option<Token>,
     /// The account of the service.
     pub account: AccountId,
     /// The client.
     pub callout_client: CalloutClient,
 }
 
-/// The result of a [`CalloutRequest`].
+/// A client's account and grant, or why it is rejected.
+pub type CalloutResult = Result<(AccountId, Admission), CalloutRefusal>;
+
+/// The result of the [`CalloutRequest`] of a login.
 #[derive(Debug)]
 pub struct CalloutOutcome {
     /// The client's connection.
     pub token: Token,
-    /// The client's account and grant, or why it is rejected.
-    pub admission: Result<(AccountId, Admission), CalloutRefusal>,
+    /// What the service has decided.
+    pub admission: CalloutResult,
 }
 
 impl LoginDriver<'_> {
@@ -55,9 +58,10 @@ impl LoginDriver<'_> {
     pub(crate) fn request_callout(&mut self, slot: ConnSlot, account: AccountId) {
         let Some(callout_client) = self.callout_client(slot) else { return };
         let shard = self.cx.mail.shard;
-        let token = self.conns.links.token(slot);
+        let token = Some(self.conns.links.token(slot));
         if let Some(client) = self.conns.sessions.known_mut(slot) {
             client.phase = Phase::Callout;
+            client.callout_account = Some(account);
             client.publisher.pause(PauseReason::Login);
         }
         let request = CalloutRequest { shard, token, account, callout_client };
@@ -65,7 +69,7 @@ impl LoginDriver<'_> {
     }
 
     /// The client information for the authorization request.
-    fn callout_client(&self, slot: ConnSlot) -> Option<CalloutClient> {
+    pub(super) fn callout_client(&self, slot: ConnSlot) -> Option<CalloutClient> {
         let client = self.conns.sessions.known(slot)?;
         let metadata = client.metadata.as_deref().cloned().unwrap_or_default();
         let (auth, credentials) = self.credentials(slot)?;
@@ -127,9 +131,8 @@ impl LoginDriver<'_> {
     fn apply_callout(
         &mut self,
         slot: ConnSlot,
-        admission: Result<(AccountId, Admission), CalloutRefusal>,
+        admission: CalloutResult,
     ) -> Result<LoginProgress, Disconnect> {
-        let configured = self.configured_leaf_permissions(slot);
         let Some(client) = self.conns.sessions.known_mut(slot) else {
             return Ok(LoginProgress::Pending);
         };
@@ -141,19 +144,33 @@ impl LoginDriver<'_> {
                 return Err(CloseReason::AuthenticationFailure.into());
             }
         };
+        match self.take_admission(slot, account, admission) {
+            Verdict::Accepted(identity) => self.accept_login(slot, identity),
+            refused => self.apply_verdict(slot, refused),
+        }
+    }
+
+    /// Records the user that the service has issued, and returns the verdict with its identity.
+    /// Only in operator mode can that be a refusal.
+    pub(super) fn take_admission(
+        &mut self,
+        slot: ConnSlot,
+        account: AccountId,
+        admission: Admission,
+    ) -> Verdict {
         // The admission has a JWT only in operator mode.
         if admission.jwt.is_some() {
-            return self.admit_by_jwt(slot, admission);
+            return self.take_issued_jwt(slot, admission);
         }
         let Admission { user, permissions, limits, expiry, .. } = admission;
-        let permissions = permissions.or(configured);
+        let permissions = permissions.or_else(|| self.configured_leaf_permissions(slot));
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return Verdict::Rejected };
         // `delegation` is the callout configuration. A client in the service's own account is
         // denied publishing to `$SYS.REQ.USER.AUTH`, or it could forge authorization requests.
         let permissions = match self.cx.options.auth_of(client).delegation() {
             Some(delegation) => delegation.limit(account, permissions),
             None => permissions,
         };
-        client.is_from_callout = true;
         let metadata = client.metadata.get_or_insert_default();
         metadata.claim = Some(Claim::User(user.clone()));
         // nats-server reports the account as the issuer of such users.
@@ -161,7 +178,7 @@ impl LoginDriver<'_> {
         let user = Some(user);
         let identity =
             Identity { user, account, permissions, limits, expiry, ..Identity::default() };
-        self.accept_login(slot, identity)
+        Verdict::Accepted(identity)
     }
 
     /// The permissions of the configured user that a leaf node matches. As in nats-server, they
@@ -182,41 +199,36 @@ impl LoginDriver<'_> {
         }
     }
 
-    /// Logs a client in with the JWT that the service has issued. That JWT replaces the client's
-    /// own credentials, so a reload checks the client like any other JWT user.
-    fn admit_by_jwt(
-        &mut self,
-        slot: ConnSlot,
-        admission: Admission,
-    ) -> Result<LoginProgress, Disconnect> {
-        let Some(client) = self.conns.sessions.known_mut(slot) else {
-            return Ok(LoginProgress::Pending);
-        };
+    /// Checks the JWT that the service has issued. The session keeps that JWT, so that a new
+    /// account JWT affects the client like any other JWT user.
+    fn take_issued_jwt(&mut self, slot: ConnSlot, admission: Admission) -> Verdict {
+        let Some(client) = self.conns.sessions.known_mut(slot) else { return Verdict::Rejected };
         let Admission { user, jwt, .. } = admission;
-        client.login = Some(Box::new(Login { jwt, ..Login::default() }));
-        let auth = self.cx.options.auth_of(client);
-        let identity = match auth.check_signed(&client.credentials(None, self.cx.wall)) {
+        let issued = Credentials { jwt: jwt.as_deref(), ..client.credentials(None, self.cx.wall) };
+        let verdict = self.cx.options.auth_of(client).check_signed(&issued);
+        let identity = match verdict {
             Verdict::Accepted(identity) => identity,
             refused => {
                 use JwtRejection::{Address, ConnectionType, NotPinned};
                 if matches!(refused, Verdict::Untrusted(NotPinned | Address | ConnectionType)) {
                     self.recorder().log_login_rule(slot, Rule::CalloutRestriction);
                 }
-                return self.apply_verdict(slot, refused);
+                return refused;
             }
         };
+        client.login.get_or_insert_default().issued_jwt = jwt;
         let metadata = client.metadata.get_or_insert_default();
         metadata.claim = Some(Claim::User(user.clone()));
         metadata.issuer = identity.issuer.unwrap_or_default();
         let user = Some(user);
         let display_name = Box::default();
         // With an `issuer`, the login would overwrite the claim that we have just set.
-        self.accept_login(slot, Identity { user, display_name, issuer: None, ..identity })
+        Verdict::Accepted(Identity { user, display_name, issuer: None, ..identity })
     }
 }
 
 impl Reloader<'_> {
-    /// After a reload, a callout user stays valid while the service may still assign its account.
+    /// Outside operator mode, the server can check only that a callout user's account still exists.
     pub(crate) fn recheck_callout(&self, client: &Session) -> Recheck {
         let delegation = self.cx.options.auth_of(client).delegation();
         let is_allowed = delegation

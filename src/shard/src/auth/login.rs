@@ -84,8 +84,8 @@ impl LoginDriver<'_> {
         if jwt.is_some() || (signature.is_some() && auth.wants_nonce()) {
             self.flow.budget.spend(work::SIGNATURE);
         }
-        client.login = Login { user, pass, token, nkey, signature, jwt }.kept();
-        client.is_from_callout = false;
+        client.login = Login { user, pass, token, nkey, signature, jwt, issued_jwt: None }.kept();
+        client.callout_account = None;
     }
 
     /// The credentials of a connection, and the authenticator of its listener.

@@ -8,6 +8,7 @@
 //! | bind the account, permissions and expiry | `login` | `open_session` |
 //! | complete the protocol's handshake | `dispatch` | `on_authenticated` |
 //! | authenticate again after a reload | `reload` | `recheck_clients` |
+//! | ask the auth service again after a reload | `callout_recheck` | `recheck_callout_clients` |
 //!
 //! A session handles traffic only in `Phase::Open`. That variant holds a proof which only
 //! `Session::open` creates, so a protocol cannot forget the login. Routes are the exception to this
@@ -17,6 +18,7 @@
 //! other refusal that the configuration does not show needs a `Rule`, with its remedy.
 
 pub(super) mod callout;
+pub(super) mod callout_recheck;
 pub(super) mod domains;
 pub(super) mod expiry;
 pub(super) mod login;

@@ -93,11 +93,14 @@ impl Reloader<'_> {
             {
                 let [now, before] =
                     [&*self.cx.options, earlier].map(|options| options.auth_of(client));
-                let standing = if client.is_from_callout {
+                let standing = if client.callout_account.is_some() && !now.wants_jwt() {
                     self.recheck_callout(client)
                 } else {
                     let mut credentials =
                         client.credentials(self.conns.tls_session(slot), self.cx.wall);
+                    let issued =
+                        client.login.as_ref().and_then(|login| login.issued_jwt.as_deref());
+                    credentials.jwt = issued.or(credentials.jwt);
                     // The client's certificate has selected its user, so check that user and not a
                     // name from its CONNECT.
                     if before.maps_certificate(&credentials) {

@@ -34,11 +34,14 @@ impl Engine {
                 let token = result.token;
                 let outcome = self.login().on_callout(*result);
                 self.continue_login(token, outcome);
+                self.reloader().on_callout_login(ConnSlot::of(token));
             }
             ShardCommand::AccountResolved(token) => {
                 let outcome = self.login().on_account_resolved(token);
                 self.continue_login(token, outcome);
             }
+            ShardCommand::RecheckCalloutClients => self.reloader().recheck_callout_clients(),
+            ShardCommand::CalloutRechecked(result) => self.reloader().on_callout_recheck(*result),
             ShardCommand::CloseExcess(account) => self.reloader().close_excess(account),
             ShardCommand::Handshake(done) => {
                 let token = done.token;

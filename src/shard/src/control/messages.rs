@@ -22,7 +22,8 @@ use ringmesh_routing::router::Delivery;
 use crate::auth::domains::ClusterDomains;
 use crate::handshake::descriptors::LentDescriptors;
 use crate::{
-    CalloutOutcome, HandshakeRate, HandshakeStepDone, HubConnection, InternalCommand, JetStream,
+    CalloutOutcome, CalloutResult, HandshakeRate, HandshakeStepDone, HubConnection,
+    InternalCommand, JetStream,
 };
 
 /// The counters and registries that all shards share.
@@ -121,6 +122,10 @@ pub enum ShardCommand {
         /// Send the new INFO to the clients that support asynchronous INFO.
         announce: bool,
     },
+    /// Asks the auth callout service again about the clients that it has admitted.
+    RecheckCalloutClients,
+    /// The result or timeout of an auth callout for a client that is already logged in.
+    CalloutRechecked(Box<CalloutResult>),
     /// A command for routes.
     Route(RouteCommand),
     /// Solicits a leaf node connection.

@@ -170,6 +170,7 @@ impl Closer<'_> {
                 .emit(ShardEvent::LoginAbandoned(self.cx.mail.shard, self.conns.links.token(slot)));
         }
         self.logins.rechecks.remove(slot);
+        self.logins.callout_rechecks.remove(slot);
         self.logins.handshakes.remove(slot);
         self.logins.proxied.remove(slot);
         self.logins.upgrades.remove(slot);

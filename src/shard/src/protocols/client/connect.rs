@@ -13,9 +13,10 @@ impl ClientDriver<'_> {
     /// Applies the options of a CONNECT, and starts the login. If the login is `Pending`, for
     /// example on a bcrypt check or an auth callout, `on_authenticated` is called when it succeeds.
     pub(super) fn on_connect(&mut self, slot: ConnSlot, json: &[u8]) -> Result<(), Disconnect> {
-        // A repeated CONNECT replaces the previous login. Cancel any password check of that login,
+        // A repeated CONNECT replaces the previous login. Cancel any pending check of that login,
         // and stop counting the client towards its account's connection limit.
         self.logins.rechecks.remove(slot);
+        self.logins.callout_rechecks.remove(slot);
         self.notifier().leave_account(slot);
         let Some(client) = self.conns.sessions.known_mut(slot) else { return Ok(()) };
         let CheckedConnect { mut connect, headers, verdict } =
