@@ -23,7 +23,9 @@ use ringmesh_monitor::Source as _;
 use ringmesh_proto::headers;
 use ringmesh_proto::info::COMPATIBLE_VERSION;
 use ringmesh_routing::router::{Delivered, InternalId};
-use ringmesh_shard::{CalloutOutcome, CalloutRequest, InternalCommand, ShardCommand};
+use ringmesh_shard::{
+    CalloutOutcome, CalloutPurpose, CalloutRequest, InternalCommand, RecheckOutcome, ShardCommand,
+};
 use tokio::sync::oneshot;
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::timeout;
@@ -45,6 +47,21 @@ const FAILED: &str = "Authorization callout failed";
 
 /// A client's account and permissions, or the reason for its rejection.
 type Verdict = Result<(AccountId, Admission), String>;
+
+/// The service in this account has not answered in time.
+struct TimedOut {
+    account: String,
+}
+
+impl TimedOut {
+    fn verdict(self) -> Verdict {
+        let Self { account } = self;
+        let reason =
+            format!("Authorization callout response not received in time on account {account:?}");
+        tracing::debug!("{reason}");
+        Err(reason)
+    }
+}
 
 /// Pending callout requests.
 pub(super) struct Callouts {
@@ -145,36 +162,33 @@ impl Control {
         let shard = request.shard;
         let service = request.account;
         let refusal = move |reason: String| CalloutRefusal { account: service, reason };
-        if let Some(token) = request.token {
-            LoginTasks::spawn(self, shard, token, async move {
-                let admission = control.authorize(request).await.map_err(refusal);
+        match request.purpose {
+            CalloutPurpose::Login(token) => LoginTasks::spawn(self, shard, token, async move {
+                let verdict = control.authorize(request).await;
+                let admission = verdict.unwrap_or_else(TimedOut::verdict).map_err(refusal);
                 ShardCommand::Callout(Box::new(CalloutOutcome { token, admission }))
-            });
-        } else {
+            }),
             // A check after a reload is never cancelled, because the shard's next check waits for
             // its result.
-            spawn_local(async move {
-                let result = control.authorize(request).await.map_err(refusal);
-                control.send_to(shard, ShardCommand::CalloutRechecked(Box::new(result)));
-            });
+            CalloutPurpose::Recheck(id) => drop(spawn_local(async move {
+                let verdict = control.authorize(request).await;
+                let has_timed_out = verdict.is_err();
+                let result = verdict.unwrap_or_else(TimedOut::verdict).map_err(refusal);
+                let outcome = RecheckOutcome { id, result, has_timed_out };
+                control.send_to(shard, ShardCommand::CalloutRechecked(Box::new(outcome)));
+            })),
         }
     }
 
-    /// Returns the client's account and permissions, or the reason for a denial or timeout.
-    async fn authorize(self: &Rc<Self>, request: CalloutRequest) -> Verdict {
-        let callout = self.service(request.account).ok_or(FAILED)?;
+    /// Asks the service, and waits for up to `authorization.timeout`.
+    async fn authorize(self: &Rc<Self>, request: CalloutRequest) -> Result<Verdict, TimedOut> {
+        let Some(callout) = self.service(request.account) else { return Ok(Err(FAILED.into())) };
         let account = callout.account.clone();
         self.subscribe_inbox(request.account);
         let name = self.callouts.secrets.borrow_mut().name(NAME_LEN);
         let auth_timeout = self.options().authorization.timeout;
         let result = timeout(auth_timeout, self.call_service(callout, &name, request)).await;
-        result.unwrap_or_else(|_| {
-            let reason = format!(
-                "Authorization callout response not received in time on account {account:?}"
-            );
-            tracing::debug!("{reason}");
-            Err(reason)
-        })
+        result.map_err(|_| TimedOut { account })
     }
 
     /// The callout configuration of an account.

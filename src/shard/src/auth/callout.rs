@@ -18,6 +18,7 @@ use ringmesh_base::system::CalloutRefusal;
 use ringmesh_conn::{Claim, ConnectionKind, Disconnect, PauseReason, Phase, Session};
 use ringmesh_ring::Token;
 
+use super::callout_recheck::RecheckId;
 use crate::ShardEvent;
 use crate::auth::login::LoginProgress;
 use crate::drivers::{LoginDriver, Reloader};
@@ -27,12 +28,21 @@ use crate::drivers::{LoginDriver, Reloader};
 pub struct CalloutRequest {
     /// The requesting shard.
     pub shard: ShardId,
-    /// The connection that is logging in; `None` for a check after a reload.
-    pub token: Option<Token>,
+    /// Who waits for the result.
+    pub purpose: CalloutPurpose,
     /// The account of the service.
     pub account: AccountId,
     /// The client.
     pub callout_client: CalloutClient,
+}
+
+/// Why the service is asked about a client.
+#[derive(Clone, Copy, Debug)]
+pub enum CalloutPurpose {
+    /// This connection is logging in.
+    Login(Token),
+    /// The client is logged in, and the configuration was reloaded.
+    Recheck(RecheckId),
 }
 
 /// A client's account and grant, or why it is rejected.
@@ -58,13 +68,13 @@ impl LoginDriver<'_> {
     pub(crate) fn request_callout(&mut self, slot: ConnSlot, account: AccountId) {
         let Some(callout_client) = self.callout_client(slot) else { return };
         let shard = self.cx.mail.shard;
-        let token = Some(self.conns.links.token(slot));
+        let purpose = CalloutPurpose::Login(self.conns.links.token(slot));
         if let Some(client) = self.conns.sessions.known_mut(slot) {
             client.phase = Phase::Callout;
             client.callout_account = Some(account);
             client.publisher.pause(PauseReason::Login);
         }
-        let request = CalloutRequest { shard, token, account, callout_client };
+        let request = CalloutRequest { shard, purpose, account, callout_client };
         self.cx.emit(ShardEvent::Callout(Box::new(request)));
     }
 

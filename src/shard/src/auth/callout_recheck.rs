@@ -5,8 +5,11 @@
 //! connected if the service admits it to the same account. As in nats-server, the service is not
 //! asked again about leaf nodes.
 //!
-//! Each shard has one request in flight. If 10,000 requests went at once to a service that takes
-//! 10 ms for each, all but 200 would miss a timeout of two seconds, and so would new logins.
+//! Each shard begins with one request, and sends the next when it has the answer. If 10,000
+//! requests went at once to a service that takes 10 ms for each, all but 200 would miss a timeout
+//! of two seconds, and so would new logins. But many services refuse a client by not answering, and
+//! a removed user behind 5,000 such clients would stay in for hours. So two requests follow each
+//! timeout, and those 5,000 clients take 13 timeouts.
 //!
 //! A client that is not admitted again gets no `-ERR`, after which libraries such as nats.py never
 //! reconnect. The client may be honest: the service may be down, or the token of its login may have
@@ -18,9 +21,10 @@ use std::ops::Bound::{Excluded, Unbounded};
 use ringmesh_auth::{Identity, Verdict};
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::work;
 use ringmesh_conn::{Disconnect, Session};
 
-use super::callout::{CalloutRequest, CalloutResult};
+use super::callout::{CalloutPurpose, CalloutRequest, CalloutResult};
 use crate::ShardEvent;
 use crate::drivers::Reloader;
 
@@ -34,46 +38,69 @@ pub(crate) struct CalloutRechecks {
     /// The slot of the latest request. The requests go on from here after another reload, or
     /// frequent reloads would keep the highest slots from ever being checked.
     cursor: Option<ConnSlot>,
-    in_flight: Option<InFlight>,
+    /// The numbers of requests that have been sent, and that have ended.
+    started: u64,
+    finished: u64,
+    /// The requests in flight whose result still applies.
+    valid: BTreeSet<RecheckId>,
 }
 
-/// A request that the control plane has not answered yet.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum InFlight {
-    For(ConnSlot),
-    /// The result must not be applied, because the slot may have another login by now.
-    Abandoned,
+/// Identifies a request about a client that is logged in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RecheckId {
+    slot: ConnSlot,
+    number: u64,
+}
+
+/// How a request about a client that is logged in has ended.
+#[derive(Debug)]
+pub struct RecheckOutcome {
+    /// The request.
+    pub id: RecheckId,
+    /// What the service has decided. A timeout counts as a refusal.
+    pub result: CalloutResult,
+    /// Whether the service has not answered in time.
+    pub has_timed_out: bool,
 }
 
 impl CalloutRechecks {
-    /// Forgets a client that has closed or sent another CONNECT.
+    /// Forgets a client that has closed or sent another CONNECT. The result of a request in flight
+    /// must not be applied, because the slot may have another login by then.
     pub(crate) fn remove(&mut self, slot: ConnSlot) {
         self.waiting.remove(&slot);
         self.logging_in.remove(&slot);
-        if self.in_flight == Some(InFlight::For(slot)) {
-            self.in_flight = Some(InFlight::Abandoned);
+        self.invalidate_through(RecheckId { slot, number: self.started });
+    }
+
+    fn invalidate_through(&mut self, last: RecheckId) {
+        while let Some(&id) = self.valid.range(RecheckId { number: 0, ..last }..=last).next() {
+            self.valid.remove(&id);
         }
     }
 
-    /// The next client to ask about, unless a request is in flight.
-    fn start_next(&mut self) -> Option<ConnSlot> {
-        if self.in_flight.is_some() {
-            return None;
-        }
+    const fn is_idle(&self) -> bool {
+        self.started == self.finished
+    }
+
+    /// The request about the next client, if any is waiting.
+    fn start_next(&mut self) -> Option<RecheckId> {
         let after = self.cursor.map_or(Unbounded, Excluded);
         let slot = *self.waiting.range((after, Unbounded)).chain(&self.waiting).next()?;
         self.waiting.remove(&slot);
         self.cursor = Some(slot);
-        self.in_flight = Some(InFlight::For(slot));
-        Some(slot)
+        self.started += 1;
+        let id = RecheckId { slot, number: self.started };
+        self.valid.insert(id);
+        Some(id)
     }
 
-    /// Ends the request in flight, and returns the client to which its result applies.
-    fn finish(&mut self) -> Option<ConnSlot> {
-        match self.in_flight.take()? {
-            InFlight::For(slot) => Some(slot),
-            InFlight::Abandoned => None,
-        }
+    /// Ends a request, and returns the client to which its result applies. A late result from an
+    /// earlier reload must not replace this result.
+    fn finish(&mut self, id: RecheckId) -> Option<ConnSlot> {
+        self.finished += 1;
+        let is_valid = self.valid.contains(&id);
+        self.invalidate_through(id);
+        is_valid.then_some(id.slot)
     }
 }
 
@@ -91,7 +118,9 @@ impl Reloader<'_> {
                 rechecks.logging_in.insert(slot);
             }
         }
-        self.request_callout_recheck();
+        if rechecks.is_idle() {
+            self.request_callout_recheck();
+        }
     }
 
     /// Queues a client that the service has just admitted, if a reload came during its login.
@@ -100,29 +129,37 @@ impl Reloader<'_> {
         let is_open = self.conns.sessions.get(slot).is_some_and(Session::is_open);
         if is_open && rechecks.logging_in.remove(&slot) {
             rechecks.waiting.insert(slot);
-            self.request_callout_recheck();
+            if rechecks.is_idle() {
+                self.request_callout_recheck();
+            }
         }
     }
 
     fn request_callout_recheck(&mut self) {
-        let Some(slot) = self.logins.callout_rechecks.start_next() else { return };
+        let Some(id) = self.logins.callout_rechecks.start_next() else { return };
+        let slot = id.slot;
         let account = self.conns.sessions.known(slot).and_then(|client| client.callout_account);
         let (account, callout_client) = (account.zip(self.login().callout_client(slot)))
             .expect("a client leaves the queue when its login ends");
         let shard = self.cx.mail.shard;
-        let request = CalloutRequest { shard, token: None, account, callout_client };
+        let purpose = CalloutPurpose::Recheck(id);
+        let request = CalloutRequest { shard, purpose, account, callout_client };
         self.cx.emit(ShardEvent::Callout(Box::new(request)));
     }
 
-    /// Applies the result or timeout of the request in flight, and sends the next request.
-    pub(crate) fn on_callout_recheck(&mut self, result: CalloutResult) {
-        if let Some(slot) = self.logins.callout_rechecks.finish() {
+    /// Applies the result or timeout of a request, and sends the next request.
+    pub(crate) fn on_callout_recheck(&mut self, outcome: RecheckOutcome) {
+        let RecheckOutcome { id, result, has_timed_out } = outcome;
+        if let Some(slot) = self.logins.callout_rechecks.finish(id) {
             match self.renewed_identity(slot, result) {
                 Ok(identity) => self.on_identity_changed(slot, identity),
                 Err(reason) => self.closer().close(slot, Disconnect { reason, error: None }),
             }
         }
         self.request_callout_recheck();
+        if has_timed_out {
+            self.request_callout_recheck();
+        }
     }
 
     /// The identity with which a client stays connected, or why it is closed.
@@ -142,9 +179,10 @@ impl Reloader<'_> {
         // A new login may no longer reach this service, for example if the JWT that the client has
         // presented is revoked. The service's answer then does not count.
         let service = login.callout_account(slot, &login.check_credentials(slot));
-        let stays =
-            |client: &Session| client.account == account && client.callout_account == service;
-        if !login.conns.sessions.known(slot).is_some_and(stays) {
+        login.flow.budget.spend(work::SIGNATURE);
+        let client = login.conns.sessions.known(slot);
+        let client = client.filter(|client| client.callout_account == service);
+        if client.ok_or(CloseReason::AuthenticationFailure)?.account != account {
             return Err(CloseReason::ClientClosed);
         }
         let Verdict::Accepted(identity) = login.take_admission(slot, account, admission) else {
@@ -169,9 +207,8 @@ mod tests {
         let mut rechecks = CalloutRechecks::default();
         for slot in slots().repeat(2) {
             rechecks.waiting.extend(slots());
-            assert_eq!(rechecks.start_next(), Some(slot));
-            assert_eq!(rechecks.start_next(), None, "one request at a time");
-            assert_eq!(rechecks.finish(), Some(slot));
+            let id = rechecks.start_next().unwrap();
+            assert_eq!(rechecks.finish(id), Some(slot));
         }
     }
 
@@ -180,12 +217,13 @@ mod tests {
         let [reused, closed, _] = slots();
         let mut rechecks = CalloutRechecks::default();
         rechecks.waiting.extend([reused, closed]);
-        assert_eq!(rechecks.start_next(), Some(reused));
+        let outdated = rechecks.start_next().unwrap();
         rechecks.remove(reused);
         rechecks.remove(closed);
         rechecks.waiting.insert(reused);
-        assert_eq!(rechecks.start_next(), None);
-        assert_eq!(rechecks.finish(), None);
-        assert_eq!(rechecks.start_next(), Some(reused));
+        let current = rechecks.start_next().unwrap();
+        assert_eq!(rechecks.finish(outdated), None);
+        assert_eq!(rechecks.finish(current), Some(reused));
+        assert!(rechecks.is_idle());
     }
 }

@@ -22,8 +22,8 @@ use ringmesh_routing::router::Delivery;
 use crate::auth::domains::ClusterDomains;
 use crate::handshake::descriptors::LentDescriptors;
 use crate::{
-    CalloutOutcome, CalloutResult, HandshakeRate, HandshakeStepDone, HubConnection,
-    InternalCommand, JetStream,
+    CalloutOutcome, HandshakeRate, HandshakeStepDone, HubConnection, InternalCommand, JetStream,
+    RecheckOutcome,
 };
 
 /// The counters and registries that all shards share.
@@ -125,7 +125,7 @@ pub enum ShardCommand {
     /// Asks the auth callout service again about the clients that it has admitted.
     RecheckCalloutClients,
     /// The result or timeout of an auth callout for a client that is already logged in.
-    CalloutRechecked(Box<CalloutResult>),
+    CalloutRechecked(Box<RecheckOutcome>),
     /// A command for routes.
     Route(RouteCommand),
     /// Solicits a leaf node connection.
