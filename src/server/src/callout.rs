@@ -243,10 +243,21 @@ impl Control {
         name: &str,
         request: CalloutRequest,
     ) -> Verdict {
-        let CalloutRequest { account, callout_client, .. } = request;
+        let CalloutRequest { account, callout_client, purpose, .. } = request;
         let service = callout.account.clone();
         let auth_timeout = self.options().authorization.timeout;
         let source = callout_client.address.into();
+        // Since the handshake, the client's certificate may have expired, or the reload may have
+        // removed its CA. The service would still be told that the certificate is verified.
+        if let (CalloutPurpose::Recheck(_), Some(tls)) = (purpose, &callout_client.tls)
+            && let Some(acceptor) = tls.acceptor.clone()
+        {
+            let (chain, now) = (tls.certificates.clone(), crate::read_clocks().wall.since_epoch());
+            let is_trusted = self.callouts.compute(source, move || acceptor.accepts(&chain, now));
+            if is_trusted.await != Some(true) {
+                return Err("The client's certificate is no longer trusted".into());
+            }
+        }
         let signed = self.callouts.compute(source, move || {
             let pending =
                 callout.build_request(&callout_client, crate::read_clocks().wall, auth_timeout);

@@ -718,6 +718,21 @@ fn the_service_judges_a_certificate_that_maps_to_no_user(kind: Kind) {
     }
 }
 
+#[test]
+fn a_reload_does_not_ask_the_service_about_a_certificate_whose_ca_is_gone() {
+    let [before, after] = [(); 2].map(|()| Authority::new());
+    before.sign("device", Vec::new());
+    let tls = |ca: &Authority| ca.block("verify: true, timeout: 60");
+    let (server, service) = with_websocket_tls(Kind::DEFAULT, &tls(&before), "");
+    let client = server.connect_tls(Listener::WebSocket, &before.client(Some("device")));
+    let mut client = client.handshake(&login("ok", "x")[1..]).unwrap();
+    // An INFO follows the first PONG.
+    client.flush();
+    server.reload(&Keys::PLAINTEXT.config(60, "").replace("no_tls: true", &tls(&after)));
+    assert_eq!(client.read_until_closed(), "<closed>");
+    assert_eq!(service.requests.lock().unwrap().len(), 1);
+}
+
 /// The WebSocket listener trusts the certificate, or asks for none, but the leaf node listener has
 /// another CA.
 #[test]
