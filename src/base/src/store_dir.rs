@@ -85,7 +85,8 @@ pub fn refuse_misplaced(directory: &Path) -> Result<(), String> {
         if misplaced.exists() {
             return Err(format!(
                 "'{}' is where development builds kept an imported store. To use that store, \
-                 rename it to '{}'. To go on without its messages, move it elsewhere",
+                 rename it to '{}', and create the directories above that first. To go on without \
+                 its messages, move it elsewhere",
                 misplaced.display(),
                 directory.join(CONVERTED).display()
             ));

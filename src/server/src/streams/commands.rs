@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
-use ringmesh_base::store_dir::{STORE, home, locate};
+use ringmesh_base::store_dir::{STORE, home, locate, refuse_misplaced};
 use ringmesh_config::StoreCommand;
 use ringmesh_ring::file::LocalDisk;
 use ringmesh_storage::{Encryption, Verification};
@@ -89,7 +89,9 @@ fn verify(
 /// The directory with Ringmesh's files. The argument is either a `store_dir` or the path that the
 /// server logs as its store directory.
 fn find_home(directory: &Path) -> Result<PathBuf, String> {
-    let homes = [home(&jetstream_directory(directory)), directory.into()];
+    let jetstream = jetstream_directory(directory);
+    refuse_misplaced(&jetstream)?;
+    let homes = [home(&jetstream), directory.into()];
     let home = homes.into_iter().find(|home| home.join(STORE).is_dir());
     home.ok_or_else(|| format!("{} has no Ringmesh store", directory.display()))
 }
