@@ -75,6 +75,14 @@ class Case:
         return bool(anew["callout"]) and anew.get("account") == self.visitor.account
 
     @property
+    def has_rights_of_new_login(self):
+        """A visitor subscribes once, so new rights do not bring back a refused subscription."""
+        before = self.visitor.agreed.get("receives", ())
+        kept = [subject for subject in self.new_login.get("receives", ()) if subject in before]
+        expected = self.new_login | {"receives": kept}
+        return all(self.ours.get(key) == expected.get(key) for key in ("account", *RIGHTS))
+
+    @property
     def is_unaffected(self):
         return self.ours == self.visitor.agreed
 
@@ -132,10 +140,7 @@ INTENDED = (
         lambda case: (
             case.is_rechecked
             and case.ours["status"] == "connected"
-            and all(
-                case.ours.get(key) == case.new_login.get(key)
-                for key in ("status", "account", *RIGHTS)
-            )
+            and case.has_rights_of_new_login
         ),
     ),
     Intended(
