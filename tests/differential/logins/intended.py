@@ -99,6 +99,19 @@ class Case:
         return self.user.account in self.registry.expired
 
     @property
+    def is_ruled_out_by_account(self):
+        """Whether the account has dropped the user's scoped key, or the bearers of that key."""
+        account = self.registry.accounts[self.user.account]
+        is_barred_bearer = account.disallow_bearer and self.user.account == BEARER_SCOPE_ACCOUNT
+        is_dropped = "scoped" not in account.signers
+        return self.user.signer == "scoped" and (is_dropped or is_barred_bearer)
+
+    @property
+    def is_link_cut(self):
+        changes = [step.action for step in self.steps if step.action.endswith("_link")]
+        return changes[-1:] == ["cut_link"]
+
+    @property
     def is_at_cache(self):
         return self.plan.resolver(self.login.server) == "cache"
 
@@ -258,6 +271,25 @@ INTENDED = (
             case.user.signer == "scoped"
             and case.differs_only_in("error")
             and case.reference["error"] == ["'maximum subscriptions exceeded'"]
+        ),
+    ),
+    Intended(
+        "A user who is revoked by a JWT that also rules the user out otherwise can get either",
+        lambda case: (
+            case.differs_only_in("error")
+            and case.reference["error"] == ["'User Authentication Revoked'"]
+            and case.is_ruled_out_by_account
+        ),
+    ),
+    Intended(
+        "A cache does not fetch an account because a leaf node of it has connected in another",
+        lambda case: (
+            case.is_at_cache
+            and case.plan.topology == "gateways"
+            and case.is_link_cut
+            and case.statuses == ("connected", "refused")
+            and case.stored_issues()[1] == 0
+            and any(step.arguments.get("listener") == "leaf" for step in case.steps[:-1])
         ),
     ),
 )
