@@ -137,6 +137,13 @@ impl Lookups {
         }
     }
 
+    /// Starts to load an account, unless it is loaded already.
+    pub(super) fn start_if_missing(control: &Rc<Control>, account: &str) {
+        if !control.has_account_jwt(account) {
+            Self::start(control, account);
+        }
+    }
+
     /// Starts to load an account that the server itself needs, or joins the load in progress.
     pub(super) fn start(control: &Rc<Control>, account: &str) -> Option<watch::Receiver<()>> {
         control.resolver_api()?;

@@ -667,9 +667,8 @@ impl Control {
         let options = self.options();
         // A changed account may import from an account that is not loaded yet. That import cannot
         // work until the exporter is loaded, so look the exporter up.
-        let failed = changed.iter().flat_map(|index| &options.accounts[*index].imports);
-        for import in failed.filter(|import| !self.has_account_jwt(&import.account)) {
-            Lookups::start(self, &import.account);
+        for import in changed.iter().flat_map(|index| &options.accounts[*index].imports) {
+            Lookups::start_if_missing(self, &import.account);
         }
         QueryResult::Claims(response)
     }

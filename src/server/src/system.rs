@@ -33,6 +33,7 @@ use ringmesh_system_account::{
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
+use super::account_lookup::Lookups;
 use super::control::{Control, Next};
 
 /// The timeout for shards to respond to a query.
@@ -182,6 +183,7 @@ impl Control {
                 Action::CloseExcess(account) => {
                     self.send_to_each(|| ShardCommand::CloseExcess(account));
                 }
+                Action::LoadAccount(account) => Lookups::start_if_missing(self, &account),
                 Action::PeerShutdown { id } => {
                     self.step_mesh(Some(ringmesh_mesh::Event::PeerShutdown { id }));
                 }

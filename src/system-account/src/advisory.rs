@@ -32,8 +32,8 @@ pub(super) struct Disconnected<'a> {
     reason: &'a str,
 }
 
-/// A leaf node has connected to a server that has gateways. On this event, nats-server starts to
-/// track the account's interest exactly across its gateways.
+/// A leaf node has connected to a server that has gateways. On this event, the other servers
+/// load the account, and nats-server starts to track its interest exactly across the gateways.
 #[derive(Debug, Serialize)]
 pub(super) struct LeafConnected<'a> {
     pub(super) server: ServerInfo<'a>,

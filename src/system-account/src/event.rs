@@ -130,6 +130,9 @@ pub enum Action {
     /// Close as many of this server's clients as the account has above its connection limit.
     /// Another server has reported connections that put the account over that limit.
     CloseExcess(AccountId),
+    /// Look up the account with this name, unless the server has its JWT. A leaf node of the
+    /// account has connected in the supercluster.
+    LoadAccount(String),
     /// Count and log that a request about this account was refused.
     Overflow(Bound, AccountId),
     /// Another server announced shutdown or lame duck mode.

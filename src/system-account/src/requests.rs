@@ -52,6 +52,10 @@ impl Events {
         match topic {
             Topic::PeerAlive | Topic::PeerShutdown => self.on_peer(now, topic, message, out),
             Topic::PeerCount => self.on_peer_count(now, message, out),
+            Topic::PeerLeaf => {
+                let account = topic::token(&message.subject, topic::EVENT_ACCOUNT_TOKEN);
+                out.extend(account.map(|name| Action::LoadAccount(name.to_owned())));
+            }
             Topic::Inbox => self.on_inbox(now, message, out),
             Topic::UserInfo => self.respond_user_info(now, message, out),
             Topic::OwnConnections => self.relay_request("CONNZ", now, message, out),
@@ -81,7 +85,8 @@ impl Events {
             out.push(Action::PeerShutdown { id: id.to_owned() });
         } else if self.peers.record_heartbeat(id, now) {
             // The peer is new. Send our heartbeat and connection counts early, because it needs the
-            // counts to enforce account limits.
+            // counts to enforce account limits. The counts also announce our leaf nodes again.
+            self.announced_leafs.clear();
             self.advance_heartbeat(now);
             self.advance_counts(now);
         }
@@ -295,6 +300,7 @@ impl Events {
             | Topic::PeerAlive
             | Topic::PeerShutdown
             | Topic::PeerCount
+            | Topic::PeerLeaf
             | Topic::Inbox
             | Topic::UserInfo
             | Topic::OwnConnections

@@ -7,6 +7,9 @@
 //! - **Connection counts** let other servers enforce an account's connection limit. An account's
 //!   count is published when it changes, at most every 250 ms, and all nonzero counts every 30 s.
 //! - **Advisories** report connects, disconnects, failed logins and the server's shutdown.
+//! - **Leaf node announcements** make every server of a supercluster load the leaf node's account,
+//!   as in nats-server. A region with a cache resolver can then admit the account's first user
+//!   while its gateway to the full resolvers is down.
 //!
 //! Heartbeats and counts need data from the shards. Their timers therefore only start a query, and
 //! the message is published when the result arrives. Requests are handled in `requests`.
@@ -73,6 +76,8 @@ pub struct Events {
     pub(super) resolver_sync: Option<ResolverSync>,
     /// The connections that lead to other full resolvers, with their numbers in `resolver_sync`.
     pub(super) resolver_links: BTreeMap<ConnId, u64>,
+    /// The accounts whose leaf nodes this server has announced since its newest peer appeared.
+    pub(super) announced_leafs: BTreeSet<AccountId>,
     heartbeat: Heartbeat,
     counts: Counts,
 }
@@ -120,6 +125,7 @@ impl Events {
             pending: PendingRequests::new(memory.limit(Bound::Relays)),
             resolver_sync: None,
             resolver_links: BTreeMap::new(),
+            announced_leafs: BTreeSet::new(),
             heartbeat: Heartbeat {
                 due: now + HEARTBEAT_FIRST,
                 interval: HEARTBEAT_FIRST,
@@ -138,6 +144,9 @@ impl Events {
     pub fn begin(&mut self, resolver: Option<ResolverApi>, out: &mut Vec<Action>) {
         let server = &self.stamper.server;
         let mut system = topic::of_the_system_account(&server.id, &server.name);
+        if server.has_gateways && resolver.is_some() {
+            system.push((Topic::PeerLeaf, topic::leaf_connected("*")));
+        }
         if let Some(ResolverApi::Full(options)) = resolver {
             self.resolver_sync = Some(ResolverSync::new(options));
         }
@@ -375,6 +384,19 @@ impl Events {
             let body = self.count_of(now, report, id.clone());
             publish_as(Principal::Server, subject.as_bytes(), body, out);
         }
+        if report.leafs > 0 && !self.announced_leafs.contains(&report.account) {
+            self.announce_leaf(now, name, out);
+        }
+    }
+
+    /// Tells the supercluster, if there is one, that `account` has a leaf node at this server.
+    fn announce_leaf(&mut self, now: Time, account: &str, out: &mut Vec<Action>) {
+        if !self.stamper.server.has_gateways {
+            return;
+        }
+        self.announced_leafs.extend(self.accounts.find(account.as_bytes()));
+        let event = LeafConnected { server: self.stamper.stamp(now), acc: account };
+        publish_as(Principal::Server, topic::leaf_connected(account).as_bytes(), json(&event), out);
     }
 
     /// Encodes a connection count advisory.
@@ -419,12 +441,8 @@ impl Events {
             json(&Disconnected::new(client, id, clocks, server))
         };
         publish_as(Principal::Server, subject.as_bytes(), body, out);
-        let is_new_leaf =
-            matches!(change, ClientChange::Connected) && client.kind == ConnectionKind::Leafnode;
-        if is_new_leaf && self.stamper.server.has_gateways {
-            let event = LeafConnected { server: self.stamper.stamp(now), acc: &client.account };
-            let subject = of_account("LEAFNODE.CONNECT");
-            publish_as(Principal::Server, subject.as_bytes(), json(&event), out);
+        if matches!(change, ClientChange::Connected) && client.kind == ConnectionKind::Leafnode {
+            self.announce_leaf(now, &client.account, out);
         }
     }
 

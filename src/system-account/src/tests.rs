@@ -153,6 +153,7 @@ fn published(actions: &[Action]) -> Vec<(String, Value)> {
             | Action::PeerShutdown { .. }
             | Action::Unsubscribe(_)
             | Action::Overflow(..)
+            | Action::LoadAccount(_)
             | Action::RequestPack { .. }
             | Action::CloseExcess(_) => None,
         })
@@ -169,6 +170,7 @@ fn queries(actions: &[Action]) -> Vec<(u64, Query)> {
             | Action::PeerShutdown { .. }
             | Action::Unsubscribe(_)
             | Action::Overflow(..)
+            | Action::LoadAccount(_)
             | Action::RequestPack { .. }
             | Action::CloseExcess(_) => None,
         })
@@ -301,6 +303,33 @@ fn new_peers_trigger_rate_limited_heartbeats() {
     world.publish(AccountId::SYSTEM, "$SYS.SERVER.NX.STATSZ", "", "{}");
     let responses = world.request("$SYS.REQ.SERVER.NX.STATSZ", "", statistics);
     assert_eq!(responses[0]["statsz"]["active_servers"], 1, "itself it knows already");
+}
+
+#[test]
+fn a_new_peer_of_a_supercluster_hears_of_the_leaf_nodes_once() {
+    let mut world = World::new();
+    world.events.stamper.server.has_gateways = true;
+    let announcements_in_a_minute = |world: &mut World| {
+        let end = world.now + Duration::from_secs(60);
+        let mut out = Vec::new();
+        while world.now < end {
+            for (query_id, query) in queries(&world.wait()) {
+                let report = AccountReport { account: A, leafs: 2, ..AccountReport::default() };
+                let response = if query == Query::Accounts {
+                    QueryResult::Accounts(vec![report])
+                } else {
+                    statistics(query)
+                };
+                out.extend(world.handle(Event::QueryResult { query_id, response }));
+            }
+        }
+        let subjects = published(&out).into_iter().map(|(subject, _)| subject);
+        subjects.filter(|subject| subject == "$SYS.ACCOUNT.A.LEAFNODE.CONNECT").count()
+    };
+    assert_eq!(announcements_in_a_minute(&mut world), 1);
+    assert_eq!(announcements_in_a_minute(&mut world), 0);
+    world.publish(AccountId::SYSTEM, "$SYS.SERVER.NY.STATSZ", "", "{}");
+    assert_eq!(announcements_in_a_minute(&mut world), 1);
 }
 
 #[test]

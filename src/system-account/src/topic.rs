@@ -44,6 +44,8 @@ pub(super) enum Topic {
     PeerShutdown,
     /// A server's count of an account's connections.
     PeerCount,
+    /// A leaf node has connected to a server of the supercluster.
+    PeerLeaf,
     /// A response to one of this server's requests.
     Inbox,
     /// A client's own user information.
@@ -78,6 +80,8 @@ pub(super) enum ClaimsTopic {
 
 /// The token index of the account in a request subject.
 pub(super) const ACCOUNT_TOKEN: usize = 3;
+/// The token index of the account in an event subject.
+pub(super) const EVENT_ACCOUNT_TOKEN: usize = 2;
 /// The token index of the server id in an event subject.
 pub(super) const SERVER_TOKEN: usize = 2;
 /// The token index of the request id in an inbox subject.
@@ -163,6 +167,11 @@ pub(super) fn of_the_system_account(id: &str, name: &str) -> Vec<(Topic, String)
         (Topic::Inbox, format!("{}*", inbox(name))),
     ]);
     topics
+}
+
+/// The subject of the event that a leaf node of `account` has connected.
+pub(super) fn leaf_connected(account: &str) -> String {
+    format!("$SYS.ACCOUNT.{account}.LEAFNODE.CONNECT")
 }
 
 /// The subscriptions for tenants' requests are not advertised to other shards or servers. Each

@@ -107,11 +107,6 @@ class Case:
         return self.user.signer == "scoped" and (is_dropped or is_barred_bearer)
 
     @property
-    def is_link_cut(self):
-        changes = [step.action for step in self.steps if step.action.endswith("_link")]
-        return changes[-1:] == ["cut_link"]
-
-    @property
     def is_at_cache(self):
         return self.plan.resolver(self.login.server) == "cache"
 
@@ -279,17 +274,6 @@ INTENDED = (
             case.differs_only_in("error")
             and case.reference["error"] == ["'User Authentication Revoked'"]
             and case.is_ruled_out_by_account
-        ),
-    ),
-    Intended(
-        "A cache does not fetch an account because a leaf node of it has connected in another",
-        lambda case: (
-            case.is_at_cache
-            and case.plan.topology == "gateways"
-            and case.is_link_cut
-            and case.statuses == ("connected", "refused")
-            and case.stored_issues()[1] == 0
-            and any(step.arguments.get("listener") == "leaf" for step in case.steps[:-1])
         ),
     ),
 )

@@ -8,6 +8,7 @@ use tempfile::TempDir;
 
 use super::operator_options::login;
 use super::resolvers::await_login;
+use ringmesh_test_support::client::await_interest_all;
 use ringmesh_test_support::jwt::{Operator, jwt, key, now};
 use ringmesh_test_support::relay::Relay;
 use ringmesh_test_support::{Broker, Client, Kind, Listener, await_interest, eventually};
@@ -176,6 +177,24 @@ fn a_leaf_cluster_asks_its_hub_again_after_an_outage() {
     for mut client in clients {
         client.await_text(REVOKED);
     }
+}
+
+#[test]
+fn a_cache_loads_the_account_of_a_leaf_node_in_another_region() {
+    let world = World::new();
+    let tree = &world.tree;
+    let [valid, _] = world.jwts();
+    let [listening, dialling] = world.ends(Listener::Gateway);
+    let mut hub = world.server(Kind::DEFAULT, FULL, Some(&valid), &format!("{HUB}\n{listening}"));
+    let region = world.server(Kind::SHARDED, CACHE, None, &dialling);
+    world.relay.forward_to(&hub.address(Listener::Gateway));
+    await_interest_all(&mut [&hub, &region].map(|end| await_login(end, &tree.system)));
+    let file = region.dir().join(format!("{}.jwt", tree.account.public_key()));
+    assert!(!file.exists());
+    let _leaf = world.responder(&hub, &tree.account);
+    eventually("the account's file", || file.exists());
+    hub.kill();
+    login(&region, &tree.account, &json!({})).unwrap();
 }
 
 /// The hub has not loaded the file, so only a lookup finds it.
