@@ -241,17 +241,33 @@ impl ServerKeys {
     }
 }
 
+/// Why the service cannot be asked about a client.
+#[derive(Debug)]
+pub enum RequestError {
+    /// The listener would now refuse the client's handshake, for example because the certificate
+    /// has expired or a reload has removed its CA. The service would take the client for verified.
+    UntrustedCertificate,
+    /// A key cannot be used.
+    Key(nkeys::error::Error),
+}
+
+impl From<nkeys::error::Error> for RequestError {
+    fn from(error: nkeys::error::Error) -> Self {
+        Self::Key(error)
+    }
+}
+
 impl Callout {
     /// Builds an authorization request that expires after `timeout`.
     ///
     /// # Errors
-    /// A key cannot be used.
+    /// The listener no longer trusts the client's certificate, or a key cannot be used.
     pub fn build_request(
         &self,
         callout_client: &CalloutClient,
         now: WallTime,
         timeout: Duration,
-    ) -> Result<AuthRequest, nkeys::error::Error> {
+    ) -> Result<AuthRequest, RequestError> {
         let user = KeyPair::new_user().public_key();
         let id = self.keys.id();
         let mut nats = json!({
@@ -263,7 +279,7 @@ impl Callout {
             "version": 2,
         });
         if let Some(tls) = &callout_client.tls {
-            nats["client_tls"] = tls.claims(now);
+            nats["client_tls"] = tls.claims(now)?;
         }
         let mut claims = json!({
             "aud": "nats-authorization-request",
@@ -587,17 +603,16 @@ fn insert_if_set(object: &mut Map<String, Value>, key: &str, text: &str) {
 impl CalloutClientTls {
     /// The request's `client_tls`. It has only the certificates on a verified path, because a
     /// client can append any other certificate to those that it presents.
-    fn claims(&self, now: WallTime) -> Value {
+    fn claims(&self, now: WallTime) -> Result<Value, RequestError> {
         let mut claims = json!({ "version": self.version, "cipher": self.cipher });
-        let path = self
-            .acceptor
-            .as_ref()
-            .map(|acceptor| acceptor.verified_path(&self.certificates, now.since_epoch()));
-        let chain: Vec<String> = path.iter().flatten().map(|der| pem(der)).collect();
+        let Some(acceptor) = &self.acceptor else { return Ok(claims) };
+        let path = acceptor.verified_path(&self.certificates, now.since_epoch());
+        let path = path.ok_or(RequestError::UntrustedCertificate)?;
+        let chain: Vec<String> = path.iter().map(|der| pem(der)).collect();
         if !chain.is_empty() {
             claims["verified_chains"] = json!([chain]);
         }
-        claims
+        Ok(claims)
     }
 }
 

@@ -13,7 +13,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use ringmesh_auth::callout::{Admission, Callout, SUBJECT, ServerDetails};
+use ringmesh_auth::callout::{Admission, Callout, RequestError, SUBJECT, ServerDetails};
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::secrets::Secrets;
@@ -243,30 +243,23 @@ impl Control {
         name: &str,
         request: CalloutRequest,
     ) -> Verdict {
-        let CalloutRequest { account, callout_client, purpose, .. } = request;
+        let CalloutRequest { account, callout_client, .. } = request;
         let service = callout.account.clone();
         let auth_timeout = self.options().authorization.timeout;
         let source = callout_client.address.into();
-        // Since the handshake, the client's certificate may have expired, or the reload may have
-        // removed its CA. The service would still be told that the certificate is verified.
-        if let (CalloutPurpose::Recheck(_), Some(tls)) = (purpose, &callout_client.tls)
-            && let Some(acceptor) = tls.acceptor.clone()
-        {
-            let (chain, now) = (tls.certificates.clone(), crate::read_clocks().wall.since_epoch());
-            let is_trusted = self.callouts.compute(source, move || acceptor.accepts(&chain, now));
-            if is_trusted.await != Some(true) {
-                return Err("The client's certificate is no longer trusted".into());
-            }
-        }
         let signed = self.callouts.compute(source, move || {
             let pending =
                 callout.build_request(&callout_client, crate::read_clocks().wall, auth_timeout);
             (callout, callout_client, pending)
         });
         let (callout, callout_client, pending) = signed.await.ok_or(FAILED)?;
-        let mut pending = pending
-            .inspect_err(|error| tracing::error!("Cannot create auth callout request: {error}"))
-            .map_err(|_| FAILED)?;
+        let mut pending = pending.map_err(|error| match error {
+            RequestError::UntrustedCertificate => "The client's certificate is no longer trusted",
+            RequestError::Key(error) => {
+                tracing::error!("Cannot create auth callout request: {error}");
+                FAILED
+            }
+        })?;
         let (sender, receiver) = oneshot::channel();
         let _registration = Registration::new(&self.callouts.waiting, name.to_owned(), sender);
         let mut body = std::mem::take(&mut pending.body);

@@ -324,16 +324,19 @@ impl TlsAcceptor {
             .is_some_and(|(own, rest)| verifier.verify_client_cert(own, rest, now).is_ok())
     }
 
-    /// The certification path within a chain that a handshake has accepted, in DER, from the
-    /// client's certificate to its CA. If no path is valid at `now`, the time since the Unix epoch,
-    /// the result is only the client's certificate. This verifies many signatures, and must not run
-    /// on a shard.
+    /// The certification path within a client's chain, in DER, from the client's certificate to its
+    /// CA. The path is empty if the listener asks for no certificate, and `None` unless the
+    /// listener [`accepts`](Self::accepts) the chain at `now`. This verifies many signatures, and
+    /// must not run on a shard.
     #[must_use]
-    pub fn verified_path(&self, chain: &[CertificateDer<'_>], now: Duration) -> Vec<Vec<u8>> {
-        let Some((verifier, (own, rest))) = self.verifier.as_ref().zip(chain.split_first()) else {
-            return Vec::new();
-        };
-        verifier.path(own, rest, UnixTime::since_unix_epoch(now))
+    pub fn verified_path(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: Duration,
+    ) -> Option<Vec<Vec<u8>>> {
+        let Some(verifier) = &self.verifier else { return Some(Vec::new()) };
+        let (own, rest) = chain.split_first()?;
+        self.accepts(chain, now).then(|| verifier.path(own, rest, UnixTime::since_unix_epoch(now)))
     }
 
     /// The revocation check that a chain needs, if any, for callers that do not use

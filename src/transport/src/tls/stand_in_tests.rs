@@ -109,7 +109,8 @@ fn a_version_1_certificate_needs_a_valid_path() {
     let excess = Party::new("excess", Some(&last), as_ca);
     assert!(!accepts(&[&Party::version1("ann", &excess), &excess, &last]));
     let chain = [Party::version1("ann", &last).der, last.der];
-    assert_eq!(acceptor.verified_path(&chain, now), [&*chain[0], &chain[1], &root.der]);
+    assert_eq!(acceptor.verified_path(&chain, now).unwrap(), [&*chain[0], &chain[1], &root.der]);
+    assert_eq!(acceptor.verified_path(&chain[..1], now), None, "the intermediate is missing");
 
     assert!(!acceptor.accepts(&[parsable(&ann.der)], now), "a peer cannot present a stand-in");
     for at in 0..ann.der.len() {
@@ -244,6 +245,6 @@ fn a_root_is_trusted_only_within_its_validity_period() {
     std::fs::write(ca_file, std::fs::read_to_string(ca_file).unwrap() + &renewed.pem()).unwrap();
     Pair::new(&options, &options, "a.test").exchange_all(usize::MAX).unwrap();
     let now = Duration::from_secs(1_800_000_000);
-    let path = TlsAcceptor::new(&options).unwrap().verified_path(&[leaf.der], now);
+    let path = TlsAcceptor::new(&options).unwrap().verified_path(&[leaf.der], now).unwrap();
     assert_eq!(path[1], **renewed.der());
 }
