@@ -9,8 +9,9 @@
 //! threads, two at a time. The waiting tasks are served in rotation by client address, so that a
 //! flood from one address does not lock out the other addresses.
 
-use std::cell::RefCell;
+use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::rc::Rc;
 
 use ringmesh_auth::callout::{Admission, Callout, RequestError, SUBJECT, ServerDetails};
@@ -24,13 +25,15 @@ use ringmesh_proto::headers;
 use ringmesh_proto::info::COMPATIBLE_VERSION;
 use ringmesh_routing::router::{Delivered, InternalId};
 use ringmesh_shard::{
-    CalloutOutcome, CalloutPurpose, CalloutRequest, InternalCommand, RecheckOutcome, ShardCommand,
+    CalloutOutcome, CalloutPurpose, CalloutRequest, CalloutResult, InternalCommand, RecheckId,
+    RecheckOutcome, ShardCommand,
 };
 use tokio::sync::oneshot;
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::timeout;
 
 use super::account_lookup::Lookups;
+use super::callout_pace::Pace;
 use super::control::Control;
 use super::fair_queue::{FairSlots, Source};
 use super::logins::{LoginTasks, Registration};
@@ -48,21 +51,6 @@ const FAILED: &str = "Authorization callout failed";
 /// A client's account and permissions, or the reason for its rejection.
 type Verdict = Result<(AccountId, Admission), String>;
 
-/// The service in this account has not answered in time.
-struct TimedOut {
-    account: String,
-}
-
-impl TimedOut {
-    fn verdict(self) -> Verdict {
-        let Self { account } = self;
-        let reason =
-            format!("Authorization callout response not received in time on account {account:?}");
-        tracing::debug!("{reason}");
-        Err(reason)
-    }
-}
-
 /// Pending callout requests.
 pub(super) struct Callouts {
     /// The inbox prefix, to which the request id is appended.
@@ -74,6 +62,8 @@ pub(super) struct Callouts {
     subscribed: RefCell<BTreeSet<AccountId>>,
     /// Limits the signing and verification tasks, and shares them among client addresses.
     work: Rc<FairSlots>,
+    /// The pace of each service, by its account.
+    paces: RefCell<BTreeMap<AccountId, Pace>>,
 }
 
 impl Callouts {
@@ -84,7 +74,12 @@ impl Callouts {
             waiting: RefCell::default(),
             subscribed: RefCell::default(),
             work: FairSlots::new(CRYPTO_TASKS_MAX),
+            paces: RefCell::default(),
         }
+    }
+
+    fn pace(&self, service: AccountId) -> RefMut<'_, Pace> {
+        RefMut::map(self.paces.borrow_mut(), |paces| paces.entry(service).or_default())
     }
 
     /// Signs or verifies on a blocking thread, when it is the turn of `source`.
@@ -159,36 +154,58 @@ impl Control {
     /// Spawns the callout for a client.
     pub(super) fn call_out(self: &Rc<Self>, request: CalloutRequest) {
         let control = Rc::clone(self);
-        let shard = request.shard;
-        let service = request.account;
-        let refusal = move |reason: String| CalloutRefusal { account: service, reason };
         match request.purpose {
-            CalloutPurpose::Login(token) => LoginTasks::spawn(self, shard, token, async move {
-                let verdict = control.authorize(request).await;
-                let admission = verdict.unwrap_or_else(TimedOut::verdict).map_err(refusal);
-                ShardCommand::Callout(Box::new(CalloutOutcome { token, admission }))
-            }),
+            CalloutPurpose::Login(token) => {
+                LoginTasks::spawn(self, request.shard, token, async move {
+                    let admission = control.authorize(request).await;
+                    ShardCommand::Callout(Box::new(CalloutOutcome { token, admission }))
+                });
+            }
             // A check after a reload is never cancelled, because the shard's next check waits for
-            // its result.
-            CalloutPurpose::Recheck(id) => drop(spawn_local(async move {
-                let verdict = control.authorize(request).await;
-                let has_timed_out = verdict.is_err();
-                let result = verdict.unwrap_or_else(TimedOut::verdict).map_err(refusal);
-                let outcome = RecheckOutcome { id, result, has_timed_out };
-                control.send_to(shard, ShardCommand::CalloutRechecked(Box::new(outcome)));
-            })),
+            // this task.
+            CalloutPurpose::Recheck(id) => drop(spawn_local(control.recheck(id, request))),
         }
     }
 
+    /// Asks about a client that is logged in. The shard may ask about its next client when the
+    /// service has answered, or when it probably never will.
+    async fn recheck(self: Rc<Self>, id: RecheckId, request: CalloutRequest) {
+        let CalloutRequest { shard, account: service, .. } = request;
+        let turn = Rc::clone(&self.callouts.pace(service).turn);
+        let turn = turn.lock().await;
+        let auth_timeout = self.options().authorization.timeout;
+        let patience = self.callouts.pace(service).begin_recheck(auth_timeout);
+        let mut pending = pin!(self.authorize(request));
+        let early = timeout(patience, &mut pending).await;
+        drop(turn);
+        self.send_to(shard, ShardCommand::RecheckNextCalloutClient);
+        let result = match early {
+            Ok(result) => result,
+            Err(_) => pending.await,
+        };
+        self.callouts.pace(service).end_recheck();
+        let outcome = RecheckOutcome { id, result };
+        self.send_to(shard, ShardCommand::CalloutRechecked(Box::new(outcome)));
+    }
+
     /// Asks the service, and waits for up to `authorization.timeout`.
-    async fn authorize(self: &Rc<Self>, request: CalloutRequest) -> Result<Verdict, TimedOut> {
-        let Some(callout) = self.service(request.account) else { return Ok(Err(FAILED.into())) };
+    async fn authorize(self: &Rc<Self>, request: CalloutRequest) -> CalloutResult {
+        let service = request.account;
+        let refusal = |reason: String| CalloutRefusal { account: service, reason };
+        let callout = self.service(service).ok_or_else(|| refusal(FAILED.into()))?;
         let account = callout.account.clone();
-        self.subscribe_inbox(request.account);
+        self.subscribe_inbox(service);
         let name = self.callouts.secrets.borrow_mut().name(NAME_LEN);
         let auth_timeout = self.options().authorization.timeout;
-        let result = timeout(auth_timeout, self.call_service(callout, &name, request)).await;
-        result.map_err(|_| TimedOut { account })
+        let verdict = timeout(auth_timeout, self.call_service(callout, &name, request)).await;
+        let verdict = verdict.unwrap_or_else(|_| {
+            let reason = format!(
+                "Authorization callout response not received in time on account {account:?}"
+            );
+            tracing::debug!("{reason}");
+            Err(reason)
+        });
+        verdict.map_err(refusal)
     }
 
     /// The callout configuration of an account.
@@ -243,10 +260,11 @@ impl Control {
         name: &str,
         request: CalloutRequest,
     ) -> Verdict {
-        let CalloutRequest { account, callout_client, .. } = request;
+        let CalloutRequest { account, callout_client, purpose, .. } = request;
         let service = callout.account.clone();
         let auth_timeout = self.options().authorization.timeout;
         let source = callout_client.address.into();
+        let began = crate::read_clocks().now;
         let signed = self.callouts.compute(source, move || {
             let pending =
                 callout.build_request(&callout_client, crate::read_clocks().wall, auth_timeout);
@@ -284,6 +302,11 @@ impl Control {
         });
         let verified = verified.await.ok_or(FAILED)?;
         if let Ok(admission) = &verified {
+            let elapsed = crate::read_clocks().now - began;
+            match purpose {
+                CalloutPurpose::Login(_) => self.callouts.pace(account).on_login(elapsed),
+                CalloutPurpose::Recheck(_) => self.callouts.pace(account).on_readmission(elapsed),
+            }
             // In operator mode, the service may assign an account whose JWT is not loaded yet.
             Lookups::load_missing(self, &admission.account).await;
         }

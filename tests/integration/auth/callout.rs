@@ -565,6 +565,28 @@ fn a_reload_closes_the_clients_of_a_silent_service_without_an_error() {
 }
 
 #[test]
+fn several_shards_ask_about_one_client_at_a_time_after_a_reload() {
+    let config = Keys::PLAINTEXT.config(600, "");
+    let server = Broker::with_config(Kind::SHARDED, &config);
+    let mut service = ManualService::start(&server);
+    let mut clients = [(); 4].map(|()| service.admit(server.connect(Listener::Client)));
+    server.reload(&config);
+    for _ in &clients {
+        let recheck = service.request();
+        // Another shard's check would arrive before the request for this login.
+        let mut newcomer = server.connect(Listener::Client);
+        newcomer.send_lines(&TOKEN_CONNECT.replace('}', r#","name":"new"}"#));
+        let login = service.request();
+        let claims = decode(std::str::from_utf8(&login.payload).unwrap());
+        assert_eq!(claims["nats"]["connect_opts"]["name"], "new");
+        service.respond(recheck, "ok");
+    }
+    for client in &mut clients {
+        client.flush();
+    }
+}
+
+#[test]
 fn a_reload_keeps_the_connections_of_a_callout_while_their_account_exists() {
     let more = "leafnodes { listen: {leaf} }\nmqtt { port: -1 }\n\
                 server_name: A\njetstream { store_dir: {dir} }\n";

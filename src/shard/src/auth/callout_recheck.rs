@@ -5,11 +5,9 @@
 //! connected if the service admits it to the same account. As in nats-server, the service is not
 //! asked again about leaf nodes.
 //!
-//! Each shard begins with one request, and sends the next when it has the answer. If 10,000
-//! requests went at once to a service that takes 10 ms for each, all but 200 would miss a timeout
-//! of two seconds, and so would new logins. But many services refuse a client by not answering, and
-//! a removed user behind 5,000 such clients would stay in for hours. So two requests follow each
-//! timeout, and those 5,000 clients take 13 timeouts.
+//! If 10,000 requests went at once to a service that takes 10 ms for each, all but 200 would miss
+//! a timeout of two seconds, and so would new logins. So a shard sends one request, and the control
+//! plane, which sees how fast the service answers, says when the next request may follow.
 //!
 //! A client that is not admitted again gets no `-ERR`, after which libraries such as nats.py never
 //! reconnect. The client may be honest: the service may be down, or the token of its login may have
@@ -38,9 +36,10 @@ pub(crate) struct CalloutRechecks {
     /// The slot of the latest request. The requests go on from here after another reload, or
     /// frequent reloads would keep the highest slots from ever being checked.
     cursor: Option<ConnSlot>,
-    /// The numbers of requests that have been sent, and that have ended.
+    /// The number of the latest request.
     started: u64,
-    finished: u64,
+    /// Whether the control plane has yet to allow a request after the latest.
+    is_held: bool,
     /// The requests in flight whose result still applies.
     valid: BTreeSet<RecheckId>,
 }
@@ -59,8 +58,6 @@ pub struct RecheckOutcome {
     pub id: RecheckId,
     /// What the service has decided. A timeout counts as a refusal.
     pub result: CalloutResult,
-    /// Whether the service has not answered in time.
-    pub has_timed_out: bool,
 }
 
 impl CalloutRechecks {
@@ -78,17 +75,17 @@ impl CalloutRechecks {
         }
     }
 
-    const fn is_idle(&self) -> bool {
-        self.started == self.finished
-    }
-
-    /// The request about the next client, if any is waiting.
+    /// The request about the next client, if a client is waiting and a request is allowed.
     fn start_next(&mut self) -> Option<RecheckId> {
+        if self.is_held {
+            return None;
+        }
         let after = self.cursor.map_or(Unbounded, Excluded);
         let slot = *self.waiting.range((after, Unbounded)).chain(&self.waiting).next()?;
         self.waiting.remove(&slot);
         self.cursor = Some(slot);
         self.started += 1;
+        self.is_held = true;
         let id = RecheckId { slot, number: self.started };
         self.valid.insert(id);
         Some(id)
@@ -97,7 +94,6 @@ impl CalloutRechecks {
     /// Ends a request, and returns the client to which its result applies. A late result from an
     /// earlier reload must not replace this result.
     fn finish(&mut self, id: RecheckId) -> Option<ConnSlot> {
-        self.finished += 1;
         let is_valid = self.valid.contains(&id);
         self.invalidate_through(id);
         is_valid.then_some(id.slot)
@@ -118,9 +114,7 @@ impl Reloader<'_> {
                 rechecks.logging_in.insert(slot);
             }
         }
-        if rechecks.is_idle() {
-            self.request_callout_recheck();
-        }
+        self.request_callout_recheck();
     }
 
     /// Queues a client that the service has just admitted, if a reload came during its login.
@@ -129,10 +123,14 @@ impl Reloader<'_> {
         let is_open = self.conns.sessions.get(slot).is_some_and(Session::is_open);
         if is_open && rechecks.logging_in.remove(&slot) {
             rechecks.waiting.insert(slot);
-            if rechecks.is_idle() {
-                self.request_callout_recheck();
-            }
+            self.request_callout_recheck();
         }
+    }
+
+    /// Sends the next request, now that the control plane allows it.
+    pub(crate) fn recheck_next_callout_client(&mut self) {
+        self.logins.callout_rechecks.is_held = false;
+        self.request_callout_recheck();
     }
 
     fn request_callout_recheck(&mut self) {
@@ -147,18 +145,14 @@ impl Reloader<'_> {
         self.cx.emit(ShardEvent::Callout(Box::new(request)));
     }
 
-    /// Applies the result or timeout of a request, and sends the next request.
+    /// Applies the result or timeout of a request.
     pub(crate) fn on_callout_recheck(&mut self, outcome: RecheckOutcome) {
-        let RecheckOutcome { id, result, has_timed_out } = outcome;
+        let RecheckOutcome { id, result } = outcome;
         if let Some(slot) = self.logins.callout_rechecks.finish(id) {
             match self.renewed_identity(slot, result) {
                 Ok(identity) => self.on_identity_changed(slot, identity),
                 Err(reason) => self.closer().close(slot, Disconnect { reason, error: None }),
             }
-        }
-        self.request_callout_recheck();
-        if has_timed_out {
-            self.request_callout_recheck();
         }
     }
 
@@ -209,6 +203,8 @@ mod tests {
             rechecks.waiting.extend(slots());
             let id = rechecks.start_next().unwrap();
             assert_eq!(rechecks.finish(id), Some(slot));
+            assert_eq!(rechecks.start_next(), None, "only the control plane allows a request");
+            rechecks.is_held = false;
         }
     }
 
@@ -221,9 +217,9 @@ mod tests {
         rechecks.remove(reused);
         rechecks.remove(closed);
         rechecks.waiting.insert(reused);
+        rechecks.is_held = false;
         let current = rechecks.start_next().unwrap();
         assert_eq!(rechecks.finish(outdated), None);
         assert_eq!(rechecks.finish(current), Some(reused));
-        assert!(rechecks.is_idle());
     }
 }

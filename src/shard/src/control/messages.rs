@@ -124,6 +124,9 @@ pub enum ShardCommand {
     },
     /// Asks the auth callout service again about the clients that it has admitted.
     RecheckCalloutClients,
+    /// Lets the shard ask the auth callout service about its next client. The control plane sends
+    /// this once for each request about a client that is already logged in.
+    RecheckNextCalloutClient,
     /// The result or timeout of an auth callout for a client that is already logged in.
     CalloutRechecked(Box<RecheckOutcome>),
     /// A command for routes.
