@@ -62,13 +62,13 @@ fn a_cluster_keeps_its_promises() {
 
 #[test]
 #[ignore = "takes minutes; the same checks on more seeds"]
-fn nightly_many_standalone_servers_keep_their_promises() {
+fn nightly_more_standalone_servers_keep_their_promises() {
     run_seeds("streams::a_standalone", 8..200, Plan::standalone);
 }
 
 #[test]
 #[ignore = "takes minutes; the same checks on more seeds"]
-fn nightly_many_clusters_keep_their_promises() {
+fn nightly_more_clusters_keep_their_promises() {
     run_seeds("streams::a_cluster", 4..100, Plan::cluster);
 }
 
