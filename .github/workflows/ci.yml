@@ -24,6 +24,8 @@ jobs:
         with:
           # scripts/check-fixtures compares with the release tags.
           fetch-depth: 0
+      # The lints deny warnings, so each new version of Clippy could fail an unrelated change.
+      - run: rustup toolchain install 1.95.0 --profile default && rustup default 1.95.0
       - uses: Swatinem/rust-cache@v2
       - run: .ci/lint --full
 
