@@ -7,6 +7,7 @@ Otherwise a single hiccup of the host would decide the result.
 
 A scene is a generator, which yields after each of the steps that its decorator names.
 """
+
 import contextlib
 import json
 import multiprocessing
@@ -65,7 +66,9 @@ class Servers:
         for port in cluster_ports:
             cluster = f'cluster {{ name: pauses, listen: "127.0.0.1:{port}", routes: {routes} }}'
             listener = cluster if count > 1 else f'mqtt {{ listen: "127.0.0.1:{self.mqtt_port}" }}'
-            self.configs.append(f'server_name: s{port}\njetstream {{ store_dir: "{home}/{port}" }}\n{listener}\n{ACCOUNTS}')
+            self.configs.append(
+                f'server_name: s{port}\njetstream {{ store_dir: "{home}/{port}" }}\n{listener}\n{ACCOUNTS}'
+            )
         self.start, self.running = start, stack.enter_context(contextlib.ExitStack())
         self.pauses = [multiprocessing.Value("d", lock=False) for _ in range(count)]
         self.restart()
@@ -75,7 +78,9 @@ class Servers:
         self.probes = []
         for config, pause in zip(self.configs, self.pauses):
             self.port, pid = self.start(self.running, config)
-            process = multiprocessing.get_context("fork").Process(target=probe, args=(self.port, pid, pause))
+            process = multiprocessing.get_context("fork").Process(
+                target=probe, args=(self.port, pid, pause)
+            )
             process.start()
             self.probes.append(process)
             self.running.callback(process.join)
@@ -106,11 +111,19 @@ def connect(port, user):
 def probe(port, pid, pause):
     """Keeps the longest pause in `pause`. Only shards serve Ringmesh's clients, but any thread can serve nats-server's."""
     threads = pathlib.Path(f"/proc/{pid}/task").iterdir()
-    shards = [os.open(thread / "schedstat", os.O_RDONLY) for thread in threads if (thread / "comm").read_text().startswith("shard")]
+    shards = [
+        os.open(thread / "schedstat", os.O_RDONLY)
+        for thread in threads
+        if (thread / "comm").read_text().startswith("shard")
+    ]
     process_clock = ~pid << 3 | 2  # as clock_getcpuclockid(3) returns it
 
     def clocks():
-        cpu = sum(int(os.pread(shard, 64, 0).split()[0]) for shard in shards) if shards else time.clock_gettime_ns(process_clock)
+        cpu = (
+            sum(int(os.pread(shard, 64, 0).split()[0]) for shard in shards)
+            if shards
+            else time.clock_gettime_ns(process_clock)
+        )
         return time.monotonic_ns(), cpu
 
     link = connect(port, "quiet")
@@ -121,7 +134,9 @@ def probe(port, pid, pause):
         while (line := next(lines)) != b"PONG\r\n":
             if line == b"PING\r\n":
                 link.sendall(b"PONG\r\n")
-        pause.value = max(pause.value, min(end - start for start, end in zip(before, clocks())) / 1e6)
+        pause.value = max(
+            pause.value, min(end - start for start, end in zip(before, clocks())) / 1e6
+        )
         time.sleep(0.001)
 
 
@@ -150,7 +165,9 @@ class Client:
                 elif body and fields[1] == b"jobs":
                     self.deliveries, self.last_ack_subject = self.deliveries + 1, fields[2]
                 elif body:
-                    self.responses.put({"error": body} if verb == b"HMSG" else json.loads(body.strip() or "{}"))
+                    self.responses.put(
+                        {"error": body} if verb == b"HMSG" else json.loads(body.strip() or "{}")
+                    )
 
     def response(self, seconds=TIMEOUT_SECONDS):
         response = self.responses.get(timeout=seconds)
@@ -164,10 +181,12 @@ class Client:
 
     def retry(self, subject, **body):
         """Repeats a request until it succeeds, because its stream or the cluster may have no leader yet."""
+
         def succeeds():
             self.send(request(subject, **body))
             with contextlib.suppress(Failed, queue.Empty):
                 return self.response(15)
+
         wait_until(succeeds)
 
     def repeat(self, count, line, flush="PING\r\n"):
@@ -178,25 +197,41 @@ class Client:
 
     def fill(self, count, subject="s.x", headers="", **config):
         """Creates the stream S. `{}` in the subject or the headers stands for a message's number."""
+
         def line(number):
             block = f"NATS/1.0\r\n{headers.format(number)}\r\n\r\n" if headers else ""
             return f"HPUB {subject.format(number)} {len(block)} {len(block)}\r\n{block}\r\n"
+
         self.retry("$JS.API.STREAM.CREATE.S", name="S", subjects=["s.>"], **config)
         self.repeat(count, line, request("s.last"))
 
     def consume(self, count, **fields):
         """Creates or updates the consumer C, and waits for `count` more deliveries."""
         wanted = self.deliveries + count
-        config = {"durable_name": "C", "deliver_subject": "jobs", "ack_policy": "explicit", "max_ack_pending": -1, "ack_wait": HOUR}
+        config = {
+            "durable_name": "C",
+            "deliver_subject": "jobs",
+            "ack_policy": "explicit",
+            "max_ack_pending": -1,
+            "ack_wait": HOUR,
+        }
         self.api("CONSUMER.CREATE.S.C", stream_name="S", config={**config, **fields})
         wait_until(lambda: self.deliveries >= wanted)
 
 
 class MqttClient:
     def __init__(self, servers, name, is_clean=True):
-        self.link = servers.running.enter_context(socket.create_connection(("127.0.0.1", servers.mqtt_port), TIMEOUT_SECONDS))
+        self.link = servers.running.enter_context(
+            socket.create_connection(("127.0.0.1", servers.mqtt_port), TIMEOUT_SECONDS)
+        )
         self.input = self.link.makefile("rb")
-        self.send(0x10, mqtt_text("MQTT") + bytes([4, 0xC0 | 2 * is_clean, 0, 0]) + mqtt_text(name) + 2 * mqtt_text("busy"))
+        self.send(
+            0x10,
+            mqtt_text("MQTT")
+            + bytes([4, 0xC0 | 2 * is_clean, 0, 0])
+            + mqtt_text(name)
+            + 2 * mqtt_text("busy"),
+        )
         self.receive()
 
     def send(self, kind, body=b""):
@@ -257,7 +292,9 @@ def ids(servers, scaled):
 @scene("grow", "step_down", servers=3)
 def leader_change(servers, scaled):
     """2 million message ids on three replicas"""
-    yield servers.client.fill(scaled(2e6), headers="Nats-Msg-Id: {}", duplicate_window=HOUR, num_replicas=3)
+    yield servers.client.fill(
+        scaled(2e6), headers="Nats-Msg-Id: {}", duplicate_window=HOUR, num_replicas=3
+    )
     servers.client.api("STREAM.LEADER.STEPDOWN.S")
     time.sleep(1)
     yield servers.client.retry("s.last")
@@ -296,7 +333,9 @@ def redeliveries(servers, scaled):
     client.fill(scaled(1e6))
     yield client.consume(scaled(1e6), ack_policy="all")
     last = client.last_ack_subject.decode()
-    yield client.consume(scaled(1e6), ack_policy="all", ack_wait=SECOND, backoff=[SECOND, HOUR], max_deliver=9)
+    yield client.consume(
+        scaled(1e6), ack_policy="all", ack_wait=SECOND, backoff=[SECOND, HOUR], max_deliver=9
+    )
     client.send(request(last))
     client.response()
     yield client.api("CONSUMER.INFO.S.C")
@@ -306,7 +345,9 @@ def redeliveries(servers, scaled):
 def keys(servers, scaled):
     """500,000 busy keys of a consumer with `ringmesh.order_by`, which nats-server ignores"""
     servers.client.fill(scaled(5e5), "s.{}")
-    yield servers.client.consume(scaled(5e5), max_ack_pending=10**6, metadata={"ringmesh.order_by": "subject"})
+    yield servers.client.consume(
+        scaled(5e5), max_ack_pending=10**6, metadata={"ringmesh.order_by": "subject"}
+    )
     yield servers.reload_stream()
     yield servers.client.api("CONSUMER.DELETE.S.C")
 
@@ -317,8 +358,14 @@ def consumers(servers, scaled):
     servers.client.fill(1, max_consumers=scaled(2e4))
     for first in range(0, scaled(2e4), 100):
         for number in range(first, first + 100):
-            config = {"durable_name": f"c{number}", "filter_subject": f"s.{number}", "ack_policy": "explicit"}
-            servers.client.send(request(f"$JS.API.CONSUMER.CREATE.S.c{number}", stream_name="S", config=config))
+            config = {
+                "durable_name": f"c{number}",
+                "filter_subject": f"s.{number}",
+                "ack_policy": "explicit",
+            }
+            servers.client.send(
+                request(f"$JS.API.CONSUMER.CREATE.S.c{number}", stream_name="S", config=config)
+            )
         for _ in range(100):
             servers.client.response()
     yield
@@ -375,7 +422,9 @@ def mqtt_retained(servers, scaled):
     client = MqttClient(servers, "c")
     for first in range(0, scaled(5e4), 100):
         for number in range(first, first + 100):
-            client.send(0x33, mqtt_text(f"state/{number}") + struct.pack(">H", number - first + 1) + b"on")
+            client.send(
+                0x33, mqtt_text(f"state/{number}") + struct.pack(">H", number - first + 1) + b"on"
+            )
         for _ in range(100):
             client.receive()
     yield

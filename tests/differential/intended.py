@@ -142,10 +142,7 @@ DIVERGENT = (
     Intended(
         "A purge updates `num_pending` and `num_ack_pending` at once",
         r"^consumers/\w+/num_(ack_)?pending$",
-        lambda steps, it: (
-            is_less(it.ours, it.reference)
-            and ends_with_purge(steps)
-        ),
+        lambda steps, it: is_less(it.ours, it.reference) and ends_with_purge(steps),
     ),
     Intended(
         "An unacknowledged message that a consumer's new filter does not match stays",

@@ -125,7 +125,10 @@ class Runner:
                 states, busy_with = self.converge(sessions, lag_seconds)
                 outcome.results[step.number, ""] = states
                 differences = self.compare("", *states)
-            if any(is_divergent(outcome.steps, replace(difference, before=before)) for difference in differences):
+            if any(
+                is_divergent(outcome.steps, replace(difference, before=before))
+                for difference in differences
+            ):
                 outcome.has_diverged = True
                 return
             if busy_with:

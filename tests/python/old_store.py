@@ -22,7 +22,9 @@ from workload import call, create, publish
 
 
 async def write(program, home):
-    (home / "conf").write_text("accounts { A { jetstream: enabled, users: [{user: a, password: p}] } }")
+    (home / "conf").write_text(
+        "accounts { A { jetstream: enabled, users: [{user: a, password: p}] } }"
+    )
     server = Broker("-c", str(home / "conf"), "-js", "-sd", str(home), command=[program])
     await server.start()
     client = await nats.connect(server.url, user="a", password="p", allow_reconnect=False)

@@ -146,14 +146,19 @@ class Reconnect(ClusterTest):
             pass
 
         client = await self.connect(
-            self.nodes[lost], reconnect_time_wait=0.05, max_reconnect_attempts=-1,
-            reconnected_cb=reconnected, error_cb=quiet,
+            self.nodes[lost],
+            reconnect_time_wait=0.05,
+            max_reconnect_attempts=-1,
+            reconnected_cb=reconnected,
+            error_cb=quiet,
         )
         others = [node for node in self.nodes if node is not self.nodes[lost]]
 
         async def told():
-            while not all(any(str(node.port("client")) in url.netloc for url in client.discovered_servers)
-                          for node in others):
+            while not all(
+                any(str(node.port("client")) in url.netloc for url in client.discovered_servers)
+                for node in others
+            ):
                 await asyncio.sleep(0.01)
 
         await within(told())
@@ -394,7 +399,9 @@ class JetStream:
         subscription = await self.client.subscribe(inbox)
         await self.client.flush()
         config = ConsumerConfig(
-            durable_name="handed", deliver_subject=inbox, ack_policy=AckPolicy.EXPLICIT,
+            durable_name="handed",
+            deliver_subject=inbox,
+            ack_policy=AckPolicy.EXPLICIT,
             deliver_policy=DeliverPolicy.ALL,
         )
         # A client of another node sends the request; the messages are delivered here.
@@ -451,8 +458,15 @@ class JetStream:
         login = "{user}:{password}@".format(**self.options) if self.options else ""
         url = self.nodes[3].url.replace("://", f"://{login}")
         process = await asyncio.create_subprocess_exec(
-            os.environ["NATS_CLI"], "--server", url, "--timeout", f"{LIMIT}s", *words,
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+            os.environ["NATS_CLI"],
+            "--server",
+            url,
+            "--timeout",
+            f"{LIMIT}s",
+            *words,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
             env={**os.environ, "HOME": self.folder, "XDG_CONFIG_HOME": self.folder},
         )
         said, _ = await within(process.communicate())
@@ -487,7 +501,9 @@ class JetStream:
         body = random.Random(6).randbytes(300_000)
         with open(one, "wb") as file:
             file.write(body)
-        await self.nats_command("object", "put", "typedfiles", one, "--name", "file", "--no-progress")
+        await self.nats_command(
+            "object", "put", "typedfiles", one, "--name", "file", "--no-progress"
+        )
         words = ["typedfiles", "file", "--output", other, "--no-progress", "--force"]
         await self.nats_command("object", "get", *words)
         with open(other, "rb") as file:

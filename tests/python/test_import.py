@@ -141,7 +141,9 @@ class Workloads(Stores):
         self.assertNotIn(b"has changed", server.log)
         await self.stop(server)
         self.assertIn("is intact", await self.ringmesh("store", "verify", store))
-        self.assertEqual([file for file in digest(store) if "$G/ringmesh/" not in str(file[0])], originals)
+        self.assertEqual(
+            [file for file in digest(store) if "$G/ringmesh/" not in str(file[0])], originals
+        )
 
         server = await self.start(PEER, store)
         await within(await_health(server))
@@ -204,7 +206,9 @@ class Workloads(Stores):
             for name, (settings, last_seq, messages) in streams.items():
                 found = ours[account][name][2]
                 if recovered and name in workload.STREAMS:
-                    found = self.without_unrecorded(name, found, messages, recovered[account][name][2])
+                    found = self.without_unrecorded(
+                        name, found, messages, recovered[account][name][2]
+                    )
                 self.assertEqual(ours[account][name][:2], (settings, last_seq))
                 self.assertEqual(set(found), set(messages), name)
                 self.assertEqual(found, messages, name)
@@ -266,7 +270,9 @@ class Procedures(Stores):
         await create(server.a, "DAMAGED")
         for name in "kept", "empty", "flipped", "state", "sum", "captured":
             config = {"durable_name": name, "deliver_subject": name, "deliver_group": "a b"}
-            await call(server.a, f"CONSUMER.CREATE.S.{name}", {"stream_name": "S", "config": config})
+            await call(
+                server.a, f"CONSUMER.CREATE.S.{name}", {"stream_name": "S", "config": config}
+            )
         await call(server.a, "STREAM.UPDATE.S", {"name": "S", "subjects": ["captured"]})
         for name, change in [
             ("SEALED", {"allow_msg_schedules": True, "sealed": True}),
@@ -343,7 +349,10 @@ class Procedures(Stores):
             server = await self.start(COMMAND, store)
 
     async def test_a_missing_block_is_damage_unless_it_had_one_message(self):
-        for size, text, count in (10_000, "has lost them too", 5), (30_000, "may have been removed", 1):
+        for size, text, count in (
+            (10_000, "has lost them too", 5),
+            (30_000, "may have been removed", 1),
+        ):
             store = self.home / str(size)
             server = await self.start(PEER, store)
             await create(server.a, "S", max_bytes=120_000)
@@ -372,10 +381,14 @@ class Procedures(Stores):
         store = (self.home / "store").rename(self.home / "store\x1b")
         for flags in ["--dry-run"], [], ["--accept-loss"]:
             self.assertEqual(list(store.glob("jetstream/$G/*")), [])
-            output = await self.ringmesh("store", "import", *flags, store, code=int(flags != ["--accept-loss"]))
+            output = await self.ringmesh(
+                "store", "import", *flags, store, code=int(flags != ["--accept-loss"])
+            )
             self.assertIn("invalid subjects and are not imported, among them [1, 3]", output)
             self.assertNotIn("\x1b", output)
-        self.assertEqual("source headers and are not imported, among them [9, 10]" in output, is_forged)
+        self.assertEqual(
+            "source headers and are not imported, among them [9, 10]" in output, is_forged
+        )
         server = await self.start(COMMAND, store.rename(self.home / "store"))
         self.assertEqual(list((await dump_streams(server.a))["S"][2]), [2])
         self.assertEqual(await publish(server.a, "S.a"), 4)
@@ -384,7 +397,9 @@ class Procedures(Stores):
         store = self.home / "store"
         await self.write(store)
         for account in "A/b", "x/streams/y":
-            shutil.copytree(store / "jetstream/A/streams/S", store / "jetstream" / account / "streams/S")
+            shutil.copytree(
+                store / "jetstream/A/streams/S", store / "jetstream" / account / "streams/S"
+            )
         output = await self.ringmesh("store", "import", store)
         for account in "A", "A/b", "x/streams/y":
             self.assertIn(f"'{account} > S': 3 messages", output)
@@ -417,15 +432,26 @@ class Procedures(Stores):
             streams = await dump_streams(client)
             consumers = (await call(client, "CONSUMER.LIST.KEPT"))["consumers"]
             await client.close()
-            seqs = {"KEPT": [1, 3], "AGAIN": [1], "EDITED": [1, 2, 3], "SHRUNK": [3], "ALONE": [1, 2, 3]}
+            seqs = {
+                "KEPT": [1, 3],
+                "AGAIN": [1],
+                "EDITED": [1, 2, 3],
+                "SHRUNK": [3],
+                "ALONE": [1, 2, 3],
+            }
             if archive.name.startswith("2.10-KILL"):
                 # That version has no record of a purge until it stops.
                 seqs["SHRUNK"] = [1, 2, 3]
-            self.assertEqual({name: list(stream[2]) for name, stream in streams.items()}, seqs, archive)
+            self.assertEqual(
+                {name: list(stream[2]) for name, stream in streams.items()}, seqs, archive
+            )
             self.assertEqual(streams["EDITED"][0]["subjects"], ["edited"], archive)
             pending = {consumer["name"]: consumer["num_ack_pending"] for consumer in consumers}
             self.assertEqual(pending, {"kept": 1, "again": 0}, archive)
-            for given, text in (3, "'$G > ALONE' is in none of the directories"), (1, "only 1 of its 3 replicas"):
+            for given, text in (
+                (3, "'$G > ALONE' is in none of the directories"),
+                (1, "only 1 of its 3 replicas"),
+            ):
                 command = ["store", "import", "--into", home / str(given), *stores[:given]]
                 self.assertIn(text, await self.ringmesh(*command, code=1))
                 self.assertIn(text, await self.ringmesh(*command, "--dry-run", "--accept-loss"))
@@ -454,12 +480,17 @@ class Procedures(Stores):
             ("$SYS/_js_", "former/_js_", "change of system_account"),
         ]:
             shutil.copytree(root / original, root / copy)
-            self.assertIn(text, await self.ringmesh("store", "import", "--into", home, *stores, code=1))
+            self.assertIn(
+                text, await self.ringmesh("store", "import", "--into", home, *stores, code=1)
+            )
             shutil.rmtree(root / copy)
 
         for name in "one", "two":
             await self.write(self.home / name)
-        for other, text in (stores[0], "not a server of the same cluster"), (self.home / "two", "different stream"):
+        for other, text in (
+            (stores[0], "not a server of the same cluster"),
+            (self.home / "two", "different stream"),
+        ):
             command = ["store", "import", "--into", home, self.home / "one", other]
             self.assertIn(text, await self.ringmesh(*command, code=1))
 
@@ -474,7 +505,10 @@ class Procedures(Stores):
             await self.write(store, jetstream=f"key: old, cipher: {cipher}")
             await self.refused(store, "is encrypted, and no key is set")
             wrong = self.configure(store, "key: new")
-            self.assertIn("with another key", await self.ringmesh("store", "import", "-c", wrong, store, code=1))
+            self.assertIn(
+                "with another key",
+                await self.ringmesh("store", "import", "-c", wrong, store, code=1),
+            )
             # S has been rotated, and T has not.
             shutil.copytree(store, rotated)
             keys = f"key: new, prev_key: old, cipher: {other}"
@@ -482,7 +516,9 @@ class Procedures(Stores):
             shutil.rmtree(store / "jetstream/A/streams/S")
             (rotated / "jetstream/A/streams/S").rename(store / "jetstream/A/streams/S")
             self.assertEqual(await self.counts(store, keys), {"S": 6, "T": 3})
-            self.assertEqual(await self.counts(store, f"key: new, cipher: {other}"), {"S": 6, "T": 3})
+            self.assertEqual(
+                await self.counts(store, f"key: new, cipher: {other}"), {"S": 6, "T": 3}
+            )
 
     async def test_a_store_in_use_is_refused(self):
         store = self.home / "store"
@@ -520,7 +556,10 @@ class Procedures(Stores):
         store = self.home / "store"
         extract(STORES / "2.9.tar.xz", store)
         await self.refused(store, "older than 2.10")
-        self.assertIn("older than 2.10", await self.ringmesh("store", "import", "--accept-loss", store, code=1))
+        self.assertIn(
+            "older than 2.10",
+            await self.ringmesh("store", "import", "--accept-loss", store, code=1),
+        )
         await self.stop(await self.start(PEER, store))
         self.assertEqual(await self.counts(store), {"S": 15})
 
@@ -557,7 +596,9 @@ class Procedures(Stores):
             streams = await dump_streams(server.a)
             await self.stop(server)
             server = await self.start(COMMAND, store)
-        payloads = {name: [message[3] for message in found[2].values()] for name, found in streams.items()}
+        payloads = {
+            name: [message[3] for message in found[2].values()] for name, found in streams.items()
+        }
         self.assertEqual(payloads, dict.fromkeys(["S", "MIRROR", "SOURCED"], ["MQ==", "Mg=="]))
 
     async def test_the_most_advanced_replica_is_imported_and_encrypted(self):
@@ -577,7 +618,10 @@ class Procedures(Stores):
         self.assertEqual(await self.counts(new, "key: secret"), {"S": 6, "T": 3})
 
     async def test_an_import_does_not_leave_the_volume(self):
-        if not os.access("/dev/shm", os.W_OK) or os.stat("/dev/shm").st_dev == self.home.stat().st_dev:
+        if (
+            not os.access("/dev/shm", os.W_OK)
+            or os.stat("/dev/shm").st_dev == self.home.stat().st_dev
+        ):
             self.skipTest("there is no second file system")
         volume = tempfile.TemporaryDirectory(dir="/dev/shm")
         self.addCleanup(volume.cleanup)

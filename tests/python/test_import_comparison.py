@@ -18,12 +18,17 @@ from test_import import PEER, Stores
 from workload import HOUR, KV, call, create, dump_streams, eventually, publish, pull
 
 ACCOUNTS = "ABC"
-USERS = "\n".join(f"{name} {{ jetstream: enabled, users: [{{user: {name}, password: p}}] }}" for name in ACCOUNTS)
+USERS = "\n".join(
+    f"{name} {{ jetstream: enabled, users: [{{user: {name}, password: p}}] }}" for name in ACCOUNTS
+)
 CONFIG = f"authorization {{ timeout: 60 }}\naccounts {{\n{USERS}\n}}"
 CIPHERS = ["", "key: secret, cipher: chacha", "key: secret, cipher: aes"]
 MEMORY = {"storage": "memory"}
 FROM_IN = {"subjects": [], "sources": [{"name": "IN"}]}
-HALVES = [{"name": "IN", "subject_transforms": [{"src": f"IN.{key}", "dest": f"half.{key}"}]} for key in "ab"]
+HALVES = [
+    {"name": "IN", "subject_transforms": [{"src": f"IN.{key}", "dest": f"half.{key}"}]}
+    for key in "ab"
+]
 STREAMS = {
     "IN": {},
     "S2": {"max_bytes": 120_000, "compression": "s2"},
@@ -44,7 +49,11 @@ CONSUMERS = {
     ("IN", "disk"): {},
     ("IN", "idle"): {"deliver_policy": "new"},
     ("IN", "memory"): {"mem_storage": True, "filter_subject": "IN.a"},
-    ("IN", "latest"): {"mem_storage": True, "deliver_policy": "last_per_subject", "filter_subject": "IN.*"},
+    ("IN", "latest"): {
+        "mem_storage": True,
+        "deliver_policy": "last_per_subject",
+        "filter_subject": "IN.*",
+    },
     ("EVENTS", "memory"): {"mem_storage": True},
     ("VOLATILE", "durable"): {},
     ("VOLATILE", "named"): {"durable_name": "", "name": "named", "inactive_threshold": HOUR},
@@ -55,7 +64,10 @@ COUNT = 10
 
 async def await_state(client, stream, field, value):
     async def check():
-        assert (await call(client, f"STREAM.INFO.{stream}"))["state"][field] == value, (stream, field)
+        assert (await call(client, f"STREAM.INFO.{stream}"))["state"][field] == value, (
+            stream,
+            field,
+        )
 
     await eventually(check)
 
@@ -65,11 +77,15 @@ async def fill(client, replicas, is_killed):
         await eventually(lambda: create(client, name, num_replicas=replicas, **config))
     for (stream, name), config in CONSUMERS.items():
         config = {"durable_name": name, "ack_policy": "explicit", "ack_wait": HOUR, **config}
-        await call(client, f"CONSUMER.CREATE.{stream}.{name}", {"stream_name": stream, "config": config})
+        await call(
+            client, f"CONSUMER.CREATE.{stream}.{name}", {"stream_name": stream, "config": config}
+        )
     for number in range(COUNT):
         for name in "IN", "S2", "KV_disk", "KV_memory", "VOLATILE", "EVENTS", "QUEUE":
             payload = b"%d" % number * (9000 if name == "S2" else 1)
-            await publish(client, f"{name}.{'ab'[number % 2]}", payload, {"Nats-Msg-Id": str(number)})
+            await publish(
+                client, f"{name}.{'ab'[number % 2]}", payload, {"Nats-Msg-Id": str(number)}
+            )
     for name in "JOBS", "LAST", "HALVES", "DRAIN", "MIRROR":
         await await_state(client, name, "last_seq", COUNT)
     for _ in range(3):
@@ -96,8 +112,14 @@ async def describe(client):
         facts[name, "messages"] = messages
         for info in (await call(client, f"CONSUMER.LIST.{name}"))["consumers"]:
             if not info["name"].startswith("JS_"):
-                config = {key: value for key, value in info["config"].items() if value and key != "metadata"}
-                counts = [info[key] for key in ["num_pending", "num_ack_pending", "num_redelivered"]]
+                config = {
+                    key: value
+                    for key, value in info["config"].items()
+                    if value and key != "metadata"
+                }
+                counts = [
+                    info[key] for key in ["num_pending", "num_ack_pending", "num_redelivered"]
+                ]
                 facts[name, info["name"]] = (config, counts, info["delivered"]["consumer_seq"])
     return facts
 
@@ -105,7 +127,9 @@ async def describe(client):
 async def carry_on(client):
     """Publishes more, and returns what the streams that depend on that have then."""
     # A cluster may be electing a leader, and the ids make it safe to publish again.
-    facts = {"duplicate": await eventually(lambda: publish(client, "IN.a", headers={"Nats-Msg-Id": "4"}))}
+    facts = {
+        "duplicate": await eventually(lambda: publish(client, "IN.a", headers={"Nats-Msg-Id": "4"}))
+    }
     for subject in "IN.a", "IN.b", "QUEUE.a", "EVENTS.a":
         await eventually(lambda: publish(client, subject, b"later", {"Nats-Msg-Id": subject}))
 
@@ -140,7 +164,9 @@ class Comparison(Stores):
                 await servers[-1].start()
             for name in ACCOUNTS:
                 options = {"allow_reconnect": False, "connect_timeout": LIMIT}
-                clients.append(await nats.connect(servers[0].url, user=name, password="p", **options))
+                clients.append(
+                    await nats.connect(servers[0].url, user=name, password="p", **options)
+                )
             yield clients
         finally:
             for client in clients:
@@ -178,14 +204,22 @@ class Comparison(Stores):
         shutil.copytree(home / "old", home / "copy")
         # A standalone server forgets its memory streams.
         streams = len(STREAMS) - 2 * (size == 1)
-        expected = await self.observe(PEER, [home / "copy" / store.name for store in old], cipher, streams)
+        expected = await self.observe(
+            PEER, [home / "copy" / store.name for store in old], cipher, streams
+        )
         for target in range(1, size + 1, 2):
             new = [home / f"new{target}{name}" for name in "abc"[:target]]
-            output = await self.ringmesh("store", "import", "-c", old[0].with_suffix(".conf"), "--into", new[0], *old)
+            output = await self.ringmesh(
+                "store", "import", "-c", old[0].with_suffix(".conf"), "--into", new[0], *old
+            )
             self.assertEqual("'A > KV_memory': a memory stream" in output, size > 1, output)
             self.assertEqual("memory consumer 'A > EVENTS > memory'" in output, size > 1, output)
             for ours, theirs in zip(await self.observe(COMMAND, new, cipher, streams), expected):
-                differences = {key: (ours.get(key), theirs.get(key)) for key in {*ours, *theirs} if ours.get(key) != theirs.get(key)}
+                differences = {
+                    key: (ours.get(key), theirs.get(key))
+                    for key in {*ours, *theirs}
+                    if ours.get(key) != theirs.get(key)
+                }
                 self.assertEqual(differences, {}, f"{size} to {target} servers, {how!r}, {cipher}")
 
     async def compare_all(self, size, how, default):

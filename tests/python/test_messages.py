@@ -237,7 +237,9 @@ class Boundaries(unittest.IsolatedAsyncioTestCase):
         east = await self.serve('gateway { name: east, listen: "127.0.0.1:-1" }')
         address = re.search(r"gateways connections on (\S+)", east.log.decode())[1]
         remote = f'{{ name: east, url: "nats://{address}" }}'
-        west = await self.serve(f'gateway {{ name: west, listen: "127.0.0.1:-1", gateways: [{remote}] }}')
+        west = await self.serve(
+            f'gateway {{ name: west, listen: "127.0.0.1:-1", gateways: [{remote}] }}'
+        )
         requester, responder = await self.connect(west), await self.connect(east)
         # Each direction has its own connection.
         await introduce(responder, requester)

@@ -36,7 +36,11 @@ GUIDE = (Path(__file__).parents[2] / "docs/migration.md").read_text()
 DRY_RUN, COPY, CUTOVER = re.findall(r"^ringmesh (migrate [^#\n]*)", GUIDE, re.MULTILINE)[:3]
 
 # Users of every server, and the start of the subjects that each may not publish to.
-DENIED = {"no_delete": "$JS.API.STREAM.MSG.DELETE", "no_ack": "$JS.ACK", "no_chunk_ack": "$JS.SNAPSHOT.ACK"}
+DENIED = {
+    "no_delete": "$JS.API.STREAM.MSG.DELETE",
+    "no_ack": "$JS.ACK",
+    "no_chunk_ack": "$JS.SNAPSHOT.ACK",
+}
 STREAMS = {
     "LOG": {"duplicate_window": HOUR},
     "KV_config": {**KV, "max_msgs_per_subject": 2, "deny_delete": True},
@@ -103,6 +107,7 @@ async def fetch(client, stream, consumer, batch):
 
 async def await_pending(client, stream, consumer, count):
     """In nats-server, a consumer's leader can learn of a message later than its stream's leader."""
+
     async def poll():
         while (await ask(client, f"CONSUMER.INFO.{stream}.{consumer}"))["num_pending"] != count:
             await asyncio.sleep(0.02)
@@ -113,20 +118,28 @@ async def await_pending(client, stream, consumer, count):
 async def dump(client, stream):
     """The sequence, timestamp, subject, id and payload digest of each message."""
     config = {"name": "dump", "ack_policy": "none", "num_replicas": 1, "inactive_threshold": HOUR}
-    info = await ask(client, f"CONSUMER.CREATE.{stream}.dump", {"stream_name": stream, "config": config})
+    info = await ask(
+        client, f"CONSUMER.CREATE.{stream}.dump", {"stream_name": stream, "config": config}
+    )
     found = []
     while len(found) < info["num_pending"]:
         for message in await fetch(client, stream, "dump", 500):
             tokens = message.reply.split(".")
             digest = hashlib.sha1(message.data).digest()
-            found.append((int(tokens[-4]), tokens[-2], message.subject, message.headers["Id"], digest))
+            found.append(
+                (int(tokens[-4]), tokens[-2], message.subject, message.headers["Id"], digest)
+            )
     await call(client, f"CONSUMER.DELETE.{stream}.dump")
     return found
 
 
 def consent(origin):
     """nats-server reports no pending deliveries in a cluster, or of a memory stream before 2.15."""
-    return " --accept-loss" if origin.command == OLDER or (origin.command == PEER and SERVERS > 1) else ""
+    return (
+        " --accept-loss"
+        if origin.command == OLDER or (origin.command == PEER and SERVERS > 1)
+        else ""
+    )
 
 
 class Fixture(unittest.IsolatedAsyncioTestCase):
@@ -149,7 +162,9 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
         denied = {**DENIED, "no_flow_control": "$JS.FC"}
         limited = "{user: %s, pass: secret, permissions: {publish: {deny: '%s.>'}}}"
         users = f"[{{user: {name}, pass: secret}}, {', '.join(limited % entry for entry in denied.items())}]"
-        config.write_text(f"accounts {{ {account} {{ jetstream: {limits}, users: {users} }} }}\n{settings}")
+        config.write_text(
+            f"accounts {{ {account} {{ jetstream: {limits}, users: {users} }} }}\n{settings}"
+        )
         for number, url in enumerate(urls):
             flags = ["-js", "-sd", str(self.home / f"{name}{number}"), "-n", f"{name}{number}"]
             flags += ["-c", str(config)]
@@ -227,15 +242,25 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
     async def fill(self, server):
         client = server.client
         for name, config in STREAMS.items():
-            await eventually(lambda n=name, c=config: asyncio.wait_for(create(client, n, num_replicas=SERVERS, **c), 5))
+            await eventually(
+                lambda n=name, c=config: asyncio.wait_for(
+                    create(client, n, num_replicas=SERVERS, **c), 5
+                )
+            )
         await eventually(lambda: client.jetstream().create_object_store("files", replicas=SERVERS))
         for name, (stream, _, settings) in WORKERS.items():
             config = {"durable_name": name, "ack_policy": "explicit", "ack_wait": HOUR, **settings}
             config["max_ack_pending"] = 100_000
-            await ask(client, f"CONSUMER.CREATE.{stream}.{name}", {"stream_name": stream, "config": config})
+            await ask(
+                client,
+                f"CONSUMER.CREATE.{stream}.{name}",
+                {"stream_name": stream, "config": config},
+            )
 
         async def has_sources():
-            self.assertEqual((await ask(client, "STREAM.INFO.EVENTS"))["state"]["consumer_count"], 3)
+            self.assertEqual(
+                (await ask(client, "STREAM.INFO.EVENTS"))["state"]["consumer_count"], 3
+            )
 
         if server.command != OLDER:
             await eventually(has_sources)
@@ -243,7 +268,9 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
             subjects = [f"KV_config.big{megabyte}-{key}" for key in range(16)] + ["LOG.big"] * 40
             await asyncio.gather(*[self.publish(client, subject, 16384) for subject in subjects])
             if megabyte % 16 == 0:
-                await self.put_object(client, f"big{megabyte}", min(16, MEGABYTES - megabyte) << 17 | 1)
+                await self.put_object(
+                    client, f"big{megabyte}", min(16, MEGABYTES - megabyte) << 17 | 1
+                )
         for _ in range(3):
             await self.round(client)
 
@@ -262,14 +289,21 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
         for name in streams:
             info = await ask(client, f"STREAM.INFO.{name}")
             config = {key: value for key, value in info["config"].items() if value}
-            config["metadata"] = [key for key in config.get("metadata", {}) if not key.startswith("_nats")]
-            found[name] = (config, *(info["state"][key] for key in ["messages", "last_seq", "consumer_count"]))
+            config["metadata"] = [
+                key for key in config.get("metadata", {}) if not key.startswith("_nats")
+            ]
+            found[name] = (
+                config,
+                *(info["state"][key] for key in ["messages", "last_seq", "consumer_count"]),
+            )
             if name == OBJECTS:
                 # Its readers leave ephemeral consumers behind.
                 found[name] = found[name][:-1]
         for name, (stream, *_) in consumers.items():
             info = await ask(client, f"CONSUMER.INFO.{stream}.{name}")
-            config = {key: value for key, value in info["config"].items() if value and key != "metadata"}
+            config = {
+                key: value for key, value in info["config"].items() if value and key != "metadata"
+            }
             found[name] = (info["num_ack_pending"], info["num_pending"], config)
         return found
 
@@ -286,7 +320,9 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
         await self.tool(DRY_RUN + consent(old), old, new)
         self.assertFalse((await ask(new.client, "STREAM.NAMES"))["streams"])
         for _ in range(KILLS):
-            await self.tool(COPY, old, new, kill_after=asyncio.sleep(self.rng.uniform(0.2, 3 + MEGABYTES / 100)))
+            await self.tool(
+                COPY, old, new, kill_after=asyncio.sleep(self.rng.uniform(0.2, 3 + MEGABYTES / 100))
+            )
         await self.tool(COPY, old, new)
         if KILLS:
             await self.tool(cutover, old, new, expect=3)
@@ -302,7 +338,10 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
         started = time.monotonic()
         output = await self.tool(cutover, old, new)
         took, pause = time.monotonic() - started, time.monotonic() - stopped
-        print(f"The cutover took {took:.1f} s, and {pause:.1f} s with the killed ones.", file=sys.stderr)
+        print(
+            f"The cutover took {took:.1f} s, and {pause:.1f} s with the killed ones.",
+            file=sys.stderr,
+        )
         self.assertNotIn("copying it again", output)
         self.assertIn("has moved already", await self.tool(cutover, old, new))
 
@@ -314,7 +353,9 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
             # Its sources have no lasting consumers.
             found["EVENTS"], wanted["EVENTS"] = found["EVENTS"][:-1], wanted["EVENTS"][:-1]
         self.assertEqual(found, wanted, listed)
-        self.assertEqual(sorted((await ask(new.client, "STREAM.NAMES"))["streams"]), sorted([*STREAMS, OBJECTS]))
+        self.assertEqual(
+            sorted((await ask(new.client, "STREAM.NAMES"))["streams"]), sorted([*STREAMS, OBJECTS])
+        )
         await self.check_objects(new.client)
         for name in [*KEEPERS, "KV_config"]:
             self.assertTrue(await dump(new.client, name) == await dump(old.client, name), name)
@@ -328,13 +369,19 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
 
     async def check(self, client):
         def published(accepts):
-            return sorted(name for name, (subject, _) in self.acknowledged.items() if accepts(subject))
+            return sorted(
+                name for name, (subject, _) in self.acknowledged.items() if accepts(subject)
+            )
 
         for name, (stream, subject, _) in WORKERS.items():
             info = await ask(client, f"CONSUMER.INFO.{stream}.{name}")
             self.assertEqual(info["num_ack_pending"], len(self.held[name]), name)
             config = {**info["config"], "ack_wait": SECOND}
-            await ask(client, f"CONSUMER.CREATE.{stream}.{name}", {"stream_name": stream, "config": config})
+            await ask(
+                client,
+                f"CONSUMER.CREATE.{stream}.{name}",
+                {"stream_name": stream, "config": config},
+            )
 
             async def drain(name=name, subject=subject):
                 while await self.work(client, name, skip=0):
@@ -351,7 +398,9 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
                 self.assertGreaterEqual(state["messages"], len(wanted), name)
 
             await eventually(is_current)
-            self.assertEqual(sorted(message[3] for message in await dump(client, name)), wanted, name)
+            self.assertEqual(
+                sorted(message[3] for message in await dump(client, name)), wanted, name
+            )
 
     async def divert(self, server, subject, to, times=1):
         """Returns the login of a proxy for `server` that changes the subject of some messages."""
@@ -375,10 +424,17 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
     async def move_postponed_jobs(self, old, new):
         """LIVE is copied live and WHOLE at the cutover. Each has two jobs that wait for an hour."""
         streams = {"LIVE": {}, "WHOLE": {"retention": "workqueue"}}
-        consumers = {"nak": {"ack_wait": SECOND}, "backoff": {"backoff": [SECOND // 2, HOUR], "max_deliver": 9}}
+        consumers = {
+            "nak": {"ack_wait": SECOND},
+            "backoff": {"backoff": [SECOND // 2, HOUR], "max_deliver": 9},
+        }
 
         async def postpone(stream, name):
-            config = {"durable_name": name, "ack_policy": "explicit", "filter_subject": f"{stream}.{name}"}
+            config = {
+                "durable_name": name,
+                "ack_policy": "explicit",
+                "filter_subject": f"{stream}.{name}",
+            }
             body = {"stream_name": stream, "config": {**config, **consumers[name]}}
             await ask(old.client, f"CONSUMER.CREATE.{stream}.{name}", body)
             await self.publish(old.client, f"{stream}.{name}")
@@ -398,11 +454,17 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
             # An absence can only be seen by waiting, here for longer than `ack_wait`.
             await asyncio.sleep(1.5)
             for stream, name in itertools.product(streams, consumers):
-                self.assertEqual((await ask(side.client, f"CONSUMER.INFO.{stream}.{name}"))["num_ack_pending"], 1)
+                self.assertEqual(
+                    (await ask(side.client, f"CONSUMER.INFO.{stream}.{name}"))["num_ack_pending"], 1
+                )
                 self.assertEqual(await fetch(side.client, stream, name, 1), [], (stream, name))
 
         for name, config in streams.items():
-            await eventually(lambda n=name, c=config: asyncio.wait_for(create(old.client, n, num_replicas=SERVERS, **c), 5))
+            await eventually(
+                lambda n=name, c=config: asyncio.wait_for(
+                    create(old.client, n, num_replicas=SERVERS, **c), 5
+                )
+            )
         await asyncio.gather(*[postpone(*pair) for pair in itertools.product(streams, consumers)])
         is_reported = old.command != PEER or SERVERS == 1
         await self.tool(COPY, old, new)
@@ -411,21 +473,27 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
             self.assertIn("LIVE: the delivery counts of backoff", output)
             self.assertEqual("at the origin too" in output, not is_reported)
         if is_reported:
-            self.assertNotIn("copying it again", await self.tool(f"{CUTOVER} --accept-loss", old, new))
+            self.assertNotIn(
+                "copying it again", await self.tool(f"{CUTOVER} --accept-loss", old, new)
+            )
             await asyncio.gather(check_still_postponed(old), check_still_postponed(new))
         else:
             await check_still_postponed(old)
 
     async def catch_up_in_batches(self, old, new):
         count = 3000
-        await eventually(lambda: asyncio.wait_for(create(old.client, "LOG", num_replicas=SERVERS), 5))
+        await eventually(
+            lambda: asyncio.wait_for(create(old.client, "LOG", num_replicas=SERVERS), 5)
+        )
         await self.publish(old.client, "LOG.a")
         await self.tool(COPY, old, new)
         for number in range(count):
             await old.client.publish("LOG.a", b"x", headers={"Id": str(number), "A": "b"})
         await await_count(old.client, "LOG", count + 1)
         await call(old.client, "STREAM.MSG.DELETE.LOG", {"seq": count // 2})
-        requests = [await side.client.subscribe("$JS.API.STREAM.MSG.GET.LOG") for side in (old, new)]
+        requests = [
+            await side.client.subscribe("$JS.API.STREAM.MSG.GET.LOG") for side in (old, new)
+        ]
         await asyncio.gather(old.client.flush(), new.client.flush())
         self.assertNotIn("copying it again", await self.tool(CUTOVER, old, new))
         for subscription in requests:
@@ -460,14 +528,18 @@ class FromOlder(Fixture):
         await old.client.subscribe("ignored")
         await old.client.flush()
         login = await self.divert(old, "$JS.API.STREAM.MSG.GET.LOG", "ignored", times=3)
-        self.assertNotIn("trying again", await self.tool(CUTOVER.replace("nats://old:4222", login), old, new))
+        self.assertNotIn(
+            "trying again", await self.tool(CUTOVER.replace("nats://old:4222", login), old, new)
+        )
 
     async def test_only_the_cutover_takes_a_snapshot(self):
         """During one, nats-server 2.10 keeps the jobs that workers acknowledge."""
         old, new = self.old, self.new
         await eventually(lambda: asyncio.wait_for(create(old.client, "LOG"), 5))
         config = {"durable_name": "worker", "ack_policy": "explicit", "ack_wait": HOUR}
-        await ask(old.client, "CONSUMER.CREATE.LOG.worker", {"stream_name": "LOG", "config": config})
+        await ask(
+            old.client, "CONSUMER.CREATE.LOG.worker", {"stream_name": "LOG", "config": config}
+        )
         await self.publish(old.client, "LOG.a")
         await fetch(old.client, "LOG", "worker", 1)
         snapshots = await old.client.subscribe("$JS.EVENT.ADVISORY.STREAM.SNAPSHOT_CREATE.>")
@@ -479,39 +551,57 @@ class FromOlder(Fixture):
 
     async def test_the_dry_run_names_what_the_origin_does_not_report(self):
         old, new = self.old, self.new
-        await eventually(lambda: asyncio.wait_for(create(old.client, "MEMORY", storage="memory"), 5))
-        await create(old.client, "FAR", sources=[{"name": "FEED", "external": {"api": "$JS.far.API"}}])
+        await eventually(
+            lambda: asyncio.wait_for(create(old.client, "MEMORY", storage="memory"), 5)
+        )
+        await create(
+            old.client, "FAR", sources=[{"name": "FEED", "external": {"api": "$JS.far.API"}}]
+        )
         config = {"durable_name": "worker", "ack_policy": "explicit", "ack_wait": HOUR}
-        await ask(old.client, "CONSUMER.CREATE.MEMORY.worker", {"stream_name": "MEMORY", "config": config})
+        await ask(
+            old.client, "CONSUMER.CREATE.MEMORY.worker", {"stream_name": "MEMORY", "config": config}
+        )
         for name in ["MEMORY", "FAR"]:
             await self.publish(old.client, f"{name}.a")
         await fetch(old.client, "MEMORY", "worker", 1)
         await call(old.client, "STREAM.PURGE.FAR")
         output = await self.tool(DRY_RUN, old, new, expect=4)
-        self.assertRegex(output, "MEMORY: when the 1 pending messages of worker are due.*finish them")
+        self.assertRegex(
+            output, "MEMORY: when the 1 pending messages of worker are due.*finish them"
+        )
         self.assertRegex(output, "FAR: how far it has copied FEED.*upgrade the origin")
         self.assertIn("2.15 or later", await self.tool(DRY_RUN, new, old, expect=1))
 
 
 class Migrate(Fixture):
     async def test_postponed_jobs(self):
-        await self.move_postponed_jobs(await self.serve(PEER, "old"), await self.serve(COMMAND, "new"))
+        await self.move_postponed_jobs(
+            await self.serve(PEER, "old"), await self.serve(COMMAND, "new")
+        )
 
     async def test_postponed_jobs_on_the_way_back(self):
-        await self.move_postponed_jobs(await self.serve(COMMAND, "new"), await self.serve(PEER, "old"))
+        await self.move_postponed_jobs(
+            await self.serve(COMMAND, "new"), await self.serve(PEER, "old")
+        )
 
     async def test_catching_up(self):
-        await self.catch_up_in_batches(await self.serve(PEER, "old"), await self.serve(COMMAND, "new"))
+        await self.catch_up_in_batches(
+            await self.serve(PEER, "old"), await self.serve(COMMAND, "new")
+        )
 
     async def test_catching_up_without_permission_for_flow_control(self):
         old, new = await self.serve(PEER, "old"), await self.serve(COMMAND, "new")
-        await eventually(lambda: asyncio.wait_for(create(old.client, "LOG", num_replicas=SERVERS), 5))
+        await eventually(
+            lambda: asyncio.wait_for(create(old.client, "LOG", num_replicas=SERVERS), 5)
+        )
         await self.publish(old.client, "LOG.a")
         await self.tool(COPY, old, new)
         # More than a consumer delivers before it needs a response.
         for _ in range(60):
             await asyncio.gather(*[self.publish(old.client, "LOG.a", 8192) for _ in range(10)])
-        line = CUTOVER.replace("nats://old:4222", old.url.replace("//", "//no_flow_control:secret@"))
+        line = CUTOVER.replace(
+            "nats://old:4222", old.url.replace("//", "//no_flow_control:secret@")
+        )
         await self.tool(line, old, new)
         self.assertTrue(await dump(new.client, "LOG") == await dump(old.client, "LOG"))
 
@@ -520,10 +610,23 @@ class Migrate(Fixture):
         new = await self.serve(COMMAND, "new")
         names = ["limits", "workqueue", "interest"]
         for name in names:
-            await eventually(lambda n=name: asyncio.wait_for(create(old.client, n, num_replicas=SERVERS, retention=n), 5))
-            config = {"durable_name": "worker", "ack_policy": "explicit", "ack_wait": HOUR, "max_deliver": 1}
+            await eventually(
+                lambda n=name: asyncio.wait_for(
+                    create(old.client, n, num_replicas=SERVERS, retention=n), 5
+                )
+            )
+            config = {
+                "durable_name": "worker",
+                "ack_policy": "explicit",
+                "ack_wait": HOUR,
+                "max_deliver": 1,
+            }
             config["metadata"] = {"ringmesh.order_by": "subject"}
-            await ask(old.client, f"CONSUMER.CREATE.{name}.worker", {"stream_name": name, "config": config})
+            await ask(
+                old.client,
+                f"CONSUMER.CREATE.{name}.worker",
+                {"stream_name": name, "config": config},
+            )
             for key in "aabca":
                 await self.publish(old.client, f"{name}.{key}")
             for job in (await fetch(old.client, name, "worker", 3))[1:]:
@@ -546,8 +649,16 @@ class Migrate(Fixture):
         await create(old.client, "JOBS", retention="workqueue", duplicate_window=HOUR)
         await create(old.client, "LOG")
         for name in "ab":
-            config = {"durable_name": name, "ack_policy": "explicit", "filter_subject": f"JOBS.{name}"}
-            await ask(old.client, f"CONSUMER.CREATE.JOBS.{name}", {"stream_name": "JOBS", "config": config})
+            config = {
+                "durable_name": name,
+                "ack_policy": "explicit",
+                "filter_subject": f"JOBS.{name}",
+            }
+            await ask(
+                old.client,
+                f"CONSUMER.CREATE.JOBS.{name}",
+                {"stream_name": "JOBS", "config": config},
+            )
         for subject in ["JOBS.a", "LOG.a"] * 2:
             await self.publish(old.client, subject, 400_000)
         cases = [
@@ -567,25 +678,35 @@ class Migrate(Fixture):
             self.assertFalse((await ask(new.client, "STREAM.NAMES"))["streams"])
 
         for side, command in enumerate([COMMAND, PEER]):
-            await asyncio.gather(*[attempt(f"new{side}{n}", command, *case) for n, case in enumerate(cases)])
+            await asyncio.gather(
+                *[attempt(f"new{side}{n}", command, *case) for n, case in enumerate(cases)]
+            )
 
         # These limits are just enough, and a lowered `max_msg_size` is no obstacle.
-        new = await self.serve(COMMAND, "new", limits="{max_store: 2MB, max_streams: 3, max_consumers: 2}")
+        new = await self.serve(
+            COMMAND, "new", limits="{max_store: 2MB, max_streams: 3, max_consumers: 2}"
+        )
         await create(new.client, "OTHER", subjects=["LOG.a"])
-        self.assertIn("LOG.* overlaps a subject of OTHER", await self.tool(DRY_RUN, old, new, expect=1))
+        self.assertIn(
+            "LOG.* overlaps a subject of OTHER", await self.tool(DRY_RUN, old, new, expect=1)
+        )
         await call(new.client, "STREAM.DELETE.OTHER")
         for name in ["JOBS", "LOG"]:
             config = (await ask(old.client, f"STREAM.INFO.{name}"))["config"]
             await call(old.client, f"STREAM.UPDATE.{name}", {**config, "max_msg_size": 100})
         for line in [DRY_RUN, COPY, DRY_RUN, CUTOVER]:
             await self.tool(line, old, new)
-        self.assertEqual(*[await self.describe(side.client, ["JOBS", "LOG"], {}) for side in (old, new)])
+        self.assertEqual(
+            *[await self.describe(side.client, ["JOBS", "LOG"], {}) for side in (old, new)]
+        )
 
     async def test_a_lasting_message_moves_in_a_stream_that_does_not_allow_ttls(self):
         # The cutover alone restores a backup. After a live copy, it sets `max_age` by an update.
         for name, lines in ("whole", [CUTOVER]), ("live", [COPY, CUTOVER]):
             old, new = await self.serve(PEER, f"old{name}"), await self.serve(COMMAND, f"new{name}")
-            await eventually(lambda: asyncio.wait_for(create(old.client, "IN", allow_msg_ttl=True), 5))
+            await eventually(
+                lambda: asyncio.wait_for(create(old.client, "IN", allow_msg_ttl=True), 5)
+            )
             await create(old.client, "ALL", sources=[{"name": "IN"}], max_age=SECOND // 10)
             await old.client.request("IN.a", b"", LIMIT, headers={"Nats-TTL": "never"})
 
@@ -606,7 +727,9 @@ class Migrate(Fixture):
         old = await self.serve(PEER, "old")
         await eventually(lambda: asyncio.wait_for(create(old.client, "LOG"), 5))
         config = {"durable_name": "worker", "ack_policy": "explicit", "ack_wait": HOUR}
-        await ask(old.client, "CONSUMER.CREATE.LOG.worker", {"stream_name": "LOG", "config": config})
+        await ask(
+            old.client, "CONSUMER.CREATE.LOG.worker", {"stream_name": "LOG", "config": config}
+        )
         await self.publish(old.client, "LOG.a")
         await fetch(old.client, "LOG", "worker", 1)
         new = await self.serve(COMMAND, "new")
@@ -628,9 +751,15 @@ class Migrate(Fixture):
     @unittest.skipUnless(KILLS, "the tool waits long for a copy to become right")
     async def test_other_pending_messages_are_refused(self):
         async def attempt(name, old, new):
-            await eventually(lambda: asyncio.wait_for(create(old.client, name, num_replicas=SERVERS), 5))
+            await eventually(
+                lambda: asyncio.wait_for(create(old.client, name, num_replicas=SERVERS), 5)
+            )
             config = {"durable_name": "worker", "ack_policy": "explicit", "ack_wait": HOUR}
-            await ask(old.client, f"CONSUMER.CREATE.{name}.worker", {"stream_name": name, "config": config})
+            await ask(
+                old.client,
+                f"CONSUMER.CREATE.{name}.worker",
+                {"stream_name": name, "config": config},
+            )
             for _ in range(5):
                 await self.publish(old.client, f"{name}.a")
             messages = await fetch(old.client, name, "worker", 5)
@@ -650,8 +779,15 @@ class Migrate(Fixture):
     async def test_a_replaced_consumer_stays_deleted(self):
         old = await self.serve(COMMAND, "new")
         new = await self.serve(PEER, "old")
-        for name, config in [("EVENTS", {"retention": "interest"}), ("ALL", {"sources": [{"name": "EVENTS"}]})]:
-            await eventually(lambda n=name, c=config: asyncio.wait_for(create(old.client, n, num_replicas=SERVERS, **c), 5))
+        for name, config in [
+            ("EVENTS", {"retention": "interest"}),
+            ("ALL", {"sources": [{"name": "EVENTS"}]}),
+        ]:
+            await eventually(
+                lambda n=name, c=config: asyncio.wait_for(
+                    create(old.client, n, num_replicas=SERVERS, **c), 5
+                )
+            )
 
         async def has_one_consumer(side):
             names = (await ask(side.client, "CONSUMER.NAMES.EVENTS"))["consumers"]
@@ -673,10 +809,18 @@ class Migrate(Fixture):
         workers = {"inherits": {}, "explicit": {"num_replicas": SERVERS}}
         sources = [{"name": name} for name in upstreams]
         for name, config in [*upstreams.items(), ("ALL", {"sources": sources})]:
-            await eventually(lambda n=name, c=config: asyncio.wait_for(create(old.client, n, num_replicas=SERVERS, **c), 5))
+            await eventually(
+                lambda n=name, c=config: asyncio.wait_for(
+                    create(old.client, n, num_replicas=SERVERS, **c), 5
+                )
+            )
         for name, (worker, config) in itertools.product(upstreams, workers.items()):
             config = {"durable_name": worker, "ack_policy": "explicit", "ack_wait": HOUR, **config}
-            await ask(old.client, f"CONSUMER.CREATE.{name}.{worker}", {"stream_name": name, "config": config})
+            await ask(
+                old.client,
+                f"CONSUMER.CREATE.{name}.{worker}",
+                {"stream_name": name, "config": config},
+            )
             await self.publish(old.client, f"{name}.a")
             self.assertEqual(len(await fetch(old.client, name, worker, 1)), 1)
         await await_count(old.client, "ALL", 4)
@@ -698,7 +842,9 @@ class Migrate(Fixture):
 
             async def from_another_leader():
                 after = await call(new.client, f"{kind}.INFO.{name}")
-                self.assertNotIn(after["cluster"].get("leader"), [None, before["cluster"]["leader"]])
+                self.assertNotIn(
+                    after["cluster"].get("leader"), [None, before["cluster"]["leader"]]
+                )
                 return after
 
             return before, await eventually(lambda: asyncio.wait_for(from_another_leader(), 3))
@@ -720,15 +866,26 @@ class Migrate(Fixture):
         new = await self.serve(PEER, "old")
         # The stall depends on a timer of nats-server, so the test uses many streams. LIVE* are
         # copied as mirrors. WHOLE* have a source, and are purged so that they need a bookmark.
-        live, whole = [f"LIVE{number}" for number in range(9)], [f"WHOLE{number}" for number in range(6)]
+        live, whole = (
+            [f"LIVE{number}" for number in range(9)],
+            [f"WHOLE{number}" for number in range(6)],
+        )
         streams = {name: {} for name in ["FIRST", *live]}
         streams |= {name: {"sources": [{"name": "FIRST"}], "first_seq": 1} for name in whole}
         streams["ALL"] = {"sources": [{"name": name} for name in live + whole]}
         for name, config in streams.items():
-            await eventually(lambda n=name, c=config: asyncio.wait_for(create(old.client, n, num_replicas=SERVERS, **c), 5))
+            await eventually(
+                lambda n=name, c=config: asyncio.wait_for(
+                    create(old.client, n, num_replicas=SERVERS, **c), 5
+                )
+            )
         for name in live + whole:
             config = {"durable_name": "worker", "ack_policy": "explicit"}
-            await ask(old.client, f"CONSUMER.CREATE.{name}.worker", {"stream_name": name, "config": config})
+            await ask(
+                old.client,
+                f"CONSUMER.CREATE.{name}.worker",
+                {"stream_name": name, "config": config},
+            )
 
         async def publish_to_all(side, times):
             for name in ["FIRST", *live]:
@@ -743,7 +900,9 @@ class Migrate(Fixture):
         self.assertNotIn("stalls", await self.tool(CUTOVER, old, new))
         await publish_to_all(new, 3)
         for name in whole:
-            self.assertEqual((await ask(new.client, f"STREAM.INFO.{name}"))["state"]["messages"], 1, name)
+            self.assertEqual(
+                (await ask(new.client, f"STREAM.INFO.{name}"))["state"]["messages"], 1, name
+            )
 
     @unittest.skipUnless(SERVERS > 1, "only a cluster keeps the name of a failed restore")
     async def test_a_live_copy_that_was_killed_before_its_first_byte(self):
@@ -773,10 +932,14 @@ class Migrate(Fixture):
         for _ in range(10):
             await self.publish(old.client, "JOBS.a")
         # The jobs come first. If the fifth were a second late, nats-server would remove four itself.
-        await create(old.client, "FULL", sources=[{"name": "JOBS"}], max_msgs=4, discard="new", **config)
+        await create(
+            old.client, "FULL", sources=[{"name": "JOBS"}], max_msgs=4, discard="new", **config
+        )
         await await_count(old.client, "FULL", 4)
         (replaced,) = (await ask(old.client, "CONSUMER.NAMES.JOBS"))["consumers"]
-        deletions = await new.client.subscribe(f"$JS.EVENT.ADVISORY.CONSUMER.DELETED.JOBS.{replaced}")
+        deletions = await new.client.subscribe(
+            f"$JS.EVENT.ADVISORY.CONSUMER.DELETED.JOBS.{replaced}"
+        )
         await new.client.flush()
         # This user cannot delete messages, so the kill cannot come too late.
         line = CUTOVER.replace("nats://new:4222", new.url.replace("//", "//no_delete:secret@"))
@@ -802,12 +965,17 @@ class Migrate(Fixture):
         await await_count(old.client, "FULL", 4)
 
         async def refuse(request):
-            await request.respond(b'{"error": {"code": 429, "err_code": 10167, "description": "busy"}}')
+            await request.respond(
+                b'{"error": {"code": 429, "err_code": 10167, "description": "busy"}}'
+            )
 
         await new.client.subscribe("refused", cb=refuse)
         await new.client.flush()
         login = await self.divert(new, "$JS.API.STREAM.SNAPSHOT.FULL", "refused")
-        self.assertRegex(await self.tool(CUTOVER.replace("nats://new:4222", login), old, new), "trying again.*busy")
+        self.assertRegex(
+            await self.tool(CUTOVER.replace("nats://new:4222", login), old, new),
+            "trying again.*busy",
+        )
         full = (await ask(new.client, "STREAM.INFO.FULL"))["config"]
         await ask(new.client, "STREAM.UPDATE.FULL", {**full, "max_msgs": -1})
         await await_count(new.client, "FULL", 5)
@@ -816,11 +984,19 @@ class Migrate(Fixture):
         old = await self.serve(PEER, "old")
         new = await self.serve(COMMAND, "new")
         config = {"num_replicas": SERVERS, "discard": "new"}
-        await eventually(lambda: asyncio.wait_for(create(old.client, "JOBS", retention="workqueue", **config), 5))
+        await eventually(
+            lambda: asyncio.wait_for(create(old.client, "JOBS", retention="workqueue", **config), 5)
+        )
         for _ in range(10):
             await self.publish(old.client, "JOBS.a")
         await create(old.client, "SLOW", sources=[{"name": "JOBS"}], max_msgs=2, **config)
-        await create(old.client, "FAST", sources=[{"name": "JOBS", "filter_subject": "JOBS.a"}], max_msgs=6, **config)
+        await create(
+            old.client,
+            "FAST",
+            sources=[{"name": "JOBS", "filter_subject": "JOBS.a"}],
+            max_msgs=6,
+            **config,
+        )
         await await_count(old.client, "SLOW", 2)
         await await_count(old.client, "FAST", 6)
         await self.tool(CUTOVER, old, new)
@@ -832,7 +1008,9 @@ class Migrate(Fixture):
         old = await self.serve(COMMAND, "new")
         new = await self.serve(PEER, "old")
         config = {"num_replicas": SERVERS}
-        await eventually(lambda: asyncio.wait_for(create(old.client, "JOBS", retention="workqueue", **config), 5))
+        await eventually(
+            lambda: asyncio.wait_for(create(old.client, "JOBS", retention="workqueue", **config), 5)
+        )
         for _ in range(4):
             await self.publish(old.client, "JOBS.a")
         await create(old.client, "LATE", sources=[{"name": "JOBS", "opt_start_seq": 3}], **config)
@@ -841,13 +1019,25 @@ class Migrate(Fixture):
             self.assertIn("from before the start", await self.tool(line, old, new, expect=4))
         await self.tool(f"{CUTOVER} --accept-loss", old, new)
 
-    @unittest.skipUnless(SERVERS > 1, "only in a cluster does a full mirror of nats-server catch up")
+    @unittest.skipUnless(
+        SERVERS > 1, "only in a cluster does a full mirror of nats-server catch up"
+    )
     async def test_a_mirror_that_catches_up_empties_its_work_queue(self):
         old = await self.serve(COMMAND, "new")
         new = await self.serve(PEER, "old")
         config = {"num_replicas": SERVERS}
-        await eventually(lambda: asyncio.wait_for(create(old.client, "JOBS", retention="workqueue", **config), 5))
-        await create(old.client, "FULL", subjects=[], mirror={"name": "JOBS"}, max_msgs=3, discard="new", **config)
+        await eventually(
+            lambda: asyncio.wait_for(create(old.client, "JOBS", retention="workqueue", **config), 5)
+        )
+        await create(
+            old.client,
+            "FULL",
+            subjects=[],
+            mirror={"name": "JOBS"},
+            max_msgs=3,
+            discard="new",
+            **config,
+        )
         for _ in range(6):
             await self.publish(old.client, "JOBS.a")
         await await_count(old.client, "FULL", 3)
@@ -860,7 +1050,9 @@ class Migrate(Fixture):
             full = f"{name}_FULL"
             config = {"num_replicas": SERVERS, "retention": "workqueue"}
             await eventually(lambda: asyncio.wait_for(create(old.client, name, **config), 5))
-            await create(old.client, full, sources=[{"name": name}], max_msgs=4, discard="new", **config)
+            await create(
+                old.client, full, sources=[{"name": name}], max_msgs=4, discard="new", **config
+            )
             for _ in range(10):
                 await self.publish(old.client, f"{name}.a")
             await await_count(old.client, full, 4)
@@ -896,7 +1088,10 @@ class Migrate(Fixture):
             "SEALED": {},
             "AGED": {"max_age": HOUR, "allow_msg_ttl": True, "subject_delete_marker_ttl": HOUR},
             "FULL": {"max_msgs": 10, "max_bytes": 10_000, "discard": "new", "deny_purge": True},
-            "MAPPED": {"subject_transform": {"src": "MAPPED.>", "dest": "m.>"}, "allow_atomic": True},
+            "MAPPED": {
+                "subject_transform": {"src": "MAPPED.>", "dest": "m.>"},
+                "allow_atomic": True,
+            },
             "EVICTING": {"max_msgs": 5, "sources": [{"name": "FEED", "filter_subject": "FEED.a"}]},
             "DONE": {"retention": "workqueue", "sources": [{"name": "FEED"}]},
             "POISON": {"retention": "workqueue"},
@@ -914,10 +1109,18 @@ class Migrate(Fixture):
             "poison": ("POISON", {"max_deliver": 1}),
         }
         for name, config in streams.items():
-            await eventually(lambda n=name, c=config: asyncio.wait_for(create(client, n, num_replicas=SERVERS, **c), 5))
+            await eventually(
+                lambda n=name, c=config: asyncio.wait_for(
+                    create(client, n, num_replicas=SERVERS, **c), 5
+                )
+            )
         for name, (stream, settings) in consumers.items():
             config = {"durable_name": name, "ack_policy": "explicit", "ack_wait": HOUR, **settings}
-            await ask(client, f"CONSUMER.CREATE.{stream}.{name}", {"stream_name": stream, "config": config})
+            await ask(
+                client,
+                f"CONSUMER.CREATE.{stream}.{name}",
+                {"stream_name": stream, "config": config},
+            )
         for name in ["FEED", "FIRST", "SEALED", "AGED", "FULL", "MAPPED", "POISON"] * 5:
             await self.publish(client, f"{name}.a")
         sealed = (await ask(client, "STREAM.INFO.SEALED"))["config"]
@@ -933,8 +1136,12 @@ class Migrate(Fixture):
         for message in await fetch(client, "DONE", "done", 10):
             await client.request(message.reply, b"+ACK", timeout=LIMIT)
         for name in ["all", "last"]:
-            await client.request((await fetch(client, "FEED", name, 6))[2].reply, b"+ACK", timeout=LIMIT)
-        await client.request((await fetch(client, "POISON", "poison", 2))[0].reply, b"-NAK", timeout=LIMIT)
+            await client.request(
+                (await fetch(client, "FEED", name, 6))[2].reply, b"+ACK", timeout=LIMIT
+            )
+        await client.request(
+            (await fetch(client, "POISON", "poison", 2))[0].reply, b"-NAK", timeout=LIMIT
+        )
         await fetch(client, "POISON", "poison", 1)
         pushed = await client.subscribe("pushed")
         for number in range(5):
@@ -962,9 +1169,13 @@ class Migrate(Fixture):
         await await_pending(client, "DONE", "done", 1)
         self.assertEqual((await fetch(client, "DONE", "done", 1))[0].reply.split(".")[-4], "11")
 
-        await create(client, "LINKED", sources=[{"name": "FEED", "external": {"api": "$JS.far.API"}}])
+        await create(
+            client, "LINKED", sources=[{"name": "FEED", "external": {"api": "$JS.far.API"}}]
+        )
         context = self.home / "new.json"
-        context.write_text(json.dumps({"url": new.url, "user": "new", "password": "secret", "creds": ""}))
+        context.write_text(
+            json.dumps({"url": new.url, "user": "new", "password": "secret", "creds": ""})
+        )
         line = f"migrate --from nats://old:4222 --to-context {context} --stream LINKED --dry-run"
         self.assertIn("not carried over: LINKED", await self.tool(line, old, new, expect=4))
         await self.tool(f"{line} --accept-loss", old, new)

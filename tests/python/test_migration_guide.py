@@ -42,7 +42,9 @@ async def eventually(attempt):
 class Guide(Stores):
     async def shell(self, script):
         script = re.sub(r" /(data|mnt)\b", rf" {self.home}/\1", script)
-        programs = f'ringmesh() {{ "{COMMAND[0]}" "$@"; }}; nats() {{ "{os.environ["CLI"]}" "$@"; }}'
+        programs = (
+            f'ringmesh() {{ "{COMMAND[0]}" "$@"; }}; nats() {{ "{os.environ["CLI"]}" "$@"; }}'
+        )
         process = await asyncio.create_subprocess_exec(
             *["sh", "-ec", f"{programs}\n{script}"],
             cwd=self.home,
@@ -78,7 +80,12 @@ class Guide(Stores):
     async def fill(self, client, replicas=1):
         await eventually(lambda: create(client, "ORDERS", num_replicas=replicas))
         # Not with nats-py, which sets `allow_msg_ttl`: `nats kv edit` cannot preserve that.
-        bucket = {**KV, "subjects": ["$KV.CONFIG.>"], "max_msgs_per_subject": 5, "deny_delete": True}
+        bucket = {
+            **KV,
+            "subjects": ["$KV.CONFIG.>"],
+            "max_msgs_per_subject": 5,
+            "deny_delete": True,
+        }
         await eventually(lambda: create(client, "KV_CONFIG", num_replicas=replicas, **bucket))
         await publish(client, "$KV.CONFIG.key", b"value")
         await publish(client, "ORDERS.new", b"first")
@@ -117,7 +124,9 @@ class Guide(Stores):
         for source, target in [(new, old)] * can_go_back + [(old, new)]:
             written = await self.messages(source)
             await call(target.a, "STREAM.DELETE.ORDERS")
-            await self.shell(BACKUP.replace(" old ", f" {source.url} ").replace(" new ", f" {target.url} "))
+            await self.shell(
+                BACKUP.replace(" old ", f" {source.url} ").replace(" new ", f" {target.url} ")
+            )
             self.assertEqual(await self.messages(target), written)
             shutil.rmtree(self.home / "orders")
 
@@ -130,12 +139,16 @@ class Guide(Stores):
             for copy in stores[1:]:
                 shutil.copytree(stores[0], copy)
         await self.shell(MERGE)
-        servers = await self.serve_cluster(COMMAND, [self.home / "data" / name for name in ["new", "b", "c"]])
+        servers = await self.serve_cluster(
+            COMMAND, [self.home / "data" / name for name in ["new", "b", "c"]]
+        )
         await eventually(lambda: self.shell(f"export NATS_URL={servers[1].url}\n{SCALE}"))
 
         async def check():
             for name in written:
-                replicas = (await call(servers[1].a, f"STREAM.INFO.{name}"))["cluster"].get("replicas", [])
+                replicas = (await call(servers[1].a, f"STREAM.INFO.{name}"))["cluster"].get(
+                    "replicas", []
+                )
                 self.assertEqual([replica["current"] for replica in replicas], [True, True])
             self.assertEqual(await self.messages(servers[1]), written)
 

@@ -42,4 +42,6 @@ class Tls(unittest.IsolatedAsyncioTestCase):
 
     async def test_a_client_without_a_certificate_is_refused(self):
         with self.assertRaises((OSError, nats.errors.Error)):
-            await within(nats.connect(os.environ["SECURE"], tls=trust(shows=False), allow_reconnect=False))
+            await within(
+                nats.connect(os.environ["SECURE"], tls=trust(shows=False), allow_reconnect=False)
+            )

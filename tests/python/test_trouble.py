@@ -22,8 +22,10 @@ class Restart(BrokerTest):
             pass
 
         client = await self.connect(
-            reconnect_time_wait=0.05, max_reconnect_attempts=-1,
-            reconnected_cb=reconnected, error_cb=quiet,
+            reconnect_time_wait=0.05,
+            max_reconnect_attempts=-1,
+            reconnected_cb=reconnected,
+            error_cb=quiet,
         )
         subscription = await client.subscribe("still.here")
         await client.flush()

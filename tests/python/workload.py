@@ -110,7 +110,11 @@ async def edge_cases(client):
     await create(client, "KV_rolled", **KV, max_msgs_per_subject=5)
     # A rollup also applies to a mirror, and its value is case-insensitive.
     await create(client, "KV_mirror", **KV, subjects=[], mirror={"name": "KV_rolled"})
-    for count, headers in [(1, None), (2, None), (1, {"Nats-Rollup": "SUB", "KV-Operation": "PURGE"})]:
+    for count, headers in [
+        (1, None),
+        (2, None),
+        (1, {"Nats-Rollup": "SUB", "KV-Operation": "PURGE"}),
+    ]:
         await publish(client, "KV_rolled.key", b"" if headers else b"secret", headers)
         await await_count(client, "KV_mirror", count)
 

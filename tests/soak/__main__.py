@@ -19,6 +19,7 @@ are level in its second half.
 
 Exit status: 0 passed; 1 failed; 2 setup error.
 """
+
 import argparse
 import asyncio
 import logging
@@ -70,7 +71,11 @@ async def inject_faults(run, interval, rng):
 
 async def attract_leaders(run, admin, member, rng):
     """Otherwise the first server would soon lead everything, and no fault would hit a leader."""
-    moves = [streams.move_leader(store, member) for store in run.stores if store.is_replicated and rng.random() < 0.5]
+    moves = [
+        streams.move_leader(store, member)
+        for store in run.stores
+        if store.is_replicated and rng.random() < 0.5
+    ]
     if rng.random() < 0.5:
         moves.append(call(admin, "META.LEADER.STEPDOWN", {"placement": {"preferred": member.name}}))
     for outcome in await asyncio.gather(*moves, return_exceptions=True):
@@ -95,7 +100,9 @@ async def audit_finally(run):
     await audit(store for store in run.stores if not store.is_replicated)
     for member in run.deployment.members:
         for store in replicated:
-            await persevere(lambda: streams.move_leader(store, member), f"the leader transfer of {store.name}")
+            await persevere(
+                lambda: streams.move_leader(store, member), f"the leader transfer of {store.name}"
+            )
         await audit(replicated)
     await asyncio.gather(*(member.stop(is_graceful=False) for member in run.deployment.members))
     for member in run.deployment.members:
@@ -117,8 +124,13 @@ async def observe(run, duration, samples):
         if time.monotonic() - reported >= min(60, duration / 5):
             reported, first = time.monotonic(), run.deployment.members[0].name
             acknowledged = sum(ledger.acknowledged for ledger in run.ledgers.values())
-            usage = "; ".join(f"{name}: {value:.0f}" for name, value in (samples[-1][first] or {}).items())
-            print(f"{elapsed:5.0f} s  {acknowledged} acknowledged, {sum(run.faults.values())} faults; {first} {usage}", flush=True)
+            usage = "; ".join(
+                f"{name}: {value:.0f}" for name, value in (samples[-1][first] or {}).items()
+            )
+            print(
+                f"{elapsed:5.0f} s  {acknowledged} acknowledged, {sum(run.faults.values())} faults; {first} {usage}",
+                flush=True,
+            )
     run.stopping.set()
 
 
@@ -126,16 +138,26 @@ async def drain(run):
     for store in run.stores:
         await persevere(store.wait_until_consumed, f"draining {store.name}")
     deadline = time.monotonic() + DRAIN_SECONDS
-    while any(ledger.outstanding for ledger in run.ledgers.values()) and time.monotonic() < deadline:
+    while (
+        any(ledger.outstanding for ledger in run.ledgers.values()) and time.monotonic() < deadline
+    ):
         await asyncio.sleep(0.2)
 
 
 def check_ledgers(run):
     print("\nfaults:", ", ".join(f"{count} {name}" for name, count in run.faults.items()) or "none")
-    print(f"\n{'workload':12}{'acknowledged':>14}{'not received':>14}{'repeated':>10}{'read back':>11}{'longest gap, s':>16}")
+    print(
+        f"\n{'workload':12}{'acknowledged':>14}{'not received':>14}{'repeated':>10}{'read back':>11}{'longest gap, s':>16}"
+    )
     for name, ledger in run.ledgers.items():
-        print(f"{name:12}{ledger.acknowledged:14}{len(ledger.outstanding):14}{ledger.repeated:10}{len(ledger.reread) or '-':>11}{ledger.longest_gap:16.1f}")
-    return [f"{name}: {problem}" for name, ledger in run.ledgers.items() for problem in ledger.problems()]
+        print(
+            f"{name:12}{ledger.acknowledged:14}{len(ledger.outstanding):14}{ledger.repeated:10}{len(ledger.reread) or '-':>11}{ledger.longest_gap:16.1f}"
+        )
+    return [
+        f"{name}: {problem}"
+        for name, ledger in run.ledgers.items()
+        for problem in ledger.problems()
+    ]
 
 
 async def soak(run, options, samples):
@@ -143,9 +165,13 @@ async def soak(run, options, samples):
     await streams.start(run)
     await workloads.start(run)
     faults = inject_faults(run, options.fault_interval, random.Random(options.seed))
-    await asyncio.gather(observe(run, options.duration, samples), faults, audit_periodically(run), *run.producers)
+    await asyncio.gather(
+        observe(run, options.duration, samples), faults, audit_periodically(run), *run.producers
+    )
     await drain(run)
-    slow = run.faults[f"slow consumer on {run.deployment.members[0].name}"] = run.deployment.members[0].slow_consumers()
+    slow = run.faults[f"slow consumer on {run.deployment.members[0].name}"] = (
+        run.deployment.members[0].slow_consumers()
+    )
     await audit_finally(run)
     run.deployment.check_alive()
     assert slow or options.duration < LEVELLING_SECONDS_MIN, "no slow consumer was detected"
@@ -169,35 +195,61 @@ def run_with_faults(program, home, options):
     is_complete = not problems
     problems += check_ledgers(run)
     if samples:
-        problems += check_resources(samples, is_complete and options.duration >= LEVELLING_SECONDS_MIN)
+        problems += check_resources(
+            samples, is_complete and options.duration >= LEVELLING_SECONDS_MIN
+        )
     return problems
 
 
 def run_light(program, home, options):
     churn, samples = Churn(TenantDeployment(program, home)), []
-    problems = complete(churn.deployment, light.run(churn, options.duration, options.round_interval, samples))
-    print("\nchurn:", ", ".join(f"{count} {name}" for name, count in churn.counts.items()) or "none")
+    problems = complete(
+        churn.deployment, light.run(churn, options.duration, options.round_interval, samples)
+    )
+    print(
+        "\nchurn:", ", ".join(f"{count} {name}" for name, count in churn.counts.items()) or "none"
+    )
     return problems + light.check_level(samples)
 
 
 def main():
-    parser = argparse.ArgumentParser("scripts/soak", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        "scripts/soak", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("duration", type=seconds)
     parser.add_argument("--ours", metavar="PATH", help="the program; without it, one is built")
-    parser.add_argument("--rate", type=int, default=10, help="messages per second and workload (default: 10)")
-    parser.add_argument("--fault-interval", type=seconds, default=20, metavar="DURATION", help="default: 20s")
+    parser.add_argument(
+        "--rate", type=int, default=10, help="messages per second and workload (default: 10)"
+    )
+    parser.add_argument(
+        "--fault-interval", type=seconds, default=20, metavar="DURATION", help="default: 20s"
+    )
     parser.add_argument("--seed", type=int, default=1, help="chooses the faults")
-    parser.add_argument("--light", action="store_true", help="light churn instead of traffic and faults")
-    parser.add_argument("--round-interval", type=seconds, default=20, metavar="DURATION", help="with --light; default: 20s")
+    parser.add_argument(
+        "--light", action="store_true", help="light churn instead of traffic and faults"
+    )
+    parser.add_argument(
+        "--round-interval",
+        type=seconds,
+        default=20,
+        metavar="DURATION",
+        help="with --light; default: 20s",
+    )
     options = parser.parse_args()
-    if options.light and options.duration < max(light.SECONDS_MIN, light.ROUNDS_MIN * options.round_interval):
-        parser.error(f"--light needs at least {light.SECONDS_MIN} s, and time for {light.ROUNDS_MIN} rounds")
+    if options.light and options.duration < max(
+        light.SECONDS_MIN, light.ROUNDS_MIN * options.round_interval
+    ):
+        parser.error(
+            f"--light needs at least {light.SECONDS_MIN} s, and time for {light.ROUNDS_MIN} rounds"
+        )
     if options.ours and not os.access(options.ours, os.X_OK):
         parser.error(f"{options.ours} is not executable")
     # Clients log every reconnect.
     logging.disable(logging.CRITICAL)
     home = pathlib.Path(tempfile.mkdtemp(prefix="ringmesh-soak-"))
-    problems = (run_light if options.light else run_with_faults)(options.ours or launcher.build(), home, options)
+    problems = (run_light if options.light else run_with_faults)(
+        options.ours or launcher.build(), home, options
+    )
     if problems:
         print("\nFAILED", *problems, f"Logs and stores: {home}", sep="\n  ", flush=True)
     else:

@@ -3,6 +3,7 @@
 Every round does the same work and ends in the same state, so whatever the servers hold after a
 round and did not hold after earlier ones is a leak, or a cache that has yet to fill.
 """
+
 import asyncio
 import collections
 import contextlib
@@ -61,8 +62,13 @@ class Churn:
         member = member or self.deployment.members[number % len(self.deployment.members)]
         client = nats.NATS()
         await client.connect(
-            member.url, name=f"client {number}", user=user, password=user, allow_reconnect=False,
-            connect_timeout=REQUEST_SECONDS, flush_timeout=REQUEST_SECONDS,
+            member.url,
+            name=f"client {number}",
+            user=user,
+            password=user,
+            allow_reconnect=False,
+            connect_timeout=REQUEST_SECONDS,
+            flush_timeout=REQUEST_SECONDS,
         )
         self.connections.push_async_callback(client.close)
         self.counts["connections"] += 1
@@ -105,9 +111,11 @@ class Churn:
 
     async def serve_requests(self, number, tenant):
         """A queue group serves its own account and the tenant, and ignores empty requests."""
+
         async def respond(message):
             if message.data:
                 await message.respond(message.data)
+
         await tenant.subscribe("news.>")
         for member in self.deployment.members:
             worker = await self.connect(member=member)
@@ -140,17 +148,23 @@ class Churn:
 
     async def create_consumer(self, client, stream, name, **config):
         config = {"name": name, "ack_policy": "explicit", **config}
-        await self.call(client, f"CONSUMER.CREATE.{stream}.{name}", {"stream_name": stream, "config": config})
+        await self.call(
+            client, f"CONSUMER.CREATE.{stream}.{name}", {"stream_name": stream, "config": config}
+        )
         self.counts["consumers"] += 1
 
     async def publish(self, client, subjects):
         """In batches of ten, each of which the servers can commit at once."""
         context = client.jetstream(timeout=REQUEST_SECONDS)
         for start in range(0, len(subjects), 10):
-            await asyncio.gather(*(
-                context.publish(subject, PAYLOAD, headers={"Nats-Msg-Id": str(next(self.numbers))})
-                for subject in subjects[start:start + 10]
-            ))
+            await asyncio.gather(
+                *(
+                    context.publish(
+                        subject, PAYLOAD, headers={"Nats-Msg-Id": str(next(self.numbers))}
+                    )
+                    for subject in subjects[start : start + 10]
+                )
+            )
         self.counts["publishes"] += len(subjects)
 
     async def consume(self, client, stream, name, count, **config):

@@ -1,4 +1,5 @@
 """Accounts for the messages of one workload, which are numbered from 0."""
+
 import time
 
 GAP_SECONDS_MAX = 60

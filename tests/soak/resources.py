@@ -1,4 +1,5 @@
 """Decides whether memory, descriptors and disk use level off."""
+
 import statistics
 
 # The first third of a run is the warm-up, in which streams reach their limits and caches fill.
@@ -13,7 +14,7 @@ GROWTH_IGNORED = {"memory, MB": 4, "descriptors": 3, "disk, MB": 4}
 def check_resources(samples, is_enforced):
     """Each sample maps the name of a server to its resources, or to None while it is down."""
     third, problems = len(samples) // 3, []
-    parts = (samples[:third], samples[third:2 * third], samples[2 * third:])
+    parts = (samples[:third], samples[third : 2 * third], samples[2 * third :])
     print(f"\n{'median by third of the run':32}{'first':>9}{'middle':>9}{'last':>9}{'allowed':>9}")
     for name in samples[0] if third else ():
         for resource, ignored in GROWTH_IGNORED.items():

@@ -1,4 +1,5 @@
 """What the workloads and faults of a soak run share."""
+
 import asyncio
 import collections
 import contextlib
@@ -32,11 +33,14 @@ class Run:
 
     async def connect(self, name, servers=None, **options):
         urls = [server.url for server in servers or self.deployment.members]
-        connecting = nats.connect(urls, name=name, max_reconnect_attempts=-1, reconnect_time_wait=0.2, **options)
+        connecting = nats.connect(
+            urls, name=name, max_reconnect_attempts=-1, reconnect_time_wait=0.2, **options
+        )
         return await asyncio.wait_for(connecting, GAP_SECONDS_MAX)
 
     def produce(self, name, send):
         """Calls `send` with consecutive numbers, each until it is acknowledged."""
+
         async def loop(ledger):
             due = time.monotonic()
             for number in itertools.count():
@@ -47,6 +51,7 @@ class Run:
                     return
                 await persevere(lambda: send(number), name)
                 ledger.on_acknowledged(number)
+
         self.producers.append(asyncio.create_task(loop(self.ledgers[name])))
 
 
@@ -56,7 +61,9 @@ async def persevere(attempt, what):
         try:
             return await attempt()
         except TRANSIENT as error:
-            assert time.monotonic() < deadline, f"{what} keeps failing: {type(error).__name__} {error}"
+            assert time.monotonic() < deadline, (
+                f"{what} keeps failing: {type(error).__name__} {error}"
+            )
             await asyncio.sleep(0.1)
 
 
@@ -68,7 +75,9 @@ def retry_unless(condition, reason):
 async def call(client, endpoint, request=None, seconds=5):
     """A JetStream API request. An error response raises."""
     payload = json.dumps(request).encode() if request else b""
-    response = json.loads((await client.request(f"$JS.API.{endpoint}", payload, timeout=seconds)).data)
+    response = json.loads(
+        (await client.request(f"$JS.API.{endpoint}", payload, timeout=seconds)).data
+    )
     if "error" in response:
         nats.js.errors.APIError.from_error(response["error"])
     return response

@@ -1,4 +1,5 @@
 """The server processes of a soak run."""
+
 import asyncio
 import contextlib
 import os
@@ -22,7 +23,9 @@ class Server(launcher.Server):
     def configure(self, blocks):
         common = f"server_name: {self.name}\nlisten: {self.address('client')}\nhttp: {self.address('monitor')}\n"
         # The default list of closed connections would take hours to fill, and look like a leak.
-        self.config.write_text(common + 'max_closed_clients: 100\nmax_pending: 8MB\nwrite_deadline: "2s"\n' + blocks)
+        self.config.write_text(
+            common + 'max_closed_clients: 100\nmax_pending: 8MB\nwrite_deadline: "2s"\n' + blocks
+        )
 
     def start(self):
         self.spawn([self.program, "-c", self.config], log_mode="a")
@@ -31,7 +34,9 @@ class Server(launcher.Server):
         self.is_stopping = True
         self.process.send_signal(signal.SIGTERM if is_graceful else signal.SIGKILL)
         status = await asyncio.to_thread(self.process.wait, HEALTHY_SECONDS)
-        assert status == (0 if is_graceful else -signal.SIGKILL), f"{self.name} exited with {status}"
+        assert status == (0 if is_graceful else -signal.SIGKILL), (
+            f"{self.name} exited with {status}"
+        )
         self.process = None
         self.is_stopping = False
 
@@ -47,7 +52,11 @@ class Server(launcher.Server):
             proc = pathlib.Path(f"/proc/{self.process.pid}")
             resident = int((proc / "statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
             disk = sum(file.stat().st_blocks * 512 for file in self.store.rglob("*"))
-            return {"memory, MB": resident / 1e6, "descriptors": len(os.listdir(proc / "fd")), "disk, MB": disk / 1e6}
+            return {
+                "memory, MB": resident / 1e6,
+                "descriptors": len(os.listdir(proc / "fd")),
+                "disk, MB": disk / 1e6,
+            }
 
 
 class Deployment:
@@ -63,14 +72,17 @@ class Deployment:
         urls = lambda kind: ", ".join(f'"nats://{member.address(kind)}"' for member in self.members)
         changing = f"max_connections: {10_000 + self.reloads}\n"
         for member in self.members:
-            member.configure(changing + f"""
+            member.configure(
+                changing
+                + f"""
                 server_tags: [{member.name}]
                 accounts {{ $SYS {{ users: [{{ user: admin, password: admin }}] }} }}
                 jetstream {{ store_dir: "{member.store}" }}
                 cluster {{ name: soak, listen: {member.address("route")}, routes: [{urls("route")}] }}
                 leafnodes {{ listen: {member.address("leaf")} }}
                 mqtt {{ listen: {member.address("mqtt")}, ack_wait: "3s" }}
-            """)
+            """
+            )
         self.leaf.configure(changing + f"leafnodes {{ remotes: [{{ urls: [{urls('leaf')}] }}] }}\n")
 
     async def start(self):
@@ -90,12 +102,16 @@ class Deployment:
         for server in self.servers:
             while not await asyncio.to_thread(server.is_healthy):
                 self.check_alive()
-                assert time.monotonic() < deadline, f"{server.name} is not healthy after {HEALTHY_SECONDS} s"
+                assert time.monotonic() < deadline, (
+                    f"{server.name} is not healthy after {HEALTHY_SECONDS} s"
+                )
                 await asyncio.sleep(0.2)
 
     def check_alive(self):
         for server in self.servers:
-            assert not server.process or server.is_stopping or server.process.poll() is None, f"{server.name} exited with {server.process.returncode}"
+            assert not server.process or server.is_stopping or server.process.poll() is None, (
+                f"{server.name} exited with {server.process.returncode}"
+            )
 
     def kill(self):
         for server in self.servers:
@@ -145,7 +161,11 @@ class TenantDeployment(Deployment):
         deadline = time.monotonic() + HEALTHY_SECONDS
         for member in self.members:
             member.process.send_signal(signal.SIGHUP)
-            while self.tenant not in (await asyncio.to_thread(member.monitor, "accountz")).get("accounts", ()):
+            while self.tenant not in (await asyncio.to_thread(member.monitor, "accountz")).get(
+                "accounts", ()
+            ):
                 self.check_alive()
-                assert time.monotonic() < deadline, f"{member.name} has not reloaded after {HEALTHY_SECONDS} s"
+                assert time.monotonic() < deadline, (
+                    f"{member.name} has not reloaded after {HEALTHY_SECONDS} s"
+                )
                 await asyncio.sleep(0.02)

@@ -3,6 +3,7 @@
 Consuming proves that a message was stored once. An audit proves that it is still there after
 later faults, unless the stream's limit has removed it.
 """
+
 import asyncio
 import contextlib
 import random
@@ -24,7 +25,7 @@ NOISE = random.Random(0).randbytes(1 << 20)
 def payload(number):
     """Half of it compresses."""
     offset = number * 1031 % (len(NOISE) - PAYLOAD_BYTES)
-    return (b"%d " % number + NOISE[offset:offset + PAYLOAD_BYTES // 2]).ljust(PAYLOAD_BYTES)
+    return (b"%d " % number + NOISE[offset : offset + PAYLOAD_BYTES // 2]).ljust(PAYLOAD_BYTES)
 
 
 class Stream:
@@ -42,7 +43,9 @@ class Stream:
         config = dict(name=self.name, subjects=[subject], duplicate_window=150, **self.config)
         await persevere(lambda: self.reader.add_stream(**config), self.name)
         consumer = api.ConsumerConfig(ack_wait=3)
-        pull = await persevere(lambda: self.reader.pull_subscribe(subject, "C", self.name, consumer), self.name)
+        pull = await persevere(
+            lambda: self.reader.pull_subscribe(subject, "C", self.name, consumer), self.name
+        )
         self.run.produce(self.name, self.send)
         self.run.consumers.append(asyncio.create_task(self.consume(pull)))
         self.run.stores.append(self)
@@ -52,7 +55,9 @@ class Stream:
 
     async def send(self, number):
         self.first_sent.setdefault(number, time.time())
-        ack = await self.publisher.publish(self.subject(number), payload(number), headers={"Nats-Msg-Id": str(number)})
+        ack = await self.publisher.publish(
+            self.subject(number), payload(number), headers={"Nats-Msg-Id": str(number)}
+        )
         if ack.seq != number + 1:
             self.ledger.errors.append(f"message {number} has sequence {ack.seq}")
 
@@ -60,7 +65,9 @@ class Stream:
         """Returns the message's number."""
         number = message.metadata.sequence.stream - 1
         if (message.subject, message.data) != (self.subject(number), payload(number)):
-            self.ledger.errors.append(f"sequence {number + 1} is {message.data[:10]} on {message.subject}")
+            self.ledger.errors.append(
+                f"sequence {number + 1} is {message.data[:10]} on {message.subject}"
+            )
         return number
 
     async def consume(self, pull):
@@ -80,7 +87,9 @@ class Stream:
         first = max(state.first_seq, 1)
         missing = [number + 1 for number in range(first - 1, acknowledged) if number not in found]
         if missing or state.last_seq < acknowledged:
-            self.ledger.errors.append(f"{acknowledged} were acknowledged, but {missing[:10]} are missing from {state}")
+            self.ledger.errors.append(
+                f"{acknowledged} were acknowledged, but {missing[:10]} are missing from {state}"
+            )
         if first > 1 and not self.is_at_limit(state):
             self.ledger.errors.append(f"sequence {first - 1} was removed before the limit: {state}")
         self.ledger.reread.update(number for number in found if number < acknowledged)
@@ -102,7 +111,9 @@ class Stream:
             while pending:
                 for message in await pull.fetch(min(pending, 250), timeout=5):
                     delivered += 1
-                    retry_unless(message.metadata.sequence.consumer == delivered, "a delivery was lost")
+                    retry_unless(
+                        message.metadata.sequence.consumer == delivered, "a delivery was lost"
+                    )
                     found.add(self.verify(message))
                     pending = message.metadata.num_pending
             return found
@@ -111,7 +122,9 @@ class Stream:
 
     async def wait_until_consumed(self):
         info = await self.reader.consumer_info(self.name, "C")
-        retry_unless(not info.num_pending and not info.num_ack_pending, f"the consumer is behind: {info}")
+        retry_unless(
+            not info.num_pending and not info.num_ack_pending, f"the consumer is behind: {info}"
+        )
 
 
 class WorkQueue(Stream):
@@ -121,8 +134,15 @@ class WorkQueue(Stream):
         """Only a message that was received may be gone, and in the end all are."""
         acknowledged, is_drained = self.ledger.acknowledged, self.is_consumed
         state = (await self.reader.stream_info(self.name)).state
-        if state.last_seq < acknowledged or state.first_seq - 1 > self.ledger.floor or is_drained and state.messages:
-            self.ledger.errors.append(f"{acknowledged} were acknowledged and {self.ledger.floor} received: {state}")
+        if (
+            state.last_seq < acknowledged
+            or state.first_seq - 1 > self.ledger.floor
+            or is_drained
+            and state.messages
+        ):
+            self.ledger.errors.append(
+                f"{acknowledged} were acknowledged and {self.ledger.floor} received: {state}"
+            )
 
     async def wait_until_consumed(self):
         await super().wait_until_consumed()
@@ -131,6 +151,7 @@ class WorkQueue(Stream):
 
 class Counter:
     """A key that is incremented by compare-and-set must never go back."""
+
     name, is_replicated, is_durable = "KV_B", True, True
 
     def __init__(self, run):
@@ -139,7 +160,9 @@ class Counter:
     async def start(self):
         self.client = await self.run.connect("kv")
         context = self.client.jetstream(timeout=2)
-        self.bucket = await persevere(lambda: context.create_key_value(bucket="B", replicas=3, history=5), "kv")
+        self.bucket = await persevere(
+            lambda: context.create_key_value(bucket="B", replicas=3, history=5), "kv"
+        )
         await persevere(lambda: self.bucket.put("counter", b"-1"), "kv")
         self.run.produce("kv", self.send)
         self.run.stores.append(self)
@@ -155,7 +178,9 @@ class Counter:
             self.ledger.errors.append(f"the counter is gone after {last} was acknowledged")
             raise
         if not last <= int(entry.value) <= self.ledger.acknowledged:
-            self.ledger.errors.append(f"the counter is {int(entry.value)} after {last} was acknowledged")
+            self.ledger.errors.append(
+                f"the counter is {int(entry.value)} after {last} was acknowledged"
+            )
         elif last >= 0 and not self.ledger.has_received(last):
             self.ledger.on_received(last)
             self.ledger.reread.add(last)
@@ -166,8 +191,14 @@ class Counter:
 
 
 async def move_leader(store, member):
-    if (await call(store.client, f"STREAM.INFO.{store.name}"))["cluster"].get("leader") != member.name:
-        await call(store.client, f"STREAM.LEADER.STEPDOWN.{store.name}", {"placement": {"preferred": member.name}})
+    if (await call(store.client, f"STREAM.INFO.{store.name}"))["cluster"].get(
+        "leader"
+    ) != member.name:
+        await call(
+            store.client,
+            f"STREAM.LEADER.STEPDOWN.{store.name}",
+            {"placement": {"preferred": member.name}},
+        )
         await asyncio.sleep(0.5)
         leader = (await call(store.client, f"STREAM.INFO.{store.name}"))["cluster"].get("leader")
         retry_unless(leader == member.name, f"the leader is {leader}, not {member.name}")
@@ -179,6 +210,10 @@ async def start(run):
     await Stream(run, "memory", num_replicas=3, storage="memory", max_msgs=messages).start()
     # On a server that is restarted.
     placement = api.Placement(tags=[run.deployment.members[1].name])
-    await Stream(run, "single", max_age=RETENTION_SECONDS, compression="s2", placement=placement).start()
-    await WorkQueue(run, "queue", num_replicas=3, retention="workqueue").start([run.deployment.leaf])
+    await Stream(
+        run, "single", max_age=RETENTION_SECONDS, compression="s2", placement=placement
+    ).start()
+    await WorkQueue(run, "queue", num_replicas=3, retention="workqueue").start(
+        [run.deployment.leaf]
+    )
     await Counter(run).start()

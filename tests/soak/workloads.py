@@ -1,4 +1,5 @@
 """The core, leaf node and MQTT traffic of a soak run."""
+
 import asyncio
 import contextlib
 import itertools
@@ -11,8 +12,10 @@ from .run import TRANSIENT
 
 async def requests(run):
     """Core requests from the leaf node to a queue group in the cluster."""
+
     async def respond(message):
         await message.respond(message.data)
+
     for _ in range(2):
         await (await run.connect("service")).subscribe("service", "workers", cb=respond)
     client = await run.connect("requests", [run.deployment.leaf])
@@ -20,16 +23,26 @@ async def requests(run):
     async def send(number):
         response = await client.request("service", b"%d" % number, timeout=2)
         run.ledgers["requests"].on_received(int(response.data))
+
     run.produce("requests", send)
 
 
 async def mqtt_qos1(run):
     """A publisher and a subscriber with a persistent session, on servers that are restarted."""
     loop, ledger, subscribed = asyncio.get_running_loop(), run.ledgers["mqtt"], asyncio.Event()
-    publisher, subscriber = (mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, name, clean_session=False) for name in ("pub", "sub"))
-    subscriber.on_connect = lambda client, *_: subscribed.is_set() or client.subscribe("soak/#", qos=1)
-    subscriber.on_subscribe = lambda _, __, ___, codes, ____: codes[0].is_failure or loop.call_soon_threadsafe(subscribed.set)
-    subscriber.on_message = lambda _, __, message: loop.call_soon_threadsafe(ledger.on_received, int(message.payload))
+    publisher, subscriber = (
+        mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, name, clean_session=False)
+        for name in ("pub", "sub")
+    )
+    subscriber.on_connect = lambda client, *_: (
+        subscribed.is_set() or client.subscribe("soak/#", qos=1)
+    )
+    subscriber.on_subscribe = lambda _, __, ___, codes, ____: (
+        codes[0].is_failure or loop.call_soon_threadsafe(subscribed.set)
+    )
+    subscriber.on_message = lambda _, __, message: loop.call_soon_threadsafe(
+        ledger.on_received, int(message.payload)
+    )
     for client, member in zip((publisher, subscriber), run.deployment.members[1:]):
         client.reconnect_delay_set(1, 1)
         client.connect_async("127.0.0.1", member.port("mqtt"), keepalive=10)
@@ -47,6 +60,7 @@ async def mqtt_qos1(run):
             is_acknowledged = False
         if not is_acknowledged:
             raise TimeoutError
+
     run.produce("mqtt", send)
 
 
@@ -58,7 +72,9 @@ async def churn(run):
         _, writer = await asyncio.open_connection("127.0.0.1", member.port("client"))
         with contextlib.closing(writer):
             writer.transport.pause_reading()
-            writer.write(b'CONNECT {"verbose":false}\r\nSUB flood 1\r\nSUB churn.%d.> 2\r\n' % number)
+            writer.write(
+                b'CONNECT {"verbose":false}\r\nSUB flood 1\r\nSUB churn.%d.> 2\r\n' % number
+            )
             await asyncio.sleep(0.1)
             for _ in range(200 if number % 100 == 10 else 1):
                 await flood.publish("flood", bytes(100_000))
@@ -70,6 +86,7 @@ async def churn(run):
                 await visit(member, number)
             if not await run.pause(0.1):
                 return
+
     run.producers.append(asyncio.create_task(loop()))
 
 

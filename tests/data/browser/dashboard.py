@@ -4,6 +4,7 @@
 
 With SCREENSHOTS=DIRECTORY, it saves each view at two widths and in both colour schemes.
 """
+
 import base64
 import contextlib
 import fcntl
@@ -46,7 +47,21 @@ class Server(launcher.Server):
     def __init__(self, stack, broker, home, name, seed, config):
         super().__init__(home, name)
         self.config.write_text(f"server_tags: [{name}]\n{config}\n")
-        flags = ["-c", self.config, "-n", name, "-a", "127.0.0.1", "-p", "-1", "-m", "-1", "-js", "-sd", home / name]
+        flags = [
+            "-c",
+            self.config,
+            "-n",
+            name,
+            "-a",
+            "127.0.0.1",
+            "-p",
+            "-1",
+            "-m",
+            "-1",
+            "-js",
+            "-sd",
+            home / name,
+        ]
         flags += ["--cluster", "nats://127.0.0.1:-1", "--cluster_name", "shop"]
         flags += ["--routes", f"nats://{seed.address('route')}"] if seed else []
         stack.callback(self.kill)
@@ -68,7 +83,9 @@ class Client:
     def __init__(self, server, name, *subjects):
         self.socket = socket.create_connection(("127.0.0.1", server.port("client")), TIMEOUT)
         self.input, self.requests = self.socket.makefile("rb"), 0
-        self.send(f"CONNECT {json.dumps({'name': name, 'verbose': False, 'headers': True, 'no_responders': True})}\r\n")
+        self.send(
+            f"CONNECT {json.dumps({'name': name, 'verbose': False, 'headers': True, 'no_responders': True})}\r\n"
+        )
         self.send("".join(f"SUB {subject} {subject}\r\n" for subject in subjects) + "PING\r\n")
         while self.input.readline() != b"PONG\r\n":
             pass
@@ -81,6 +98,7 @@ class Client:
 
     def respond(self, body):
         """Reads messages in the background, and responds to those that have a reply subject."""
+
         def step():
             words = self.input.readline().decode().split()
             if not words:
@@ -91,6 +109,7 @@ class Client:
                 self.input.read(int(words[-1]) + 2)
                 if words[0] == "MSG" and len(words) == 5:
                     self.publish(words[3], body)
+
         in_background(step)
 
     def api(self, call, request):
@@ -109,6 +128,7 @@ def in_background(step):
         with contextlib.suppress(OSError):
             while True:
                 step()
+
     threading.Thread(target=run, daemon=True).start()
 
 
@@ -118,9 +138,19 @@ class Browser:
     def __init__(self, stack, program, home):
         (commands, self.output), (self.input, responses) = os.pipe(), os.pipe()
         ends = [fcntl.fcntl(end, fcntl.F_DUPFD, 10) for end in (commands, responses)]
-        flags = ["--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync", "--hide-scrollbars",
-                 "--disable-background-networking", "--disable-component-update", "--remote-debugging-pipe",
-                 "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", f"--user-data-dir={home}/profile"]
+        flags = [
+            "--headless",
+            "--disable-gpu",
+            "--disable-quic",
+            "--no-first-run",
+            "--disable-sync",
+            "--hide-scrollbars",
+            "--disable-background-networking",
+            "--disable-component-update",
+            "--remote-debugging-pipe",
+            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+            f"--user-data-dir={home}/profile",
+        ]
         flags += ["--no-sandbox"] if os.geteuid() == 0 else []
         redirect = f'exec "$@" 3<&{ends[0]} 4>&{ends[1]}'
         quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
@@ -134,7 +164,11 @@ class Browser:
         """Opens a window, and returns the session that later calls address."""
         self.session = {}
         target = self.call("Target.createTarget", url="about:blank", newWindow=True)["targetId"]
-        self.session = {"sessionId": self.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]}
+        self.session = {
+            "sessionId": self.call("Target.attachToTarget", targetId=target, flatten=True)[
+                "sessionId"
+            ]
+        }
         for domain in "Network", "Runtime", "Log":
             self.call(f"{domain}.enable")
         self.open(url)
@@ -148,7 +182,13 @@ class Browser:
 
     def call(self, method, **params):
         self.calls += 1
-        os.write(self.output, json.dumps({"id": self.calls, "method": method, "params": params, **self.session}).encode() + b"\0")
+        os.write(
+            self.output,
+            json.dumps(
+                {"id": self.calls, "method": method, "params": params, **self.session}
+            ).encode()
+            + b"\0",
+        )
         while True:
             while b"\0" not in self.buffer:
                 data = os.read(self.input, 1 << 20)
@@ -161,28 +201,47 @@ class Browser:
             self.events.append(message)
 
     def evaluate(self, expression):
-        return self.call("Runtime.evaluate", expression=expression, returnByValue=True).get("result", {}).get("value")
+        return (
+            self.call("Runtime.evaluate", expression=expression, returnByValue=True)
+            .get("result", {})
+            .get("value")
+        )
 
     def expect(self, what, selector, pattern, began=None):
         text = lambda: self.evaluate(f"document.querySelector('{selector}')?.textContent") or ""
         try:
             wait_for(what, lambda: re.search(pattern, text()), began)
         except AssertionError as error:
-            exceptions = [event for event in self.events if event.get("method") == "Runtime.exceptionThrown"]
-            raise AssertionError(f"{self.evaluate('document.body.textContent')}\n{exceptions[:1]}") from error
+            exceptions = [
+                event for event in self.events if event.get("method") == "Runtime.exceptionThrown"
+            ]
+            raise AssertionError(
+                f"{self.evaluate('document.body.textContent')}\n{exceptions[:1]}"
+            ) from error
 
     def resize(self, width, height):
-        self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
+        self.call(
+            "Emulation.setDeviceMetricsOverride",
+            width=width,
+            height=height,
+            deviceScaleFactor=1,
+            mobile=False,
+        )
         fits = "document.documentElement.scrollWidth <= innerWidth && innerWidth"
         wait_for(None, lambda: self.evaluate(fits) == width)
 
     def capture(self, path, width, scheme):
         """Saves a picture of the whole page."""
-        self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
+        self.call(
+            "Emulation.setEmulatedMedia",
+            features=[{"name": "prefers-color-scheme", "value": scheme}],
+        )
         self.resize(width, 400)
         self.resize(width, self.evaluate("document.documentElement.scrollHeight"))
         time.sleep(0.3)
-        pathlib.Path(path).write_bytes(base64.b64decode(self.call("Page.captureScreenshot")["data"]))
+        pathlib.Path(path).write_bytes(
+            base64.b64decode(self.call("Page.captureScreenshot")["data"])
+        )
 
     def screenshot(self, name):
         if directory := os.environ.get("SCREENSHOTS"):
@@ -196,21 +255,40 @@ class Cluster:
     def __init__(self, stack, broker, home, config=""):
         self.servers = []
         for name in "n1", "n2", "n3":
-            self.servers.append(Server(stack, broker, home, name, self.servers[0] if self.servers else None, config))
+            self.servers.append(
+                Server(stack, broker, home, name, self.servers[0] if self.servers else None, config)
+            )
         self.admin = Client(self.servers[0], "admin", "inbox")
 
     def add_stream(self, name, subject, consumers=(), **options):
-        stream = {"name": name, "subjects": [subject], "num_replicas": 3, "max_msgs": 100_000, **options}
+        stream = {
+            "name": name,
+            "subjects": [subject],
+            "num_replicas": 3,
+            "max_msgs": 100_000,
+            **options,
+        }
         wait_for(None, lambda: self.admin.api(f"STREAM.CREATE.{name}", stream))
         for consumer in consumers:
-            request = {"stream_name": name, "config": {"durable_name": consumer, "ack_policy": "explicit"}}
-            wait_for(None, lambda consumer=consumer, request=request: self.admin.api(f"CONSUMER.CREATE.{name}.{consumer}", request))
+            request = {
+                "stream_name": name,
+                "config": {"durable_name": consumer, "ack_policy": "explicit"},
+            }
+            wait_for(
+                None,
+                lambda consumer=consumer, request=request: self.admin.api(
+                    f"CONSUMER.CREATE.{name}.{consumer}", request
+                ),
+            )
 
     def start_traffic(self, rounds_per_second):
         self.add_stream("ORDERS", "orders.>", ["billing", "shipping"])
         self.add_stream("EVENTS", "events.>", ["analytics"])
         first, second, third = self.servers
-        for server, stream, consumer in (second, "ORDERS", "billing"), (third, "ORDERS", "shipping"):
+        for server, stream, consumer in (
+            (second, "ORDERS", "billing"),
+            (third, "ORDERS", "shipping"),
+        ):
             pull = f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"
             worker = Client(server, consumer, f"pulled.{consumer}")
             worker.publish(pull, "10000000", reply=f"pulled.{consumer}")
@@ -229,16 +307,23 @@ class Cluster:
             checkout.publish("orders.new", "x" * 256)
             checkout.publish("events.click", "x" * 64)
             time.sleep(1 / rounds_per_second)
+
         in_background(publish)
 
 
 def check_isolation(browser, servers):
     origins = (*(server.page("").removesuffix("ui#/") for server in servers), "data:")
-    events = lambda method: [event["params"] for event in browser.events if event.get("method") == method]
+    events = lambda method: [
+        event["params"] for event in browser.events if event.get("method") == method
+    ]
     requests = [event["request"] for event in events("Network.requestWillBeSent")]
-    assert requests and all(request["url"].startswith(origins) and request["method"] == "GET" for request in requests), requests
+    assert requests and all(
+        request["url"].startswith(origins) and request["method"] == "GET" for request in requests
+    ), requests
     assert not events("Runtime.exceptionThrown"), events("Runtime.exceptionThrown")
-    assert not [event for event in events("Log.entryAdded") if event["entry"]["source"] == "security"]
+    assert not [
+        event for event in events("Log.entryAdded") if event["entry"]["source"] == "security"
+    ]
 
 
 def failure(stack, broker, chromium, home):
@@ -253,7 +338,9 @@ def failure(stack, broker, chromium, home):
     browser.resize(1280, 1000)
 
     browser.open(first.page(""))
-    browser.expect("all servers", "#servers", r"n1.*healthy.*MiB.*free.*n2.*healthy.*MiB.*n3.*healthy.*MiB")
+    browser.expect(
+        "all servers", "#servers", r"n1.*healthy.*MiB.*free.*n2.*healthy.*MiB.*n3.*healthy.*MiB"
+    )
     browser.expect("latency", "#totals", r"p99[\d.]+ [nµm]?s")
     browser.expect("lag", "#consumers", r"analyticsEVENTS[1-9]")
     browser.expect("services", "#services", r"price\.getpricing.*\d [µm]?s")
@@ -279,7 +366,9 @@ def failure(stack, broker, chromium, home):
     browser.screenshot("server")
 
     stalled, flood = Client(second, "reports", "ticks.>"), Client(second, "flood")
-    threading.Thread(target=lambda: flood.publish("ticks.all", "x" * 50_000, 400), daemon=True).start()
+    threading.Thread(
+        target=lambda: flood.publish("ticks.all", "x" * 50_000, 400), daemon=True
+    ).start()
     browser.open(first.page("incidents"))
     browser.expect("stalled subscriber", "#incidents", r"reports.*ticks\.all")
 
@@ -297,12 +386,23 @@ def failure(stack, broker, chromium, home):
     third.process.kill()
     killed = time.monotonic()
     for server, browser.session in tabs:
-        browser.expect(f"killed server on {server.name}", "#problems", r"offlinen3 is offline", killed)
-        browser.expect(f"lost stream on {server.name}", "#streams", r"SINGLEunavailablen3: offline", killed)
-        browser.expect(f"degraded stream on {server.name}", "#streams", r"ORDERS(degraded|no leader)n1.*n2.*n3: offline", killed)
+        browser.expect(
+            f"killed server on {server.name}", "#problems", r"offlinen3 is offline", killed
+        )
+        browser.expect(
+            f"lost stream on {server.name}", "#streams", r"SINGLEunavailablen3: offline", killed
+        )
+        browser.expect(
+            f"degraded stream on {server.name}",
+            "#streams",
+            r"ORDERS(degraded|no leader)n1.*n2.*n3: offline",
+            killed,
+        )
     browser.expect("new leaders", "#problems", "degraded3 streams", killed)
     browser.resize(390, 800)
-    assert browser.evaluate("[...document.querySelectorAll('#streams .chip')].every((chip) => chip.getBoundingClientRect().right < 390)")
+    assert browser.evaluate(
+        "[...document.querySelectorAll('#streams .chip')].every((chip) => chip.getBoundingClientRect().right < 390)"
+    )
     browser.screenshot("failure")
     second.process.kill()
     browser.expect("lost origin", "#health", "unreachable")
@@ -315,9 +415,20 @@ def faults(stack, broker, chromium, home):
     admin, page = cluster.admin, cluster.servers[1].page
     cluster.add_stream("FULL", "full", retention="workqueue", discard="new", max_msgs=1)
     cluster.add_stream("JOBS", "jobs", metadata={"ringmesh.dead_letter_prefix": "dead"})
-    wait_for(None, lambda: admin.api("STREAM.CREATE.COPY", {"name": "COPY", "mirror": {"name": "ORIGIN"}}))
-    config = {"durable_name": "worker", "ack_policy": "explicit", "deliver_subject": "work", "metadata": {"ringmesh.dead_letter": "true"}}
-    wait_for(None, lambda: admin.api("CONSUMER.CREATE.JOBS.worker", {"stream_name": "JOBS", "config": config}))
+    wait_for(
+        None,
+        lambda: admin.api("STREAM.CREATE.COPY", {"name": "COPY", "mirror": {"name": "ORIGIN"}}),
+    )
+    config = {
+        "durable_name": "worker",
+        "ack_policy": "explicit",
+        "deliver_subject": "work",
+        "metadata": {"ringmesh.dead_letter": "true"},
+    }
+    wait_for(
+        None,
+        lambda: admin.api("CONSUMER.CREATE.JOBS.worker", {"stream_name": "JOBS", "config": config}),
+    )
     Client(cluster.servers[0], "worker", "work").respond("+TERM")
     admin.publish("jobs", "job")
     admin.publish("full", "job", 2)
@@ -325,9 +436,15 @@ def faults(stack, broker, chromium, home):
     browser.resize(1280, 1000)
 
     browser.open(page(""))
-    browser.expect("full stream", "#problems", r"rejects publishes1 stream: FULL \(maximum messages exceeded\)")
-    browser.expect("broken mirror", "#problems", r"broken mirror1 stream: COPY \(ORIGIN: stream not found\)")
-    browser.expect("dead letters", "#problems", r"blocked dead letters1 stream: JOBS / worker \(1 message")
+    browser.expect(
+        "full stream", "#problems", r"rejects publishes1 stream: FULL \(maximum messages exceeded\)"
+    )
+    browser.expect(
+        "broken mirror", "#problems", r"broken mirror1 stream: COPY \(ORIGIN: stream not found\)"
+    )
+    browser.expect(
+        "dead letters", "#problems", r"blocked dead letters1 stream: JOBS / worker \(1 message"
+    )
     browser.expect("consumers", "#consumers", r"worker blocked dead letters")
     browser.screenshot("faults")
     browser.open(page("stream/%24G/FULL"))
@@ -336,7 +453,9 @@ def faults(stack, broker, chromium, home):
     browser.expect("consumer", "#totals", "Blocked dead letters1")
     browser.screenshot("blocked")
 
-    wait_for(None, lambda: admin.api("STREAM.PURGE.FULL", {}) and admin.api("STREAM.PURGE.JOBS", {}))
+    wait_for(
+        None, lambda: admin.api("STREAM.PURGE.FULL", {}) and admin.api("STREAM.PURGE.JOBS", {})
+    )
     cluster.add_stream("ORIGIN", "origin")
     browser.expect("recovery", "#health", "healthy")
     check_isolation(browser, cluster.servers)
@@ -348,8 +467,12 @@ def scale(stack, broker, chromium, home):
     for number in range(1000):
         cluster.add_stream(f"S{number}", f"s.{number}", [f"C{number}"], storage="memory")
     for number in range(10_000):
-        client = stack.enter_context(socket.create_connection(("127.0.0.1", cluster.servers[number % 3].port("client"))))
-        client.sendall(b'CONNECT {"verbose":false,"name":"device-%d"}\r\nSUB idle.%d 1\r\n' % (number, number))
+        client = stack.enter_context(
+            socket.create_connection(("127.0.0.1", cluster.servers[number % 3].port("client")))
+        )
+        client.sendall(
+            b'CONNECT {"verbose":false,"name":"device-%d"}\r\nSUB idle.%d 1\r\n' % (number, number)
+        )
     browser, page = Browser(stack, chromium, home), cluster.servers[0].page
     browser.resize(1280, 1000)
     browser.open(page(""))
@@ -363,7 +486,9 @@ def scale(stack, broker, chromium, home):
     ]:
         browser.open(page(path))
         browser.expect(path, selector, pattern)
-        assert browser.evaluate("document.querySelectorAll('*').length") < 3000, "the size of the page is not bounded"
+        assert browser.evaluate("document.querySelectorAll('*').length") < 3000, (
+            "the size of the page is not bounded"
+        )
         render = "{ const began = performance.now(); dispatchEvent(new Event('resize')); performance.now() - began }"
         print(f"{path}: renders in {browser.evaluate(render):.0f} ms", flush=True)
     browser.open(page("streams"))
@@ -376,5 +501,10 @@ def scale(stack, broker, chromium, home):
 
 if __name__ == "__main__":
     broker, chromium, scene = sys.argv[1:]
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as home, contextlib.ExitStack() as stack:
-        {"failure": failure, "faults": faults, "scale": scale}[scene](stack, broker, chromium, pathlib.Path(home))
+    with (
+        tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as home,
+        contextlib.ExitStack() as stack,
+    ):
+        {"failure": failure, "faults": faults, "scale": scale}[scene](
+            stack, broker, chromium, pathlib.Path(home)
+        )
