@@ -15,6 +15,12 @@ pub const PACK_SUBJECT: &str = "$SYS.REQ.CLAIMS.PACK";
 /// The queue group in which full resolvers subscribe to [`PACK_SUBJECT`].
 pub const PACK_QUEUE: &str = "responder";
 
+/// The subject of the event that a leaf node of `account` has connected.
+#[must_use]
+pub fn leaf_connected_subject(account: &str) -> String {
+    format!("$SYS.ACCOUNT.{account}.LEAFNODE.CONNECT")
+}
+
 /// What has happened to a connection that leads to another full resolver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResolverLink {

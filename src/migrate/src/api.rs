@@ -28,7 +28,7 @@ const TEMPORARY: [u16; 4] = [10008, 10118, 10119, 10167];
 /// The API level of nats-server 2.15, which introduced the backup format and `seq` for sources.
 const LEVEL_CURRENT: u64 = 5;
 /// How long a system may fail to respond. It is long enough for a leader election.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Requests that are in flight at once for one task.
 pub(crate) const PIPELINE: usize = 32;
@@ -194,7 +194,7 @@ impl System {
 
     /// Makes an idempotent call, and repeats it while the system is unavailable.
     pub(crate) async fn call<T: DeserializeOwned>(&self, call: &str, body: &Value) -> Result<T> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         // A cluster drops requests during an election, so the first attempt does not wait long.
         let mut limit = Duration::from_secs(1);
         loop {
@@ -202,7 +202,7 @@ impl System {
                 Err(error) if error.kind == Kind::Unavailable && Instant::now() < deadline => {}
                 result => return result,
             }
-            limit = (limit * 2).min(PATIENCE / 4);
+            limit = (limit * 2).min(RESPONSE_TIMEOUT / 4);
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -218,7 +218,7 @@ impl System {
         let role = self.role;
         // No response can mean an election, or that there is no JetStream at all. Keep trying for a
         // minute only if the connected server says that it has JetStream.
-        let first = self.call_once::<Value>("INFO", &Value::Null, PATIENCE / 4).await;
+        let first = self.call_once::<Value>("INFO", &Value::Null, RESPONSE_TIMEOUT / 4).await;
         let account = match first {
             Err(error) if error.kind == Kind::Unavailable && server.jetstream => {
                 self.call("INFO", &Value::Null).await?

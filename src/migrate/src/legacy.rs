@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use ringmesh_base::backup::legacy::{BLOCK, ConsumerFile, TarHeader, pax_path};
 use serde_json::{Value, json};
 
-use crate::api::{PATIENCE, System};
+use crate::api::{RESPONSE_TIMEOUT, System};
 use crate::consumers::{Consumer, Pending, Progress};
 use crate::error::{Error, Kind, Result};
 use crate::info::{ConsumerInfo, StreamInfo};
@@ -55,7 +55,7 @@ pub(crate) async fn check_permission(origin: &System, stream: &Stream) -> Result
     }
     let call = format!("STREAM.SNAPSHOT.{}", stream.info.name());
     let request = json!({"deliver_subject": ""});
-    match origin.call_once::<Value>(&call, &request, PATIENCE / 6).await {
+    match origin.call_once::<Value>(&call, &request, RESPONSE_TIMEOUT / 6).await {
         Err(error) if error.kind == Kind::Api(INVALID_DELIVER_SUBJECT) => Ok(()),
         result => result.map(drop),
     }

@@ -23,7 +23,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::api::{PATIENCE, PIPELINE, POLL_INTERVAL, System};
+use crate::api::{PIPELINE, POLL_INTERVAL, RESPONSE_TIMEOUT, System};
 use crate::consumers::{self, Consumer, Progress};
 use crate::error::{Error, Result};
 use crate::info::{Config, StreamInfo, StreamState};
@@ -132,7 +132,7 @@ async fn feed(migration: &Migration, step: &Move, messages: &[Message]) -> Resul
     }));
     destination.stream(&name).await?;
     destination.put_consumer(&name, &consumer).await?;
-    await_sequence(destination, step, last_seq, PATIENCE / 2).await
+    await_sequence(destination, step, last_seq, RESPONSE_TIMEOUT / 2).await
 }
 
 /// Waits until the copy has reached `last_seq`. Fails if the copy makes no progress for `limit`.
@@ -226,7 +226,7 @@ pub(crate) async fn catch_up(
             });
         }
         if step.target.has("mirror") {
-            await_sequence(destination, step, end, PATIENCE / 12).await?;
+            await_sequence(destination, step, end, RESPONSE_TIMEOUT / 12).await?;
         } else {
             feed(migration, step, &messages).await?;
         }

@@ -14,7 +14,7 @@ use roaring::RoaringTreemap;
 use serde::Deserialize;
 use tokio::task::unconstrained;
 
-use crate::api::{PATIENCE, System};
+use crate::api::{RESPONSE_TIMEOUT, System};
 use crate::error::{Error, Kind, Result};
 use crate::info::ConsumerInfo;
 
@@ -65,7 +65,7 @@ pub(crate) async fn find(
         // The server sends the advisories of the batch before this response, so the loop below can
         // collect them without waiting. `unconstrained` keeps tokio's task budget from ending that
         // loop early.
-        system.request(&subject(last), body(last), PATIENCE / 6).await?;
+        system.request(&subject(last), body(last), RESPONSE_TIMEOUT / 6).await?;
         while let Some(Some(message)) = unconstrained(advisories.next()).now_or_never() {
             let advisory = serde_json::from_slice::<Advisory>(&message.payload);
             found.insert(advisory.map_err(Error::failed)?.stream_seq);

@@ -29,7 +29,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::api::{PATIENCE, POLL_INTERVAL, STORE_FAILED, STREAM_NOT_FOUND, Topology};
+use crate::api::{POLL_INTERVAL, RESPONSE_TIMEOUT, STORE_FAILED, STREAM_NOT_FOUND, Topology};
 use crate::error::{Error, Kind, Result};
 use crate::info::{Config, ConsumerInfo};
 use crate::plan::{Method, Move};
@@ -325,7 +325,7 @@ async fn await_links(migration: &Migration, step: &Move) -> Result<()> {
     if step.target.upstreams().any(is_left_behind) || origin.links().any(is_broken) {
         return Ok(());
     }
-    let (wanted, deadline) = (&step.positions.seqs, Instant::now() + PATIENCE);
+    let (wanted, deadline) = (&step.positions.seqs, Instant::now() + RESPONSE_TIMEOUT);
     loop {
         let copy = migration.destination.stream(name).await?;
         let found = sources::positions(&copy);

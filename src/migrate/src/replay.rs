@@ -10,7 +10,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::api::{PATIENCE, PIPELINE, POLL_INTERVAL, System};
+use crate::api::{PIPELINE, POLL_INTERVAL, RESPONSE_TIMEOUT, System};
 use crate::consumers::Consumer;
 use crate::error::{Error, Kind, Result};
 use crate::info::Config;
@@ -114,7 +114,7 @@ pub(crate) async fn establish(system: &System, stream: &str, consumer: &Consumer
         for (_, reply) in done {
             system.client.publish(reply, "+ACK".into()).await.map_err(Error::unavailable)?;
         }
-        system.request(&last, b"+ACK".into(), PATIENCE).await?;
+        system.request(&last, b"+ACK".into(), RESPONSE_TIMEOUT).await?;
     }
     // Restore the origin's redelivery delays, in two passes. Applying the real configuration
     // shortens `ack_wait` from an hour to, say, 30 s, and nats-server then makes every deadline
@@ -140,7 +140,10 @@ async fn postpone(
 ) -> Result<()> {
     let naks = stream::iter(held).map(|(seq, reply)| async move {
         let Some(delay) = consumer.postponed_for(*seq) else { return Ok(()) };
-        system.request(reply, nak(delay.saturating_add(margin)), PATIENCE / 6).await.map(drop)
+        system
+            .request(reply, nak(delay.saturating_add(margin)), RESPONSE_TIMEOUT / 6)
+            .await
+            .map(drop)
     });
     naks.buffer_unordered(PIPELINE).try_collect().await
 }
@@ -190,10 +193,10 @@ async fn receive(
         sent.await.map_err(Error::unavailable)?;
     }
     let stalled = || Error::diverged(format!("the consumer {name} does not deliver"));
-    let deadline = Instant::now() + PATIENCE / 2;
+    let deadline = Instant::now() + RESPONSE_TIMEOUT / 2;
     let mut deliveries = Vec::new();
     while (deliveries.len() as u64) < count {
-        let message = timeout(PATIENCE / 12, messages.next()).await.ok().flatten();
+        let message = timeout(RESPONSE_TIMEOUT / 12, messages.next()).await.ok().flatten();
         let message = match message {
             Some(message) if Instant::now() < deadline => message,
             _ => return Err(stalled()),

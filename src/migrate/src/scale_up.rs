@@ -7,7 +7,7 @@
 
 use tokio::time::{Instant, sleep};
 
-use crate::api::{PATIENCE, POLL_INTERVAL, System};
+use crate::api::{POLL_INTERVAL, RESPONSE_TIMEOUT, System};
 use crate::consumers::Consumer;
 use crate::error::{Error, Result};
 use crate::info::Config;
@@ -105,7 +105,7 @@ async fn await_consumers(
     wanted: &[&Config],
     replicas: impl Fn(&Config) -> u64,
 ) -> Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
     loop {
         let found = destination.consumers(stream).await?;
         let is_ready = |wanted: &Config| {

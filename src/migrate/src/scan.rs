@@ -20,7 +20,7 @@ use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
-use crate::api::{PATIENCE, PIPELINE, System};
+use crate::api::{PIPELINE, RESPONSE_TIMEOUT, System};
 use crate::error::{Error, Result};
 use crate::info::{StreamInfo, StreamState};
 use crate::message::Message;
@@ -167,7 +167,7 @@ impl Deliveries {
         });
         let body = json!({"stream_name": stream, "config": config});
         let call = format!("CONSUMER.CREATE.{stream}");
-        system.call_once::<Value>(&call, &body, PATIENCE / 12).await?;
+        system.call_once::<Value>(&call, &body, RESPONSE_TIMEOUT / 12).await?;
         Ok(Self { messages, count: 0, is_drained: false })
     }
 
@@ -176,7 +176,7 @@ impl Deliveries {
     async fn next(&mut self, system: &System, stream: &str) -> Result<Option<Message>> {
         // Only a message extends the wait. If permissions deny our response to flow control, the
         // consumer sends heartbeats that ask for it forever.
-        let deadline = Instant::now() + PATIENCE / 30;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT / 30;
         while !self.is_drained
             && let Ok(Some(delivery)) = timeout_at(deadline, self.messages.next()).await
         {

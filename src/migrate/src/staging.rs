@@ -7,7 +7,7 @@
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::api::{PATIENCE, POLL_INTERVAL, System};
+use crate::api::{POLL_INTERVAL, RESPONSE_TIMEOUT, System};
 use crate::error::{Error, Result};
 use crate::info::{Config, StreamInfo};
 use crate::transfer::Restore;
@@ -61,7 +61,7 @@ pub(crate) async fn remove(destination: &System, name: &str) -> Result<()> {
 }
 
 /// Deletes the unfinished copy of a stream, if there is one, and starts to restore a snapshot under
-/// its name. Retries for up to `PATIENCE` while the name is taken.
+/// its name. Retries for up to `RESPONSE_TIMEOUT` while the name is taken.
 pub(crate) async fn replace<'a>(destination: &'a System, config: &Config) -> Result<Restore<'a>> {
     let start = Instant::now();
     loop {
@@ -69,7 +69,7 @@ pub(crate) async fn replace<'a>(destination: &'a System, config: &Config) -> Res
         if let Some(restore) = Restore::open(destination, config).await? {
             return Ok(restore);
         }
-        if start.elapsed() >= PATIENCE {
+        if start.elapsed() >= RESPONSE_TIMEOUT {
             return Err(Error::failed(
                 "another restore of this stream is in progress, or has failed. In that case, \
                  delete the stream at the destination",
@@ -78,14 +78,16 @@ pub(crate) async fn replace<'a>(destination: &'a System, config: &Config) -> Res
         // The name of a failed restore stays taken in a nats-server cluster, but `remove` finds no
         // stream to delete. So try to create the stream, which succeeds only if the failed restore
         // had this configuration. The next `remove` then sees the mark, and deletes the stream.
-        if destination.is_nats_server() && start.elapsed() >= PATIENCE / 10 {
+        if destination.is_nats_server() && start.elapsed() >= RESPONSE_TIMEOUT / 10 {
             let call = format!("STREAM.CREATE.{}", config.name());
             // nats-server 2.15.1 drops the duplicate window of a mirror that it restores, so try
             // the configuration without the window too.
             let mut without_window = config.clone();
             without_window.remove(&["duplicate_window"]);
             for config in [config, &without_window] {
-                _ = destination.call_once::<Value>(&call, &json!(config), PATIENCE / 30).await;
+                _ = destination
+                    .call_once::<Value>(&call, &json!(config), RESPONSE_TIMEOUT / 30)
+                    .await;
             }
         }
         sleep(3 * POLL_INTERVAL).await;
@@ -101,7 +103,7 @@ pub(crate) async fn await_replicas(destination: &System, name: &str) -> Result<S
             return Ok(stream);
         }
         // A large stream takes longer to replicate, so allow one more second for each MiB.
-        if start.elapsed().as_secs() > PATIENCE.as_secs() + (stream.state.bytes >> 20) {
+        if start.elapsed().as_secs() > RESPONSE_TIMEOUT.as_secs() + (stream.state.bytes >> 20) {
             return Err(Error::failed("the replicas at the destination do not catch up"));
         }
         sleep(POLL_INTERVAL).await;

@@ -18,7 +18,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::api::{PATIENCE, System};
+use crate::api::{RESPONSE_TIMEOUT, System};
 use crate::archive::{self, Entry};
 use crate::consumers::Consumer;
 use crate::error::{Error, Kind, Result};
@@ -94,7 +94,7 @@ impl<'a> Download<'a> {
             request["window_size"] = json!(2 << 20);
         }
         let call = format!("STREAM.SNAPSHOT.{name}");
-        system.call_once::<Value>(&call, &request, PATIENCE / 6).await?;
+        system.call_once::<Value>(&call, &request, RESPONSE_TIMEOUT / 6).await?;
         let decoder = Decoder::new(usize::MAX);
         Ok(Self { system, chunks, decoder, is_paused: false, uncompressed: Vec::new(), used: 0 })
     }
@@ -128,7 +128,7 @@ impl<'a> Download<'a> {
             // Other transfers must not stall while this one works through buffered data.
             tokio::task::yield_now().await;
         } else {
-            let chunk = timeout(PATIENCE / 2, self.chunks.next()).await.ok().flatten();
+            let chunk = timeout(RESPONSE_TIMEOUT / 2, self.chunks.next()).await.ok().flatten();
             let chunk = chunk.ok_or_else(|| self.system.silence("a snapshot"))?;
             // An empty chunk ends the transfer. Our caller still needs bytes, so it has ended too
             // early.
@@ -175,7 +175,8 @@ impl<'a> Restore<'a> {
         let (inbox, responses) = system.inbox().await?;
         let call = format!("STREAM.RESTORE.{}", config.name());
         let request = json!({"config": config, "state": StreamState::default()});
-        let response: Response = match system.call_once(&call, &request, PATIENCE / 4).await {
+        let response: Response = match system.call_once(&call, &request, RESPONSE_TIMEOUT / 4).await
+        {
             Err(error) if error.kind == Kind::Api(NAME_IN_USE) => return Ok(None),
             response => response?,
         };
@@ -257,7 +258,7 @@ impl<'a> Restore<'a> {
     /// Waits until at most `left` chunks are unacknowledged.
     async fn await_responses(&mut self, left: usize) -> Result<()> {
         while self.unacknowledged > left {
-            let response = timeout(PATIENCE, self.responses.next()).await.ok().flatten();
+            let response = timeout(RESPONSE_TIMEOUT, self.responses.next()).await.ok().flatten();
             let response = response.ok_or_else(|| self.system.silence("a restore"))?;
             self.unacknowledged -= 1;
             if response.status.is_some() {

@@ -19,7 +19,7 @@ use roaring::RoaringTreemap;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::api::{PATIENCE, PIPELINE, POLL_INTERVAL, System};
+use crate::api::{PIPELINE, POLL_INTERVAL, RESPONSE_TIMEOUT, System};
 use crate::consumers::Consumer;
 use crate::error::{Error, Kind, Result};
 use crate::info::{Config, ConsumerInfo, StreamInfo, StreamState};
@@ -181,7 +181,7 @@ fn has_same_position(copy: &ConsumerInfo, origin: &ConsumerInfo) -> bool {
 /// not transient has the state that was read from the origin. Digests were compared before.
 pub(crate) async fn state(migration: &Migration, step: &Move, copied: &Copied) -> Result<()> {
     staging::await_replicas(&migration.destination, step.name()).await?;
-    let deadline = Instant::now() + PATIENCE / 3;
+    let deadline = Instant::now() + RESPONSE_TIMEOUT / 3;
     loop {
         let compared = async {
             compare_consumers(migration, step, &copied.consumers).await?;

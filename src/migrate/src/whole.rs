@@ -11,7 +11,7 @@
 
 use serde_json::{Value, json};
 
-use crate::api::{PATIENCE, System};
+use crate::api::{RESPONSE_TIMEOUT, System};
 use crate::consumers::{self, Consumer};
 use crate::error::Result;
 use crate::info::Config;
@@ -217,6 +217,6 @@ pub(crate) fn report_dropped(migration: &Migration, step: &Move, message: &Messa
 async fn elect_leader(destination: &System, name: &str) -> Result<()> {
     let call = format!("STREAM.LEADER.STEPDOWN.{name}");
     // A repeated request could hand the stream back to its first leader.
-    destination.call_once::<Value>(&call, &json!({}), PATIENCE / 6).await?;
+    destination.call_once::<Value>(&call, &json!({}), RESPONSE_TIMEOUT / 6).await?;
     staging::await_replicas(destination, name).await.map(drop)
 }

@@ -53,9 +53,9 @@ use super::system::SystemEvents;
 const REQUESTS_MAX: usize = 256;
 /// How long a request to full resolvers keeps its slot while other requests wait. A response that
 /// arrives after that is still accepted.
-const REQUEST_PATIENCE: Duration = Duration::from_millis(50);
+const REQUEST_SLOT_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long a request to the account server keeps its connection while others wait.
-const CONNECTION_PATIENCE: Duration = Duration::from_millis(500);
+const CONNECTION_SLOT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The size limit of a JWT from the account server. A valid JWT has at most 1 MiB.
 const JWT_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 /// Maximum lookups at once for the exporters of one account, or for the refresh of a cache.
@@ -132,16 +132,18 @@ impl Lookups {
     /// Completes when the account is loaded or its lookup has failed. Completes at once if the
     /// account is loaded already, or if there is no resolver that could look it up.
     pub(super) async fn load_missing(control: &Rc<Control>, account: &str) {
-        if !control.has_account_jwt(account) {
-            completion(Self::start(control, account)).await;
-        }
+        completion(Self::start_if_missing(control, account)).await;
     }
 
     /// Starts to load an account, unless it is loaded already.
-    pub(super) fn start_if_missing(control: &Rc<Control>, account: &str) {
-        if !control.has_account_jwt(account) {
-            Self::start(control, account);
+    pub(super) fn start_if_missing(
+        control: &Rc<Control>,
+        account: &str,
+    ) -> Option<watch::Receiver<()>> {
+        if control.has_account_jwt(account) {
+            return None;
         }
+        Self::start(control, account)
     }
 
     /// Starts to load an account that the server itself needs, or joins the load in progress.
@@ -256,7 +258,7 @@ impl Lookups {
             };
             tokio::select! {
                 _ = receiver.wait_for(is_answered) => {}
-                () = slot.contended(REQUEST_PATIENCE) => {}
+                () = slot.contended(REQUEST_SLOT_TIMEOUT) => {}
             }
             drop(slot);
             receiver.wait_for(is_complete).await.ok()?.jwt.clone()
@@ -282,7 +284,7 @@ impl Lookups {
         let slot = slot.map_err(|_| overloaded())?;
         tokio::select! {
             response = request => response,
-            () = slot.contended(CONNECTION_PATIENCE) => Err(overloaded()),
+            () = slot.contended(CONNECTION_SLOT_TIMEOUT) => Err(overloaded()),
         }
     }
 }

@@ -183,7 +183,7 @@ impl Control {
                 Action::CloseExcess(account) => {
                     self.send_to_each(|| ShardCommand::CloseExcess(account));
                 }
-                Action::LoadAccount(account) => Lookups::start_if_missing(self, &account),
+                Action::LoadAccount(account) => _ = Lookups::start_if_missing(self, &account),
                 Action::PeerShutdown { id } => {
                     self.step_mesh(Some(ringmesh_mesh::Event::PeerShutdown { id }));
                 }

@@ -17,8 +17,8 @@
 //! - From then on, the link is asked at each `interval`.
 //! - A request without a response is repeated, at delays that double up to the `interval`.
 //!
-//! The links take turns. A new server with 40 routes thus fetches one pack, after which its digest
-//! matches on the other 39 routes.
+//! One link is asked at a time. A new server with 40 routes thus fetches one pack, after which its
+//! digest matches on the other 39 routes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -34,8 +34,8 @@ use super::topic::ClaimsTopic;
 
 /// The last token of a reply subject has this prefix, and then the number of the link.
 const INBOX: &str = "accounts-";
-/// How long a link keeps its turn while no response begins. A later response is still accepted.
-const PATIENCE: Duration = Duration::from_millis(50);
+/// How long the other links wait for a response to begin. A later response is still accepted.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(50);
 /// Maximum JWTs that are stored in one step. The control plane verifies each new JWT and syncs its
 /// file, and meanwhile serves neither `/healthz` nor a login that needs a callout.
 const MERGE_MAX: usize = 32;
@@ -79,7 +79,7 @@ pub(super) struct ResolverSync {
     links: BTreeMap<u64, Link>,
     /// The `due` and number of each link.
     schedule: BTreeSet<(Time, u64)>,
-    turn: Option<Turn>,
+    awaited: Option<Request>,
     /// The JWTs that have arrived and are not stored yet.
     arrived: VecDeque<String>,
     /// The resolver is storing the JWTs of one step.
@@ -98,7 +98,7 @@ struct Link {
 
 /// The latest request, for whose response the other links wait.
 #[derive(Debug)]
-struct Turn {
+struct Request {
     link: u64,
     started_at: Time,
     ends_at: Time,
@@ -110,7 +110,7 @@ impl ResolverSync {
             options,
             links: BTreeMap::new(),
             schedule: BTreeSet::new(),
-            turn: None,
+            awaited: None,
             arrived: VecDeque::new(),
             is_merging: false,
         }
@@ -120,7 +120,7 @@ impl ResolverSync {
     /// digest lacks those JWTs, so a request would fetch the same pack again.
     pub(super) fn deadline(&self) -> Option<Time> {
         let (due, _) = *self.schedule.first().filter(|_| self.arrived.is_empty())?;
-        Some(self.turn.as_ref().map_or(due, |turn| turn.ends_at.max(due)))
+        Some(self.awaited.as_ref().map_or(due, |request| request.ends_at.max(due)))
     }
 
     /// The link whose reply subject ends in `token`.
@@ -136,13 +136,13 @@ impl ResolverSync {
         if payload.is_empty() {
             let was_new = std::mem::take(&mut link.is_new);
             self.reschedule(number, now + if was_new { timeout.min(interval) } else { interval });
-            self.turn.take_if(|turn| turn.link == number);
+            self.awaited.take_if(|request| request.link == number);
         } else {
             self.arrived.push_back(String::from_utf8_lossy(payload).into_owned());
             self.reschedule(number, now + timeout);
             // A pack that trickles over a slow link must not hold up a revocation on another link.
-            if let Some(turn) = self.turn.as_mut().filter(|turn| turn.link == number) {
-                turn.ends_at = turn.started_at + timeout;
+            if let Some(request) = self.awaited.as_mut().filter(|request| request.link == number) {
+                request.ends_at = request.started_at + timeout;
             }
         }
     }
@@ -159,11 +159,11 @@ impl ResolverSync {
     fn remove(&mut self, number: u64) {
         if let Some(link) = self.links.remove(&number) {
             self.schedule.remove(&(link.due, number));
-            self.turn.take_if(|turn| turn.link == number);
+            self.awaited.take_if(|request| request.link == number);
         }
     }
 
-    /// Gives the turn to the link that is due, if any, and returns its number.
+    /// Begins a request over the link that is due, if any, and returns its number.
     fn poll_due(&mut self, now: Time) -> Option<u64> {
         self.deadline().filter(|deadline| *deadline <= now)?;
         let (_, number) = *self.schedule.first()?;
@@ -172,7 +172,8 @@ impl ResolverSync {
         let backoff = link.backoff;
         link.backoff = (backoff * 2).min(interval);
         self.reschedule(number, now + backoff);
-        self.turn = Some(Turn { link: number, started_at: now, ends_at: now + PATIENCE });
+        self.awaited =
+            Some(Request { link: number, started_at: now, ends_at: now + FIRST_RESPONSE_TIMEOUT });
         Some(number)
     }
 

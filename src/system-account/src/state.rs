@@ -26,6 +26,7 @@ use ringmesh_base::memory::{Bound, ProcessMemory};
 use ringmesh_base::report::{AccountReport, ConnectionKind};
 use ringmesh_base::system::{
     ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent, OcspEvent, OcspFinding, PACK_QUEUE, Scope,
+    leaf_connected_subject,
 };
 use ringmesh_monitor::AccountStats;
 use ringmesh_ring::{Clocks, Time};
@@ -145,7 +146,7 @@ impl Events {
         let server = &self.stamper.server;
         let mut system = topic::of_the_system_account(&server.id, &server.name);
         if server.has_gateways && resolver.is_some() {
-            system.push((Topic::PeerLeaf, topic::leaf_connected("*")));
+            system.push((Topic::PeerLeaf, leaf_connected_subject("*")));
         }
         if let Some(ResolverApi::Full(options)) = resolver {
             self.resolver_sync = Some(ResolverSync::new(options));
@@ -396,7 +397,12 @@ impl Events {
         }
         self.announced_leafs.extend(self.accounts.find(account.as_bytes()));
         let event = LeafConnected { server: self.stamper.stamp(now), acc: account };
-        publish_as(Principal::Server, topic::leaf_connected(account).as_bytes(), json(&event), out);
+        publish_as(
+            Principal::Server,
+            leaf_connected_subject(account).as_bytes(),
+            json(&event),
+            out,
+        );
     }
 
     /// Encodes a connection count advisory.

@@ -169,11 +169,6 @@ pub(super) fn of_the_system_account(id: &str, name: &str) -> Vec<(Topic, String)
     topics
 }
 
-/// The subject of the event that a leaf node of `account` has connected.
-pub(super) fn leaf_connected(account: &str) -> String {
-    format!("$SYS.ACCOUNT.{account}.LEAFNODE.CONNECT")
-}
-
 /// The subscriptions for tenants' requests are not advertised to other shards or servers. Each
 /// shard has its own subscriptions, so a request is answered only where its client is connected.
 pub(super) const SCOPE_OF_ACCOUNTS: Scope = Scope::Shard;

@@ -24,7 +24,7 @@ use crate::query::Query;
 use crate::{ContentType, HttpReply, Monitor};
 
 /// How long a response waits for an answer, counted from when the question was asked.
-const PATIENCE: Duration = Duration::from_millis(500);
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The size limit of the answers in one response.
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
 
@@ -123,7 +123,8 @@ impl Monitor {
             }
         }
         // If a shard hangs, the servers found so far must still be listed.
-        let pages = timeout(PATIENCE, answer::pages(&*self.source, MetricsRequest::Members)).await;
+        let pages =
+            timeout(ANSWER_TIMEOUT, answer::pages(&*self.source, MetricsRequest::Members)).await;
         for (name, is_connected) in pages.into_iter().flatten().flat_map(|page| page.members) {
             if !servers.iter().any(|server| server.name == name) {
                 servers.push(Server { name, id: String::new(), is_ringmesh: true, is_connected });
@@ -137,7 +138,7 @@ impl Monitor {
 async fn wait_for_answer(mut receiver: watch::Receiver<Entry>) -> Entry {
     let asked_at = receiver.borrow().asked_at;
     if let Some(asked_at) = asked_at {
-        let left = PATIENCE.saturating_sub(Clocks::read().now.since(asked_at));
+        let left = ANSWER_TIMEOUT.saturating_sub(Clocks::read().now.since(asked_at));
         // After a timeout, the entry still has the previous answer.
         let _ = timeout(left, receiver.wait_for(|entry| entry.asked_at.is_none())).await;
     }

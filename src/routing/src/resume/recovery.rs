@@ -32,7 +32,7 @@ use ringmesh_ring::Time;
 
 /// How long a reply may take, besides the round trip. The peer may
 /// [delay](super::ACKNOWLEDGE_DELAY) it by a third of this.
-const PATIENCE: Duration = Duration::from_millis(1500);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How soon the dialling side sends a heartbeat once data has stopped arriving.
 ///
 /// A server that only receives awaits no reply, so it could not otherwise tell a dead connection
@@ -322,23 +322,23 @@ impl Recovery {
 
     /// When the peer's reply is overdue, and the link becomes suspected.
     fn overdue_at(&self) -> Option<Time> {
-        Some(self.awaited_since? + PATIENCE + self.round_trip)
+        Some(self.awaited_since? + REPLY_TIMEOUT + self.round_trip)
     }
 
     /// When this side gives up on its input, and wants a new connection.
     pub(super) fn deaf_at(&self) -> Option<Time> {
-        Some(self.overdue_at()? + PATIENCE + self.round_trip)
+        Some(self.overdue_at()? + REPLY_TIMEOUT + self.round_trip)
     }
 
     /// When an idle link sends a heartbeat. The accepting side waits a little longer, so that one
     /// heartbeat and its reply serve both sides.
     pub(super) fn heartbeat_at(&self) -> Option<Time> {
-        let idle = (self.window / 2).max(PATIENCE);
+        let idle = (self.window / 2).max(REPLY_TIMEOUT);
         let delay = match self.role {
             _ if self.awaited_since.is_some() => return None,
             Role::Dials if self.has_had_data => idle.min(FIRST_HEARTBEAT),
             Role::Dials => idle,
-            Role::Probes | Role::Waits => idle + PATIENCE + self.round_trip,
+            Role::Probes | Role::Waits => idle + REPLY_TIMEOUT + self.round_trip,
         };
         Some(self.heard_at + delay)
     }

@@ -17,7 +17,9 @@ use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
 use ringmesh_base::memory::Bound;
 use ringmesh_base::report::{ConnectionReport, End};
 use ringmesh_base::system::CalloutRefusal;
-use ringmesh_base::system::{ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent};
+use ringmesh_base::system::{
+    ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent, leaf_connected_subject,
+};
 use ringmesh_routing::mailbox::{Inbound, ShardMessage};
 use ringmesh_routing::router::Delivered;
 
@@ -111,8 +113,7 @@ impl Notifier<'_> {
             return;
         };
         self.note_account(account);
-        let subject =
-            format!("$SYS.ACCOUNT.{}.LEAFNODE.CONNECT", self.cx.options.accounts.name(account));
+        let subject = leaf_connected_subject(self.cx.options.accounts.name(account));
         if self.event_interest(account).connects
             || self.routing.router.has_interest(AccountId::SYSTEM, subject.as_bytes())
         {

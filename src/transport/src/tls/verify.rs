@@ -263,7 +263,8 @@ pub(super) struct ClientVerifier {
 }
 
 impl ClientVerifier {
-    /// The certification path of `leaf`, up to its CA in `ca_file`.
+    /// The certification path of `leaf`, up to its CA in `ca_file`. The caller must have verified
+    /// the chain at `now`.
     ///
     /// A client may present more certificates than its path needs, and rustls does not report which
     /// it has used. So we leave out each certificate in turn, and drop it if the path still
@@ -276,7 +277,8 @@ impl ClientVerifier {
     ) -> Vec<Vec<u8>> {
         let mut path = vec![leaf.to_vec()];
         let mut needed: Vec<_> = presented.iter().take(INTERMEDIATES_MAX).cloned().collect();
-        if self.paths.verify(leaf, &needed, now).is_err() {
+        // The whole chain verifies, but its path may lead through a certificate beyond the limit.
+        if needed.len() < presented.len() && self.paths.verify(leaf, &needed, now).is_err() {
             return path;
         }
         for index in (0..needed.len()).rev() {
