@@ -269,7 +269,7 @@ impl InlineTurns {
         self.pending.take_output(engine, self.last);
         let wait = engine.wait();
         let due_at = engine.cx.now + wait;
-        if due_at < *until || !engine.take_ops().is_empty() {
+        if due_at < *until || !engine.ops_mut().is_empty() {
             self.pending.doorbells.insert(shard);
         }
         *until = due_at.min(*until);
@@ -326,7 +326,7 @@ impl Pending {
             self.follow_ups.insert(origin.0);
         }
         let is_try = |(_, op): &mut (Token, Op)| matches!(op, Op::Send { mode: SendMode::Try, .. });
-        for (token, op) in engine.take_ops().extract_if(.., is_try) {
+        for (token, op) in engine.ops_mut().extract_if(.., is_try) {
             let Op::Send { socket, batch, .. } = op else { unreachable!("it was selected") };
             self.sends.push(DirectSend { origin, token, socket, batch });
         }
