@@ -375,6 +375,38 @@ fn a_packet_with_very_many_filters_gets_one_acknowledgement() {
     }
 }
 
+/// The server needs several turns to remove the subscriptions of the closed connection.
+#[test]
+#[ignore = "slow"]
+fn a_session_with_many_filters_resumes_with_its_unacknowledged_messages() {
+    let server =
+        Server::start(Kind::Ringmesh { shards: 1 }, "ack_wait: \"1h\", max_ack_pending: 10", "");
+    let topics: Vec<_> = (0..600).map(|index| index.to_string()).collect();
+    let mut device = Client::connect(&server.broker, &Options::persistent("d"));
+    let filters = topics.iter().flat_map(|topic| text(topic).into_iter().chain([1]));
+    device.send(&packet(0x82, &[0, 1].into_iter().chain(filters).collect::<Vec<_>>()));
+    device.expect(&format!("SUBACK 1 {:?}", vec![1; topics.len()]));
+    let mut publisher = server.connect("p");
+    let mut publish = |payload| {
+        topics.iter().for_each(|topic| publisher.publish(topic, payload, (1, 1)));
+        topics.iter().for_each(|_| publisher.expect("PUBACK 1"));
+    };
+    publish("on");
+    topics.iter().for_each(|_| assert!(device.receive().contains(" on ")));
+    device.disconnect();
+    eventually("the end of the subscriptions", || {
+        server.broker.monitor("/subsz")["num_subscriptions"].as_u64() < Some(300)
+    });
+    publish("off");
+    let (mut device, _) = Client::resume(&server.broker, &Options::persistent("d"));
+    let mut seen = BTreeSet::new();
+    while seen.len() < topics.len() {
+        let shown = device.receive();
+        let words: Vec<_> = shown.split(' ').collect();
+        assert!(!seen.insert(words[1].to_owned()) || words[2] == "on", "{shown} comes first");
+    }
+}
+
 fn a_client_takes_its_session_over(kind: Kind) {
     let server = Server::start(kind, "", "");
     let mut ids = (0..).map(|number| format!("c{number}"));

@@ -522,7 +522,8 @@ impl Closer<'_> {
     }
 
     /// Releases what a closed connection holds until its last subscription is removed.
-    pub(super) fn on_torn_down(&mut self, session: &Session) {
+    pub(super) fn on_torn_down(&mut self, slot: ConnSlot, session: &Session) {
+        protocols::mqtt::on_torn_down(self, slot);
         match &session.state {
             ProtocolState::Leaf(leaf) if leaf.has_joined => {
                 // Drop the connection's reference to the id of the leaf node's cluster.

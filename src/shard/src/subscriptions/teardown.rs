@@ -130,7 +130,7 @@ impl Closer<'_> {
             EndedSession::Route => {}
             EndedSession::Client(client) => {
                 self.telemetry.closed.complete_list(client.cid);
-                self.on_torn_down(&client);
+                self.on_torn_down(teardown.slot, &client);
             }
         }
         if let Some(link) = self.conns.links.known_mut(teardown.slot)

@@ -56,5 +56,6 @@ pub(crate) fn missing(_: &Context, _: &Session, _: &[u8]) -> usize {
 
 pub(crate) fn reject_connect(_: &mut Connections, _: ConnSlot, _: ErrorText) {}
 pub(crate) fn detach_session(_: &mut Closer<'_>, _: ConnSlot) {}
+pub(crate) fn on_torn_down(_: &mut Closer<'_>, _: ConnSlot) {}
 pub(crate) fn on_undelivered(_: &mut Pipeline<'_>, _: &Message<'_>) {}
 pub(crate) fn store_imported(_: &mut Pipeline<'_>, _: &Message<'_>) {}

@@ -150,6 +150,21 @@ pub(crate) fn detach_session(closer: &mut Closer<'_>, slot: ConnSlot) {
     if let Some(mut closed) = closed {
         closed.will =
             closed.will.and_then(|will| authorize_will(&mut closer.authorizer(), slot, will));
+        let naks = std::mem::take(&mut closed.naks);
+        if !naks.is_empty() {
+            let rest = Disconnected { account, will: None, naks, jobs: Vec::new(), remains: None };
+            closer.services.mqtt.held_naks.insert(slot, rest);
+        }
         closer.services.mqtt.disconnected.push(closed);
     }
+}
+
+/// Releases the NAKs of a closed connection whose last subscription has been removed.
+///
+/// When hundreds of devices disconnect at once, that takes several turns. An earlier NAK would make
+/// the consumer redeliver to the closed connection. The message would then wait for `ack_wait`, and
+/// newer messages would reach the resumed session first.
+pub(crate) fn on_torn_down(closer: &mut Closer<'_>, slot: ConnSlot) {
+    let mqtt = &mut closer.services.mqtt;
+    mqtt.disconnected.extend(mqtt.held_naks.remove(&slot));
 }

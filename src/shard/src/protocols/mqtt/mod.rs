@@ -24,7 +24,7 @@ mod parts;
 mod publish;
 mod read;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{MutexGuard, PoisonError};
 
 use ringmesh_base::close::CloseReason;
@@ -35,7 +35,7 @@ use ringmesh_ring::Time;
 use ringmesh_routing::router::{Delivered, InterestKey};
 
 pub(crate) use jetstream::on_undelivered;
-pub(crate) use lifecycle::{detach_session, reject_connect};
+pub(crate) use lifecycle::{detach_session, on_torn_down, reject_connect};
 pub(crate) use publish::store_imported;
 pub(crate) use read::missing;
 pub(crate) use ringmesh_mqtt::Registry;
@@ -63,6 +63,8 @@ pub(crate) struct MqttState {
     responses: Vec<Delivered>,
     /// Clients that disconnected in this turn.
     disconnected: Vec<Disconnected>,
+    /// The NAKs of closed connections that still have subscriptions; see [`on_torn_down`].
+    held_naks: BTreeMap<ConnSlot, Disconnected>,
     /// In round-robin order.
     unfinished: VecDeque<Unfinished>,
 }
@@ -77,6 +79,7 @@ impl MqttState {
             follow_ups: FollowUps::default(),
             responses: Vec::new(),
             disconnected: Vec::new(),
+            held_naks: BTreeMap::new(),
             unfinished: VecDeque::new(),
         }
     }
