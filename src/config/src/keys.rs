@@ -143,6 +143,7 @@ impl ConfigReader {
                 self.settings.lame_duck_grace_period = self.take(lame_duck_grace_period(node));
             }
             "no_fast_producer_stall" => self.set(node, |s| &mut s.no_fast_producer_stall),
+            "stall_for_slow_consumers" => self.set(node, |s| &mut s.stall_for_slow_consumers),
 
             "server_name" => self.settings.server_name = self.take(server_name(node)),
             "server_tags" => {

@@ -115,6 +115,9 @@ pub struct Options {
     /// `no_fast_producer_stall`: drop messages for a slow consumer instead of stalling the
     /// publisher.
     pub no_fast_producer_stall: bool,
+    /// `stall_for_slow_consumers`: slow the publishers of a slow consumer even if their other
+    /// recipients keep up. It excludes `no_fast_producer_stall`.
+    pub stall_for_slow_consumers: bool,
     /// `tls` and its flags, for the client listener.
     pub tls: Option<TlsOptions>,
     /// `allow_non_tls`: make TLS optional for clients.
@@ -363,6 +366,7 @@ impl Default for Options {
             max_payload: 1 << 20,
             max_pending: 64 << 20,
             no_fast_producer_stall: false,
+            stall_for_slow_consumers: false,
             tls: None,
             allow_non_tls: false,
             ocsp_cache: OcspCacheOptions::default(),

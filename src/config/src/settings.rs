@@ -94,6 +94,7 @@ pub(super) struct Settings {
     pub(super) max_payload: Option<i64>,
     pub(super) max_pending: Option<i64>,
     pub(super) no_fast_producer_stall: Option<bool>,
+    pub(super) stall_for_slow_consumers: Option<bool>,
     pub(super) pid_file: Option<String>,
     pub(super) ports_file_dir: Option<String>,
     pub(super) log_file: Option<String>,
@@ -257,6 +258,12 @@ impl Settings {
         set_number(&mut options.ping_max, "ping_max", self.ping_max)?;
         if let Some(max) = self.max_connections {
             options.max_connections = u32::try_from(max.max(0)).unwrap_or(u32::MAX);
+        }
+        options.stall_for_slow_consumers = self.stall_for_slow_consumers.unwrap_or(false);
+        if options.stall_for_slow_consumers && self.no_fast_producer_stall == Some(true) {
+            return Err(
+                "stall_for_slow_consumers contradicts no_fast_producer_stall: remove one".into()
+            );
         }
         options.max_subscriptions = positive(self.max_subscriptions);
         options.max_sub_tokens = self.max_sub_tokens;

@@ -76,6 +76,8 @@ pub struct EngineOptions {
     pub info: InfoTemplate,
     /// Drop messages for slow consumers instead of stalling publishers (`no_fast_producer_stall`).
     pub drop_for_slow: bool,
+    /// A client's full queue slows its publishers as a link's does (`stall_for_slow_consumers`).
+    pub stall_for_slow: bool,
     /// How the member of a queue group is selected for a request.
     pub queue_balance: ringmesh_routing::balance::Policy,
     /// How many closed connections are kept for monitoring. Each shard keeps an equal part.
@@ -155,6 +157,7 @@ impl Default for EngineOptions {
             work_per_turn: 1_000_000,
             info: InfoTemplate::new(&ServerInfo { headers: true, ..ServerInfo::default() }),
             drop_for_slow: false,
+            stall_for_slow: false,
             queue_balance: ringmesh_routing::balance::Policy::default(),
             jetstream: None,
             max_closed: 0,

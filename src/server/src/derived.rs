@@ -314,6 +314,7 @@ pub(super) fn engine(
         work_per_turn: TURN_BUDGET,
         info: InfoTemplate::new(&info),
         drop_for_slow: options.no_fast_producer_stall,
+        stall_for_slow: options.stall_for_slow_consumers,
         queue_balance: match options.queue_balance {
             ringmesh_config::QueueBalance::SkipStuck => balance::Policy::SkipStuck,
             ringmesh_config::QueueBalance::Random => balance::Policy::Random,

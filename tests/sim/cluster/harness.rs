@@ -29,6 +29,7 @@ pub struct Cluster {
     pub max_pending: usize,
     pub route_max_pending: usize,
     pub max_pending_total: usize,
+    pub stall_for_slow: bool,
     pub is_resumable: bool,
     pub failover_after: Duration,
 }
@@ -60,6 +61,7 @@ impl Cluster {
             max_pending: 64 << 20,
             route_max_pending: 512 << 20,
             max_pending_total: 1 << 30,
+            stall_for_slow: false,
             is_resumable: true,
             failover_after: RouteOptions::default().failover_after,
         }
@@ -80,6 +82,7 @@ impl Cluster {
         let adjust = |options: &mut EngineOptions, mesh: &mut _| {
             options.outbound = OutboundLimits { max_pending: self.max_pending, ..routes.outbound };
             options.max_pending_total = self.max_pending_total;
+            options.stall_for_slow = self.stall_for_slow;
             options.ping_interval = self.shape.ping_interval;
             options.work_per_turn = self.shape.work_per_turn;
             options.cluster_name = if self.shape.named { "C" } else { "" }.into();

@@ -1,6 +1,6 @@
 //! Backpressure with random rates and topologies. A recipient that keeps up never waits for a slow
 //! client, a producer whose recipients are all slower loses nothing, and neither does one that
-//! fills a route.
+//! fills a route. With `stall_for_slow_consumers`, no subscriber loses anything.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -40,6 +40,10 @@ struct World {
 
 impl World {
     fn new(seed: u64, memory_limits: &[usize]) -> Self {
+        Self::with(seed, memory_limits, |_| {})
+    }
+
+    fn with(seed: u64, memory_limits: &[usize], adjust: fn(&mut Cluster)) -> Self {
         let options = SimOptions { seed, window: 16 << 10, ..SimOptions::default() };
         let mut rng = ringmesh_ring::sim::SimWorld::new(seed).rng("pressure");
         let shape = Shape {
@@ -59,6 +63,7 @@ impl World {
         cluster.max_pending = MAX_PENDING;
         cluster.route_max_pending = ROUTE_MAX_PENDING;
         cluster.max_pending_total = memory_limits[rng.below(memory_limits.len())];
+        adjust(&mut cluster);
         (0..cluster.shape.nodes).for_each(|node| cluster.start(node));
         while cluster.defect().is_some() {
             cluster.run_for(Duration::from_millis(500));
@@ -226,6 +231,20 @@ fn a_producer_whose_recipients_are_all_slower_loses_nothing() {
 
 #[test]
 #[ignore = "slow"]
+fn on_request_a_slow_subscriber_loses_nothing_beside_one_that_keeps_up() {
+    for seed in seeds(0..6) {
+        let name = "on_request_a_slow_subscriber_loses_nothing_beside_one_that_keeps_up";
+        let _hint = replay_hint(name, seed);
+        let mut world = World::with(seed, &[1 << 30], |cluster| cluster.stall_for_slow = true);
+        for node in 0..world.cluster.shape.nodes {
+            world.subscribe_at(node, "bulk", None);
+        }
+        run_without_losses(world);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_full_link_slows_only_the_publishers_that_fill_it() {
     for seed in seeds(0..10) {
         let _hint = replay_hint("a_full_link_slows_only_the_publishers_that_fill_it", seed);
@@ -287,31 +306,35 @@ fn nightly_more_seeds() {
 fn run_with_only_slow_recipients(seeds: Range<u64>) {
     for seed in seeds {
         let _hint = replay_hint("a_producer_whose_recipients_are_all_slower_loses_nothing", seed);
-        let mut world = World::new(seed, &[1 << 30]);
-        let nodes = world.cluster.shape.nodes;
-        for _ in 0..=world.rng.below(4) {
-            let rate = 6_000 + world.rng.below(12_000);
-            world.subscribe(nodes, "bulk", Some(rate));
-        }
-        let producer = world.connect(nodes);
-        let len = [500, 3_000, 9_000][world.rng.below(3)];
-        let count = 6 * MAX_PENDING / len;
-        let mut sent = 0;
-        for _ in 0..1_000 {
-            // The producer is ten times as fast as its subscribers, unless its socket is full.
-            while sent < count && producer.unsent() < 150_000 {
-                world.publish(&producer, "bulk", len);
-                sent += 1;
-            }
-            world.step();
-            if world.readers.iter().all(|reader| reader.received == count) {
-                break;
-            }
-        }
-        for Reader { received, rate, .. } in &world.readers {
-            assert_eq!(*received, count, "the subscriber with the rate {rate:?}");
-        }
-        assert!(world.counters().stalled_clients > 0);
-        world.cluster.end();
+        run_without_losses(World::new(seed, &[1 << 30]));
     }
+}
+
+/// Adds slow subscribers and a fast producer, and checks that every subscriber gets everything.
+fn run_without_losses(mut world: World) {
+    let nodes = world.cluster.shape.nodes;
+    for _ in 0..=world.rng.below(4) {
+        let rate = 6_000 + world.rng.below(12_000);
+        world.subscribe(nodes, "bulk", Some(rate));
+    }
+    let producer = world.connect(nodes);
+    let len = [500, 3_000, 9_000][world.rng.below(3)];
+    let count = 6 * MAX_PENDING / len;
+    let mut sent = 0;
+    for _ in 0..1_000 {
+        // The producer is ten times as fast as its subscribers, unless its socket is full.
+        while sent < count && producer.unsent() < 150_000 {
+            world.publish(&producer, "bulk", len);
+            sent += 1;
+        }
+        world.step();
+        if world.readers.iter().all(|reader| reader.received == count) {
+            break;
+        }
+    }
+    for Reader { received, rate, .. } in &world.readers {
+        assert_eq!(*received, count, "the subscriber with the rate {rate:?}");
+    }
+    assert!(world.counters().stalled_clients > 0);
+    world.cluster.end();
 }

@@ -92,6 +92,8 @@ pub enum ChangedOption {
     MaxPayload,
     /// `no_fast_producer_stall`
     NoFastProducerStall,
+    /// `stall_for_slow_consumers`
+    StallForSlowConsumers,
     /// `queue_balance`
     QueueBalance,
     /// `cluster.name`
@@ -356,6 +358,12 @@ impl Changes {
             let line = format!("Reloaded: fast producers will {not}be stalled");
             self.add(O::NoFastProducerStall, line);
         }
+        self.record(
+            O::StallForSlowConsumers,
+            "stall_for_slow_consumers",
+            old.stall_for_slow_consumers,
+            new.stall_for_slow_consumers,
+        );
         self.record(O::QueueBalance, "queue_balance", old.queue_balance, new.queue_balance);
 
         self.cluster(old, new)?;

@@ -446,6 +446,10 @@ fn options_that_contradict_each_other_are_refused_at_start() {
             "max_payload: 2MB\nmax_pending: 1MB",
             "max_payload (2097152) cannot be higher than max_pending (1048576)",
         ),
+        (
+            "stall_for_slow_consumers: true\nno_fast_producer_stall: true",
+            "stall_for_slow_consumers contradicts no_fast_producer_stall: remove one",
+        ),
         ("max_pending: -5", "max_payload (1048576) cannot be higher than max_pending (-5)"),
         (
             "lame_duck_duration: 30s\nlame_duck_grace_period: 30s",
@@ -640,6 +644,7 @@ fn reload_log_matches_nats_server() {
         ("write_deadline: 90s", "Reloaded: write_deadline = 1m30s"),
         ("queue_balance: random", "Reloaded: queue_balance = random"),
         ("no_fast_producer_stall: true", "Reloaded: fast producers will not be stalled"),
+        ("stall_for_slow_consumers: true", "Reloaded: stall_for_slow_consumers = true"),
         ("client_advertise: \"a:1\"", "Reload: client_advertise = a:1"),
         ("pid_file: f", "Reloaded: pid_file = f"),
         ("ports_file_dir: f", "Reloaded: ports_file_dir = f"),

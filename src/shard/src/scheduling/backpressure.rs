@@ -10,6 +10,8 @@
 //!   the slow client S, P is slowed to the pace of S and nothing is lost. If P also feeds a client
 //!   that keeps up, P runs at full speed, and S is closed when it reaches `max_pending`.
 //!
+//! With `stall_for_slow_consumers`, the first case covers the queues of clients too.
+//!
 //! A publisher and its recipient may be on different shards. The recipient's shard sees the full
 //! queue, and puts a *hold*, a request to wait, on each publisher that adds to the queue too fast.
 //! The publisher's own shard then decides whether the hold pauses the connection.
@@ -35,7 +37,7 @@
 //!   is posted to the other shards, so a flood of SUBs would grow that backlog without limit.
 //!
 //! Invariant: a publisher that has recently fed a recipient that keeps up does not wait for a
-//! client.
+//! client, unless `stall_for_slow_consumers` is set.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -168,6 +170,10 @@ impl Backpressure {
             self.feeds.entry(publisher).record(load, shards, queues);
             if let Some(added) = load.to_slowest(queues.links) {
                 self.stalls.charge((publisher, source), HoldCause::Slowest, &added, queues);
+                if queues.options.stall_for_slow && queues.is_client(added.slot) {
+                    let cause = HoldCause::Link(added.slot, added.account);
+                    self.stalls.charge((publisher, source), cause, &added, queues);
+                }
             }
         }
         for added in &load.to_servers {

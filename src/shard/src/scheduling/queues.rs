@@ -4,12 +4,13 @@
 //! Backpressure asks how urgently a queue needs a publisher to slow down: the queue's `Pressure`.
 //! The answer depends on why the publisher would wait. A connection to another server slows all
 //! publishers that fill its queue (`of_link`). And a publisher whose recipients all lag waits for
-//! the slowest of them (`of_slowest`).
+//! the slowest of them (`of_slowest`). With `stall_for_slow_consumers`, a client too slows all
+//! publishers that fill its queue (`of_client`).
 //!
 //! The levels are `Low` (nobody waits), `Draining` (only publishers that are already slowed),
 //! `Full` (publishers are slowed) and `AtLimit` (publishers get only a trickle).
 //!
-//! Both compare the queue with three *marks*, in ascending order: above `high_water` the recipient
+//! Each compares the queue with three *marks*, in ascending order: above `high_water` the recipient
 //! is behind, from `pause` the queue is full, and `max` is its limit.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -71,6 +72,11 @@ impl<'a> Queues<'a> {
         link.filter(|link| link.closing == Closing::No && self.links.is_live(token))
     }
 
+    /// Whether a connection leads to a client rather than to a server.
+    pub(super) fn is_client(&self, slot: ConnSlot) -> bool {
+        self.links.at(slot).is_some_and(|link| !link.leads_to_server())
+    }
+
     /// Whether a recipient of an account's messages keeps up.
     pub(super) fn keeps_up(&self, token: Token, account: AccountId) -> bool {
         self.open_link(token).is_some_and(|link| {
@@ -90,7 +96,10 @@ impl<'a> Queues<'a> {
         match cause {
             // With `no_fast_producer_stall`, messages for a slow recipient are dropped instead.
             _ if self.options.drop_for_slow && source != Source::Internal => Pressure::Low,
-            HoldCause::Link(..) => self.of_link(link, account, source),
+            HoldCause::Link(..) if link.leads_to_server() => self.of_link(link, account, source),
+            HoldCause::Link(..) if self.options.stall_for_slow => self.of_client(link, source),
+            // A reload has turned `stall_for_slow_consumers` off.
+            HoldCause::Link(..) => Pressure::Low,
             HoldCause::Slowest => self.of_slowest(link, account, source),
             // JetStream's own queue decides when the publishers that wait for it may go on.
             HoldCause::JetStream => Pressure::Low,
@@ -120,6 +129,29 @@ impl<'a> Queues<'a> {
             // If the publisher is another server, it cannot tell which of its clients feed this
             // link, and would slow them all. So we ask it to wait only at the limit, where the
             // alternative is to lose messages.
+            Pressure::Low
+        }
+    }
+
+    /// The pressure of a client on all that feed it, with `stall_for_slow_consumers`.
+    ///
+    /// The rule is the same as for a link. But a client is closed at its limit, so its publishers must stop
+    /// early enough to leave room for the messages that are already on their way.
+    fn of_client(&self, link: &Link, source: Source) -> Pressure {
+        let marks = self.options.marks_of(link);
+        let pending = link.queue.pending_bytes();
+        let limit = match source {
+            // The other server may have a full queue for us: 48 MiB by default, which leaves 16.
+            Source::Server => marks.max - marks.pause,
+            // Publishers have been slowed since `pause`, so little is on its way: 56 MiB by default.
+            Source::Client | Source::Internal => marks.pause.midpoint(marks.max),
+        };
+        let lacks_memory = is_near(self.memory_used(), self.options.max_pending_total);
+        if pending >= limit || (lacks_memory && pending > marks.high_water) {
+            Pressure::AtLimit
+        } else if pending >= marks.pause {
+            Pressure::Full
+        } else {
             Pressure::Low
         }
     }
