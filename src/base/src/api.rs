@@ -212,6 +212,20 @@ impl JsOp {
     }
 }
 
+/// Whether a subject or filter addresses consumers: a pull, a reset, an acknowledgement or a flow
+/// control response.
+///
+/// A stream takes these messages for all its consumers through wildcard subscriptions, where
+/// nats-server subscribes for each consumer. Permissions that name single consumers must therefore
+/// be applied to the messages, and not only to the interest.
+#[must_use]
+pub fn addresses_consumers(subject: &[u8]) -> bool {
+    const PREFIXES: [&[u8]; 4] =
+        [b"API.CONSUMER.MSG.NEXT.", b"API.CONSUMER.RESET.", b"ACK.", b"FC."];
+    let Some(rest) = subject.strip_prefix(b"$JS.") else { return false };
+    PREFIXES.iter().any(|prefix| rest.starts_with(prefix))
+}
+
 /// A row of [`ENDPOINTS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Endpoint {

@@ -139,6 +139,7 @@ impl EngineOptions {
         router.balancer.set_policy(self.queue_balance);
         router.trace = self.trace.is_some();
         router.set_export_deny(&self.routes.export.deny);
+        router.set_export_allow(self.routes.export.allow.as_deref());
         if let Some(rules) = &self.gateways {
             let cluster = crate::peer::name_hash(&rules.info.gateway);
             let server = crate::peer::name_hash(&self.server_id);

@@ -100,6 +100,15 @@ impl Backlogs {
         stuck.chain(waits.then_some(now + ROUTE_POLL_INTERVAL)).min()
     }
 
+    /// The messages that are queued for the stream in `slot`.
+    pub(crate) fn messages_of(&self, slot: u32) -> impl Iterator<Item = &Delivered> {
+        let queue = self.streams.get(&slot).into_iter().flat_map(|backlog| &backlog.queue);
+        queue.filter_map(|deferred| match deferred {
+            Deferred::Message { message, .. } => Some(message),
+            Deferred::Timer(_) | Deferred::Update(_) => None,
+        })
+    }
+
     /// Whether an account has requests that outlived their stream.
     pub(crate) fn has_orphans(&self, account: AccountId) -> bool {
         self.orphans.iter().any(|(owner, _)| *owner == account)

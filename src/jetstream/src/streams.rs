@@ -32,15 +32,13 @@ use super::backlog::Backlogs;
 use super::bus::{MessageBus, Subscription};
 use super::codec::InvalidState;
 use super::consumer::acks::AckSubject;
-use super::consumer::closing::StoppedStream;
+use super::consumer::closing::{Pace, StoppedStream};
 use super::consumer::failover::{LEADERSHIP_CHANGE, SERVER_SHUTDOWN};
 use super::consumer::push::Slots;
-use super::consumer::table::CONSUMERS_AT_ONCE;
 use super::core::{Core, Event, MESSAGE_VISITS, Timer};
 use super::jobs::Jobs;
 use super::operation::{Buffers, GatedBus};
 use super::stream::bodies::Reader;
-use super::stream::consumer_tasks::ConsumerTask;
 use super::stream::table::Definition;
 use super::stream::{Identity, Role, Stream, View};
 
@@ -269,9 +267,6 @@ impl Streams {
     ) -> Result<(), InvalidState> {
         let (stream, is_restoring) = (&mut self.streams[slot as usize], definition.is_restoring);
         stream.log.charge_bytes(&mut self.core);
-        if self.core.closing.has_predecessor_of(&stream.log) {
-            stream.runner().start_consumer_task(&mut self.core, ConsumerTask::AwaitPredecessor);
-        }
         if is_new {
             stream.messages.skip_to(stream.config.first_seq.saturating_sub(1));
             stream.persist_config();
@@ -355,11 +350,17 @@ impl Streams {
             if reason == Stop::Deleted && !stream.is_reader {
                 stream.on_deleted(&mut streams.core, bus);
             }
+            if reason != Stop::Deleted {
+                for message in streams.backlogs.messages_of(slot) {
+                    let Stream { consumers, log, .. } = &stream;
+                    consumers.end_queued_pull(&mut streams.core, bus, log, message, status);
+                }
+            }
             let stopped = StoppedStream::new(&stream.log, &mut stream.consumers, status);
             stream.suspend(&mut streams.core, bus, status);
             // In a shutdown, clients must get their status before their connections close.
-            let count = if reason == Stop::Shutdown { usize::MAX } else { CONSUMERS_AT_ONCE };
-            stopped.close(&mut streams.core, bus, count);
+            let pace = if reason == Stop::Shutdown { Pace::AtOnce } else { Pace::WithinBudget };
+            stopped.close(&mut streams.core, bus, pace);
         });
         self.detach_backlog(slot, reason == Stop::Deleted, bus);
         stream.discard();
@@ -650,7 +651,9 @@ impl Streams {
         while !self.core.is_budget_spent()
             && let Some(stopped) = self.core.closing.pop()
         {
-            self.operate(None, bus, |streams, bus| stopped.close(&mut streams.core, bus, 1));
+            self.operate(None, bus, |streams, bus| {
+                stopped.close(&mut streams.core, bus, Pace::WithinBudget);
+            });
         }
         self.core.end_own_budget(visited);
     }

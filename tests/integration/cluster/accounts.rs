@@ -6,6 +6,7 @@ use ringmesh_test_support::client::await_interest_all;
 use ringmesh_test_support::layout::{layouts, on_each};
 use ringmesh_test_support::{Client, Cluster, Layout, Plan, await_interest, on_each_layout};
 use ringmesh_test_support::{Kind, poll};
+use serde_json::json;
 
 /// These accounts hash to different routes for pool sizes 3 and 5.
 const ACCOUNTS: [&str; 4] = ["A", "C", "ACC1", "D"];
@@ -99,6 +100,45 @@ fn pinned_account_gets_a_dedicated_route() {
             assert_eq!(own, ["$SYS", "$SYS", "A", "A", "D", "D"], "{routez}");
         }
     });
+}
+
+#[test]
+fn route_permissions_apply_to_single_consumers() {
+    let pull = |name| format!("$JS.API.CONSUMER.MSG.NEXT.S.{name}");
+    let allow = format!("allow: [{:?}, \"$JS.ACK.S.open.>\", \"_INBOX.>\"]", pull("open"));
+    let deny = format!("deny: [{:?}]", pull("secret"));
+    for (at, rule) in [(0, format!("import {{ {deny} }}")), (1, format!("export {{ {allow} }}"))] {
+        let plan = Plan::new(&Layout(vec![Kind::Ringmesh { shards: 1 }; 2])).each(|index, node| {
+            if index == 0 {
+                node.top = "jetstream { store_dir: {dir} }".to_owned();
+            }
+            if index == at {
+                node.cluster = format!("permissions {{ {rule} }}");
+            }
+        });
+        let cluster = plan.start();
+        let (mut owner, mut worker) = (cluster.client(0), cluster.client(1));
+        owner.js_ok("STREAM.CREATE.S", r#"{"name":"S"}"#);
+        for name in ["secret", "open"] {
+            let config = json!({"durable_name": name, "ack_policy": "explicit"});
+            let request = json!({"stream_name": "S", "config": config});
+            owner.js_ok(&format!("CONSUMER.CREATE.S.{name}"), request);
+        }
+        owner.store("S", 1, "job");
+        worker.subscribe("_INBOX.secret");
+        let job = poll(|| {
+            worker.publish_with_reply(&pull("secret"), "_INBOX.secret", "1");
+            Some(worker.request(&pull("open"), "1")).filter(|job| !job.is_no_responders())
+        });
+        let ack = job.and_then(|job| job.reply).expect("a delivery");
+        assert_eq!(worker.request(&ack, "").status(), None, "{rule}");
+        let secret = owner.js_ok("CONSUMER.INFO.S.secret", "");
+        assert_eq!(
+            (&secret["num_pending"], &secret["num_waiting"]),
+            (&json!(1), &json!(0)),
+            "{rule}"
+        );
+    }
 }
 
 #[test]

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use ringmesh_auth::account::Accounts;
 use ringmesh_base::ids::{AccountId, ShardSet};
-use ringmesh_base::subject;
+use ringmesh_base::{api, subject};
 use ringmesh_proto::route::pool_index;
 use ringmesh_proto::route_info::RouteConnect;
 use ringmesh_ring::{Time, Token};
@@ -63,11 +63,24 @@ pub struct SubjectRule {
 
 impl SubjectRule {
     /// Whether a subject, which may have wildcards, is permitted.
+    ///
+    /// A wildcard that [addresses consumers](api::addresses_consumers) is permitted if any of its
+    /// subjects is allowed. The rule is then applied to each message.
     #[must_use]
     pub fn permits(&self, filter: &[u8]) -> bool {
         let matches = |rule: &String| subject::matches(rule.as_bytes(), filter);
-        self.allow.as_ref().is_none_or(|allow| allow.iter().any(matches))
+        let allows = |rule: &String| {
+            matches(rule)
+                || (api::addresses_consumers(filter) && subject::overlap(rule.as_bytes(), filter))
+        };
+        self.allow.as_ref().is_none_or(|allow| allow.iter().any(allows))
             && !self.deny.iter().any(matches)
+    }
+
+    /// Whether a message addresses a consumer that the rule excludes.
+    #[must_use]
+    pub fn excludes_consumer(&self, subject: &[u8]) -> bool {
+        api::addresses_consumers(subject) && !self.permits(subject)
     }
 }
 
@@ -337,5 +350,9 @@ mod tests {
         check(rule(Some(&["a.>"]), &[]), "b", false);
         check(rule(Some(&["a.>"]), &["a.b"]), "a.b", false);
         check(rule(Some(&[]), &[]), "a", false);
+        check(rule(Some(&["a.b"]), &[]), "a.*", false);
+        check(rule(Some(&["$JS.ACK.S.C.>"]), &[]), "$JS.ACK.S.>", true);
+        check(rule(Some(&["$JS.ACK.S.C.>"]), &[]), "$JS.ACK.S.D.1", false);
+        check(rule(Some(&["$JS.ACK.S.C.>"]), &[]), "$JS.ACK.T.>", false);
     }
 }

@@ -18,6 +18,7 @@ use super::handle::ConsumerHandle;
 use super::{ApiResult, Request, json_response};
 use crate::bus::Destination;
 use crate::consumer::Consumer;
+use crate::consumer::acks::send_no_responders;
 use crate::consumer::config::{DeliverPolicy, PriorityPolicy};
 use crate::consumer::pull::{Pull, PullRequest};
 use crate::core::Core;
@@ -47,8 +48,16 @@ impl Streams {
         bus: &mut GatedBus<'_>,
     ) {
         let mut handle = self.consumer_handle(request);
-        // A request for a stream or consumer that does not exist gets no response from here.
-        let Ok((consumer, _, core)) = handle.get() else { return };
+        // The stream has been deleted, or has another leader, since the request was routed.
+        if handle.stream().is_err() {
+            return;
+        }
+        // A `direct` consumer is hidden from clients.
+        let found = handle.get().ok().filter(|(consumer, ..)| !consumer.config.direct);
+        let Some((consumer, _, core)) = found else {
+            let message = request.message;
+            return send_no_responders(&mut self.core, bus, message.account, message);
+        };
         let Some(reply) = &request.message.reply else { return };
         if op == JsOp::ConsumerReset {
             let result = reset(handle, request, bus);

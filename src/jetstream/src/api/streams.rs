@@ -131,7 +131,7 @@ struct Purged {
 
 impl StreamState {
     pub(crate) fn of(stream: &Stream) -> Self {
-        Self::new(&stream.messages, stream.consumers.visible())
+        Self::new(&stream.messages, stream.consumers.visible(&stream.log))
     }
 
     /// The state of a replica, which need not be the leader.

@@ -1,9 +1,9 @@
 //! Closes the consumers of streams that have stopped, a few in each turn.
 //!
-//! When a stream is deleted or loses its leadership, each consumer must unsubscribe, end its pull
-//! requests and free its memory. For 60,000 consumers that takes a third of a second, so the stream
-//! leaves its consumers here. Another stream may take the stream's slot at once, because timers and
-//! the index of unbound consumers also carry a consumer's unique id.
+//! When a stream is deleted or loses its leadership, each consumer must end its pull requests and
+//! free its memory. For 60,000 consumers that takes many turns, so the stream leaves its consumers
+//! here. Another stream may take the stream's slot at once, because timers and the index of unbound
+//! consumers also carry a consumer's unique id.
 
 use std::collections::VecDeque;
 
@@ -24,9 +24,9 @@ impl Closing {
         self.0.is_empty()
     }
 
-    /// Whether a stopped stream with the same name still has consumers.
-    pub(crate) fn has_predecessor_of(&self, log: &MessageLog) -> bool {
-        self.0.iter().any(|stream| stream.account == log.account && stream.name == log.config.name)
+    #[cfg(test)]
+    pub(crate) fn consumer_count(&self) -> usize {
+        self.0.iter().map(|stream| stream.consumers.len()).sum()
     }
 
     pub(crate) fn pop(&mut self) -> Option<StoppedStream> {
@@ -34,10 +34,16 @@ impl Closing {
     }
 }
 
+/// How fast the consumers of a stopped stream close.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pace {
+    AtOnce,
+    WithinBudget,
+}
+
 /// What is left of a stream until its last consumer has closed.
 pub(crate) struct StoppedStream {
     account: AccountId,
-    name: String,
     slot: u32,
     /// Only frees the consumers' memory. The stream may no longer write to its partition.
     partition: Partition,
@@ -51,7 +57,6 @@ impl StoppedStream {
     pub(crate) fn new(log: &MessageLog, consumers: &mut Consumers, status: &'static str) -> Self {
         Self {
             account: log.account,
-            name: log.config.name.clone(),
             slot: log.slot,
             partition: log.messages.clone(),
             consumers: consumers.take_all(),
@@ -59,9 +64,11 @@ impl StoppedStream {
         }
     }
 
-    /// Closes up to `count` consumers, and leaves any others in [`Core::closing`].
-    pub(crate) fn close(mut self, core: &mut Core, bus: &mut GatedBus<'_>, count: usize) {
-        for mut consumer in std::iter::from_fn(|| self.consumers.detach_first()).take(count) {
+    /// Closes consumers, and leaves any others in [`Core::closing`].
+    pub(crate) fn close(mut self, core: &mut Core, bus: &mut GatedBus<'_>, pace: Pace) {
+        while (pace == Pace::AtOnce || !core.is_budget_spent())
+            && let Some(mut consumer) = self.consumers.detach_first()
+        {
             let entries = consumer.pulls.waiting.len() + consumer.filters.len();
             core.spend_work(CONSUMER_VISITS + entries * MESSAGE_VISITS);
             core.unbound.remove(self.account, self.slot, &consumer);

@@ -11,6 +11,10 @@
 //!   message is never redelivered. Such a push consumer therefore sends a heartbeat at once, from
 //!   which an ordered client sees the gap.
 //!
+//! A request that waits in the backlog of a busy stream is not recorded yet. A leader that steps down
+//! ends such requests itself. If it crashes instead, the inboxes that it has inherited cover the
+//! clients that have just pulled again. So those inboxes stay recorded after their 409.
+//!
 //! The client of an ordered consumer must not get that 409. On nats-server such a consumer does not
 //! move with its stream's leader, so the Go client passes the 409 to the application as an error,
 //! and some applications exit. So its pull requests end as if they had expired, with 408 and the
@@ -24,16 +28,22 @@
 
 use std::collections::BTreeSet;
 
+use ringmesh_base::api::JsOp;
 use ringmesh_base::ids::AccountId;
+use ringmesh_routing::router::Delivered;
 use serde::{Deserialize, Serialize};
 
 use super::Consumer;
 use super::config::AckPolicy;
-use super::pull::{EXPIRED, Pull, pending_headers};
-use crate::bus::Destination;
+use super::persist::decode_definition;
+use super::pull::{EXPIRED, Pull, PullRequest, pending_headers};
+use super::table::Consumers;
+use crate::api::Request;
+use crate::bus::{Destination, Subscription};
 use crate::codec;
 use crate::core::{Core, MESSAGE_VISITS};
 use crate::operation::GatedBus;
+use crate::stream::log::MessageLog;
 use crate::stream::table::Key;
 
 /// The status of a request whose stream gets another leader.
@@ -72,6 +82,45 @@ impl Pull {
     }
 }
 
+impl Consumers {
+    /// Ends `message` with `status` if it is a pull request. The message has waited in the backlog
+    /// of a stream that now stops.
+    pub(crate) fn end_queued_pull(
+        &self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        log: &MessageLog,
+        message: &Delivered,
+        status: &str,
+    ) {
+        if !matches!(Subscription::of(message), Subscription::Consumer | Subscription::Api) {
+            return;
+        }
+        let Some((JsOp::ConsumerNext, request)) = Request::parse(message) else { return };
+        let Some(reply) = &message.reply else { return };
+        core.spend_work(MESSAGE_VISITS);
+        let to = Destination::response(log.account, reply);
+        if is_hidden(status, log.commits.is_replicated)
+            && self.is_ordered(log, request.consumer())
+            && let Ok(pull) = PullRequest::parse(request.body)
+        {
+            let headers = Pull::new(pull, reply, core.now).pending_headers();
+            core.send_status(bus, to, EXPIRED, &headers);
+        } else {
+            core.send_status(bus, to, status, "");
+        }
+    }
+
+    /// Whether the stream has an ordered consumer of this name, even if it is not loaded yet.
+    fn is_ordered(&self, log: &MessageLog, name: &str) -> bool {
+        if let Some(slot) = self.slot_of(name) {
+            return self[slot].config.is_ordered();
+        }
+        let value = log.messages.value(&Key::Consumer(name).encode()).unwrap_or_default();
+        decode_definition(name, &value).is_ok_and(|(_, config)| config.is_ordered())
+    }
+}
+
 impl Consumer {
     /// Prepares a consumer that a new leader has loaded from the stream's table, the replicated
     /// key-value map in which the former leader has recorded the inboxes.
@@ -99,17 +148,14 @@ impl Consumer {
         bus: &mut GatedBus<'_>,
         account: AccountId,
     ) {
-        if !self.inboxes.is_inherited {
+        if !std::mem::take(&mut self.inboxes.is_inherited) {
             return;
         }
         let (status, headers) = self.status_of_lost_pulls(LEADERSHIP_CHANGE);
-        for subject in std::mem::take(&mut self.inboxes).subjects {
+        for subject in &self.inboxes.subjects {
             core.spend_work(MESSAGE_VISITS);
-            let to = Destination::response(account, &subject);
+            let to = Destination::response(account, subject);
             core.send_status_when_committed(bus, to, status, &headers);
-        }
-        if let Some(persistence) = &self.persistence {
-            persistence.table.delete(&Key::Inboxes(&self.name).encode());
         }
     }
 
@@ -118,9 +164,7 @@ impl Consumer {
     pub(super) fn hides(&self, status: &str) -> bool {
         // Only a replicated stream records `largest_pull`, and only such a stream outlives a
         // shutdown.
-        let is_replicated = self.largest_pull.is_some();
-        self.config.is_ordered()
-            && (status == LEADERSHIP_CHANGE || (status == SERVER_SHUTDOWN && is_replicated))
+        self.config.is_ordered() && is_hidden(status, self.largest_pull.is_some())
     }
 
     /// The status and headers that end a pull request whose remaining message and byte counts are
@@ -176,4 +220,9 @@ impl Consumer {
             persistence.table.put(&key, &value);
         }
     }
+}
+
+/// Whether the client of an ordered consumer must not see `status`.
+fn is_hidden(status: &str, is_replicated: bool) -> bool {
+    status == LEADERSHIP_CHANGE || (status == SERVER_SHUTDOWN && is_replicated)
 }

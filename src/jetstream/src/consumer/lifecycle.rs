@@ -1,7 +1,7 @@
 //! The creation, update and deletion of a stream's consumers.
 //!
-//! `add` checks the limits and puts a consumer into its stream's table, and `open` subscribes it so
-//! that it starts to work. `delete` takes it out of the table, and `close` tells its clients.
+//! `add` checks the limits and puts a consumer into its stream's table, and `open` makes it start
+//! to work. `delete` takes it out of the table, and `close` tells its clients.
 //!
 //! A mirror or source reads this stream through a consumer that is marked `direct` or `sourcing`.
 //! The rules of work queues do not apply to such a consumer.
@@ -19,7 +19,7 @@ use super::persist::Persistence;
 use super::state::Revision;
 use super::table::Consumers;
 use super::{Consumer, StreamRef};
-use crate::bus::{Destination, Subscription};
+use crate::bus::Destination;
 use crate::core::Core;
 use crate::error::{
     ACCOUNT_MAX, ApiError, CONSUMER_NAME_IN_USE, WORKQUEUE_ACK, WORKQUEUE_DELIVER_ALL,
@@ -92,7 +92,7 @@ impl Consumers {
     }
 
     /// Adds a new consumer if the limits allow it, and returns its slot. The consumer has no
-    /// position in the stream and no subscriptions yet.
+    /// position in the stream yet, and is not open.
     pub(crate) fn add(
         &mut self,
         core: &mut Core,
@@ -130,7 +130,7 @@ impl Consumers {
     /// Opens the consumers that the stream has so far.
     pub(crate) fn open_all(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, log: &MessageLog) {
         if self.is_loading || !self.is_empty() {
-            self.subscribe_to_acks(core, bus, log);
+            self.subscribe(core, bus, log);
         }
         self.unopened = self.by_name().map(|consumer| consumer.slot).collect();
         self.open_loaded(core, bus, log);
@@ -149,7 +149,7 @@ impl Consumers {
         }
     }
 
-    /// Subscribes to the consumer's request subjects and starts push delivery if there is interest.
+    /// Starts a consumer's timer, and its push delivery if there is interest. It may be repeated.
     pub(crate) fn open(
         &mut self,
         core: &mut Core,
@@ -157,22 +157,8 @@ impl Consumers {
         log: &MessageLog,
         slot: u32,
     ) {
-        self.subscribe_to_acks(core, bus, log);
+        self.subscribe(core, bus, log);
         let consumer = &mut self[slot];
-        // If the cluster has members of another JetStream domain, requests must carry the domain
-        // prefix, which these subjects lack. A `direct` consumer always pushes, and takes no pulls.
-        if !core.options.requires_domain_prefix && !consumer.config.direct {
-            for call in ["MSG.NEXT", "RESET"] {
-                let subject =
-                    format!("$JS.API.CONSUMER.{call}.{}.{}", log.config.name, consumer.name);
-                consumer.subscriptions.extend(bus.subscribe(
-                    log.account,
-                    &subject,
-                    None,
-                    Subscription::Consumer,
-                ));
-            }
-        }
         // End the pull requests that waited at the former leader, check whether the deliver subject
         // has a subscriber (`bind`), and start the consumer's timer (`arm`).
         consumer.end_inherited_pulls(core, bus, log.account);

@@ -1,15 +1,16 @@
 //! Loads a stream's consumers from its table in steps, for a new leader or after a restart.
 //!
-//! The stream is busy meanwhile, so requests and acknowledgements wait in its backlog. But a pull
-//! request reaches that backlog only if its consumer has subscribed, and gets "no responders"
-//! otherwise. So the loader first reads all definitions, which is all that subscribing needs, and
-//! then the delivery states, which can be far larger. Last, it deletes the obsolete
-//! [pages](super::pages) that the former leader has left.
+//! The stream is busy meanwhile. It already subscribes for all its consumers, so their pull
+//! requests and acknowledgements wait in its backlog. The loader reads one consumer after the other:
+//! its definition, and then its delivery state, which can take many steps. Last, the loader deletes
+//! the obsolete [pages](super::pages) that the former leader has left.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
+
+use ringmesh_storage::Partition;
 
 use super::pages::{PageSet, Pages, Summary};
-use super::table::{CONSUMER_VISITS, CONSUMERS_AT_ONCE, Consumers};
+use super::table::{CONSUMER_VISITS, Consumers};
 use crate::codec::InvalidState;
 use crate::core::Core;
 use crate::stream::log::MessageLog;
@@ -19,10 +20,8 @@ use crate::stream::table::Key;
 pub(crate) struct Loader {
     /// The key of the last definition that was read; `None` once all have been read.
     definitions_after: Option<Vec<u8>>,
-    /// The slots of the consumers that still lack their delivery state.
-    stateless: VecDeque<u32>,
-    /// The pages of the first of those consumers, while they are being read.
-    pages: Option<Pages>,
+    /// The slot of the consumer that still lacks its delivery state, and its pages if it has any.
+    stateless: Option<(u32, Option<Pages>)>,
     /// The page sets that belong to a consumer.
     live_sets: BTreeSet<PageSet>,
     /// No page set up to this set is obsolete.
@@ -30,27 +29,14 @@ pub(crate) struct Loader {
 }
 
 impl Loader {
-    /// Reads the first definitions at once, so that the consumers of most streams subscribe
-    /// together with their stream.
-    pub(crate) fn start(
-        core: &mut Core,
-        log: &MessageLog,
-        consumers: &mut Consumers,
-    ) -> Result<Self, InvalidState> {
-        let mut loader = Self {
+    pub(crate) const fn start(consumers: &mut Consumers) -> Self {
+        consumers.is_loading = true;
+        Self {
             definitions_after: Some(Vec::new()),
-            stateless: VecDeque::new(),
-            pages: None,
+            stateless: None,
             live_sets: BTreeSet::new(),
             swept_up_to: None,
-        };
-        consumers.is_loading = true;
-        if !core.closing.has_predecessor_of(log) {
-            while consumers.len() < CONSUMERS_AT_ONCE
-                && loader.load_definition(core, log, consumers)?
-            {}
         }
-        Ok(loader)
     }
 
     /// Reads or deletes one value of the table. Returns whether the consumers are loaded.
@@ -60,8 +46,8 @@ impl Loader {
         log: &MessageLog,
         consumers: &mut Consumers,
     ) -> Result<bool, InvalidState> {
-        consumers.is_loading = self.load_definition(core, log, consumers)?
-            || self.load_state(core, log, consumers)?
+        consumers.is_loading = self.load_state(core, log, consumers)?
+            || self.load_definition(core, log, consumers)?
             || self.sweep(core, log);
         if !consumers.is_loading {
             // The former leader may not have saved its last change of the consumers to the catalog.
@@ -85,8 +71,9 @@ impl Loader {
         };
         core.spend_work(CONSUMER_VISITS + value.len() / 2);
         let slot = consumers.load_definition(core, log, name, &value)?;
-        consumers.unopened.push(slot);
-        self.stateless.push_back(slot);
+        let set = Summary::load(&log.messages, name)?.map(|summary| summary.set);
+        self.live_sets.extend(set);
+        self.stateless = Some((slot, set.map(Pages::open)));
         self.definitions_after = Some(key);
         Ok(true)
     }
@@ -98,29 +85,21 @@ impl Loader {
         log: &MessageLog,
         consumers: &mut Consumers,
     ) -> Result<bool, InvalidState> {
-        let Some(slot) = self.stateless.front() else { return Ok(false) };
+        let Some((slot, pages)) = &mut self.stateless else { return Ok(false) };
         let is_open = consumers.is_open();
         let consumer = &mut consumers[*slot];
-        if self.pages.is_none()
-            && let Some(Summary { set, .. }) = Summary::load(&log.messages, &consumer.name)?
-        {
-            self.live_sets.insert(set);
-            self.pages = Some(Pages::open(set));
-        }
-        if let Some(pages) = &mut self.pages
+        if let Some(pages) = pages
             && pages.load_next(core, &log.messages, &mut consumer.state)?
         {
             return Ok(true);
         }
-        consumer.finish_loading(core, log, self.pages.take())?;
-        // The consumer was opened without knowing its deadlines and its failed messages.
-        if is_open {
-            consumer.arm(core, log.slot);
-            if consumer.state.dead_letters.is_some() {
-                consumer.wake(core, log.slot);
-            }
+        consumer.finish_loading(core, log, pages.take())?;
+        // The stream may have opened the consumer before it knew its failed messages.
+        if is_open && consumer.state.dead_letters.is_some() {
+            consumer.wake(core, log.slot);
         }
-        self.stateless.pop_front();
+        consumers.unopened.push(*slot);
+        self.stateless = None;
         Ok(true)
     }
 
@@ -136,4 +115,11 @@ impl Loader {
         }
         true
     }
+}
+
+/// The number of consumers in a stream's table.
+pub(crate) fn stored_count(table: &Partition) -> usize {
+    let mut count = 0;
+    table.for_each(&Key::Consumer("").encode(), &mut |_, _| count += 1);
+    count
 }

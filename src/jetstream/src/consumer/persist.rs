@@ -386,7 +386,7 @@ fn name_of(config: &ConsumerConfig) -> &str {
 }
 
 /// Decodes the value of [`Key::Consumer`]: the creation time, and the configuration as JSON.
-fn decode_definition(
+pub(super) fn decode_definition(
     name: &str,
     mut value: &[u8],
 ) -> Result<(WallTime, ConsumerConfig), InvalidState> {

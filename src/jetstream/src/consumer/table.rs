@@ -24,6 +24,7 @@ use super::Consumer;
 use super::acks::stream_tokens;
 use super::config::ConsumerConfig;
 use super::held::Window;
+use super::load::stored_count;
 use super::pull::EXPIRED;
 use super::state::Revision;
 use crate::bus::{Destination, Subscription};
@@ -32,12 +33,10 @@ use crate::core::Core;
 use crate::operation::GatedBus;
 use crate::stream::config::Retention;
 use crate::stream::log::MessageLog;
+use crate::stream::table::Key;
 
 /// The cost of opening or closing a consumer, in subject visits.
 pub(crate) const CONSUMER_VISITS: usize = 160;
-/// This many consumers start and stop in the same step as their stream. Any others follow in later
-/// turns.
-pub(crate) const CONSUMERS_AT_ONCE: usize = 64;
 
 /// The consumer table of a stream.
 pub(crate) struct Consumers {
@@ -58,8 +57,8 @@ pub(crate) struct Consumers {
     /// Numbers the searches, to visit a consumer once even if several of its filters match.
     search: u64,
     seed: u64,
-    /// Subscriptions to acknowledgements and flow control, from the first consumer on.
-    ack_subscriptions: Vec<SubscriptionId>,
+    /// The subscriptions for all consumers, from the first consumer on.
+    subscriptions: Vec<SubscriptionId>,
     /// Whether we have warned that some consumers are missing from the cluster's metadata. A
     /// clustered stream keeps its durable consumers' definitions there too, as far as they fit.
     pub(super) has_omitted: bool,
@@ -67,7 +66,7 @@ pub(crate) struct Consumers {
     pub(crate) is_loading: bool,
     /// Why the loader has failed, until the stream is stopped.
     pub(crate) load_error: Option<InvalidState>,
-    /// The consumers that the loader has added in this turn. Opening them takes the bus, which a
+    /// The consumers that the loader has completed in this turn. Opening them takes the bus, which a
     /// task does not have.
     pub(super) unopened: Vec<u32>,
 }
@@ -83,7 +82,7 @@ impl Consumers {
             direct: 0,
             search: 0,
             seed,
-            ack_subscriptions: Vec::new(),
+            subscriptions: Vec::new(),
             has_omitted: false,
             is_loading: false,
             load_error: None,
@@ -114,10 +113,10 @@ impl Consumers {
         self.detach(*self.by_name.values().next()?)
     }
 
-    /// Moves all consumers to a new table. The subscriptions to acknowledgements stay here.
+    /// Moves all consumers to a new table. The subscriptions stay here.
     pub(super) fn take_all(&mut self) -> Self {
-        let ack_subscriptions = std::mem::take(&mut self.ack_subscriptions);
-        std::mem::replace(self, Self { ack_subscriptions, ..Self::new(self.seed) })
+        let subscriptions = std::mem::take(&mut self.subscriptions);
+        std::mem::replace(self, Self { subscriptions, ..Self::new(self.seed) })
     }
 
     /// Applies a validated configuration. Returns the previous filters if they have changed, and
@@ -247,7 +246,7 @@ impl Consumers {
 
     /// Whether the stream has opened its consumers, and has not unsubscribed since.
     pub(super) const fn is_open(&self) -> bool {
-        !self.ack_subscriptions.is_empty()
+        !self.subscriptions.is_empty()
     }
 
     /// All consumers, sorted by name.
@@ -285,9 +284,20 @@ impl Consumers {
             .map(|consumer| (&*consumer.name, consumer.slot))
     }
 
-    /// The number of consumers that clients can see.
-    pub(crate) fn visible(&self) -> usize {
-        self.slots.len() - self.direct
+    /// The number of consumers that clients can see, including those that are not loaded yet.
+    pub(crate) fn visible(&self, log: &MessageLog) -> usize {
+        if !self.is_loading {
+            return self.slots.len() - self.direct;
+        }
+        let count = stored_count(&log.messages);
+        log.messages.spend_work(count);
+        count
+    }
+
+    /// Whether the stream has a consumer of this name, even if it is not loaded yet.
+    pub(crate) fn contains(&self, log: &MessageLog, name: &str) -> bool {
+        self.slot_of(name).is_some()
+            || (self.is_loading && log.messages.value(&Key::Consumer(name).encode()).is_some())
     }
 }
 
@@ -365,35 +375,36 @@ impl Consumers {
         }
     }
 
-    /// Subscribes to the acknowledgements and flow control responses of all consumers. Both subject
-    /// formats are accepted, because an earlier leader may have been configured with the other
-    /// format.
-    pub(super) fn subscribe_to_acks(
-        &mut self,
-        core: &Core,
-        bus: &mut GatedBus<'_>,
-        log: &MessageLog,
-    ) {
+    /// Subscribes to the requests, acknowledgements and flow control responses of all consumers.
+    /// With a wildcard, a consumer is reachable before a new leader has loaded it.
+    pub(super) fn subscribe(&mut self, core: &Core, bus: &mut GatedBus<'_>, log: &MessageLog) {
         if self.is_open() {
             return;
         }
+        // If the cluster has members of another JetStream domain, requests must carry the domain
+        // prefix, which these subjects lack.
+        if !core.options.requires_domain_prefix {
+            for call in ["MSG.NEXT", "RESET"] {
+                let subject = format!("$JS.API.CONSUMER.{call}.{}.*", log.config.name);
+                let id = bus.subscribe(log.account, &subject, None, Subscription::Consumer);
+                self.subscriptions.extend(id);
+            }
+        }
+        // An earlier leader may have been configured with the other format.
         for format in [AckFormat::V1, AckFormat::V2] {
             let stream = stream_tokens(core, log, format);
             for (prefix, id) in
                 [("ACK", Subscription::Ack(format)), ("FC", Subscription::FlowControl(format))]
             {
                 let subject = format!("$JS.{prefix}.{stream}.>");
-                self.ack_subscriptions.extend(bus.subscribe(log.account, &subject, None, id));
+                self.subscriptions.extend(bus.subscribe(log.account, &subject, None, id));
             }
         }
     }
 
-    /// Unsubscribes from acknowledgements, and from the requests of the first consumers, because
-    /// the stream is about to stop. A pull request for another consumer waits until that consumer
-    /// [closes](super::closing).
+    /// Undoes [`subscribe`](Self::subscribe), because the stream is about to stop.
     pub(crate) fn unsubscribe(&mut self, bus: &mut GatedBus<'_>) {
-        self.ack_subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
-        self.iter_mut().take(CONSUMERS_AT_ONCE).for_each(|consumer| consumer.unsubscribe(bus));
+        self.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
     }
 
     /// Unsubscribes and [suspends](Consumer::suspend) all consumers, until they are opened again.

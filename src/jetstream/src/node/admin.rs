@@ -277,7 +277,7 @@ pub(super) fn step_down(
 ) -> ApiResult {
     let stream = ctx.streams.stream(group).ok_or(STREAM_NOT_FOUND)?;
     let is_consumer = request.op == JsOp::ConsumerStepDown;
-    if is_consumer && stream.consumers.slot_of(request.names[1]).is_none() {
+    if is_consumer && !stream.consumers.contains(&stream.log, request.names[1]) {
         return Err(CONSUMER_NOT_FOUND);
     }
     // A consumer's step-down interrupts its whole stream. An account that has only imported the
@@ -286,7 +286,8 @@ pub(super) fn step_down(
         let text = "a consumer has the leader of its stream, which only the stream's account moves";
         return Err(ApiError::new(400, 10003, text));
     }
-    let moves_others = is_consumer && stream.consumers.len() > 1;
+    let moves_others =
+        is_consumer && stream.consumers.len().max(stream.consumers.visible(&stream.log)) > 1;
     let members = ctx.node.status(group).map(|status| status.members).unwrap_or_default();
     let voters: Vec<_> =
         members.iter().filter(|peer| peer.voter).map(|voter| voter.member.node).collect();

@@ -331,7 +331,8 @@ impl Replicas {
         ctx: &Context,
     ) -> Result<Bytes, Outcome> {
         self.check_leader(group, 0, ctx)?;
-        let stream = ctx.streams.stream(group).ok_or(Outcome::Retry(None))?;
+        let stream = ctx.streams.stream(group).filter(|stream| !stream.consumers.is_loading);
+        let stream = stream.ok_or(Outcome::Retry(None))?;
         let config = serde_json::from_slice(config).map_err(|_| Outcome::Unavailable)?;
         let error = stream.consumers.check_limits(&stream.config, &config).err();
         Ok(error.and_then(|error| serde_json::to_vec(&error).ok()).unwrap_or_default().into())

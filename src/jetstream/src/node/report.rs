@@ -22,6 +22,7 @@ use super::{index, view};
 use crate::api::streams::StreamState;
 use crate::bus::MessageBus;
 use crate::consumer::Consumer;
+use crate::consumer::load::stored_count;
 use crate::json::Stamp;
 use crate::stream::config::{LEVEL, Storage};
 use crate::stream::messages::{Messages, stored_bytes};
@@ -190,7 +191,7 @@ pub(super) fn add_totals(
     report.streams_led += u64::from(leads);
     let stream = if leads { ctx.streams.stream(assignment.group) } else { None };
     report.consumers += stream
-        .map_or_else(|| consumer_count(partition), |stream| stream.consumers.visible())
+        .map_or_else(|| stored_count(partition), |stream| stream.consumers.visible(&stream.log))
         as u64;
     if let Some(account) = report.details.get_mut(&assignment.namespace) {
         *if assignment.spec.durable { &mut account.storage } else { &mut account.memory } += bytes;
@@ -255,12 +256,6 @@ fn add_status(
             .problems
             .push(JetStreamProblem { stream: Some((account.clone(), name.clone())), error });
     }
-}
-
-fn consumer_count(partition: &Partition) -> usize {
-    let mut count = 0;
-    partition.for_each(&Key::Consumer("").encode(), &mut |_, _| count += 1);
-    count
 }
 
 /// The names of the consumers in a partition's table.

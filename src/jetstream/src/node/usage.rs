@@ -58,8 +58,9 @@ impl ShardUsage {
             // Without tiered limits, all consumers count towards their stream's replica count. With
             // them, a consumer may have a tier of its own, so we must visit each. Either way,
             // `direct` consumers are internal and do not count.
-            if core.ledger.tiers(account).is_none() {
-                usage.consumers[replicas(&stream.config)] += stream.consumers.visible();
+            // The tiers of consumers are unknown while a new leader loads them.
+            if core.ledger.tiers(account).is_none() || stream.consumers.is_loading {
+                usage.consumers[replicas(&stream.config)] += stream.consumers.visible(&stream.log);
                 continue;
             }
             core.spend_work(stream.consumers.len());

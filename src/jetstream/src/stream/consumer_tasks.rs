@@ -17,14 +17,10 @@ use crate::consumer::load::Loader;
 use crate::consumer::pages::PageSet;
 use crate::consumer::seek::Seek;
 use crate::consumer::state::{Change, Revision};
-use crate::consumer::table::{CONSUMER_VISITS, Consumers};
+use crate::consumer::table::Consumers;
 use crate::core::{Core, Event, MESSAGE_VISITS};
 
 pub(crate) enum ConsumerTask {
-    /// Waits until the consumers of a stopped stream with the same name have
-    /// [closed](crate::consumer::closing). If a consumer subscribed before its namesake has
-    /// unsubscribed, it would get each pull request twice.
-    AwaitPredecessor,
     Load(Box<Loader>),
     /// From `slot` on, drops each consumer's state of messages that are gone, and recomputes its
     /// `num_pending`.
@@ -71,10 +67,6 @@ impl ConsumerTask {
         core.spend_work(1);
         let Contents { log, consumers, .. } = contents;
         match self {
-            Self::AwaitPredecessor => {
-                core.spend_work(CONSUMER_VISITS);
-                Ok(!core.closing.has_predecessor_of(log))
-            }
             // The stream must serve nothing until the node has stopped it.
             Self::Load(_) if consumers.load_error.is_some() => Err(Pending::UNSPECIFIED),
             Self::Load(loader) => loader.step(core, log, consumers).map_err(|error| {

@@ -243,7 +243,7 @@ impl Stream {
         Runner::new(contents, tasks)
     }
 
-    /// Loads the sources and the first consumers, and starts the tasks that load the rest.
+    /// Loads the sources, and starts the tasks that load the rest.
     pub(crate) fn load(&mut self, core: &mut Core) -> Result<(), InvalidState> {
         let table: Partition = self.log.messages.clone();
         let mut entries = Vec::new();
@@ -261,7 +261,7 @@ impl Stream {
                 Some(_) | None => return Err(InvalidState::UnknownKey),
             }
         }
-        let loader = Loader::start(core, &self.log, &mut self.consumers)?;
+        let loader = Loader::start(&mut self.consumers);
         self.runner().start_consumer_task(core, ConsumerTask::Load(Box::new(loader)));
         // `Intents` lists the bulk removals, such as purges, that an earlier leader has not
         // finished.

@@ -1,8 +1,10 @@
 //! The clients of a consumer continue at once after its leader has crashed.
 
+use ringmesh_base::subject;
 use ringmesh_storage::Health;
 
 use super::*;
+use crate::stream::Stream;
 use crate::streams::Stop;
 
 fn watcher() -> Server {
@@ -89,7 +91,59 @@ fn the_successor_ends_long_pull_requests() {
     assert!(sent.len() <= 10, "the subjects of ended requests accumulate: {}", sent.len());
     let status = sent.iter().find(|sent| sent.subject == format!("in.pull.{waiting}")).unwrap();
     assert!(status.body.contains("409 Leadership Change"));
-    assert_eq!(fail_over(server).take_sent("in.pull."), []);
+    // The client may have pulled again with the same inbox, and that request may be lost too.
+    assert_eq!(fail_over(server).take_sent("in.pull."), sent);
+}
+
+/// A new leader that has yet to load most of its consumers, the last of which are the durable `Y`
+/// and the ordered `Z`.
+fn loading_leader() -> Server {
+    let mut server = Server::replicated();
+    for name in ["A", "B", "C", "D", "E", "F", "Y"] {
+        server.consumer(name, &json!({}));
+    }
+    let config = json!({"name": "Z", "ack_policy": "none", "mem_storage": true, "num_replicas": 1});
+    server.call("CONSUMER.CREATE.S.Z", &json!({"stream_name": "S", "config": config}));
+    server.publish(["s.a"]);
+    server.process.jetstream.core.visits_max = 1;
+    server.process.reload(0);
+    assert_eq!(server.process.jetstream.streams[0].consumers.slot_of("Y"), None);
+    server
+}
+
+#[test]
+fn a_leader_that_loads_knows_all_its_consumers() {
+    let mut server = loading_leader();
+    let Stream { consumers, log, .. } = &server.process.jetstream.streams[0];
+    assert_eq!(consumers.visible(log), 8);
+    assert_eq!(
+        ["A", "Y", "missing"].map(|name| consumers.contains(log, name)),
+        [true, true, false]
+    );
+    let filters = server.process.bus.subscriptions.iter().flatten();
+    let pull = b"$JS.API.CONSUMER.MSG.NEXT.S.Y";
+    assert_eq!(filters.filter(|(filter, _)| subject::matches(filter, pull)).count(), 1);
+    server.request("CONSUMER.MSG.NEXT.S.missing", &json!(1));
+    server.request("CONSUMER.MSG.NEXT.S.Y", &json!(1));
+    server.run_until_idle();
+    let sent = server.take_sent("in.pull.");
+    assert_eq!(sent.iter().filter_map(Sent::delivery).collect::<Vec<_>>(), [(1, 1)]);
+    assert_eq!(sent.iter().filter(|sent| sent.body.starts_with("NATS/1.0 503")).count(), 1);
+}
+
+#[test]
+fn a_leader_that_steps_down_while_it_loads_ends_the_queued_pulls() {
+    for (consumer, status) in [
+        ("Y", "409 Leadership Change"),
+        ("Z", "408 Request Timeout\r\nNats-Pending-Messages: 7\r\n"),
+    ] {
+        let mut server = loading_leader();
+        server.request(&format!("CONSUMER.MSG.NEXT.S.{consumer}"), &json!(7));
+        let Process { jetstream, bus, .. } = &mut server.process;
+        jetstream.stop(jetstream.streams[0].group, Stop::LeadershipChange, bus);
+        let sent = server.take_sent("in.pull.");
+        assert!(sent.len() == 1 && sent[0].body.contains(status), "{consumer}: {sent:?}");
+    }
 }
 
 /// A stream with an ordered consumer, and its request for 7 messages and 5,000 bytes.

@@ -13,9 +13,9 @@ const HOUR: u64 = 3600 * SECOND;
 /// A state with this many messages is stored in pages.
 const PAGED: u64 = 4500;
 
-/// What a turn may change: pending messages, subscriptions, and bytes of the log. These are
-/// observed from outside, so a loop that forgets to report its work exceeds them too.
-const TURN_MAX: [usize; 3] = [5200, 520, 200_000];
+/// What a turn may change: pending messages, consumers, and bytes of the log. These are observed
+/// from outside, so a loop that forgets to report its work exceeds them too.
+const TURN_MAX: [usize; 3] = [5200, 260, 200_000];
 
 impl Server {
     /// A server whose push consumer `C` has `count` pending messages, each on its own subject.
@@ -35,10 +35,11 @@ impl Server {
 
     /// The figures that [`TURN_MAX`] bounds.
     fn counts(&self) -> [usize; 3] {
-        let Process { jetstream, bus, logged_bytes, .. } = &self.process;
+        let Process { jetstream, logged_bytes, .. } = &self.process;
         let consumers = jetstream.iter().flat_map(|stream| stream.consumers.iter());
         let pending = consumers.map(|consumer| consumer.state.pending_count()).sum();
-        [pending, bus.subscriptions.iter().flatten().count(), *logged_bytes]
+        let open: usize = jetstream.iter().map(|stream| stream.consumers.len()).sum();
+        [pending, open + jetstream.core.closing.consumer_count(), *logged_bytes]
     }
 
     /// Calls `start`, and runs until the server is idle. Checks `start` and each turn.
@@ -129,9 +130,8 @@ fn no_turn_grows_with_the_number_of_consumers() {
             server.request(&format!("CONSUMER.CREATE.S.{name}"), &request);
         }
         server.run_until_idle();
-        let subscriptions = server.counts()[1];
         let mut server = server.restart_in_bounded_turns();
-        assert_eq!(server.counts()[1], subscriptions);
+        assert_eq!(server.counts()[1], count);
 
         // The successor has the same slot and the same name as the deleted stream.
         let last = format!("c{:03}", count - 1);
@@ -141,11 +141,9 @@ fn no_turn_grows_with_the_number_of_consumers() {
             server.request("STREAM.CREATE.S", &Server::stream_config(&json!({})));
             let request = Server::consumer_request(&last, &json!({}));
             server.request(&format!("CONSUMER.CREATE.S.{last}"), &request);
-            let subscriptions = server.process.bus.subscriptions.iter().flatten();
-            assert_eq!(subscriptions.filter(|(to, _)| to.ends_with(last.as_bytes())).count(), 2);
         });
         assert!(server.take_sent("in.pull.")[0].body.contains("409 Consumer Deleted"));
-        assert_eq!(server.counts()[1], subscriptions - 2 * (count - 1));
+        assert_eq!(server.counts()[1], 1);
     }
 }
 

@@ -124,7 +124,7 @@ fn start_lists_are_charged_until_they_are_delivered() {
         let config = json!({"deliver_policy": "last_per_subject", "filter_subject": "S"});
         let request = json!({"stream_name": "S", "config": config}).to_string();
         process.send(&format!("$JS.API.CONSUMER.CREATE.S.{name}"), &request);
-        process.jetstream.streams[0].consumers.visible()
+        process.jetstream.streams[0].consumers.len()
     };
     assert_eq!([create(&mut process, "D"), create(&mut process, "E")], [2, 2]);
     process.send("$JS.API.CONSUMER.MSG.NEXT.S.D", "1");

@@ -45,7 +45,7 @@ pub enum JetStreamSubscription {
     Ack(AckFormat),
     /// Flow control responses in this format.
     FlowControl(AckFormat),
-    /// Pull and reset requests to one consumer.
+    /// Pull and reset requests to the consumers of one stream.
     Consumer,
     /// Direct gets on one stream.
     DirectGet,

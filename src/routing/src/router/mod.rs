@@ -49,6 +49,7 @@ use foldhash::quality::FixedState;
 use hashbrown::HashMap;
 use ringmesh_auth::account::Accounts;
 use ringmesh_auth::permissions::{Permissions, Principal};
+use ringmesh_base::api;
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
 use ringmesh_base::slot_index::SlotIndex;
 use ringmesh_base::subject::{self, Name, Subject};
@@ -471,6 +472,8 @@ pub struct Router {
     new_interest: Option<interest::NewInterest>,
     /// Filters that route permissions deny for export.
     export_deny: Vec<String>,
+    /// Filters that route permissions allow for export; `None` allows everything.
+    export_allow: Option<Vec<String>>,
     /// The random source for picking members of queue groups.
     random: fastrand::Rng,
     /// The load of queue group members, and the statistics of their groups.
@@ -513,6 +516,7 @@ impl Router {
             replies: Replies::new(seed),
             new_interest: None,
             export_deny: Vec::new(),
+            export_allow: None,
             random: fastrand::Rng::with_seed(seed),
             balancer: Balancer::new(seed),
             refused: Vec::new(),
@@ -548,10 +552,24 @@ impl Router {
         }
     }
 
+    /// Sets the subjects that route permissions allow for export. Only the messages that
+    /// [address consumers](api::addresses_consumers) are checked against the list. For any other
+    /// message, it is enough that routes filter interest.
+    pub fn set_export_allow(&mut self, filters: Option<&[String]>) {
+        if self.export_allow.as_deref() != filters {
+            self.export_allow = filters.map(<[String]>::to_vec);
+            self.sublists.invalidate();
+        }
+    }
+
     /// Whether a subject is denied for export to routes.
     #[inline]
     fn skips_routes(&self, subject: &[u8]) -> bool {
-        self.export_deny.iter().any(|filter| subject::matches(filter.as_bytes(), subject))
+        let matches = |filter: &String| subject::matches(filter.as_bytes(), subject);
+        self.export_deny.iter().any(matches)
+            || self.export_allow.as_ref().is_some_and(|allow| {
+                api::addresses_consumers(subject) && !allow.iter().any(matches)
+            })
     }
 
     /// The accounts.

@@ -7,6 +7,7 @@
 
 use ringmesh_auth::permissions::Rule;
 use ringmesh_auth::permissions::namespace::Namespace;
+use ringmesh_base::api;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::subject::{self, Name};
 use ringmesh_conn::Policy;
@@ -32,6 +33,10 @@ impl RouteDriver<'_> {
         }
         let Some(account) = account_of(self.cx, self.conns, slot, routed.account) else { return };
         self.telemetry.accounts.of(account).from_routes.count(1, routed.size.into());
+        // The peer knows only our interest in all consumers of a stream.
+        if self.cx.options.routes.import.excludes_consumer(routed.subject) {
+            return;
+        }
         let groups = routed.queues.raw();
         let leaf_cluster = routed.origin.and_then(|name| Name::new(name).ok());
         // A Ringmesh peer names fence groups in its messages. A nats-server does not, so its
@@ -58,7 +63,9 @@ impl RouteDriver<'_> {
             has_gateway_prefix(routed.subject) || routed.reply.is_some_and(has_gateway_prefix);
         let is_ordinary = routed.header_len.is_none() && !routed.has_queue_list && !crosses;
         let account = account_of(self.cx, self.conns, slot, routed.account).filter(|account| {
-            is_ordinary && Namespace::of(*account, routed.subject) != Namespace::Replication
+            is_ordinary
+                && !api::addresses_consumers(routed.subject)
+                && Namespace::of(*account, routed.subject) != Namespace::Replication
         });
         self.conns.cache_line(self.cx, slot, line, routed.size, account);
     }
