@@ -176,6 +176,18 @@ impl Router {
         self.load.excess_work = matching.saturating_sub(delivering);
     }
 
+    /// The clients of this shard that have a plain subscription which matches a subject.
+    pub fn clients_of(&mut self, account: AccountId, subject: &[u8]) -> Vec<ConnSlot> {
+        let mut slots = Vec::new();
+        for member in &self.sublists[account].matches(subject).plain {
+            let subscription = self.subscriptions.get(member.id.index());
+            if let Some(Owner::Client(slot)) = subscription.map(|subscription| subscription.owner) {
+                slots.push(slot);
+            }
+        }
+        slots
+    }
+
     /// The sid of a client's plain subscription that matches a subject.
     pub fn own_sid(&mut self, account: AccountId, subject: &[u8], slot: ConnSlot) -> Option<&[u8]> {
         let matches = self.sublists[account].matches(subject);

@@ -188,13 +188,24 @@ fn nak_delivery(pipeline: &mut Pipeline<'_>, account: AccountId, subject: Box<[u
 /// Returns a stored message to its consumer if the client disconnected while the message was
 /// crossing shards. It would otherwise be redelivered only after `ack_wait`.
 pub(crate) fn on_undelivered(pipeline: &mut Pipeline<'_>, message: &Message<'_>) {
-    // Do so only if the subscription is gone. If it still exists, the consumer would redeliver the
-    // message at once, fail again, and loop.
-    if message.subject.starts_with(b"$MQTT.")
-        && let (_, Some(ack)) = message.subject.delivered_as(message.reply)
-        && !pipeline.routing.router.has_subscription_to(message.account, message.subject, None)
-    {
-        nak_delivery(pipeline, message.account, ack.as_bytes().into());
+    if !message.subject.starts_with(b"$MQTT.") {
+        return;
+    }
+    let (_, Some(ack)) = message.subject.delivered_as(message.reply) else { return };
+    let (account, router) = (message.account, &mut pipeline.routing.router);
+    if !router.has_subscription_to(account, message.subject, None) {
+        return nak_delivery(pipeline, account, ack.as_bytes().into());
+    }
+    // While the subscription exists, the consumer would redeliver the message at once, fail again,
+    // and loop. If its connection has closed, the NAK can wait for its removal.
+    let is_closed =
+        |slot: &ConnSlot| pipeline.conns.links.at(*slot).is_some_and(|link| link.is_tearing_down);
+    if let Some(slot) = router.clients_of(account, message.subject).into_iter().find(is_closed) {
+        pipeline.services.mqtt.hold_naks(
+            slot,
+            account,
+            Request::nak(account, ack.as_bytes().into()),
+        );
     }
 }
 

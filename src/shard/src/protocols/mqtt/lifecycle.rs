@@ -150,11 +150,7 @@ pub(crate) fn detach_session(closer: &mut Closer<'_>, slot: ConnSlot) {
     if let Some(mut closed) = closed {
         closed.will =
             closed.will.and_then(|will| authorize_will(&mut closer.authorizer(), slot, will));
-        let naks = std::mem::take(&mut closed.naks);
-        if !naks.is_empty() {
-            let rest = Disconnected { account, will: None, naks, jobs: Vec::new(), remains: None };
-            closer.services.mqtt.held_naks.insert(slot, rest);
-        }
+        closer.services.mqtt.hold_naks(slot, account, std::mem::take(&mut closed.naks));
         closer.services.mqtt.disconnected.push(closed);
     }
 }

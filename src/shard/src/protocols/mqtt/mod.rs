@@ -84,6 +84,25 @@ impl MqttState {
         }
     }
 
+    /// Keeps NAKs until the closed connection in `slot` [has no subscriptions](on_torn_down).
+    fn hold_naks(
+        &mut self,
+        slot: ConnSlot,
+        account: AccountId,
+        naks: impl IntoIterator<Item = ringmesh_mqtt::Request<'static>>,
+    ) {
+        let empty = || Disconnected {
+            account,
+            will: None,
+            naks: Vec::new(),
+            jobs: Vec::new(),
+            remains: None,
+        };
+        for nak in naks {
+            self.held_naks.entry(slot).or_insert_with(empty).naks.push(nak);
+        }
+    }
+
     /// Takes JetStream's responses to MQTT out of `inbox`, for the end of the turn.
     pub(crate) fn take_responses(&mut self, inbox: &mut Vec<Delivered>) {
         self.responses.extend(inbox.extract_if(.., |message| ringmesh_mqtt::is_response(message)));
