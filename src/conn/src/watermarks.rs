@@ -136,6 +136,7 @@ impl EngineOptions {
         router.marks = marks(&self.outbound);
         router.route_marks = self.server_marks();
         router.drop_for_slow = self.drop_for_slow;
+        router.load.tracks_slow_clients = self.stall_for_slow;
         router.balancer.set_policy(self.queue_balance);
         router.trace = self.trace.is_some();
         router.set_export_deny(&self.routes.export.deny);

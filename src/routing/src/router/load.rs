@@ -11,6 +11,8 @@
 //! A recipient is *slow* while it has a backlog that its socket does not take. A link to a server
 //! sheds messages only as a last resort.
 
+use std::collections::BTreeMap;
+
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_proto::route::Recipients;
 use ringmesh_ring::Time;
@@ -33,6 +35,9 @@ pub struct RecipientLoad {
     pub healthy: Vec<(ConnSlot, AccountId)>,
     /// The lagging recipient that is closest to overflowing.
     slowest: Option<Slowest>,
+    /// Whether to record every slow client (`stall_for_slow_consumers`). Never cleared.
+    pub tracks_slow_clients: bool,
+    slow_clients: BTreeMap<ConnSlot, Slowest>,
     /// Some lagging recipient has room for more messages at the moment.
     has_room: bool,
     /// A stream that keeps up has received a message.
@@ -76,6 +81,16 @@ struct Slowest {
     pending_bytes: usize,
 }
 
+impl Slowest {
+    fn addition(self, links: &LinkTable) -> Option<Addition> {
+        let Self { slot, account, out_msgs, pending_bytes, .. } = self;
+        let link = links.at(slot)?;
+        let messages = link.out_msgs.saturating_sub(out_msgs);
+        let bytes = link.pending_of(account).saturating_sub(pending_bytes);
+        Some(Addition { slot, account, messages, bytes, is_imported: false })
+    }
+}
+
 impl RecipientLoad {
     /// Starts over, for another publisher.
     pub fn clear(&mut self) {
@@ -88,6 +103,9 @@ impl RecipientLoad {
     pub fn clear_recipients(&mut self) {
         self.healthy.clear();
         self.slowest = None;
+        if !self.slow_clients.is_empty() {
+            self.slow_clients.clear();
+        }
         self.has_room = false;
         self.has_stored = false;
         self.to_servers.clear();
@@ -121,11 +139,12 @@ impl RecipientLoad {
     /// What the publisher has added to the lagging recipient that is closest to overflowing.
     #[must_use]
     pub fn to_slowest(&self, links: &LinkTable) -> Option<Addition> {
-        let Slowest { slot, account, out_msgs, pending_bytes, .. } = self.slowest?;
-        let link = links.at(slot)?;
-        let messages = link.out_msgs.saturating_sub(out_msgs);
-        let bytes = link.pending_of(account).saturating_sub(pending_bytes);
-        Some(Addition { slot, account, messages, bytes, is_imported: false })
+        self.slowest?.addition(links)
+    }
+
+    /// What the publisher has added to each slow client, if `tracks_slow_clients` is set.
+    pub fn to_slow_clients(&self, links: &LinkTable) -> impl Iterator<Item = Addition> {
+        self.slow_clients.values().filter_map(move |client| client.addition(links))
     }
 
     /// Records a delivery, before it is queued. `is_slow` is the result of [`Link::is_slow`].
@@ -156,15 +175,16 @@ impl RecipientLoad {
             Recipients::Lag => 2 * pending_bytes / BACKLOG_STEP_BYTES,
             Recipients::Full => usize::MAX,
         };
+        let before = Slowest { slot, account, urgency, out_msgs: link.out_msgs, pending_bytes };
+        if self.tracks_slow_clients && is_slow && !link.leads_to_server() {
+            self.slow_clients.entry(slot).or_insert(before);
+        }
         match &mut self.slowest {
             Some(known) if (known.slot, known.account) == (slot, account) => {
                 known.urgency = urgency
             }
             Some(known) if known.urgency >= urgency => {}
-            Some(_) | None => {
-                let out_msgs = link.out_msgs;
-                self.slowest = Some(Slowest { slot, account, urgency, out_msgs, pending_bytes });
-            }
+            Some(_) | None => self.slowest = Some(before),
         }
     }
 

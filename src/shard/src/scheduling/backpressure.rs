@@ -170,10 +170,10 @@ impl Backpressure {
             self.feeds.entry(publisher).record(load, shards, queues);
             if let Some(added) = load.to_slowest(queues.links) {
                 self.stalls.charge((publisher, source), HoldCause::Slowest, &added, queues);
-                if queues.options.stall_for_slow && queues.is_client(added.slot) {
-                    let cause = HoldCause::Link(added.slot, added.account);
-                    self.stalls.charge((publisher, source), cause, &added, queues);
-                }
+            }
+            for added in load.to_slow_clients(queues.links) {
+                let cause = HoldCause::Link(added.slot, added.account);
+                self.stalls.charge((publisher, source), cause, &added, queues);
             }
         }
         for added in &load.to_servers {

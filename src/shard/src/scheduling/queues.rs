@@ -72,11 +72,6 @@ impl<'a> Queues<'a> {
         link.filter(|link| link.closing == Closing::No && self.links.is_live(token))
     }
 
-    /// Whether a connection leads to a client rather than to a server.
-    pub(super) fn is_client(&self, slot: ConnSlot) -> bool {
-        self.links.at(slot).is_some_and(|link| !link.leads_to_server())
-    }
-
     /// Whether a recipient of an account's messages keeps up.
     pub(super) fn keeps_up(&self, token: Token, account: AccountId) -> bool {
         self.open_link(token).is_some_and(|link| {
@@ -135,16 +130,17 @@ impl<'a> Queues<'a> {
 
     /// The pressure of a client on all that feed it, with `stall_for_slow_consumers`.
     ///
-    /// The rule is the same as for a link. But a client is closed at its limit, so its publishers must stop
-    /// early enough to leave room for the messages that are already on their way.
+    /// The rule is the same as for a link. But a client is closed at its limit, so its publishers
+    /// must stop early enough to leave room for the messages that are already on their way.
     fn of_client(&self, link: &Link, source: Source) -> Pressure {
         let marks = self.options.marks_of(link);
         let pending = link.queue.pending_bytes();
-        let limit = match source {
+        let limit = if source == Source::Server {
             // The other server may have a full queue for us: 48 MiB by default, which leaves 16.
-            Source::Server => marks.max - marks.pause,
-            // Publishers have been slowed since `pause`, so little is on its way: 56 MiB by default.
-            Source::Client | Source::Internal => marks.pause.midpoint(marks.max),
+            marks.max - marks.pause
+        } else {
+            // Publishers are slowed from `pause` on, so little is on its way: 56 MiB by default.
+            marks.pause.midpoint(marks.max)
         };
         let lacks_memory = is_near(self.memory_used(), self.options.max_pending_total);
         if pending >= limit || (lacks_memory && pending > marks.high_water) {
