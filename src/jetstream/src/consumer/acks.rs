@@ -174,8 +174,8 @@ pub(crate) fn confirmation(ack: &Delivered, redelivered_up_to: Option<u64>) -> C
     }
 }
 
-/// Answers a request or an acknowledgement that no consumer takes with "no responders". The stream's
-/// wildcard has matched it, so the client's own server cannot tell, and the client would time out.
+/// Answers a request or an acknowledgement that no consumer takes with "no responders". The
+/// stream's wildcard has matched it, so the client's own server cannot tell that.
 pub(crate) fn send_no_responders(
     core: &mut Core,
     bus: &mut GatedBus<'_>,

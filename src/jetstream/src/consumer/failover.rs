@@ -11,9 +11,9 @@
 //!   message is never redelivered. Such a push consumer therefore sends a heartbeat at once, from
 //!   which an ordered client sees the gap.
 //!
-//! A request that waits in the backlog of a busy stream is not recorded yet. A leader that steps down
-//! ends such requests itself. If it crashes instead, the inboxes that it has inherited cover the
-//! clients that have just pulled again. So those inboxes stay recorded after their 409.
+//! A request that waits in the backlog of a busy stream is not recorded yet. A leader that steps
+//! down ends such requests itself. If it crashes instead, the inboxes that it has inherited cover
+//! the clients that have just pulled again. So those inboxes stay recorded after their 409.
 //!
 //! The client of an ordered consumer must not get that 409. On nats-server such a consumer does not
 //! move with its stream's leader, so the Go client passes the 409 to the application as an error,

@@ -1,9 +1,9 @@
 //! Loads a stream's consumers from its table in steps, for a new leader or after a restart.
 //!
 //! The stream is busy meanwhile. It already subscribes for all its consumers, so their pull
-//! requests and acknowledgements wait in its backlog. The loader reads one consumer after the other:
-//! its definition, and then its delivery state, which can take many steps. Last, the loader deletes
-//! the obsolete [pages](super::pages) that the former leader has left.
+//! requests and acknowledgements wait in its backlog. The loader reads one consumer at a time: its
+//! definition, and then its delivery state, which can take many steps. Last, the loader deletes the
+//! obsolete [pages](super::pages) that the former leader has left.
 
 use std::collections::BTreeSet;
 

@@ -66,8 +66,8 @@ pub(crate) struct Consumers {
     pub(crate) is_loading: bool,
     /// Why the loader has failed, until the stream is stopped.
     pub(crate) load_error: Option<InvalidState>,
-    /// The consumers that the loader has completed in this turn. Opening them takes the bus, which a
-    /// task does not have.
+    /// The consumers that the loader has completed in this turn. Opening them takes the bus, which
+    /// a task does not have.
     pub(super) unopened: Vec<u32>,
 }
 

@@ -661,7 +661,7 @@ impl JetStream {
     /// while the store is not writable, because the wait might never end there.
     #[must_use]
     pub fn is_recovered(&self) -> bool {
-        // Until the consumers are loaded, monitoring omits them, and one may turn out to be invalid.
+        // Until the consumers are loaded, monitoring omits them, and one may prove invalid.
         let streams = &self.ctx.streams;
         let is_loading = !self.is_clustered() && streams.is_loading_consumers();
         // A full disk can pause all tasks, and with them the loading.
