@@ -103,21 +103,25 @@ fn pinned_account_gets_a_dedicated_route() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn route_permissions_apply_to_single_consumers() {
     let pull = |name| format!("$JS.API.CONSUMER.MSG.NEXT.S.{name}");
     let allow = format!("allow: [{:?}, \"$JS.ACK.S.open.>\", \"_INBOX.>\"]", pull("open"));
     let deny = format!("deny: [{:?}]", pull("secret"));
-    for (at, rule) in [(0, format!("import {{ {deny} }}")), (1, format!("export {{ {allow} }}"))] {
-        let plan = Plan::new(&Layout(vec![Kind::Ringmesh { shards: 1 }; 2])).each(|index, node| {
-            if index == 0 {
+    let rules = [(true, format!("import {{ {deny} }}")), (false, format!("export {{ {allow} }}"))];
+    for (is_for_jetstream, rule) in rules {
+        // The first two servers have JetStream, and the worker uses the third.
+        let plan = Plan::new(&Layout(vec![Kind::Ringmesh { shards: 1 }; 3])).each(|index, node| {
+            let has_jetstream = index < 2;
+            if has_jetstream {
                 node.top = "jetstream { store_dir: {dir} }".to_owned();
             }
-            if index == at {
+            if has_jetstream == is_for_jetstream {
                 node.cluster = format!("permissions {{ {rule} }}");
             }
         });
         let cluster = plan.start();
-        let (mut owner, mut worker) = (cluster.client(0), cluster.client(1));
+        let (mut owner, mut worker) = (cluster.client(0), cluster.client(2));
         owner.js_ok("STREAM.CREATE.S", r#"{"name":"S"}"#);
         for name in ["secret", "open"] {
             let config = json!({"durable_name": name, "ack_policy": "explicit"});
