@@ -89,11 +89,13 @@ pub enum CloseReason {
     SessionResumed,
     /// The connection was to resume a session that has ended, or that is not the peer's.
     UnknownSession,
+    /// A remembered address has led to a server that nothing has introduced.
+    UnexpectedServer,
 }
 
 impl CloseReason {
     /// Every reason, in order of declaration.
-    pub const ALL: [Self; 39] = [
+    pub const ALL: [Self; 40] = [
         Self::ClientClosed,
         Self::AuthenticationTimeout,
         Self::AuthenticationFailure,
@@ -133,6 +135,7 @@ impl CloseReason {
         Self::ProxyRequired,
         Self::SessionResumed,
         Self::UnknownSession,
+        Self::UnexpectedServer,
     ];
 
     /// The text that `connz` reports.
@@ -177,6 +180,7 @@ impl CloseReason {
             Self::ProxyRequired => "Proxy Required",
             Self::SessionResumed => "Session Resumed",
             Self::UnknownSession => "Unknown Session",
+            Self::UnexpectedServer => "Unexpected Server",
         }
     }
 
@@ -208,6 +212,7 @@ impl CloseReason {
             Self::NoRespondersRequiresHeaders => Some(ErrorText::NoRespondersRequiresHeaders),
             Self::UnknownSession => Some(ErrorText::UnknownSession),
             Self::ClientClosed
+            | Self::UnexpectedServer
             | Self::TlsHandshakeFailure
             | Self::SlowConsumerPendingBytes
             | Self::SlowConsumerWriteDeadline

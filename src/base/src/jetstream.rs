@@ -173,8 +173,9 @@ pub struct Peers {
     pub members: BTreeSet<String>,
     /// The names of the connected nats-server members that serve this domain's API.
     pub nats_servers: BTreeSet<String>,
-    /// Configured or discovered servers and remote clusters that are not connected.
-    pub absent: usize,
+    /// Configured or discovered servers and remote clusters that are not connected, as the log
+    /// names them.
+    pub absent: Vec<String>,
     /// The remote clusters whose gateway ends at a server with JetStream in this domain.
     pub clusters: BTreeSet<String>,
     /// This server has a `gateway` block.

@@ -151,6 +151,7 @@ impl Mesh {
                 .unconfirmed_gossip
                 .map_or(conn.last_seen, |(since, _)| since.min(conn.last_seen));
             remote.unconfirmed_gossip = Some((since, step.now));
+            remote.has_our_entries = false;
         }
         // `None` if a reload has closed the route, or if the peer is the side that redials.
         let delay = match cause {
@@ -211,12 +212,11 @@ impl Mesh {
         let Some(remote) = self.remotes.remove(id) else { return };
         step.out.push(Action::RemoteLeft { id: id.to_owned() });
         let repair = REPAIR_DELAY + jitter(&mut self.rng, REPAIR_DELAY);
-        let has_shut_down =
-            remote.shutdown_at.is_some_and(|at| step.now.since(at) < SHUTDOWN_WINDOW);
+        let has_shut_down = remote.is_lame_duck
+            || remote.shutdown_at.is_some_and(|at| step.now.since(at) < SHUTDOWN_WINDOW);
         let best = self.target_of(id);
         let head_start = self.head_start();
         let mut wanted: Vec<(TargetId, Duration)> = Vec::new();
-        let mut left = Vec::new();
         for (target_id, target) in &mut self.targets {
             if target.remote.as_deref() != Some(id) {
                 continue;
@@ -235,16 +235,10 @@ impl Mesh {
                 // A configured address keeps the default mode, in which the peer may announce us.
                 target.gossip_mode = 0;
                 wanted.push((target_id.clone(), delay.unwrap_or(head_start)));
-            } else if remote.is_lame_duck {
-                // The peer has announced that it stops, so forget its gossiped address.
-                left.push(target_id.clone());
             } else {
                 target.expires_at = step.now + GOSSIP_TARGET_TTL;
                 wanted.push((target_id.clone(), delay.unwrap_or(repair)));
             }
-        }
-        for target in left {
-            self.drop_target(&target);
         }
         for (target, delay) in wanted {
             // The peer may have several addresses. The most promising address is dialled first.
@@ -289,6 +283,11 @@ impl Mesh {
                 || (reason == CloseReason::ProtocolViolation && is_known));
         if is_permanent || cause == CloseCause::Reconfigured {
             return self.schedule_repair(&conn.remote_id, step.now);
+        }
+        // The server at a configured hostname has probably restarted. The next dial begins with a
+        // lookup, and needs no backoff: it either accepts that server or does not take place.
+        if reason == CloseReason::UnexpectedServer && key.target.is_configured() {
+            return self.schedule(key.clone(), step.now);
         }
         let has_untried_name = reason == CloseReason::TlsHandshakeFailure
             && tls_name.is_some_and(|failed| self.switch_tls_name(&key.target, failed));

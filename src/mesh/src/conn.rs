@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use ringmesh_base::ids::ConnId;
-use ringmesh_proto::route_info::{RouteConnect, RouteInfo, SubjectRules};
+use ringmesh_proto::route_info::{RouteConnect, RouteEntries, RouteInfo, SubjectRules};
 use ringmesh_ring::Time;
 use ringmesh_transport::Mode;
 
@@ -25,7 +25,8 @@ pub(super) struct Conn {
     pub(super) peer: SocketAddr,
     pub(super) role: Role,
     pub(super) stage: Stage,
-    /// The CONNECT that this server has sent, if it has dialled.
+    /// The CONNECT that this server has sent, if it has dialled. At a remembered address it is
+    /// `None` until the peer has shown its id.
     pub(super) connect: Option<Box<RouteConnect>>,
     /// The compression mode; `None` until it is negotiated.
     pub(super) compression: Option<Mode>,
@@ -33,7 +34,8 @@ pub(super) struct Conn {
     pub(super) remote_id: String,
     /// The accounts that the route carries; `None` until it is registered.
     pub(super) lane: Option<Lane>,
-    /// Whether this retries a refused dedicated route. Retries are logged at debug level.
+    /// Whether this retries a refused dedicated route, or an address that another server has taken.
+    /// Retries are logged at debug level.
     pub(super) is_retry: bool,
     /// Whether the peer's CONNECT says that it keeps the interest of each leaf node cluster
     /// separate (`lnocu` or `ln`). This applies only if the peer sends no INFO.
@@ -168,6 +170,10 @@ pub(super) struct Remote {
     /// may have been lost with a route, and was resent at `resent_at`. Cleared once a PONG confirms
     /// delivery.
     pub(super) unconfirmed_gossip: Option<(Time, Time)>,
+    /// The peer's `routes`; `None` until it has sent them, which a nats-server never does.
+    pub(super) entries: Option<RouteEntries>,
+    /// Whether the peer has been sent the current state of our `routes`.
+    pub(super) has_our_entries: bool,
     /// Whether the peer is in lame duck mode.
     pub(super) is_lame_duck: bool,
     /// When the peer announced its shutdown.

@@ -20,15 +20,17 @@ use ringmesh_proto::route;
 use ringmesh_proto::route_info::RouteInfo;
 use ringmesh_ring::Time;
 
-use super::conn::{Conn, Remote};
+use super::conn::{Conn, Remote, Role};
 use super::event::{Action, Lane};
+use super::gossip::GOSSIP_OVERRIDE;
 use super::options::RouteAuth;
 use super::retry::{Persistence, RETRY_DELAY, Retry, jitter};
 use super::state::{Mesh, Step};
 use super::target::{
-    Attempt, AttemptStage, DialKey, Endpoint, GOSSIP_TARGET_TTL, LookupStage, Target, TargetId,
-    TlsName,
+    Attempt, AttemptStage, DialKey, Endpoint, GOSSIP_TARGET_TTL, LookupStage, Seed, Target,
+    TargetId, TlsName,
 };
+use super::trust::Trust;
 
 impl Mesh {
     /// Schedules a dial for `until` or the end of the target's backoff, whichever is later. Does
@@ -40,6 +42,7 @@ impl Mesh {
             stage: AttemptStage::Waiting { until },
             is_first: !target.reached,
             tls_name: target.tls_name,
+            trust: Trust::Remembered,
         });
         if let AttemptStage::Waiting { until: planned } = &mut attempt.stage {
             *planned = until.min(*planned);
@@ -176,14 +179,20 @@ impl Mesh {
         }
         let target = TargetId::gossiped(&remote.endpoint);
         let info = remote.info.clone();
-        self.gossiped_target(&target, &info, now);
+        if let Some(target) = self.gossiped_target(&target, &info, now) {
+            target.was_gossiped = false;
+        }
     }
 
     /// Whether a configured route has the name or address of the server that `info` describes.
+    ///
+    /// The old addresses of a hostname that no longer resolves do not count. They cannot introduce
+    /// that server, so gossip has to.
     pub(super) fn is_listed(&self, info: &RouteInfo) -> bool {
         let claimed = Endpoint::claimed_by(info);
+        let resolves = |id| self.hostname_of(id).is_none_or(|name| name.failures == 0);
         self.names.keys().any(|seed| claimed.contains(&seed.endpoint))
-            || self.targets.keys().any(|id| id.is_configured_at(&claimed))
+            || self.targets.keys().any(|id| id.is_configured_at(&claimed) && resolves(id))
     }
 
     /// Gets or creates the target for a gossiped address. Returns `None` at [`TARGETS_MAX`].
@@ -258,6 +267,7 @@ impl Mesh {
         let due = self.attempts.iter().filter(|(_, attempt)| is_due(attempt.stage));
         let due: Vec<_> = due.map(|(key, _)| key.clone()).collect();
         for key in due {
+            // The failure of an earlier attempt may have dropped this attempt with its target.
             if self.is_needed(&key) {
                 self.start_attempt(&key, step);
             } else {
@@ -291,6 +301,15 @@ impl Mesh {
         let in_flight = self.attempts.values().filter(|attempt| attempt.is_in_flight()).count();
         let stage = if in_flight >= DIALS_MAX {
             AttemptStage::Waiting { until: step.now + jitter(&mut self.rng, RETRY_DELAY) }
+        } else if let Some(seed) = self.needs_lookup(&key.target, step) {
+            let name = &self.names[seed];
+            // A failed lookup is repeated by itself, and a lookup that has just ended without this
+            // address need not be.
+            if name.failures > 0 || name.resolved_at == Some(step.now) {
+                self.mark_refused(&key.target);
+                return self.attempt_failed(key.clone(), step.now);
+            }
+            AttemptStage::Resolving { lookup: self.look_up(seed, step) }
         } else {
             match key.target.endpoint.address() {
                 Some(address) => self.dial(key, address, step),
@@ -305,6 +324,14 @@ impl Mesh {
         if let Some(attempt) = self.attempts.get_mut(key) {
             attempt.stage = stage;
         }
+    }
+
+    /// The seed whose hostname must be looked up before `id` is dialled, because no server would be
+    /// accepted there otherwise.
+    fn needs_lookup<'a>(&self, id: &'a TargetId, step: &Step<'_>) -> Option<&'a Seed> {
+        let is_needed = self.trust_in(id, step) == Trust::Remembered
+            && !self.targets.get(id).is_some_and(Target::may_return);
+        id.seed.as_ref().filter(|_| is_needed)
     }
 
     fn dial(&mut self, key: &DialKey, address: SocketAddr, step: &mut Step<'_>) -> AttemptStage {
@@ -322,8 +349,10 @@ impl Mesh {
             (None, None) => 0,
         };
         let choice = target.map_or(TlsName::Seed, |target| target.tls_name);
+        let trust = self.trust_in(&key.target, step);
         if let Some(attempt) = self.attempts.get_mut(key) {
             attempt.tls_name = choice;
+            attempt.trust = trust;
         }
         let tls_name = self.tls_name_for(&key.target, choice);
         step.out.push(Action::Dial { dial, address, tls_name, shard_hint: index });
@@ -425,8 +454,14 @@ impl Mesh {
 
     /// Records which server responded at a dialled address.
     pub(super) fn record_remote(&mut self, conn: ConnId, info: &RouteInfo) {
-        let Some(key) = self.conns.get(&conn).and_then(Conn::key) else { return };
+        let role = self.conns.get_mut(&conn).map(|conn| &mut conn.role);
+        let Some(Role::Solicitor { key, gossip_mode }) = role else { return };
         if let Some(target) = self.targets.get_mut(&key.target) {
+            // `connect_retries` has introduced a successor to us. Our peers may accept only the old
+            // server at this address, so we announce the new server to them.
+            if !key.target.is_configured() && target.remote.as_ref() != Some(&info.server_id) {
+                *gossip_mode = GOSSIP_OVERRIDE;
+            }
             target.set_remote(&info.server_id);
             target.reached = true;
         }
@@ -465,6 +500,8 @@ impl Mesh {
     ) {
         let id = TargetId::gossiped(endpoint);
         let Some(target) = self.gossiped_target(&id, info, step.now) else { return };
+        target.was_gossiped = true;
+        target.name.clone_from(&info.server_name);
         target.gossip_mode = info.gossip_mode;
         target.retry = Retry::NOW;
         target.expires_at = step.now + GOSSIP_TARGET_TTL;

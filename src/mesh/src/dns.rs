@@ -4,6 +4,10 @@
 //! servers, and its records may appear one by one, as when the pods of a Kubernetes service start.
 //! So the hostname is resolved again until the result has been the same three more times. A failed
 //! dial restarts the lookups, because the server may have moved.
+//!
+//! A failed lookup keeps the old addresses, so that routes can return during a DNS outage. But only
+//! a lookup that was made for a dial can [introduce](super::trust) a server. So a dial waits for a
+//! lookup, unless it expects the server that was at its address before.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -13,7 +17,7 @@ use ringmesh_ring::Time;
 use super::event::Action;
 use super::retry::{REDIAL_JITTER, RETRY_DELAY, backoff, jitter};
 use super::state::{Mesh, Step};
-use super::target::{Endpoint, Hostname, LookupStage, Seed, Target, TargetId};
+use super::target::{AttemptStage, Endpoint, Hostname, LookupStage, Seed, Target, TargetId};
 
 impl Mesh {
     pub(super) fn add_configured_routes(&mut self, now: Time) {
@@ -29,6 +33,7 @@ impl Mesh {
             self.names.entry(seed).or_insert(Hostname {
                 since: now,
                 addresses: BTreeSet::new(),
+                resolved_at: None,
                 unchanged_lookups: 0,
                 failures: 0,
                 stage: LookupStage::Waiting { until: now },
@@ -49,7 +54,7 @@ impl Mesh {
 
     /// Whether an address is known to be this server's route listener. Any other address that leads
     /// here is dialled until a handshake reveals that.
-    fn is_own(&self, address: SocketAddr) -> bool {
+    pub(super) fn is_own(&self, address: SocketAddr) -> bool {
         address.port() == self.options.port
             && self.options.interfaces.contains(&address.ip().to_canonical())
     }
@@ -60,13 +65,29 @@ impl Mesh {
         let due = self.names.iter().filter(|(_, name)| is_due(name.stage));
         let due: Vec<_> = due.map(|(seed, _)| seed.clone()).collect();
         for seed in due {
-            let lookup = self.next_id();
-            if let Some(name) = self.names.get_mut(&seed) {
-                name.stage = LookupStage::Resolving { lookup };
-            }
-            let Endpoint { host, port } = seed.endpoint;
-            step.out.push(Action::Resolve { lookup, host, port });
+            self.look_up(&seed, step);
         }
+    }
+
+    /// Starts a lookup of a seed's hostname, unless one is in flight. Returns its id.
+    pub(super) fn look_up(&mut self, seed: &Seed, step: &mut Step<'_>) -> u64 {
+        let lookup = self.next_id();
+        let name = self.names.get_mut(seed).expect("the seed has a hostname");
+        match name.stage {
+            LookupStage::Resolving { lookup } => return lookup,
+            LookupStage::Waiting { until } if until <= step.now => {}
+            // The quick retries of a dial must not make a name look stable within a second.
+            LookupStage::Waiting { .. } | LookupStage::Stable => name.unchanged_lookups = 0,
+        }
+        name.stage = LookupStage::Resolving { lookup };
+        let Endpoint { host, port } = seed.endpoint.clone();
+        step.out.push(Action::Resolve { lookup, host, port });
+        lookup
+    }
+
+    /// The configured hostname that has resolved to a target.
+    pub(super) fn hostname_of(&self, id: &TargetId) -> Option<&Hostname> {
+        self.names.get(id.seed.as_ref()?)
     }
 
     /// Handles the result of a lookup: of a seed's hostname, or else of a hostname that another
@@ -80,7 +101,16 @@ impl Mesh {
         let resolving = LookupStage::Resolving { lookup };
         let found = self.names.iter().find(|(_, name)| name.stage == resolving);
         match found.map(|(seed, _)| seed.clone()) {
-            Some(seed) => self.name_resolved(&seed, addresses, step),
+            Some(seed) => {
+                self.name_resolved(&seed, addresses, step);
+                // Begin the dials that have waited for this lookup, and those of new addresses.
+                for attempt in self.attempts.values_mut() {
+                    if attempt.stage == (AttemptStage::Resolving { lookup }) {
+                        attempt.stage = AttemptStage::Waiting { until: step.now };
+                    }
+                }
+                self.expire_attempts(step);
+            }
             None => self.attempt_resolved(lookup, addresses, step),
         }
     }
@@ -109,6 +139,7 @@ impl Mesh {
         };
         let found: BTreeSet<_> = addresses.into_iter().take(ADDRESSES_MAX).collect();
         name.failures = 0;
+        name.resolved_at = Some(step.now);
         name.unchanged_lookups =
             if name.addresses == found { name.unchanged_lookups + 1 } else { 0 };
         name.stage = if name.unchanged_lookups >= STABLE_LOOKUPS {
@@ -122,7 +153,6 @@ impl Mesh {
         for address in found {
             self.add_configured_target(seed, address, step.now);
         }
-        self.expire_attempts(step);
     }
 
     /// Called when a target has become unreachable. Restarts the lookups of its hostname if they
@@ -134,7 +164,7 @@ impl Mesh {
             let until = now + RETRY_DELAY + jitter(&mut self.rng, REDIAL_JITTER);
             name.stage = LookupStage::Waiting { until };
         }
-        if !name.addresses.iter().any(|address| Endpoint::from(*address) == id.endpoint) {
+        if !name.has(&id.endpoint) {
             self.drop_target(id);
         }
     }

@@ -123,6 +123,9 @@ impl Mesh {
         }
         if let Some(remote) = self.remotes.get_mut(&info.server_id) {
             remote.info.ringmesh.clone_from(&info.ringmesh);
+            if let Some(entries) = info.ringmesh_entries {
+                remote.entries = Some(entries);
+            }
         }
         let Some(conn) = self.conns.get_mut(&id) else { return };
         if conn.import != info.import || conn.export != info.export {
@@ -163,8 +166,8 @@ impl Mesh {
     }
 
     /// Records a peer's shutdown event, which may arrive after its routes have closed. The peer is
-    /// then not reported as missing. A forged event is harmless, because it is ignored unless the
-    /// peer disconnects within 10 s.
+    /// then not reported as missing, and its gossiped address is forgotten. The event is ignored
+    /// unless the peer disconnects within 10 s.
     pub(super) fn handle_peer_shutdown(&mut self, id: &str, now: Time) {
         if let Some(remote) = self.remotes.get_mut(id) {
             remote.shutdown_at = Some(now);
@@ -211,8 +214,8 @@ impl Step<'_> {
 }
 
 /// The gossip mode that forces forwarding even though the peer was itself learned by gossip.
-const GOSSIP_OVERRIDE: i64 = 2;
+pub(super) const GOSSIP_OVERRIDE: i64 = 2;
 
 /// Maximum size of a forwarded INFO: ample for servers with many addresses, and well below the line
 /// limit of peers.
-const GOSSIP_BYTES_MAX: usize = 32 * 1024;
+pub(super) const GOSSIP_BYTES_MAX: usize = 32 * 1024;

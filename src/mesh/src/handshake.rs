@@ -10,6 +10,8 @@
 //!     ├── INFO ────────────────────────▶│   registers the route
 //! ```
 //!
+//! At a [remembered](super::trust) address, the solicitor sends its CONNECT only after that INFO.
+//!
 //! If the two agree on compression, they exchange another pair of INFO lines before either
 //! registers. The solicitor's is its last uncompressed line, and the acceptor's its first
 //! compressed line.
@@ -34,6 +36,7 @@ use super::event::Action;
 use super::name::{self, NameClaim, NameVerdict, RESERVED};
 use super::state::{HANDSHAKES_MAX, Mesh, Step};
 use super::target::{Attempt, AttemptStage};
+use super::trust::Trust;
 
 /// Why a handshake was rejected.
 pub(super) struct Refusal {
@@ -109,17 +112,29 @@ impl Mesh {
         };
         *attempt = Attempt { stage: AttemptStage::Handshake { conn: id }, ..*attempt };
         let key = key.clone();
-        let gossip_mode = self.targets.get(&key.target).map_or(0, |target| target.gossip_mode);
-        let auth = self.auth_for(&key.target);
-        // The peer has refused this account's dedicated route before. Keep the retries out of the
-        // normal log.
-        let is_retry = self.is_refused(&key);
+        let trust = attempt.trust;
+        let target = self.targets.get(&key.target);
+        let gossip_mode = target.map_or(0, |target| target.gossip_mode);
+        // The peer has refused this account's dedicated route before, or we have refused the server
+        // at this address. Keep the retries out of the normal log.
+        let is_retry = self.is_refused(&key)
+            || (trust == Trust::Remembered && target.is_some_and(|target| target.is_replaced));
         if is_retry {
             tracing::debug!("{peer} - rid:{rid} - Route connection created");
         } else {
             tracing::info!("{peer} - rid:{rid} - Route connection created");
         }
+        let mut conn = Conn::new(rid, peer, Role::Solicitor { key, gossip_mode });
+        conn.is_retry = is_retry;
+        self.conns.insert(id, conn);
+        if trust == Trust::Introduced {
+            self.send_connect(id, step);
+        }
+    }
 
+    /// Sends the CONNECT of a route that this server has dialled, with its credentials.
+    pub(super) fn send_connect(&mut self, id: ConnId, step: &mut Step<'_>) {
+        let auth = self.conns[&id].key().and_then(|key| self.auth_for(&key.target));
         let (user, pass) = auth.map(|auth| (auth.user, auth.password)).unwrap_or_default();
         let connect = RouteConnect {
             echo: true,
@@ -142,11 +157,7 @@ impl Mesh {
         let mut bytes = Vec::new();
         connect.encode_line(&mut bytes);
         step.out.push(Action::Send { conn: id, bytes });
-
-        let mut conn = Conn::new(rid, peer, Role::Solicitor { key, gossip_mode });
-        conn.is_retry = is_retry;
-        conn.connect = Some(Box::new(connect));
-        self.conns.insert(id, conn);
+        self.conns.get_mut(&id).expect("the route exists").connect = Some(Box::new(connect));
     }
 
     pub(super) fn handle_connect(&mut self, id: ConnId, json: &[u8], step: &mut Step<'_>) {
@@ -333,6 +344,8 @@ impl Mesh {
         if !is_token(&info.server_id) {
             return Err(Refusal::silent(CloseReason::ProtocolViolation));
         }
+        // This comes first, so that a stranger cannot make us adopt the name of its cluster.
+        self.check_identity(id, info, step)?;
         check_version(info)?;
         self.check_name_in_info(info, step)?;
         if is_acceptor && info.server_name == self.options.server_name {

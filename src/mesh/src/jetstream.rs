@@ -33,8 +33,7 @@ impl Mesh {
         Peers {
             members: names(true),
             nats_servers: names(false),
-            // The servers that are configured or discovered, but have no route.
-            absent: self.links().iter().filter(|link| link.conns.is_empty()).count(),
+            absent: self.absent_links().into_iter().map(|link| link.url).collect(),
             has_other_domains: !self.options.domain.is_empty()
                 && servers().any(|remote| !self.shares_domain(remote)),
             ..Peers::default()

@@ -15,6 +15,8 @@
 //!                                └ INFO, then S2 ▶ await INFO ──▶ registered ─ INFO, interest ▶
 //! ```
 //!
+//! At a remembered address, the solicitor sends its CONNECT only after the first INFO.
+//!
 //! Pooled routes are opened one after another: the first PONG on a route triggers the next dial.
 //! Dedicated routes for pinned accounts are dialled in parallel.
 //!
@@ -39,11 +41,13 @@
 //!   `options` and `reload` its [`MeshOptions`].
 //! - `handshake`, `register` and `close` follow a route through its life. `conn` has the state of
 //!   routes and peers, `name` negotiates the cluster name, and `accounts` pins accounts.
-//! - `dialing`, `target`, `dns` and `retry` decide which address to dial and when. `gossip` and
-//!   `gateways` spread the addresses of peers and of other clusters.
+//! - `dialing`, `target`, `dns` and `retry` decide which address to dial and when, and `trust`
+//!   which server may answer there. `gossip` and `gateways` spread the addresses of peers and of
+//!   other clusters.
 //! - `startup` decides when a starting server greets clients.
 //! - `urls`, `links` and `jetstream` derive the views for clients ([`ClientUrls`]), monitoring
-//!   ([`ServerLink`]) and the JetStream metadata group.
+//!   ([`ServerLink`]) and the JetStream metadata group. `entries` tells the last two which seeds
+//!   are missing servers.
 //!
 //! # Invariants
 //!
@@ -51,6 +55,8 @@
 //! - A peer is identified by its server id. A configured route is dialled even if a connected peer
 //!   has the same address, because a proxy can put many servers behind one address. Only this
 //!   server's own address is skipped.
+//! - An address that is only remembered leads back to a known server, or nowhere. No other server
+//!   gets our CONNECT there.
 //! - All tables stay bounded regardless of peer input.
 
 #![forbid(unsafe_code)]
@@ -60,6 +66,7 @@ mod close;
 mod conn;
 mod dialing;
 mod dns;
+mod entries;
 mod event;
 mod gateways;
 mod gossip;
@@ -75,6 +82,7 @@ mod startup;
 mod state;
 mod target;
 mod tasks;
+mod trust;
 mod urls;
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! A configured hostname has one target for each of its IP addresses. A target's `endpoint` is the
 //! address to dial, and `named()` is the host and port as they were configured or gossiped.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use ringmesh_ring::Time;
 use ringmesh_transport::Mode;
 
 use super::conn::{Conn, Remote};
+use super::entries::Census;
 use super::event::Lane;
 use super::state::Mesh;
 use super::target::{Endpoint, Target, TargetId};
@@ -23,7 +25,7 @@ use super::target::{Endpoint, Target, TargetId};
 pub struct ServerLink {
     /// The server id; empty if it has never responded.
     pub id: String,
-    /// The server's name; empty if it has never been connected.
+    /// The server's name; empty if it has never been connected or gossiped.
     pub name: String,
     /// Whether the server runs Ringmesh.
     pub ringmesh: bool,
@@ -109,15 +111,29 @@ impl Mesh {
     #[must_use]
     pub fn links(&self) -> Vec<ServerLink> {
         let connected = self.remotes.keys().map(|id| self.link(id));
-        connected.chain(self.absent_servers()).chain(self.unresolved_routes()).collect()
+        connected.chain(self.absent_links()).collect()
+    }
+
+    /// Every server that should be connected, and has no route.
+    pub(super) fn absent_links(&self) -> Vec<ServerLink> {
+        // The census is built only if some entry has not led to a member.
+        let census = LazyCell::new(|| self.census());
+        let covers = |entry: &Endpoint, has_failed| Census::covers(&census, entry, has_failed);
+        let mut links = self.absent_servers(covers);
+        links.extend(self.unresolved_routes(covers));
+        links
     }
 
     /// The servers that have an address but no route. Each is listed once: by its id or, if it has
-    /// never responded, by its URL.
-    fn absent_servers(&self) -> Vec<ServerLink> {
+    /// never responded, by its URL. `covers` is [`Census::covers`].
+    fn absent_servers(&self, covers: impl Fn(&Endpoint, bool) -> bool) -> Vec<ServerLink> {
         let mut seen = BTreeSet::new();
         let mut links = Vec::new();
         for (id, target) in self.targets.iter().filter(|(id, target)| self.is_absent(id, target)) {
+            // A server that has answered here and is gone is missing, whatever else is known.
+            if !self.is_lost(target) && covers(id.named(), target.has_refused) {
+                continue;
+            }
             if seen.insert(target.remote.as_deref().ok_or_else(|| id.named())) {
                 links.push(ServerLink {
                     id: target.remote.clone().unwrap_or_default(),
@@ -137,9 +153,9 @@ impl Mesh {
             return false;
         }
         // A server that we know only from gossip is no longer expected once it has announced its
-        // shutdown.
+        // shutdown, or is back at another address.
         if !id.is_configured() {
-            return !target.has_shut_down;
+            return !target.has_shut_down && self.is_lost(target);
         }
         // A configured address that we cannot reach may belong to a server that has dialled us
         // instead, for example through a one-way firewall. That server is not absent. But if
@@ -154,17 +170,25 @@ impl Mesh {
         !has_dialled_us && !self.is_spare_address(id, target)
     }
 
+    /// Whether a server is known to have been at a target, and is not connected.
+    fn is_lost(&self, target: &Target) -> bool {
+        self.server_behind(target).is_some_and(|server| !self.remotes.contains_key(server))
+    }
+
     /// Whether a connected peer's INFO says that it has this name or address.
     fn is_claimed(&self, endpoint: &Endpoint) -> bool {
         self.remotes.values().any(|remote| Endpoint::claimed_by(&remote.info).contains(endpoint))
     }
 
     /// The configured routes whose hostname has never had an address.
-    fn unresolved_routes(&self) -> Vec<ServerLink> {
+    fn unresolved_routes(&self, covers: impl Fn(&Endpoint, bool) -> bool) -> Vec<ServerLink> {
         let mut seen = BTreeSet::new();
         let mut links = Vec::new();
         for (seed, name) in self.names.iter().filter(|(_, name)| name.addresses.is_empty()) {
-            if !self.is_claimed(&seed.endpoint) && seen.insert(&seed.endpoint) {
+            if !self.is_claimed(&seed.endpoint)
+                && !covers(&seed.endpoint, name.failures > 0)
+                && seen.insert(&seed.endpoint)
+            {
                 let status = LinkStatus { state: LinkState::Unreached, since: name.since };
                 links.push(self.link_without_routes(&seed.endpoint, status));
             }

@@ -360,7 +360,9 @@ impl Mesh {
 
     fn apply_client_urls(&mut self, info: &RouteInfo, step: &mut Step<'_>) {
         let urls = ClientUrls::of(info).advertised(self.options.no_advertise);
-        if self.urls.add(&urls) {
+        // Leaf nodes and gateways are also told which servers listen at the URLs, so a new peer is
+        // news to them even if it shares its URL with another.
+        if self.urls.add(&urls) || !urls.leafnodes.is_empty() || !urls.gateways.is_empty() {
             step.out.push(Action::ClientUrls(self.urls.list()));
         }
         if let Some(remote) = self.remotes.get_mut(&info.server_id) {
@@ -390,6 +392,8 @@ impl Remote {
             status: None,
             joined,
             unconfirmed_gossip: None,
+            entries: None,
+            has_our_entries: false,
             is_lame_duck: false,
             shutdown_at: None,
             repair_at: None,

@@ -36,6 +36,12 @@ impl Retry {
         self.failures
     }
 
+    /// Whether the next dial is one of the first `retries` slow retries, or precedes them. With no
+    /// retries, no dial is.
+    pub(super) fn is_within(&self, retries: u32) -> bool {
+        retries > 0 && self.failures <= QUICK_RETRIES.saturating_add(retries)
+    }
+
     /// The earliest time of the next dial.
     pub(super) fn not_before(&self) -> Time {
         self.not_before

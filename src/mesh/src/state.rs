@@ -18,6 +18,7 @@ use ringmesh_ring::Time;
 use ringmesh_transport::Mode;
 
 use super::conn::{Conn, Remote, Role};
+use super::entries::OwnEntries;
 use super::event::{Action, Event};
 use super::gateways::RemoteGateways;
 use super::options::MeshOptions;
@@ -42,6 +43,7 @@ pub struct Mesh {
     pub(super) attempts: BTreeMap<DialKey, Attempt>,
     /// The configured routes that have a hostname instead of an IP address.
     pub(super) names: BTreeMap<Seed, Hostname>,
+    pub(super) entries: OwnEntries,
     /// The URLs of this server and its peers that are advertised to clients.
     pub(super) urls: KnownUrls,
     pub(super) gateways: RemoteGateways,
@@ -89,6 +91,7 @@ impl Mesh {
             targets: BTreeMap::new(),
             attempts: BTreeMap::new(),
             names: BTreeMap::new(),
+            entries: OwnEntries::default(),
             urls: KnownUrls::new(options.client_urls.clone().advertised(options.no_advertise)),
             gateways: RemoteGateways::new(),
             peer_pinned: BTreeSet::new(),
@@ -111,6 +114,11 @@ impl Mesh {
     #[must_use]
     pub fn cluster_name(&self) -> &str {
         &self.cluster.name
+    }
+
+    /// The ids of the connected peers.
+    pub fn peer_ids(&self) -> impl Iterator<Item = &str> {
+        self.remotes.keys().map(String::as_str)
     }
 
     /// Handles an event and appends the resulting actions to `out`.
@@ -157,7 +165,8 @@ impl Mesh {
     pub fn deadline(&self) -> Option<Time> {
         // A repair dials the routes that are missing to a connected peer.
         let repairs = self.remotes.values().filter_map(|remote| remote.repair_at);
-        self.dialing_deadline().into_iter().chain(repairs).chain(self.startup_deadline()).min()
+        let others = [self.dialing_deadline(), self.startup_deadline(), self.entries.announce_at];
+        repairs.chain(others.into_iter().flatten()).min()
     }
 
     /// Runs the timers that are due.
@@ -165,9 +174,14 @@ impl Mesh {
         let step = &mut Step { now, out };
         self.expire_repairs(step);
         self.expire_names(step);
+        // Forget gossiped addresses that have been unreachable for too long, and those at which
+        // nobody may answer any more: a server that has shut down never returns with the same id.
+        let retries = self.options.connect_retries;
+        self.prune_targets(|target| {
+            target.expires_at <= step.now
+                || (target.has_shut_down && !target.awaits_successor(retries))
+        });
         self.expire_attempts(step);
-        // Expire gossiped addresses that have been unreachable for too long.
-        self.prune_targets(|target| target.expires_at <= step.now);
         self.finish_step(step);
     }
 
@@ -175,6 +189,7 @@ impl Mesh {
     fn finish_step(&mut self, step: &mut Step<'_>) {
         self.update_startup(step.now);
         self.update_link_states(step.now);
+        self.update_entries(step);
         self.update_jetstream_peers(step);
     }
 
@@ -299,8 +314,11 @@ pub(super) const CAP_QUEUES_ONLY: &str = "queues-only";
 /// Capability: a message for a stream names the queue group of the leader that it was routed to.
 pub(super) const CAP_FENCES: &str = "fences";
 
+/// Capability: peers tell each other to which servers the entries of their `routes` have led.
+pub(super) const CAP_ENTRIES: &str = "entries";
+
 /// The protocol extensions that this server supports.
-const CAPS: [&str; 3] = [CAP_PICK, CAP_QUEUES_ONLY, CAP_FENCES];
+const CAPS: [&str; 4] = [CAP_PICK, CAP_QUEUES_ONLY, CAP_FENCES, CAP_ENTRIES];
 
 /// The length of nats-server's nonces.
 const NONCE_LEN: usize = 15;

@@ -17,6 +17,7 @@ use ringmesh_ring::Time;
 use super::links::{LinkState, LinkStatus};
 use super::options::RouteAuth;
 use super::retry::Retry;
+use super::trust::Trust;
 
 /// A host and a port, as configured or gossiped.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -128,13 +129,16 @@ impl TargetId {
 pub(super) struct Target {
     /// The id of the server that last responded here, or that was gossiped with this address.
     pub(super) remote: Option<String>,
-    /// The name of the server that disconnected from this address, or empty.
+    /// The name of the server that disconnected from this address, or was gossiped with it.
     pub(super) name: String,
     /// Whether the disconnected server ran Ringmesh.
     pub(super) is_ringmesh: bool,
-    /// Whether the disconnected server announced its shutdown. It is redialled but not reported as
-    /// missing.
+    /// Whether the disconnected server announced its shutdown, or was in lame duck mode.
     pub(super) has_shut_down: bool,
+    /// Whether an unknown server has answered here in place of `remote`.
+    pub(super) is_replaced: bool,
+    /// Whether a peer has announced this address, as opposed to a server that has dialled us.
+    pub(super) was_gossiped: bool,
     /// Whether the address belongs to this server.
     pub(super) is_self: bool,
     /// The gossip mode to send on the first route to this target. It tells the peer whether to
@@ -181,6 +185,8 @@ impl Target {
             name: String::new(),
             is_ringmesh: false,
             has_shut_down: false,
+            is_replaced: false,
+            was_gossiped: false,
             is_self: false,
             gossip_mode: 0,
             requires_auth: false,
@@ -199,6 +205,7 @@ impl Target {
     /// Records the server at this address. `lost_at` survives a change of server, because peers
     /// that joined since then still need to learn the address.
     pub(super) fn set_remote(&mut self, id: &str) {
+        self.is_replaced = false;
         if self.remote.as_deref() != Some(id) {
             self.remote = Some(id.to_owned());
             self.joined = None;
@@ -216,6 +223,8 @@ pub(super) struct Attempt {
     /// The target's `tls_name` when this dial began. A parallel dial may have changed the target's
     /// value since.
     pub(super) tls_name: TlsName,
+    /// Which server may answer. It is decided when the dial begins.
+    pub(super) trust: Trust,
 }
 
 /// The state of an attempt.
@@ -246,13 +255,22 @@ impl DialKey {
 pub(super) struct Hostname {
     /// When the route was configured.
     pub(super) since: Time,
-    /// The result of the last lookup.
+    /// The result of the last successful lookup.
     pub(super) addresses: BTreeSet<SocketAddr>,
+    /// When that lookup ended.
+    pub(super) resolved_at: Option<Time>,
     /// Consecutive lookups with an unchanged result.
     pub(super) unchanged_lookups: u32,
     /// Consecutive failed lookups.
     pub(super) failures: u32,
     pub(super) stage: LookupStage,
+}
+
+impl Hostname {
+    /// Whether the last successful lookup has returned this address.
+    pub(super) fn has(&self, endpoint: &Endpoint) -> bool {
+        self.addresses.iter().any(|address| Endpoint::from(*address) == *endpoint)
+    }
 }
 
 /// The lookup state of a hostname.
@@ -270,8 +288,7 @@ pub(super) enum LookupStage {
 /// we dial that server ourselves.
 pub(super) const REPAIR_DELAY: Duration = Duration::from_secs(2);
 
-/// How long an unreachable gossiped address is retried: long enough to outlast a network outage,
-/// short enough that the address is unlikely to be reassigned.
+/// How long an unreachable gossiped address is retried: long enough to outlast a network outage.
 pub(super) const GOSSIP_TARGET_TTL: Duration = Duration::from_secs(3600);
 
 /// A server's announcement of its shutdown is ignored unless the server disconnects within this

@@ -70,7 +70,7 @@ impl RouteInfo {
     /// When it is not a JSON object, or a known key has the wrong type.
     pub fn parse_gateway(json: &[u8]) -> Result<Self, RouteInfoError> {
         const SHARED: &str = "server_id server_name version proto go host port headers \
-            auth_required tls_required tls_verify max_payload ringmesh_jetstream";
+            auth_required tls_required tls_verify max_payload ringmesh_jetstream ringmesh_servers";
         parse_keys(json, |key| key.starts_with("gateway") || SHARED.split(' ').any(|k| k == key))
     }
 

@@ -235,6 +235,9 @@ pub struct LeafInfo {
     /// Where else leaf nodes can connect by WebSocket.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub ws_connect_urls: Vec<String>,
+    /// The ids of the servers that listen at those URLs; empty for nats-server.
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    pub ringmesh_servers: Vec<String>,
     /// Whether this is the second INFO, which answers CONNECT with the fields below.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub connect_info: bool,

@@ -6,6 +6,7 @@
 //!
 //! Invariant: encoding and parsing round-trip.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::de::DeserializeOwned;
@@ -150,10 +151,20 @@ pub struct RouteInfo {
     /// The server's leaf node URL, if any.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Vec::is_empty")]
     pub leafnode_urls: Vec<String>,
+    /// The ids of the servers that listen at `gateway_urls`; empty for nats-server.
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "Vec::is_empty")]
+    pub ringmesh_servers: Vec<String>,
+    /// The server's `routes`. Only an update on a registered route has them.
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
+    pub ringmesh_entries: Option<RouteEntries>,
     /// Present if the server is Ringmesh.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
     pub ringmesh: Option<Ringmesh>,
 }
+
+/// The `host:port` of each URL in a server's `routes`, with the ids of the servers to which it has
+/// led.
+pub type RouteEntries = BTreeMap<String, BTreeSet<String>>;
 
 /// Ringmesh's extension of the route INFO.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -261,8 +272,13 @@ impl RouteInfo {
     /// # Errors
     /// When it is not a JSON object, or a known key has the wrong type.
     pub fn parse(json: &[u8]) -> Result<Self, RouteInfoError> {
-        let of_gateways =
-            ["gateway_cmd_payload", "gateway_nrp", "gateway_iom", "ringmesh_jetstream"];
+        let of_gateways = [
+            "gateway_cmd_payload",
+            "gateway_nrp",
+            "gateway_iom",
+            "ringmesh_jetstream",
+            "ringmesh_servers",
+        ];
         let mut info: Self = parse_keys(json, |key| !of_gateways.contains(&key))?;
         info.lnocu |= info.ln;
         info.lnoc |= info.ln;

@@ -169,7 +169,7 @@ pub(crate) fn may_establish(peers: &Peers, catalog: &Catalog, now: Time) -> bool
 pub(crate) fn misses_peers(peers: &Peers) -> bool {
     let topology = peers.topology();
     let profiles = || peers.electable().map(|peer| &peer.profile);
-    topology.absent > 0
+    !topology.absent.is_empty()
         || !topology.peers.iter().all(|name| profiles().any(|profile| profile.name == *name))
         || !topology.clusters.iter().all(|name| profiles().any(|profile| profile.cluster == *name))
 }

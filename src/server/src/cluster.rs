@@ -37,7 +37,25 @@ pub(super) struct ClusterInfo {
     pub(super) name: String,
     /// The URLs of the cluster's servers, this server's first.
     pub(super) urls: ClientUrls,
+    /// The ids of the peers that were connected when `urls` last changed.
+    peer_ids: Vec<String>,
 }
+
+impl ClusterInfo {
+    /// The ids that are advertised with the URLs for leaf nodes and gateways, so that those can
+    /// tell a member from a stranger that has inherited its address. `own` is this server's id.
+    ///
+    /// A cluster whose ids would not fit an INFO advertises none, like nats-server.
+    pub(super) fn server_ids(&self, own: &str) -> Vec<String> {
+        if self.peer_ids.len() >= SERVER_IDS_MAX {
+            return Vec::new();
+        }
+        self.peer_ids.iter().cloned().chain([own.to_owned()]).collect()
+    }
+}
+
+/// The maximum number of advertised ids. They take 15 KiB.
+const SERVER_IDS_MAX: usize = 256;
 
 /// Work that the mesh delegates to the control loop.
 pub(super) enum Outcome {
@@ -178,7 +196,9 @@ impl Cluster {
                 None
             }
             Task::ClientUrls(urls) => {
-                self.info.borrow_mut().urls = urls;
+                let mut info = self.info.borrow_mut();
+                info.urls = urls;
+                info.peer_ids = self.mesh.borrow().peer_ids().map(str::to_owned).collect();
                 Some(Outcome::InfoChanged)
             }
             Task::ClusterName(name) => {

@@ -8,6 +8,9 @@
 //! connection to a Ringmesh server does not close at the first fault, because it can resume on a
 //! new socket. If the link stays silent, the task looks for another server of the cluster.
 //!
+//! A Ringmesh cluster advertises the ids of its servers with their URLs. Beyond `connect_retries`,
+//! no other server is accepted at a discovered URL, because addresses change hands.
+//!
 //! The module also tells JetStream which remote clusters are connected. A server with an empty
 //! store must not found a new JetStream cluster while an absent cluster may have the streams.
 
@@ -19,13 +22,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmesh_auth::{AuthConfig, AuthMethod, Authenticator, User};
+use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ShardId;
 use ringmesh_base::jetstream::Peers;
 use ringmesh_config::{GatewayOptions, Options, RouteUrl, TlsOptions};
 use ringmesh_conn::gateway::{
     GatewayEvent, GatewayRules, GatewayUrls, RemoteCluster, StreamHost, open_clusters,
 };
-use ringmesh_conn::peer::OutboundTls;
+use ringmesh_conn::peer::{ExpectedServer, OutboundTls};
 use ringmesh_conn::route::RouteCommand;
 use ringmesh_mesh::{Event, RemoteGateways};
 use ringmesh_proto::gateway_handshake::JetStreamRole;
@@ -75,6 +79,14 @@ struct Remote {
     configured: Vec<RouteUrl>,
     /// URLs discovered by gossip.
     discovered: Vec<RouteUrl>,
+    /// The servers that listened at the discovered URLs when the cluster last advertised them.
+    servers: ExpectedServer,
+    /// The discovered URLs that a third party has announced since, and that have not been dialled.
+    /// Their servers are not among `servers`.
+    announced: Vec<RouteUrl>,
+    /// The rounds of dials that have ended since the cluster last advertised its URLs; `None` if it
+    /// never has. A round ends when all URLs have failed, or when its connection closes.
+    rounds: Option<u32>,
     reports: mpsc::UnboundedSender<GatewayEvent>,
     outbound: Outbound,
     /// The last report. It outlasts the connection, or an outage of one JetStream would send its
@@ -98,13 +110,35 @@ impl Remote {
         self.configured.iter().chain(&self.discovered)
     }
 
-    /// Adds discovered URLs, or replaces them if `replace`. Returns whether they changed.
-    fn learn(&mut self, addresses: &[String], replace: bool) -> bool {
-        let before = self.discovered.clone();
-        if replace {
+    /// The addresses to gossip. Others would take a discovered URL for current, so it is left out
+    /// unless the cluster itself has advertised it, and has not been lost since.
+    fn gossip(&self) -> Vec<String> {
+        let discovered = self.discovered.iter().filter(|_| self.rounds == Some(0));
+        self.configured.iter().chain(discovered).map(RouteUrl::address).collect()
+    }
+
+    /// Which server may answer a dial of `url`.
+    fn expected_at(&self, url: &RouteUrl, connect_retries: u32) -> ExpectedServer {
+        // The first round ends with the loss of the connection, and the second is not yet a retry.
+        let is_retry =
+            |rounds: u32| connect_retries > 0 && rounds.saturating_sub(1) <= connect_retries;
+        let is_introduced = self.configured.contains(url)
+            || self.announced.contains(url)
+            || self.rounds.is_none_or(is_retry);
+        if is_introduced { ExpectedServer::Any } else { self.servers.clone() }
+    }
+
+    /// Adds discovered URLs, or replaces them if the list is complete. Returns whether the
+    /// addresses to gossip have changed.
+    fn learn(&mut self, found: &GatewayUrls) -> bool {
+        let before = (self.discovered.clone(), self.gossip());
+        if found.is_complete {
             self.discovered.clear();
+            self.announced.clear();
+            self.servers = ExpectedServer::advertised(found.servers.clone());
+            self.rounds = Some(0);
         }
-        for address in addresses {
+        for address in &found.urls {
             // Discovered URLs inherit the configured credentials.
             let url = match self.configured.first() {
                 Some(known) => known.at(address),
@@ -113,10 +147,11 @@ impl Remote {
             let Some(url) = url else { continue };
             let is_new = self.urls().all(|known| known.address() != url.address());
             if is_new && self.discovered.len() < URLS_MAX {
+                self.announced.extend((!found.is_complete).then(|| url.clone()));
                 self.discovered.push(url);
             }
         }
-        self.discovered != before
+        self.discovered != before.0 || self.gossip() != before.1
     }
 }
 
@@ -124,8 +159,8 @@ impl Gateways {
     /// The addresses to gossip.
     fn addresses(&self) -> RemoteGateways {
         let known = self.known.borrow();
-        let urls = |known: &Remote| known.urls().map(RouteUrl::address).collect();
-        known.iter().map(|(name, known)| (name.clone(), urls(known))).collect()
+        let all = known.iter().map(|(name, known)| (name.clone(), known.gossip()));
+        all.filter(|(_, urls)| !urls.is_empty()).collect()
     }
 
     /// The configured and discovered addresses of each known cluster, for monitoring.
@@ -137,6 +172,13 @@ impl Gateways {
     /// All URLs of a cluster.
     fn urls_of(&self, name: &str) -> Vec<RouteUrl> {
         self.known.borrow().get(name).into_iter().flat_map(Remote::urls).cloned().collect()
+    }
+
+    /// Records the end of a round of dials.
+    fn on_round_ended(&self, name: &str) {
+        if let Some(known) = self.known.borrow_mut().get_mut(name) {
+            known.rounds = known.rounds.map(|rounds| rounds.saturating_add(1));
+        }
     }
 
     /// Whether another implicit gateway may be added.
@@ -164,7 +206,7 @@ impl Control {
     pub(super) fn dial_gateways(self: &Rc<Self>) {
         let remotes = self.options().gateway.as_ref().map(|gateway| gateway.remotes.clone());
         for remote in remotes.into_iter().flatten() {
-            self.add_gateway(remote.name, remote.urls, &[]);
+            self.add_gateway(remote.name, remote.urls, None);
         }
         self.gossip_gateways();
     }
@@ -174,18 +216,23 @@ impl Control {
         self: &Rc<Self>,
         name: String,
         configured: Vec<RouteUrl>,
-        discovered: &[String],
+        found: Option<&GatewayUrls>,
     ) {
         let (reports, events) = mpsc::unbounded_channel();
         let is_configured = !configured.is_empty();
         let mut known = Remote {
             configured,
             discovered: Vec::new(),
+            servers: ExpectedServer::Any,
+            announced: Vec::new(),
+            rounds: None,
             reports,
             outbound: Outbound::Closed,
             stream_host: None,
         };
-        known.learn(discovered, true);
+        if let Some(found) = found {
+            known.learn(found);
+        }
         self.gateways.known.borrow_mut().insert(name.clone(), known);
         let control = Rc::clone(self);
         let shard = self.assign_shard();
@@ -219,11 +266,12 @@ impl Control {
             peers.has_gateways = true;
             // The mesh starts before the gateways are dialled, so a configured cluster may not be
             // known yet. It counts as absent.
-            peers.absent +=
-                gateway.remotes.iter().filter(|remote| !known.contains_key(&remote.name)).count();
+            let label = |name: &String| format!("gateway {name:?}");
+            let configured = gateway.remotes.iter().map(|remote| &remote.name);
+            peers.absent.extend(configured.filter(|name| !known.contains_key(*name)).map(label));
             for (name, remote) in known.iter() {
                 match remote.outbound {
-                    Outbound::Closed => peers.absent += 1,
+                    Outbound::Closed => peers.absent.push(label(name)),
                     Outbound::Registered { is_member } => {
                         peers.clusters.extend(is_member.then(|| name.clone()));
                     }
@@ -302,20 +350,21 @@ impl Control {
                 }
             }
             GatewayEvent::Discovered(list) => {
-                for GatewayUrls { name, urls, is_complete } in list.take() {
-                    self.on_gateway_gossip(&name, &urls, is_complete);
+                for found in list.take() {
+                    self.on_gateway_urls(&found);
                 }
             }
         }
     }
 
-    /// Handles gossip with all or some URLs of a cluster, and connects to it if it is new.
-    pub(super) fn on_gateway_gossip(
-        self: &Rc<Self>,
-        name: &str,
-        discovered: &[String],
-        is_complete: bool,
-    ) {
+    /// Handles the URLs of a cluster that a member of this cluster has gossiped.
+    pub(super) fn on_gateway_gossip(self: &Rc<Self>, name: String, urls: Vec<String>) {
+        self.on_gateway_urls(&GatewayUrls { name, urls, servers: Vec::new(), is_complete: false });
+    }
+
+    /// Handles all or some URLs of a cluster, and connects to it if it is new.
+    fn on_gateway_urls(self: &Rc<Self>, found: &GatewayUrls) {
+        let name = found.name.as_str();
         let options = self.options();
         let Some(gateway) = &options.gateway else {
             return tracing::error!(
@@ -328,12 +377,12 @@ impl Control {
             return;
         }
         drop(options);
-        let learn = |known: &mut Remote| known.learn(discovered, is_complete);
+        let learn = |known: &mut Remote| known.learn(found);
         let changed = self.gateways.known.borrow_mut().get_mut(name).map(learn);
         // `changed` is `None` for a cluster that is not known yet. It is `Some(false)` if the
         // gossip had nothing new, and then there is nothing to pass on.
         if changed.is_none() && self.gateways.has_capacity() {
-            self.add_gateway(name.to_owned(), Vec::new(), discovered);
+            self.add_gateway(name.to_owned(), Vec::new(), Some(found));
         } else if changed.is_none() {
             tracing::error!(
                 "Ignoring gateway {name:?}: the limit is {IMPLICIT_MAX} implicit gateways"
@@ -347,9 +396,8 @@ impl Control {
 
     /// Gossips the remote gateways to the local cluster.
     fn gossip_gateways(self: &Rc<Self>) {
-        let addresses = self.gateways.addresses();
-        if !addresses.is_empty() {
-            self.step_mesh(Some(Event::Gateways(addresses)));
+        if !self.gateways.known.borrow().is_empty() {
+            self.step_mesh(Some(Event::Gateways(self.gateways.addresses())));
         }
     }
 
@@ -372,9 +420,11 @@ impl Control {
         };
         let shared = derived.tls.gateways.as_ref().map(|(_, tls)| tls);
         let tls = derived.tls.gateway_remotes.get(name).or(shared);
+        let retries = gateway.map_or(0, |gateway| gateway.connect_retries);
         RemoteCluster {
             name: name.to_owned(),
             url: url.address(),
+            expected: self.gateways.known.borrow()[name].expected_at(url, retries),
             is_configured,
             connect: RouteConnect {
                 user,
@@ -414,7 +464,10 @@ impl Dialler {
         }
         while !self.control.is_lame_duck() {
             attempt += 1;
-            if self.dial(attempt, is_first).await {
+            let has_connected = self.dial(attempt, is_first).await;
+            self.control.gateways.on_round_ended(&self.name);
+            self.control.gossip_gateways();
+            if has_connected {
                 attempt = 0;
                 is_first = false;
                 delay = RECONNECT_DELAY;
@@ -475,19 +528,26 @@ impl Dialler {
                 tracing::debug!("Connecting to {what}");
             }
             self.send_dial(url, &urls, address, None);
-            match self.await_end().await {
-                Some(GatewayEvent::Failed { error, .. }) if is_reported => {
-                    tracing::error!("Error connecting to {what}: {error}");
-                }
-                Some(GatewayEvent::Failed { error, .. }) => {
-                    tracing::debug!("Error connecting to {what}: {error}");
-                }
+            if let Some(known) = self.control.gateways.known.borrow_mut().get_mut(&self.name) {
+                known.announced.retain(|announced| announced != url);
+            }
+            let error = match self.await_end().await {
+                Some(GatewayEvent::Failed { error, .. }) => error,
+                Some(GatewayEvent::OutboundClosed {
+                    reason: CloseReason::UnexpectedServer,
+                    ..
+                }) => "the cluster has not advertised the server at this address".to_owned(),
                 Some(GatewayEvent::OutboundClosed { reason, .. }) => {
                     self.tls_names.on_closed(url, &urls, reason);
                     self.closed_url = Some(url.address());
                     return true;
                 }
                 _ => return true,
+            };
+            if is_reported {
+                tracing::error!("Error connecting to {what}: {error}");
+            } else {
+                tracing::debug!("Error connecting to {what}: {error}");
             }
         }
         false
@@ -557,6 +617,7 @@ pub(super) fn rules(
         gateway: gateway.name.clone(),
         gateway_url: own.first().cloned().unwrap_or_default(),
         gateway_urls: if of_cluster.is_empty() { own } else { of_cluster.clone() },
+        ringmesh_servers: derived.cluster.server_ids(&info.server_id),
         ringmesh_jetstream: Some(match &options.jetstream {
             None => JetStreamRole::Disabled,
             Some(_) if !options.has_routes() => JetStreamRole::Standalone,

@@ -5,6 +5,9 @@
 //! waits and tries the next URL. For a Unix socket or a proxy, the task connects by itself, and
 //! hands the connection to the shard.
 //!
+//! A hub advertises the URLs of its cluster, and each list replaces the previous list. A Ringmesh
+//! hub also says which servers listen there, and no other server is accepted at those URLs.
+//!
 //! A connection to a Ringmesh hub has a resumable session. If the link stays silent, the task tries
 //! the other URLs meanwhile.
 //!
@@ -21,11 +24,12 @@ use std::time::Duration;
 
 use ringmesh_auth::UserKey;
 use ringmesh_auth::jwt::{self, Jwt};
+use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ShardId;
 use ringmesh_base::report::ReportRequest;
 use ringmesh_config::{LeafProxy, LeafRemote, Options, RemoteCredentials, RouteUrl};
 use ringmesh_conn::leaf::{Hub, HubEvent};
-use ringmesh_conn::peer::OutboundTls;
+use ringmesh_conn::peer::{ExpectedServer, OutboundTls};
 use ringmesh_monitor::Source as _;
 use ringmesh_proto::hub_handshake::HubConnect;
 use ringmesh_proto::leaf_handshake::ExtensionRequest;
@@ -117,6 +121,7 @@ impl Task {
             has_logged_hint: false,
             dials: 0,
             urls,
+            servers: ExpectedServer::Any,
             tls_names: TlsNames::default(),
             random,
             events,
@@ -139,6 +144,8 @@ struct Dialler {
     dials: u64,
     /// The configured and discovered URLs, rotated after each attempt.
     urls: Vec<RouteUrl>,
+    /// The servers that listened at the discovered URLs when the hub advertised them.
+    servers: ExpectedServer,
     tls_names: TlsNames,
     random: fastrand::Rng,
     events: mpsc::UnboundedReceiver<HubEvent>,
@@ -216,8 +223,8 @@ impl Dialler {
                 }
             };
             match event {
-                HubEvent::Failover { event, urls } => {
-                    self.learn(url, &urls);
+                HubEvent::Failover { event, urls, servers } => {
+                    self.learn(url, &urls, servers);
                     failover.on_event(event);
                 }
                 // The handshake is complete. `shares_domain` says that the hub has bound us to its
@@ -240,9 +247,18 @@ impl Dialler {
                         });
                     self.control.send_to(self.shard, command);
                 }
-                HubEvent::Ended { reason, reconnect_delay, urls } => {
+                // Only a discovered URL expects certain servers, so the configured URLs remain.
+                HubEvent::Ended { reason: CloseReason::UnexpectedServer, .. } => {
+                    tracing::info!(
+                        "Forgetting the discovered leafnode URL {at:?}: its server has restarted, \
+                         or another server has taken the address"
+                    );
+                    self.urls.retain(|other| other != url);
+                    return Ok(Duration::ZERO);
+                }
+                HubEvent::Ended { reason, reconnect_delay, urls, servers } => {
                     self.tls_names.on_closed(url, &self.urls, reason);
-                    self.learn(url, &urls);
+                    self.learn(url, &urls, servers);
                     // If another hub has answered during the fault, dial that hub next.
                     let is_found = |other: &RouteUrl| Some(&*other.address()) == failover.found();
                     if let Some(position) = self.urls.iter().position(is_found) {
@@ -367,6 +383,11 @@ impl Dialler {
         Ok(Hub {
             index: self.index,
             url: url.address(),
+            expected: if self.remote.urls.contains(url) {
+                ExpectedServer::Any
+            } else {
+                self.servers.clone()
+            },
             account: account
                 .ok_or_else(|| format!("there is no account {}", self.remote.account))?,
             connect: HubConnect {
@@ -427,13 +448,19 @@ impl Dialler {
         }
     }
 
-    /// Adds discovered URLs, which inherit the credentials of `from`.
-    fn learn(&mut self, from: &RouteUrl, discovered: &[String]) {
+    /// Replaces the discovered URLs, which inherit the credentials of `from`. `discovered` is empty
+    /// if the connection has ended before the hub advertised any.
+    fn learn(&mut self, from: &RouteUrl, discovered: &[String], servers: ExpectedServer) {
         // The credentials of a Unix socket's URL were not meant to cross a network.
-        let is_ignored = self.remote.ignores_discovered || from.is_unix();
-        let discovered = if is_ignored { &[] } else { discovered };
-        for address in discovered {
-            let Some(url) = from.at(address) else { continue };
+        if self.remote.ignores_discovered || from.is_unix() || discovered.is_empty() {
+            return;
+        }
+        let discovered: Vec<_> = discovered.iter().filter_map(|address| from.at(address)).collect();
+        let is_current =
+            |url: &RouteUrl| discovered.iter().any(|new| new.address() == url.address());
+        self.urls.retain(|url| self.remote.urls.contains(url) || is_current(url));
+        self.servers = servers;
+        for url in discovered {
             let is_known = self.urls.iter().any(|derived| derived.address() == url.address());
             if !is_known && self.urls.len() < URLS_MAX {
                 // `from` is last after the rotation, and stays last: it has just failed.

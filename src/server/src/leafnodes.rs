@@ -55,6 +55,7 @@ pub(super) fn rules(
         domain: info.domain.clone(),
         leafnode_urls: urls,
         ws_connect_urls: ws_urls,
+        ringmesh_servers: derived.cluster.server_ids(&info.server_id),
         ..LeafInfo::own()
     };
     Some(Arc::new(LeafnodeRules {

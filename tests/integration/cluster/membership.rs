@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use ringmesh_test_support::client::await_interest_all;
+use ringmesh_test_support::poll;
 use ringmesh_test_support::{Client, Cluster, Plan, on_each_layout};
-use ringmesh_test_support::{Kind, poll};
 
 #[track_caller]
 fn assert_connected(cluster: &Cluster) {
@@ -215,18 +215,37 @@ fn gracefully_stopped_server_is_not_reported_missing_and_may_rejoin() {
 }
 
 #[test]
-fn gracefully_stopped_server_is_rediscovered_without_its_gossip_sources() {
-    on_each_layout(3, |layout| {
-        if layout.0[2] == Kind::NatsServer {
-            // nats-server does not remember servers discovered by gossip.
-            return;
-        }
-        let mut cluster = Plan::new(layout).start();
-        cluster.kill(0);
-        cluster.stop(1);
-        cluster.restart(1);
-        assert!(poll(|| cluster.links(1).contains_key("c").then_some(())).is_some());
+fn a_new_server_at_a_discovered_address_joins_only_when_it_is_introduced() {
+    let mut cluster = Cluster::new(3, "");
+    cluster.kill(0);
+    cluster.kill(1);
+    // Nothing tells the restarted server from a stranger, as long as the seed is down.
+    cluster.restart(1);
+    cluster.nodes[2].await_log("Not connecting to server \"b\"");
+    assert!(cluster.links(1).is_empty() && cluster.links(2).is_empty());
+    cluster.restart(0);
+    cluster.await_full_mesh();
+}
+
+#[cfg(feature = "jetstream")]
+#[test]
+fn jetstream_forms_although_no_server_can_dial_its_own_entry() {
+    use ringmesh_test_support::Broker;
+    use ringmesh_test_support::ports::Port;
+
+    let (listeners, public) =
+        ([(); 2].map(|()| Port::reserve()), [(); 2].map(|()| Port::reserve()));
+    let servers = [0, 1].map(|index| {
+        let [listen, own, other] =
+            [&listeners[index], &public[index], &listeners[1 - index]].map(Port::address);
+        Broker::new(&format!(
+            "server_name: s{index}, jetstream {{ store_dir: {{dir}} }}
+             cluster {{ name: C, listen: {listen}, advertise: \"{own}\"
+                        routes: [\"nats://{own}\", \"nats://{other}\"] }}"
+        ))
     });
+    let mut client = servers[0].client();
+    client.js_ok("STREAM.CREATE.S", serde_json::json!({"name": "S", "num_replicas": 2}));
 }
 
 #[test]

@@ -147,6 +147,27 @@ fn connect_retries_and_backoff_follow_the_options() {
     assert_eq!(dials, 3, "{}", site.broker.log());
 }
 
+#[test]
+fn a_discovered_url_leads_only_to_the_servers_that_were_advertised() {
+    let [configured, discovered] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let site = site_beside(Kind::DEFAULT, &configured);
+    let own = Client::new(TcpStream::connect(site.address()).unwrap()).await_text("\r\n");
+    assert!(own.contains(r#""ringmesh_servers":["N"#), "{own}");
+    let greet = |listener: &TcpListener, info: &str| {
+        let mut peer = Client::new(listener.accept().unwrap().0);
+        peer.send(format!("INFO {info}\r\n"));
+        peer
+    };
+    let at = discovered.local_addr().unwrap();
+    let members = format!(r#","gateway_urls":["{at}"],"ringmesh_servers":["NX","NY"]}}"#);
+    greet(&configured, &INFO.replace('}', &members)).await_text("PING\r\n");
+    // The stranger's cluster has the expected name.
+    assert_eq!(greet(&discovered, &INFO.replace("NX", "NZ")).read_to_end(), "");
+    // A configured URL introduces any server.
+    greet(&configured, &INFO.replace("NX", "NZ")).await_text("CONNECT");
+    greet(&discovered, &INFO.replace("NX", "NY")).await_text("CONNECT");
+}
+
 fn reply_subject_gets_a_gateway_prefix(kind: Kind) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let site = site_beside(kind, &listener);

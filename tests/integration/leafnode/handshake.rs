@@ -1,6 +1,8 @@
 //! The leaf node handshake, and what servers report about it.
 
-use ringmesh_test_support::{Broker, Kind, Listener, eventually, on_each_kind};
+use std::net::TcpListener;
+
+use ringmesh_test_support::{Broker, Client, Kind, Listener, eventually, on_each_kind};
 
 on_each_kind! {
     unnamed_leaf_nodes_do_not_replace_each_other
@@ -59,6 +61,36 @@ fn cluster_no_advertise_does_not_hide_servers_from_leaf_nodes() {
         urls.as_array().is_some_and(|urls| urls.len() == 2)
     });
     assert_eq!(first.connect(Listener::Client).info.get("connect_urls"), None);
+    assert_eq!(first.connect(Listener::Leaf).info["ringmesh_servers"].as_array().unwrap().len(), 2);
+}
+
+#[test]
+fn a_discovered_url_gets_credentials_only_while_its_server_is_advertised() {
+    let [configured, discovered] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let [first, second] = [&configured, &discovered].map(|listener| listener.local_addr().unwrap());
+    let _leaf = Broker::new(&format!(
+        "leafnodes {{ reconnect: \"10ms\", remotes: [{{url: \"nats://u:secret@{first}\", \
+         first_info_timeout: \"1m\"}}] }}"
+    ));
+    let greet = |listener: &TcpListener, id: &str, advertised: std::net::SocketAddr| {
+        let mut hub = Client::new(listener.accept().unwrap().0);
+        let info = serde_json::json!({
+            "server_id": id, "client_id": 1, "info_on_connect": true,
+            "leafnode_urls": [advertised.to_string()], "ringmesh_servers": ["NX", "NY"],
+        });
+        hub.send(format!("INFO {info}\r\n"));
+        hub
+    };
+    greet(&configured, "NX", second).await_text("secret");
+    assert_eq!(greet(&discovered, "NZ", second).read_to_end(), "", "a stranger");
+    greet(&configured, "NX", second).await_text("secret");
+    greet(&discovered, "NY", second).await_text("secret");
+    // The hub no longer advertises the second server, so the leaf node dials only the first.
+    for _ in 0..3 {
+        greet(&configured, "NX", first).await_text("secret");
+    }
+    discovered.set_nonblocking(true).unwrap();
+    assert!(discovered.accept().is_err());
 }
 
 #[test]

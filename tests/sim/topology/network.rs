@@ -8,7 +8,7 @@ use std::time::Duration;
 use ringmesh_base::ids::ShardId;
 use ringmesh_conn::gateway::RemoteCluster;
 use ringmesh_conn::leaf::Hub;
-use ringmesh_conn::peer::OutboundTls;
+use ringmesh_conn::peer::{ExpectedServer, OutboundTls};
 use ringmesh_proto::hub_handshake::HubConnect;
 use ringmesh_proto::route_info::RouteConnect;
 use ringmesh_ring::sim::{Faults, Rng, SimOptions, SimWorld, Simulation};
@@ -168,6 +168,7 @@ impl Server {
         connect.ringmesh_queues_only &= knows_mark;
         Hub {
             url: String::new(),
+            expected: ExpectedServer::Any,
             index,
             account: options.accounts.find(user.name().as_bytes()).unwrap(),
             connect,
@@ -198,6 +199,7 @@ impl Server {
         RemoteCluster {
             name: format!("c{site}"),
             url: String::new(),
+            expected: ExpectedServer::Any,
             is_configured: true,
             connect,
             tls: None,

@@ -78,6 +78,8 @@ pub struct GatewayUrls {
     pub name: String,
     /// The addresses of its gateway listeners.
     pub urls: Vec<String>,
+    /// The ids of the servers that listen there; empty if the peer has not said.
+    pub servers: Vec<String>,
     /// The list is complete: it comes from a member of that cluster, not from gossip.
     pub is_complete: bool,
 }
@@ -85,16 +87,22 @@ pub struct GatewayUrls {
 impl GatewayUrls {
     /// The bytes that this event counts for in the control plane's queue.
     pub fn size(&self) -> usize {
-        self.urls.iter().map(String::len).sum::<usize>() + TEXT_MAX
+        self.urls.iter().chain(&self.servers).map(String::len).sum::<usize>() + TEXT_MAX
     }
 
     /// The usable URLs of an INFO, if it has any.
     pub(super) fn of(info: RouteInfo) -> Option<Self> {
-        let RouteInfo { gateway: name, gateway_urls: mut urls, gateway_cmd, .. } = info;
+        let RouteInfo {
+            gateway: name,
+            gateway_urls: mut urls,
+            gateway_cmd,
+            ringmesh_servers: servers,
+            ..
+        } = info;
         let is_complete = gateway_cmd != GOSSIP;
         urls.retain(|url| is_usable(url));
         urls.truncate(URLS_MAX);
-        (is_usable(&name) && !urls.is_empty()).then_some(Self { name, urls, is_complete })
+        (is_usable(&name) && !urls.is_empty()).then_some(Self { name, urls, servers, is_complete })
     }
 }
 

@@ -302,7 +302,11 @@ impl Handshake {
         info: &RouteInfo,
         local: &LocalServer<'_>,
     ) -> Result<Vec<Action>, Rejection> {
-        // The CONNECT has credentials, so it is sent only to the expected cluster.
+        // The CONNECT has credentials, so it is sent only to the expected server and cluster.
+        if !remote.expected.admits(&info.server_id) {
+            let end = Disconnect { reason: CloseReason::UnexpectedServer, error: None };
+            return Err(Rejection { log: None, error: None, end });
+        }
         check_cluster(&remote.name, info, local)?;
         check_name(info, local)?;
         self.phase = Phase::Outbound { is_configured: remote.is_configured };
@@ -470,6 +474,7 @@ mod tests {
     fn dialled() -> Handshake {
         Handshake::outbound(Arc::new(RemoteCluster {
             url: String::new(),
+            expected: crate::peer::ExpectedServer::Any,
             name: "B".to_owned(),
             is_configured: true,
             connect: RouteConnect::default(),

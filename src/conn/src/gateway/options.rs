@@ -9,7 +9,7 @@ use ringmesh_proto::route_info::{RouteConnect, RouteInfo};
 use ringmesh_transport::tls::user::ServerNames;
 
 use crate::ClientTls;
-use crate::peer::OutboundTls;
+use crate::peer::{ExpectedServer, OutboundTls};
 
 /// The options of the gateway listener.
 pub struct GatewayRules {
@@ -40,6 +40,8 @@ pub struct RemoteCluster {
     pub name: String,
     /// The host and port of the URL that is dialled.
     pub url: String,
+    /// Which server may answer there.
+    pub expected: ExpectedServer,
     /// The remote is configured, not discovered by gossip.
     pub is_configured: bool,
     /// The CONNECT to send, including credentials.

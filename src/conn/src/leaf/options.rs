@@ -11,7 +11,7 @@ use ringmesh_transport::Compression;
 use ringmesh_transport::websocket::upgrade::ClientHandshake;
 
 use crate::ClientTls;
-use crate::peer::OutboundTls;
+use crate::peer::{ExpectedServer, OutboundTls};
 
 /// The options of the leaf node listener.
 pub struct LeafnodeRules {
@@ -45,6 +45,8 @@ pub struct Hub {
     pub index: usize,
     /// The host and port of the URL that is dialled.
     pub url: String,
+    /// Which server may answer there.
+    pub expected: ExpectedServer,
     /// The local account that the connection is bound to.
     pub account: AccountId,
     /// The CONNECT to send, including credentials.

@@ -40,6 +40,7 @@ use super::permissions::{
 };
 use super::registry::lock;
 use super::view::View;
+use crate::peer::ExpectedServer;
 use crate::{Disconnect, HandshakeProgress, Session};
 
 /// What a hub's `-ERR` means. The protocol has no codes, so the text decides.
@@ -96,6 +97,8 @@ pub enum HubEvent {
         event: crate::peer::FailoverEvent,
         /// The leaf node URLs that the hub advertised.
         urls: Vec<String>,
+        /// The servers that listen at those URLs.
+        servers: ExpectedServer,
     },
     /// The connection closed.
     Ended {
@@ -105,6 +108,8 @@ pub enum HubEvent {
         reconnect_delay: Option<Duration>,
         /// The leaf node URLs that the hub advertised.
         urls: Vec<String>,
+        /// The servers that listen at those URLs.
+        servers: ExpectedServer,
     },
 }
 
@@ -132,6 +137,8 @@ pub struct Outbound {
     /// The hub's server id; empty until the handshake is complete.
     hub_id: String,
     urls: Vec<String>,
+    /// The servers that listen at `urls`.
+    servers: ExpectedServer,
 }
 
 enum Phase {
@@ -175,6 +182,7 @@ impl Outbound {
             hub_id: String::new(),
             reconnect_delay: None,
             urls: Vec::new(),
+            servers: ExpectedServer::Any,
         }
     }
 
@@ -199,7 +207,10 @@ impl Outbound {
 
     /// The index of the remote, and the message that tells the control plane of `event`.
     pub fn report(&self, event: crate::peer::FailoverEvent) -> (usize, HubEvent) {
-        (self.hub.index, HubEvent::Failover { event, urls: self.urls.clone() })
+        (
+            self.hub.index,
+            HubEvent::Failover { event, urls: self.urls.clone(), servers: self.servers.clone() },
+        )
     }
 
     pub(super) fn index(&self) -> usize {
@@ -306,6 +317,11 @@ impl Outbound {
             out.push(Action::log_error("Invalid subject in the permissions of the hub's INFO"));
             return Err(PROTOCOL_VIOLATION);
         }
+        // A stranger gets no CONNECT, and its URLs must not replace those of our hub.
+        if matches!(self.phase, Phase::Dialled { .. }) && !self.hub.expected.admits(&info.server_id)
+        {
+            return Err(close_silently(CloseReason::UnexpectedServer));
+        }
         self.learn_urls(&info);
         match &self.phase {
             Phase::Dialled { .. } | Phase::Compressed { .. } => {
@@ -332,6 +348,7 @@ impl Outbound {
         let requires_tls = self.hub.tls.is_required || (info.tls_required && !is_websocket);
         if !urls.is_empty() && (self.has_tls || !requires_tls) {
             self.urls = urls.iter().take(URLS_MAX).cloned().collect();
+            self.servers = ExpectedServer::advertised(info.ringmesh_servers.clone());
         }
     }
 
@@ -518,8 +535,8 @@ impl Outbound {
 
     /// The index of the remote, and the event that tells the control plane how to reconnect.
     pub(super) fn on_closed(self, reason: CloseReason) -> (usize, HubEvent) {
-        let Self { hub, reconnect_delay, urls, .. } = self;
-        (hub.index, HubEvent::Ended { reason, reconnect_delay, urls })
+        let Self { hub, reconnect_delay, urls, servers, .. } = self;
+        (hub.index, HubEvent::Ended { reason, reconnect_delay, urls, servers })
     }
 }
 

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `framing` | the dialects of the wire protocol, and message framing |
 //! | `interest` | the interest tables, and the incremental sync to a new peer |
-//! | `options` | the TLS options of outbound connections |
+//! | `options` | the options of outbound connections: TLS, and who may answer |
 //!
 //! The protocols never call each other. The shard propagates the interest that one of them
 //! receives to the other protocols and shards.
@@ -21,7 +21,7 @@ pub use interest::{
     InterestSource, InterestTables, LOOP_PREFIX, SYNC_BATCH_SIZE, SyncBatch, SyncCursor,
     accounts_to_reserve, weight_of,
 };
-pub use options::OutboundTls;
+pub use options::{ExpectedServer, OutboundTls};
 
 /// The hash of a cluster name or server id in a gateway reply prefix.
 pub fn name_hash(name: &str) -> String {

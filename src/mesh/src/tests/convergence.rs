@@ -296,6 +296,21 @@ fn large_partition_heals_without_a_dial_storm() {
 }
 
 #[test]
+fn a_server_that_one_member_readmits_within_connect_retries_joins_all() {
+    let mut world = World::new(3, 1, one_seed);
+    for node in 0..3 {
+        world.start_with(node, |options| options.connect_retries = 10);
+        world.run_until_converged(20 * SECOND);
+    }
+    // The second server has dialled the third because of gossip. The seed has only accepted it.
+    world.run(2 * SECOND);
+    world.kill(2, false);
+    world.run(5 * SECOND);
+    world.start_with(2, |options| options.routes.clear());
+    world.run_until_converged(20 * SECOND);
+}
+
+#[test]
 fn a_lame_duck_keeps_its_routes_and_loses_its_clients() {
     let mut world = World::new(3, 1, options);
     start_all(&mut world);

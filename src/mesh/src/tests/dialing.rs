@@ -7,7 +7,7 @@ use std::time::Duration;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnId;
 use ringmesh_conn::route::RouteEvent;
-use ringmesh_proto::route_info::{Ringmesh, RouteConnect, RouteInfo};
+use ringmesh_proto::route_info::{Ringmesh, RouteInfo};
 use ringmesh_ring::Time;
 
 use super::harness::*;
@@ -45,6 +45,7 @@ struct Network {
     harness: Harness,
     pending: VecDeque<Action>,
     dials: usize,
+    is_dns_down: bool,
     /// The routes that were accepted and are still open.
     open: Vec<ConnId>,
 }
@@ -55,6 +56,7 @@ impl Network {
             harness: Harness::new(options),
             pending: VecDeque::new(),
             dials: 0,
+            is_dns_down: false,
             open: Vec::new(),
         }
     }
@@ -79,7 +81,7 @@ impl Network {
         match &action {
             Action::Resolve { lookup, host, port } => {
                 let found = vec![SocketAddr::from((PROXY, *port))];
-                let is_known = !host.starts_with("unknown");
+                let is_known = !host.starts_with("unknown") && !self.is_dns_down;
                 let addresses = if is_known { Ok(found) } else { Err("no such host".to_owned()) };
                 self.handle(Event::Resolved { lookup: *lookup, addresses });
             }
@@ -87,8 +89,11 @@ impl Network {
                 self.dials += 1;
                 assert!(self.dials < 10_000, "a tight loop");
                 let (conn, out) = self.harness.dialed(std::slice::from_ref(&action)).remove(0);
-                let Action::Send { bytes, .. } = &out[0] else { return };
-                let password = RouteConnect::parse(bytes[8..].trim_ascii()).unwrap().pass;
+                // A remembered address gets its CONNECT later, so ask the mesh for the password.
+                assert!(out.iter().all(|action| summary(action) == "CONNECT"), "{out:?}");
+                let mesh = &self.harness.mesh;
+                let auth = mesh.auth_for(&mesh.conns[&conn].key().unwrap().target);
+                let password = auth.map(|auth| auth.password).unwrap_or_default();
                 let tls_name = tls_name.clone().unwrap_or_default();
                 self.reply(conn, reply(&Dial { address: *address, tls_name, password }));
             }
@@ -215,6 +220,68 @@ fn a_gossiped_address_is_verified_by_the_name_of_the_seed_or_by_itself() {
         network.pending.extend(network.harness.info(network.open[0], &gossip));
         network.run(SECOND / 5, servers);
         assert_eq!(network.states(), [connected("NX"), connected("NY")], "{certified}");
+    }
+}
+
+#[test]
+fn a_hostname_that_does_not_resolve_leads_only_to_the_server_that_was_there() {
+    let routes = vec![route("x.test", 6222)];
+    let mut network = Network::new(MeshOptions { routes, ..options() });
+    network.run(60 * SECOND, |_| Reply::Accept("NX"));
+    network.is_dns_down = true;
+    network.reset_all();
+    network.run(10 * SECOND, |_| REFUSE);
+    network.run(2 * SECOND, |_| Reply::Accept("NX"));
+    assert_eq!(network.states(), [connected("NX")], "the DNS outage is outlasted");
+
+    network.reset_all();
+    let dials = network.dials;
+    network.run(60 * SECOND, |_| Reply::Accept("NY"));
+    assert_eq!(network.states(), [("NX".into(), LinkState::Disconnected)]);
+    assert_eq!(network.dials, dials + 2, "one dial each for the pool and the system account");
+
+    network.is_dns_down = false;
+    network.run(3 * SECOND, |_| Reply::Accept("NY"));
+    assert_eq!(network.states(), [connected("NY")]);
+}
+
+#[test]
+fn a_restarted_server_at_a_hostname_is_introduced_without_delay() {
+    let routes = vec![route("x.test", 6222)];
+    let mut network = Network::new(MeshOptions { routes, ..options() });
+    network.run(60 * SECOND, |_| Reply::Accept("NX"));
+    network.reset_all();
+    network.run(Duration::ZERO, |_| Reply::Accept("NY"));
+    assert_eq!(network.states(), [connected("NY")]);
+}
+
+#[test]
+fn a_gossiped_address_introduces_a_successor_only_within_connect_retries() {
+    for (connect_retries, away, shuts_down, is_accepted) in [
+        (0, 0, false, false),
+        (0, 5, false, false),
+        (10, 9, false, true),
+        (10, 9, true, true),
+        (10, 15, false, false),
+        (10, 15, true, false),
+    ] {
+        let options = MeshOptions { connect_retries, pool_size: None, ..one_seed() };
+        let mut network = Network::new(options);
+        network.run(SECOND, |_| Reply::Accept("NX"));
+        let gossip = RouteInfo { ip: "nats-route://10.0.0.2:6222/".into(), ..info("NY") };
+        network.pending.extend(network.harness.info(network.open[0], &gossip));
+        network.run(2 * SECOND, |_| Reply::Accept("NY"));
+        if shuts_down {
+            network.handle(Event::PeerShutdown { id: "NY".to_owned() });
+        }
+        network
+            .handle(RouteEvent::Closed { conn: network.open[1], reason: CloseReason::ReadError });
+        if away > 0 {
+            network.run(away * SECOND, |_| REFUSE);
+        }
+        network.run(60 * SECOND, |_| Reply::Accept("NZ"));
+        let case = format!("{connect_retries} retries, {away} s, shutdown: {shuts_down}");
+        assert_eq!(network.states().contains(&connected("NZ")), is_accepted, "{case}");
     }
 }
 

@@ -27,7 +27,7 @@ fn peers_are_reported_by_kind_until_their_routes_close() {
         let peers = &world.nodes[0].peers;
         assert!(peers.members.iter().eq(["s1"]), "seed {seed}: {peers:?}");
         assert!(peers.nats_servers.iter().eq(["s2"]), "seed {seed}: {peers:?}");
-        assert_eq!(peers.absent, 0, "seed {seed}");
+        assert!(peers.absent.is_empty(), "seed {seed}: {peers:?}");
         world.kill(1, false);
         world.run(CONVERGENCE);
         assert!(world.nodes[0].peers.members.is_empty(), "seed {seed}");

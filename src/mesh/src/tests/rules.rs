@@ -413,7 +413,7 @@ fn peer_with_only_a_dedicated_route_is_gossiped() {
 }
 
 #[test]
-fn replacement_server_is_gossiped_to_peers_that_joined_meanwhile() {
+fn returning_server_is_gossiped_to_peers_that_joined_meanwhile() {
     let mut harness = Harness::new(MeshOptions { pool_size: None, ..options() });
     let lost = harness.joined(1, &info("NX"));
     harness.joined(2, &info("NY"));
@@ -423,10 +423,9 @@ fn replacement_server_is_gossiped_to_peers_that_joined_meanwhile() {
     let out = harness.wait(Duration::from_secs(5));
     assert_eq!(summaries(&out), ["dial 10.0.0.1:6222"]);
     let (conn, _) = harness.dialed(&out)[0];
-    let out = summaries(&harness.info(conn, &info("NX2")));
-    let announced =
-        out.iter().filter(|summary| summary.starts_with("INFO NX2")).collect::<Vec<_>>();
-    assert_eq!(announced, ["INFO NX2 gossip=1"], "NY remembers the address, NZ cannot: {out:?}");
+    let out = summaries(&harness.info(conn, &info("NX")));
+    let announced = out.iter().filter(|summary| summary.starts_with("INFO NX")).collect::<Vec<_>>();
+    assert_eq!(announced, ["INFO NX gossip=1"], "NY remembers the address, NZ cannot: {out:?}");
 }
 
 #[test]
@@ -449,7 +448,7 @@ fn gossip_triggers_dials_only_for_unknown_servers() {
     assert!(harness.info(conn, &announced("NY", "10.0.0.2")).is_empty(), "once is enough");
     let (dialed, _) = harness.dialed(&out)[0];
     let out = summaries(&harness.info(dialed, &info("NY")));
-    assert_eq!(out[0], "INFO NM off gossip=2");
+    assert_eq!(out[..2], ["CONNECT", "INFO NM off gossip=2"]);
     assert!(out.contains(&"INFO NY".to_owned()), "mode 2 is forwarded: {out:?}");
     for bad in ["", "nats-route://", "nats-route://h", "nats-route://h:0"] {
         let announced = RouteInfo { ip: bad.to_owned(), ..info("NQ") };
@@ -469,13 +468,15 @@ fn gossiped_peers_are_dialled_when_the_password_is_hashed() {
     harness.info(conn, &info("NX"));
     let ip = "nats-route://10.0.0.2:6222/".to_owned();
     let out = harness.info(conn, &RouteInfo { ip, auth_required: true, ..info("NY") });
-    let (_, out) = harness.dialed(&out).remove(0);
+    let (conn, out) = harness.dialed(&out).remove(0);
+    assert!(out.is_empty(), "the password waits for the server's id: {out:?}");
+    let out = harness.info(conn, &info("NY"));
     let Action::Send { bytes, .. } = &out[0] else { panic!() };
     assert!(String::from_utf8_lossy(bytes).contains("\"user\":\"u\",\"pass\":\"clear\""));
 }
 
 #[test]
-fn shut_down_peer_is_redialled_but_not_reported_missing() {
+fn shut_down_peer_is_neither_redialled_nor_reported_missing() {
     for says_so_in_time in [true, false] {
         let mut harness = Harness::new(options());
         let conns = [0, 1, 2].map(|index| {
@@ -495,11 +496,26 @@ fn shut_down_peer_is_redialled_but_not_reported_missing() {
             harness.handle(leaving());
         }
         assert_eq!(harness.mesh.missing_links(), 0, "{says_so_in_time}");
-        // It may restart without a configured route to this server.
         let out = summaries(&harness.wait(Duration::from_secs(10)));
-        assert_eq!(out, ["dial 10.0.0.1:6222"], "{says_so_in_time}");
+        assert_eq!(out, [""; 0], "{says_so_in_time}");
         assert_eq!(harness.mesh.missing_links(), 0, "{says_so_in_time}");
     }
+}
+
+#[test]
+fn stranger_at_a_remembered_address_gets_nothing_and_changes_nothing() {
+    let mut harness = Harness::new(MeshOptions { cluster: None, pool_size: None, ..options() });
+    let name = harness.mesh.cluster_name().to_owned();
+    let (conn, _) = harness.accept(1);
+    harness.connect(conn, &RouteConnect { cluster: name.clone(), ..connect() });
+    harness.info(conn, &RouteInfo { cluster: name.clone(), ..info("NX") });
+    harness.handle(RouteEvent::Closed { conn, reason: R::ClientClosed });
+    let dials = harness.wait(Duration::from_secs(5));
+    let (conn, mut out) = harness.dialed(&dials).remove(0);
+    out.extend(harness.info(conn, &info("NY")));
+    assert_eq!(summaries(&out), ["close Unexpected Server"]);
+    assert_eq!(harness.mesh.cluster_name(), name);
+    assert_eq!(harness.mesh.missing_links(), 1, "NX is still missing");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -27,6 +27,11 @@ pub(super) struct World {
     /// Which nodes behave like nats-server: the `ringmesh` extension is stripped from their routes.
     pub(super) is_nats_server: fn(usize) -> bool,
     pub(super) latency_max: Duration,
+    /// The address of each hostname that resolves.
+    pub(super) dns: BTreeMap<String, IpAddr>,
+    pub(super) is_dns_down: bool,
+    /// The node behind each public address. The NAT does not let that node itself use the address.
+    pub(super) nat: BTreeMap<IpAddr, usize>,
     conns: BTreeMap<End, Socket>,
     queue: BinaryHeap<Reverse<(Time, u64, SimEvent)>>,
     last_id: u64,
@@ -37,10 +42,16 @@ pub(super) struct Node {
     /// None while it is down.
     pub(super) mesh: Option<Mesh>,
     pub(super) epoch: u32,
+    /// Nodes of different deployments must never be sent each other's CONNECT.
+    pub(super) deployment: usize,
+    /// Whether a firewall refuses all inbound connections.
+    pub(super) only_dials_out: bool,
     pub(super) client_urls: ClientUrls,
     /// The last reported JetStream servers.
     pub(super) peers: ringmesh_base::jetstream::Peers,
     options: MeshOptions,
+    /// The time of the next `Wake`. Any other `Wake` in the queue is obsolete.
+    wake_at: Option<Time>,
 }
 
 /// The tail of an INFO from nats-server with JetStream enabled.
@@ -81,7 +92,7 @@ enum SimEvent {
     Eof { at: End },
     DialArrives { from: usize, epoch: u32, dial: u64, to: SocketAddr },
     DialEnds { from: usize, epoch: u32, dial: u64, reached: Option<End> },
-    Resolved { node: usize, epoch: u32, lookup: u64 },
+    Resolved { node: usize, epoch: u32, lookup: u64, host: String, port: u16 },
     Wake { node: usize, epoch: u32 },
     PingAll,
 }
@@ -97,6 +108,9 @@ impl World {
             partitions: BTreeSet::new(),
             is_nats_server: |_| false,
             latency_max: Duration::from_millis(20),
+            dns: BTreeMap::new(),
+            is_dns_down: false,
+            nat: BTreeMap::new(),
             conns: BTreeMap::new(),
             queue: BinaryHeap::new(),
             last_id: 0,
@@ -108,9 +122,12 @@ impl World {
             world.nodes.push(Node {
                 mesh: None,
                 epoch: 0,
+                deployment: 0,
+                only_dials_out: false,
                 client_urls: ClientUrls::default(),
                 peers: ringmesh_base::jetstream::Peers::default(),
                 options,
+                wake_at: None,
             });
         }
         world
@@ -122,11 +139,16 @@ impl World {
     }
 
     pub(super) fn start(&mut self, node: usize) {
+        self.start_with(node, |_| {});
+    }
+
+    pub(super) fn start_with(&mut self, node: usize, change: impl FnOnce(&mut MeshOptions)) {
         assert!(self.nodes[node].mesh.is_none());
         let seed = self.rng.u64(..);
         if self.nodes[node].epoch > 0 {
             self.nodes[node].options = self.options(node);
         }
+        change(&mut self.nodes[node].options);
         let mesh = Mesh::new(self.nodes[node].options.clone(), seed, self.now);
         self.nodes[node].epoch += 1;
         self.nodes[node].mesh = Some(mesh);
@@ -203,7 +225,7 @@ impl World {
         self.now.since(start)
     }
 
-    /// Describes the first deviation from a full mesh among the running nodes.
+    /// Describes the first deviation from a full mesh among the running nodes of each deployment.
     pub(super) fn defects(&self) -> Option<String> {
         let mut lanes: BTreeMap<(usize, usize, Lane), usize> = BTreeMap::new();
         for (end, socket) in &self.conns {
@@ -220,7 +242,7 @@ impl World {
         let up: Vec<_> = (0..self.nodes.len()).filter(|n| self.nodes[*n].mesh.is_some()).collect();
         let mut expected = 0;
         for (&one, &other) in up.iter().flat_map(|a| up.iter().map(move |b| (a, b))) {
-            if one == other {
+            if one == other || self.nodes[one].deployment != self.nodes[other].deployment {
                 continue;
             }
             for lane in self.expected_lanes(one, other) {
@@ -280,15 +302,16 @@ impl World {
             SimEvent::DialEnds { from, epoch, dial, reached } => {
                 self.dial_ends(from, epoch, dial, reached);
             }
-            SimEvent::Resolved { node, epoch, lookup } => {
+            SimEvent::Resolved { node, epoch, lookup, host, port } => {
                 if self.nodes[node].epoch == epoch {
-                    let all = (0..self.nodes.len()).map(address).collect();
-                    self.handle(node, Event::Resolved { lookup, addresses: Ok(all) });
+                    let ip = self.dns.get(&host).filter(|_| !self.is_dns_down);
+                    let addresses = ip.map(|ip| vec![SocketAddr::new(*ip, port)]).ok_or(host);
+                    self.handle(node, Event::Resolved { lookup, addresses });
                 }
             }
             SimEvent::PingAll => self.ping_all(),
             SimEvent::Wake { node, epoch } => {
-                if self.nodes[node].epoch == epoch {
+                if self.nodes[node].epoch == epoch && self.nodes[node].wake_at == Some(self.now) {
                     self.wake(node);
                 }
             }
@@ -310,16 +333,22 @@ impl World {
     }
 
     fn connect(&mut self, from: usize, epoch: u32, dial: u64, to: SocketAddr) {
-        let node = usize::from(to.port() - PORT);
-        let is_partitioned = self.partitions.contains(&(from.min(node), from.max(node)));
-        let is_up = self.nodes.get(node).is_some_and(|node| node.mesh.is_some());
+        let is_up = |node: &usize| self.nodes[*node].mesh.is_some();
+        let owner = match self.nat.get(&to.ip()) {
+            Some(node) => Some(*node).filter(|node| *node != from),
+            // Nodes that are down may have had the address before.
+            None => (0..self.nodes.len()).filter(|n| self.listener(*n) == to).max_by_key(is_up),
+        };
+        let is_partitioned =
+            owner.is_some_and(|node| self.partitions.contains(&(from.min(node), from.max(node))));
+        let accepts = |node: &usize| is_up(node) && !self.nodes[*node].only_dials_out;
         if self.nodes[from].epoch != epoch || self.nodes[from].mesh.is_none() {
             return;
         }
-        if is_partitioned || !is_up {
+        let Some(node) = owner.filter(|node| accepts(node) && !is_partitioned) else {
             let delay = if is_partitioned { Duration::from_secs(1) } else { self.latency() };
             return self.after(delay, SimEvent::DialEnds { from, epoch, dial, reached: None });
-        }
+        };
         let here = self.end(node);
         let there = self.end(from);
         self.conns.insert(here, Socket::new(there, self.now));
@@ -329,7 +358,13 @@ impl World {
         self.after(delay, SimEvent::DialEnds { from, epoch, dial, reached: Some(there) });
         let conn = here.conn;
         let rid = self.last_id;
-        self.handle(node, RouteEvent::Accepted { conn, rid, peer: ephemeral(from) });
+        let peer = SocketAddr::new(self.listener(from).ip(), EPHEMERAL_PORT);
+        self.handle(node, RouteEvent::Accepted { conn, rid, peer });
+    }
+
+    fn listener(&self, node: usize) -> SocketAddr {
+        let MeshOptions { host, port, .. } = &self.nodes[node].options;
+        SocketAddr::new(host.parse().unwrap(), *port)
     }
 
     fn dial_ends(&mut self, from: usize, epoch: u32, dial: u64, reached: Option<End>) {
@@ -343,7 +378,8 @@ impl World {
         match self.conns.get_mut(&end) {
             Some(socket) => {
                 socket.is_paused = false;
-                let peer = address(socket.peer.node);
+                let node = socket.peer.node;
+                let peer = self.listener(node);
                 let conn = end.conn;
                 let rid = self.last_id;
                 self.handle(from, RouteEvent::Dialed { dial, conn, rid, peer });
@@ -405,6 +441,7 @@ impl World {
     }
 
     fn wake(&mut self, node: usize) {
+        self.nodes[node].wake_at = None;
         let mut out = Vec::new();
         if let Some(mesh) = &mut self.nodes[node].mesh {
             if mesh.deadline().is_some_and(|at| at > self.now) {
@@ -417,9 +454,12 @@ impl World {
 
     fn schedule_wake(&mut self, node: usize) {
         let Some(mesh) = &self.nodes[node].mesh else { return };
-        if let Some(at) = mesh.deadline() {
+        if let Some(at) = mesh.deadline().map(|at| at.max(self.now))
+            && self.nodes[node].wake_at.is_none_or(|planned| at < planned)
+        {
+            self.nodes[node].wake_at = Some(at);
             let epoch = self.nodes[node].epoch;
-            self.at(at.max(self.now), SimEvent::Wake { node, epoch });
+            self.at(at, SimEvent::Wake { node, epoch });
         }
     }
 
@@ -428,8 +468,8 @@ impl World {
         let mut resumed = Vec::new();
         for action in actions {
             match action {
-                Action::Resolve { lookup, .. } => {
-                    self.after(LOOKUP, SimEvent::Resolved { node, epoch, lookup });
+                Action::Resolve { lookup, host, port } => {
+                    self.after(LOOKUP, SimEvent::Resolved { node, epoch, lookup, host, port });
                 }
                 Action::Dial { dial, address, .. } => {
                     self.dials += 1;
@@ -510,6 +550,13 @@ impl World {
         let latency = self.latency();
         let Some(socket) = self.conns.get_mut(&from) else { return };
         let peer = socket.peer;
+        assert!(
+            self.nodes[from.node].deployment == self.nodes[peer.node].deployment
+                || !text.starts_with("CONNECT"),
+            "{} sends its credentials to {}, which belongs to another deployment",
+            from.node,
+            peer.node
+        );
         if (self.is_nats_server)(from.node) || (self.is_nats_server)(peer.node) {
             // The last field of INFO.
             let ours = text.find(",\"ringmesh\":{").map(|at| text.split_off(at));
@@ -569,11 +616,9 @@ pub(super) fn address(node: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 1], PORT + u16::try_from(node).unwrap()))
 }
 
-fn ephemeral(node: usize) -> SocketAddr {
-    SocketAddr::from(([10, 0, 0, 1], 40_000 + u16::try_from(node).unwrap()))
-}
-
 const PORT: u16 = 6000;
+
+const EPHEMERAL_PORT: u16 = 40_000;
 
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -44,8 +44,9 @@ pub struct Options {
 pub struct Topology {
     /// The names of the connected servers that run a node of this domain.
     pub peers: Vec<String>,
-    /// The number of configured or discovered servers and remote clusters that are not connected.
-    pub absent: usize,
+    /// The configured or discovered servers and remote clusters that are not connected, as the log
+    /// names them.
+    pub absent: Vec<String>,
     /// The connected remote clusters that are known to run nodes of this domain. We know their
     /// servers only from heartbeats.
     pub clusters: Vec<String>,

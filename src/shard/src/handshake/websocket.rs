@@ -283,6 +283,7 @@ pub(crate) const fn status(reason: CloseReason) -> u16 {
         | CloseReason::ProxyNotTrusted
         | CloseReason::ProxyRequired
         | CloseReason::SessionResumed
-        | CloseReason::UnknownSession => 1011,
+        | CloseReason::UnknownSession
+        | CloseReason::UnexpectedServer => 1011,
     }
 }

@@ -100,8 +100,18 @@ impl Resumer<'_> {
     /// Checks who has answered an `attempt`. Returns the claim to send, if the attempt is to go on.
     fn on_info(&mut self, attempt: ConnSlot, session: Token, json: &[u8]) -> Option<Claim> {
         let slot = ConnSlot::of(session);
-        if self.peer_id(slot)? != resume::server_id(json)? {
-            self.on_other_server(attempt, slot);
+        let id = resume::server_id(json)?;
+        if self.peer_id(slot)? != id {
+            // A stranger at a remembered address cannot take the peer's place, so it is no reason
+            // to give up a session whose peer may only be silent.
+            let is_expected = match &self.conns.resumptions.destinations[&attempt].target {
+                Target::Hub(hub) => hub.expected.admits(&id),
+                Target::Cluster(cluster) => cluster.expected.admits(&id),
+                Target::Route => true,
+            };
+            if is_expected {
+                self.on_other_server(attempt, slot);
+            }
             return None;
         }
         // Two URLs may lead to the peer, so let only one attempt at a time send a claim. If the

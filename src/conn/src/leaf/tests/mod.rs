@@ -102,6 +102,7 @@ impl Server {
     fn remote(&self) -> Hub {
         Hub {
             url: String::new(),
+            expected: crate::peer::ExpectedServer::Any,
             index: 4,
             account: self.account,
             connect: HubConnect {

@@ -324,12 +324,13 @@ impl Metadata {
         if std::mem::replace(&mut self.has_warned_of_stall, is_stalled) || !is_stalled {
             return;
         }
-        if topology.absent > 0 || bootstrap::is_alone(&self.peers) {
+        if !topology.absent.is_empty() || bootstrap::is_alone(&self.peers) {
+            let absent = topology.absent.join(", ");
             tracing::warn!(
                 "JetStream forms a new cluster only with a second JetStream server, and when all \
                  routes and gateways are connected, because an absent server may have the \
                  streams. Not connected: {}",
-                topology.absent
+                if absent.is_empty() { "a second JetStream server" } else { &absent }
             );
         } else if !topology.peers.is_empty() && !topology.has_gateways {
             tracing::warn!(

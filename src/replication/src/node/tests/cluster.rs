@@ -470,7 +470,8 @@ impl Cluster {
             server
                 .discovered
                 .extend(connected.iter().chain(server.routes.iter().flatten()).chain([&a]));
-            let absent = server.discovered.len() - connected.len() - 1;
+            let is_absent = |other: &&usize| **other != a && !connected.contains(other);
+            let absent = server.discovered.iter().filter(is_absent).map(usize::to_string).collect();
             let now = self.now;
             let has_gateways = !clusters.is_empty();
             let inhibited = server.is_leaf;

@@ -1,0 +1,276 @@
+//! Two installations of one chart on one network, and members that cannot be dialled.
+//!
+//! Both deployments have the same cluster name, server names and password. Their pods draw their
+//! addresses from one small pool, and a pod's name resolves only while the pod runs. The `World`
+//! asserts that no server sends its CONNECT to the other deployment, so no route can join the two.
+
+use std::net::IpAddr;
+use std::ops::Range;
+use std::time::Duration;
+
+use super::convergence;
+use super::world::World;
+use crate::{Event, RouteAuth, RouteUrl};
+
+const SECOND: Duration = Duration::from_secs(1);
+const PORT: u16 = 6222;
+
+/// Whom a server lists in `routes`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Routes {
+    All,
+    Others,
+    /// The first two servers.
+    Seeds,
+    /// The first server, which has no `routes` itself.
+    Seed,
+}
+
+/// What stands between the servers of a deployment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Obstacle {
+    None,
+    /// The names resolve to public addresses, and no server can reach its own.
+    Nat {
+        advertises: bool,
+    },
+    /// The last server can only dial out, and its name does not lead to it.
+    Firewall,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Deployment {
+    size: usize,
+    routes: Routes,
+    obstacle: Obstacle,
+    is_named: bool,
+}
+
+struct Network {
+    world: World,
+    /// The deployment of each node, and the node's index in it.
+    pods: Vec<(Deployment, usize)>,
+    addresses: Vec<Option<IpAddr>>,
+    free: Vec<IpAddr>,
+}
+
+impl Network {
+    fn new(seed: u64, deployments: &[Deployment]) -> Self {
+        let size = deployments.iter().map(|deployment| deployment.size).sum();
+        let mut world = World::new(size, seed, convergence::options);
+        let mut pods = Vec::new();
+        for (number, deployment) in deployments.iter().enumerate() {
+            for index in 0..deployment.size {
+                let node = &mut world.nodes[pods.len()];
+                node.deployment = number;
+                node.only_dials_out =
+                    deployment.obstacle == Obstacle::Firewall && index == deployment.size - 1;
+                pods.push((*deployment, index));
+            }
+        }
+        let free = (0..size).map(|number| ip(1, number)).collect();
+        Self { world, pods, addresses: vec![None; size], free }
+    }
+
+    fn start(&mut self, node: usize) {
+        let (deployment, index) = self.pods[node];
+        let private = self.free.swap_remove(self.world.rng.usize(..self.free.len()));
+        self.addresses[node] = Some(private);
+        let number = self.world.nodes[node].deployment;
+        let resolved = match deployment.obstacle {
+            Obstacle::Nat { .. } => {
+                self.world.nat.insert(ip(2, node), node);
+                ip(2, node)
+            }
+            Obstacle::Firewall if self.world.nodes[node].only_dials_out => ip(3, node),
+            Obstacle::Firewall | Obstacle::None => private,
+        };
+        self.world.dns.insert(hostname(number, index), resolved);
+        let auth = Some(RouteAuth { user: "route".into(), password: "secret".into() });
+        let listed = (0..deployment.size).filter(|other| match deployment.routes {
+            Routes::All => true,
+            Routes::Others => *other != index,
+            Routes::Seeds => *other < 2,
+            Routes::Seed => *other == 0 && index > 0,
+        });
+        let url =
+            |other| RouteUrl { host: hostname(number, other), port: PORT, auth: auth.clone() };
+        self.world.start_with(node, |options| {
+            options.server_name = format!("pod-{index}");
+            options.cluster = deployment.is_named.then(|| "nats".to_owned());
+            options.host = private.to_string();
+            options.port = PORT;
+            options.interfaces = vec![private];
+            options.advertise = (deployment.obstacle == Obstacle::Nat { advertises: true })
+                .then(|| (hostname(number, index), PORT));
+            options.routes = listed.map(url).collect();
+            options.auth.clone_from(&auth);
+            options.has_jetstream = true;
+        });
+    }
+
+    /// Stops a pod in one of the ways that pods end, and withdraws its name.
+    fn stop(&mut self, node: usize) {
+        let how = self.world.rng.u8(..4);
+        match how {
+            0 => self.world.announce_shutdown(node),
+            1 => self.world.handle(node, Event::LameDuck),
+            _crash => {}
+        }
+        self.world.run(SECOND / 10);
+        self.world.kill(node, how == 2);
+        self.world.dns.remove(&hostname(self.world.nodes[node].deployment, self.pods[node].1));
+        // No rule can protect a dial whose lookup was still true when it was made.
+        self.world.run(SECOND / 10);
+        self.free.extend(self.addresses[node].take());
+    }
+
+    fn start_stopped(&mut self) {
+        for node in 0..self.pods.len() {
+            if self.addresses[node].is_none() {
+                self.start(node);
+            }
+        }
+    }
+
+    fn inject_fault(&mut self) {
+        let one = self.world.rng.usize(..self.pods.len());
+        let other = self.world.rng.usize(..self.pods.len());
+        match self.world.rng.u8(..10) {
+            0..4 if self.addresses[one].is_some() => self.stop(one),
+            0..7 if self.addresses[one].is_none() => self.start(one),
+            7 if one != other => self.world.set_partitioned(one, other, true),
+            8 => self.world.partitions.clear(),
+            9 => self.world.is_dns_down ^= true,
+            _nothing => {}
+        }
+        let pause = self.world.rng.u64(0..3000);
+        self.world.run(Duration::from_millis(pause));
+    }
+
+    /// Asserts that each deployment forms its mesh, and that JetStream then waits for nobody.
+    fn assert_complete(&mut self) {
+        self.world.run_until_converged(90 * SECOND);
+        self.world.run(3 * SECOND);
+        assert_eq!(self.world.defects(), None);
+        for (number, node) in self.world.nodes.iter().enumerate() {
+            assert!(node.peers.absent.is_empty(), "{number}: {:?}", node.peers);
+        }
+        assert_eq!(self.world.missing_links(), 0);
+    }
+}
+
+fn hostname(deployment: usize, index: usize) -> String {
+    format!("pod-{index}.namespace-{deployment}")
+}
+
+fn ip(subnet: u8, host: usize) -> IpAddr {
+    IpAddr::from([10, 0, subnet, u8::try_from(host).unwrap()])
+}
+
+/// All kinds of deployment that can form a mesh.
+fn layouts() -> Vec<(Routes, Obstacle)> {
+    let nats = [true, false].map(|advertises| Obstacle::Nat { advertises });
+    let mut layouts = vec![(Routes::All, Obstacle::Firewall), (Routes::Others, Obstacle::Firewall)];
+    for routes in [Routes::All, Routes::Others, Routes::Seeds, Routes::Seed] {
+        layouts.extend([Obstacle::None, nats[0], nats[1]].map(|obstacle| (routes, obstacle)));
+    }
+    layouts
+}
+
+fn run_two_deployments(seeds: Range<u64>) {
+    for seed in seeds {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let deployments = [(); 2].map(|()| {
+            let (routes, obstacle) = rng.choice(layouts()).unwrap();
+            Deployment { size: rng.usize(3..=4), routes, obstacle, is_named: rng.u8(..4) > 0 }
+        });
+        // The test harness shows this only if the test fails.
+        println!("seed {seed}: {deployments:?}");
+        let mut network = Network::new(seed, &deployments);
+        network.start_stopped();
+        network.assert_complete();
+        (0..25).for_each(|_| network.inject_fault());
+        network.world.partitions.clear();
+        network.world.is_dns_down = false;
+        network.start_stopped();
+        network.assert_complete();
+    }
+}
+
+#[test]
+fn deployments_that_exchange_addresses_stay_apart() {
+    run_two_deployments(0..6);
+}
+
+#[test]
+#[ignore = "slow"]
+fn nightly_deployments_that_exchange_addresses_stay_apart() {
+    run_two_deployments(6..306);
+}
+
+#[test]
+fn a_partition_heals_during_a_dns_outage() {
+    for routes in [Routes::All, Routes::Seed] {
+        let deployment = Deployment { size: 3, routes, obstacle: Obstacle::None, is_named: true };
+        let mut network = Network::new(1, &[deployment]);
+        network.start_stopped();
+        network.assert_complete();
+        network.world.is_dns_down = true;
+        for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+            network.world.set_partitioned(one, other, true);
+        }
+        network.world.run(60 * SECOND);
+        network.world.partitions.clear();
+        network.assert_complete();
+    }
+}
+
+/// The missing server may have the only data. Neither the bootstrap nor the recovery of a lost
+/// catalog may go ahead, and both wait while `absent` is not empty. One moment would be enough, so
+/// the servers start at random times, and some of their first routes are held up.
+fn run_with_a_missing_server(seed: u64) {
+    for (routes, obstacle) in layouts() {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let size = rng.usize(3..=5);
+        let missing = match routes {
+            Routes::All | Routes::Others => rng.usize(..size),
+            Routes::Seeds => rng.usize(..2),
+            Routes::Seed => 0,
+        };
+        let deployment = Deployment { size, routes, obstacle, is_named: true };
+        println!("seed {seed}: {deployment:?} without {missing}");
+        let mut network = Network::new(seed, &[deployment]);
+        if rng.bool() {
+            network.world.dns.insert(hostname(0, missing), ip(3, missing));
+        }
+        let starts: Vec<_> = (0..size).map(|_| rng.u32(..100)).collect();
+        network.world.set_partitioned(rng.usize(..size), rng.usize(..size), true);
+        for tick in 0..600 {
+            for node in (0..size).filter(|node| *node != missing && starts[*node] == tick) {
+                network.start(node);
+            }
+            if tick == 200 {
+                network.world.partitions.clear();
+            }
+            network.world.run(SECOND / 100);
+            for node in network.world.nodes.iter().filter(|node| !node.peers.members.is_empty()) {
+                let is_awaited = |url: &String| url.contains(&hostname(0, missing));
+                assert!(node.peers.absent.iter().any(is_awaited), "{tick}: {:?}", node.peers);
+            }
+        }
+        network.start(missing);
+        network.assert_complete();
+    }
+}
+
+#[test]
+fn a_listed_server_that_has_not_started_is_always_awaited() {
+    run_with_a_missing_server(0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn nightly_a_listed_server_that_has_not_started_is_always_awaited() {
+    (1..40).for_each(run_with_a_missing_server);
+}
