@@ -3,13 +3,16 @@
 use std::fs;
 use std::io::{self, IoSliceMut};
 use std::mem::ManuallyDrop;
+use std::ops::Range;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::io::{ReadWriteFlags, preadv2};
 
-use super::{Access, Disk, Durable, File, FileOp, FileOutcome, OwnedFile, Pages, Preallocation};
+use super::{
+    Access, Disk, Durable, File, FileOp, FileOutcome, OwnedFile, Pages, Preallocation, WriteBack,
+};
 use crate::generation::Generation;
 use crate::{Errno, pacing};
 
@@ -75,6 +78,10 @@ impl Disk for LocalDisk {
         write(file, at, bytes, Durable::No).map_err(errno)
     }
 
+    fn write_back(&self, file: File, range: Range<u64>, until: WriteBack) -> Result<(), Errno> {
+        write_back(file, range, until).map_err(errno)
+    }
+
     fn free_space(&self, path: &Path) -> Result<u64, Errno> {
         let stats = rustix::fs::statvfs(path).map_err(|error| Errno(error.raw_os_error()))?;
         Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
@@ -136,6 +143,25 @@ fn write_in_steps(file: &fs::File, at: u64, bytes: &[u8]) -> io::Result<()> {
     for (step, at) in bytes.chunks(STEP).zip((at..).step_by(STEP)) {
         pacing::offer_cpu();
         file.write_all_at(step, at)?;
+    }
+    Ok(())
+}
+
+fn write_back(file: File, range: Range<u64>, until: WriteBack) -> io::Result<()> {
+    let file = borrow(file)?;
+    // To the kernel, a length of 0 means the rest of the file.
+    if range.is_empty() {
+        return Ok(());
+    }
+    let at = range.start.try_into().map_err(io::Error::other)?;
+    let len = (range.end - range.start).try_into().map_err(io::Error::other)?;
+    // SAFETY: the descriptor is open, and the call takes no pointer.
+    let call = |flags| unsafe { libc::sync_file_range(file.as_raw_fd(), at, len, flags) };
+    // Starting consumes no error, so whatever makes it fail, such as a sandbox that lacks the call,
+    // can be left to the flush. Waiting does consume the file's error, which we must then return.
+    let is_started = call(libc::SYNC_FILE_RANGE_WRITE) == 0;
+    if is_started && until == WriteBack::Completed && call(libc::SYNC_FILE_RANGE_WAIT_AFTER) != 0 {
+        return Err(io::Error::last_os_error());
     }
     Ok(())
 }

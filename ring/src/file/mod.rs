@@ -13,6 +13,7 @@ mod threads;
 mod worker;
 
 use std::any::Any;
+use std::ops::Range;
 use std::os::fd::{IntoRawFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
@@ -273,6 +274,15 @@ pub enum Durable {
     Synced,
 }
 
+/// When [`Disk::write_back`] returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteBack {
+    /// Once the disk has been given the pages.
+    Started,
+    /// Once the disk has written them.
+    Completed,
+}
+
 /// The result of an operation on a file.
 #[derive(Debug)]
 pub enum FileOutcome {
@@ -358,6 +368,18 @@ pub trait Disk: fmt::Debug + Send + Sync {
     /// # Errors
     /// The OS error. Any part of the bytes may have been written.
     fn write_at(&self, file: File, at: u64, bytes: &[u8]) -> Result<(), Errno>;
+
+    /// Sends the dirty pages in `range` to the disk, so that a later flush has less to write at
+    /// once. This makes nothing durable. It does nothing where the system does not support it.
+    ///
+    /// # Errors
+    /// With [`WriteBack::Completed`], if any page of the file could not be written. The kernel
+    /// reports that once per descriptor, so **the next flush of `file` may succeed although data is
+    /// lost**. The caller must treat the error as a failed flush. Other descriptors that were open
+    /// before still get the error.
+    fn write_back(&self, _file: File, _range: Range<u64>, _until: WriteBack) -> Result<(), Errno> {
+        Ok(())
+    }
 
     /// The bytes available on the file system of `path`.
     ///

@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
-use ringmesh_ring::file::{Access, Disk, Durable, Job, PAGE, Pages, Preallocation, Queue};
+use ringmesh_ring::file::{
+    Access, Disk, Durable, Job, PAGE, Pages, Preallocation, Queue, WriteBack,
+};
 use ringmesh_ring::{Errno, File, FileOp, FileOutcome, Op, OwnedFile, Ring, Token};
 
 use super::World;
@@ -187,6 +189,9 @@ pub(crate) fn files_grow_shrink_and_move<W: World>(mut harness: Harness<W>) {
     let (file, size) =
         harness.open(FileOp::CreateEmpty { path: from.clone(), access: Access::Random });
     assert_eq!((size, disk.write_at(file.id(), 2, b"abc")), (0, Ok(())));
+    for until in [WriteBack::Started, WriteBack::Completed] {
+        assert_eq!(disk.write_back(file.id(), 2..1 << 20, until), Ok(()));
+    }
     let sync = FileOp::SyncDirectory { path: directory.clone() };
     for op in [FileOp::Truncate { file: file.id(), size: 4 }, FileOp::Rename { from, to }, sync] {
         assert_eq!(harness.run_file_op(op).error(), None);

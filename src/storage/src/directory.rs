@@ -28,7 +28,7 @@ use ringmesh_ring::file::Disk;
 
 use crate::error::{Error, Result};
 use crate::frame::{Codec, FILE_HEADER, FileKind};
-use crate::io::{Fs, Io};
+use crate::io::{Fs, Io, Throttle};
 use crate::manifest::{Manifest, ShardState};
 use crate::wal::{self, Location, Log, Recovered, RecoveredLog, Wal};
 use crate::{Options, PartitionId, conversion, segments};
@@ -49,6 +49,8 @@ pub struct Directory {
     /// What recovery found while it moved partitions between shards.
     pub(crate) damage: Vec<Error>,
     pub(crate) stalled_stores: crate::store::StalledStores,
+    /// The bound on the background I/O of all shards.
+    pub(crate) throttle: Throttle,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -106,7 +108,15 @@ impl Directory {
     fn new(disk: Arc<dyn Disk>, options: Options, layout: Option<Layout>) -> Self {
         let layout = layout.unwrap_or(Layout { generation: 0, shards: 0 });
         let codec = Codec::new(options.encryption.as_ref());
-        Self { disk, options, codec, layout, damage: Vec::new(), stalled_stores: Arc::default() }
+        Self {
+            disk,
+            options,
+            codec,
+            layout,
+            damage: Vec::new(),
+            stalled_stores: Arc::default(),
+            throttle: Throttle::default(),
+        }
     }
 
     /// The shard count of an existing directory, for tools that must not change it.

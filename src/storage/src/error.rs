@@ -77,6 +77,11 @@ impl Error {
         Self::Corruption { path: path.to_owned(), offset, reason: reason.into() }
     }
 
+    /// Whether data that was written earlier may be lost.
+    pub(crate) fn is_failed_fsync(&self) -> bool {
+        matches!(self, Self::Io { operation: "fsync", .. })
+    }
+
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Self::Io { errno, .. } if *errno == Errno::NO_FILE)
     }

@@ -34,6 +34,13 @@ pub struct Options {
     /// The bytes of records that wait for the WAL, at which writers pause. With `sync_interval`,
     /// the bytes that are written but not yet synced are limited too, to half of this value.
     pub wal_queue_bytes: u64,
+    /// The bytes that wait for the WAL or are being written, above which the WAL has a *backlog*.
+    /// A lone publish of 256 KiB stays below that, with its subject and headers.
+    ///
+    /// Without a backlog, the WAL saves time: it writes only into blocks of the disk that have been
+    /// written before, and a publish waits for one write. With a backlog, it saves bandwidth: new
+    /// files are not zero-filled, and large unreplicated entries go straight to their segments.
+    pub wal_backlog_bytes: u64,
     /// The bytes of durable log entries that stay in memory. This can be small, because replication
     /// has its own cache for followers. A large value would only keep memory from being reused
     /// while it is still in the CPU's cache.
@@ -74,7 +81,7 @@ pub struct Options {
     /// The scrubber's rate. It reads faster if a pass would otherwise exceed the interval.
     pub scrub_bytes_per_second: u64,
     /// The size from which the message bodies of an unreplicated log entry are written straight to
-    /// a segment, and not also to the WAL.
+    /// a segment, and not also to the WAL, if they would give the WAL a backlog.
     pub direct_write_bytes_min: usize,
 }
 
@@ -92,6 +99,7 @@ impl Options {
             wal_file_bytes_max: 16 << 20,
             wal_block_bytes: 1 << 20,
             wal_queue_bytes: 64 << 20,
+            wal_backlog_bytes: 288 << 10,
             entry_cache_bytes: 1 << 20,
             checkpoint_bytes: 64 << 20,
             early_checkpoint_bytes: 4 << 20,
@@ -137,6 +145,7 @@ impl Options {
             wal_file_bytes_min: 32 << 10,
             wal_file_bytes_max: 64 << 10,
             wal_block_bytes: 8 << 10,
+            wal_backlog_bytes: 5 << 10,
             entry_cache_bytes: 4 << 10,
             checkpoint_bytes: 128 << 10,
             early_checkpoint_bytes: 64 << 10,

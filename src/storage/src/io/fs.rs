@@ -1,12 +1,20 @@
 //! Blocking file access with typed errors, for jobs and recovery.
+//!
+//! All writes of jobs pass through [`File::write`], which keeps them from piling up ahead of the
+//! WAL. Left alone, the kernel would collect them in the page cache, and an fsync would hand tens
+//! of megabytes to the disk at once. A file is instead *written back* in steps, within the bound of
+//! the [`Throttle`]: consecutive writes as soon as they fill a step, and the rest before the fsync.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use ringmesh_ring::file::{Access, Disk, Preallocation};
+use ringmesh_ring::file::{Access, Disk, Preallocation, WriteBack};
 use ringmesh_ring::{Errno, FileOp, FileOutcome, OwnedFile};
 
+use super::dirty::DirtyRanges;
+use super::throttle::{IN_FLIGHT_BYTES_MAX, Throttle};
 use crate::error::{Error, Result};
 
 /// The pause between attempts while the system is short of memory or descriptors. With
@@ -29,6 +37,7 @@ pub(crate) struct File(Arc<Handle>);
 #[derive(Debug)]
 struct Shared {
     disk: Arc<dyn Disk>,
+    throttle: Throttle,
     /// Files that a worker thread is to close. Closing an unlinked file frees its blocks, which is
     /// too slow for the shard. If this is `None`, files are closed at once.
     closing: Mutex<Option<Vec<OwnedFile>>>,
@@ -40,11 +49,20 @@ struct Handle {
     path: PathBuf,
     id: ringmesh_ring::File,
     owned: Option<OwnedFile>,
+    access: Access,
+    dirty: Mutex<DirtyRanges>,
+    /// The error of a failed write-back. The kernel does not repeat it, so [`File::sync`] does.
+    write_error: OnceLock<Errno>,
 }
 
 impl Fs {
     pub(crate) fn new(disk: Arc<dyn Disk>) -> Self {
-        let shared = Arc::new(Shared { disk, closing: Mutex::new(None) });
+        Self::with_throttle(disk, Throttle::default())
+    }
+
+    /// A disk whose background I/O counts towards the bound of a running store.
+    pub(crate) fn with_throttle(disk: Arc<dyn Disk>, throttle: Throttle) -> Self {
+        let shared = Arc::new(Shared { disk, throttle, closing: Mutex::new(None) });
         Self { shared, waits_for_descriptors: false }
     }
 
@@ -58,14 +76,14 @@ impl Fs {
     /// Opens an existing file for reading and writing, and returns its size.
     pub(crate) fn open(&self, path: &Path, access: Access) -> Result<(File, u64)> {
         let op = || FileOp::Open { path: path.into(), access };
-        self.patiently(|| self.opened(path, "open", self.shared.disk.run(op())))
+        self.patiently(|| self.opened(path, access, "open", self.shared.disk.run(op())))
     }
 
     /// Creates or empties a file, and creates its directories. None of that is durable.
     pub(crate) fn create(&self, path: &Path, access: Access) -> Result<File> {
         let op = || FileOp::CreateEmpty { path: path.into(), access };
         let (file, _) =
-            self.patiently(|| self.opened(path, "create", self.shared.disk.run(op())))?;
+            self.patiently(|| self.opened(path, access, "create", self.shared.disk.run(op())))?;
         Ok(file)
     }
 
@@ -79,7 +97,7 @@ impl Fs {
     ) -> Result<File> {
         let op = || FileOp::Create { path: path.into(), size, preallocation, access };
         let (file, _) =
-            self.patiently(|| self.opened(path, "create", self.shared.disk.run(op())))?;
+            self.patiently(|| self.opened(path, access, "create", self.shared.disk.run(op())))?;
         Ok(file)
     }
 
@@ -146,9 +164,14 @@ impl Fs {
         &self.shared.disk
     }
 
+    pub(crate) fn throttle(&self) -> &Throttle {
+        &self.shared.throttle
+    }
+
     pub(super) fn opened(
         &self,
         path: &Path,
+        access: Access,
         operation: &'static str,
         outcome: FileOutcome,
     ) -> Result<(File, u64)> {
@@ -156,8 +179,15 @@ impl Fs {
             unreachable!("the outcome of an open")
         };
         let (owned, size) = result.map_err(|errno| Error::io(path, operation, errno))?;
-        let handle =
-            Handle { fs: self.clone(), path: path.into(), id: owned.id(), owned: Some(owned) };
+        let handle = Handle {
+            fs: self.clone(),
+            path: path.into(),
+            id: owned.id(),
+            owned: Some(owned),
+            access,
+            dirty: Mutex::default(),
+            write_error: OnceLock::new(),
+        };
         Ok((File(Arc::new(handle)), size))
     }
 
@@ -210,16 +240,58 @@ impl File {
         })
     }
 
+    /// Like [`read_into`](Self::read_into), within the bound of the [`Throttle`]. The shard itself
+    /// must not call this.
+    pub(crate) fn read_throttled(&self, at: u64, bytes: &mut [u8]) -> Result<usize> {
+        let throttle = self.0.fs.throttle();
+        // A read from the page cache need not queue for the disk, which may even hang. We try only
+        // the last byte, because a miss makes the kernel read what was asked for.
+        let last = at + bytes.len().saturating_sub(1) as u64;
+        let needs_permit = throttle.has_room(bytes.len()) || !self.read_cached(last, &mut [0]);
+        let _permit = needs_permit.then(|| throttle.acquire(bytes.len()));
+        self.read_into(at, bytes)
+    }
+
     /// Fills `bytes` without waiting for the disk. Returns whether the page cache had them all.
     pub(crate) fn read_cached(&self, at: u64, bytes: &mut [u8]) -> bool {
         self.0.fs.disk().read_cached(self.id(), at, bytes) == bytes.len()
     }
 
+    /// Writes all bytes, not durably. The write may wait for the disk, and can then fail like
+    /// [`sync`](Self::sync).
     pub(crate) fn write(&self, at: u64, bytes: &[u8]) -> Result<()> {
-        self.0.fs.patiently(|| {
-            let result = self.0.fs.disk().write_at(self.id(), at, bytes);
-            result.map_err(|errno| Error::io(self.path(), "write", errno))
-        })
+        let steps = bytes.chunks(IN_FLIGHT_BYTES_MAX).zip((at..).step_by(IN_FLIGHT_BYTES_MAX));
+        for (step, at) in steps {
+            let is_direct = self.0.access == Access::Direct;
+            self.0.fs.patiently(|| {
+                let _permit = is_direct.then(|| self.0.fs.throttle().acquire(step.len()));
+                let result = self.0.fs.disk().write_at(self.id(), at, step);
+                result.map_err(|errno| Error::io(self.path(), "write", errno))
+            })?;
+            if is_direct {
+                continue;
+            }
+            let dirty = self.dirty().insert(at..at + step.len() as u64);
+            if dirty.end - dirty.start >= IN_FLIGHT_BYTES_MAX as u64 {
+                self.write_back_step(dirty.start..dirty.start + 1)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes back the last consecutive writes, if they have at least `bytes_min`. It fails like
+    /// [`sync`](Self::sync).
+    pub(crate) fn write_back_tail(&self, bytes_min: u64) -> Result<()> {
+        let tail = self.dirty().last().filter(|tail| tail.end - tail.start >= bytes_min);
+        tail.map_or(Ok(()), |tail| self.write_back(tail))
+    }
+
+    /// Writes back a range, which may have been written through the ring or another descriptor. It
+    /// fails like [`sync`](Self::sync).
+    pub(crate) fn write_back(&self, range: Range<u64>) -> Result<()> {
+        let dirty = self.dirty().insert(range);
+        while self.write_back_step(dirty.clone())? {}
+        Ok(())
     }
 
     pub(crate) fn truncate(&self, size: u64) -> Result<()> {
@@ -229,8 +301,30 @@ impl File {
     /// `fdatasync`. Never retry it after an error: the kernel may have dropped the dirty pages, so
     /// a second call would succeed without them.
     pub(crate) fn sync(&self) -> Result<()> {
+        while self.0.fs.throttle().is_claimed() && self.write_back_step(0..u64::MAX)? {}
+        *self.dirty() = DirtyRanges::default();
         let outcome = self.0.fs.disk().run(FileOp::Flush { file: self.id() });
-        outcome.error().map_or(Ok(()), |errno| Err(Error::fsync(self.path(), errno)))
+        let error = self.0.write_error.get().copied().or_else(|| outcome.error());
+        error.map_or(Ok(()), |errno| Err(Error::fsync(self.path(), errno)))
+    }
+
+    /// Writes back one step of the dirty ranges that start within `starts`. Returns whether there
+    /// was any.
+    fn write_back_step(&self, starts: Range<u64>) -> Result<bool> {
+        let Some(step) = self.dirty().take_step(starts) else { return Ok(false) };
+        let throttle = self.0.fs.throttle();
+        let _permit = throttle.acquire(step.cost);
+        // Without the bound we still start the write-back. Otherwise a publisher that arrives later
+        // could find the fsync of all these pages ahead of it.
+        let until = if throttle.is_claimed() { WriteBack::Completed } else { WriteBack::Started };
+        match self.0.fs.disk().write_back(self.id(), step.range, until) {
+            Ok(()) => Ok(true),
+            Err(errno) => Err(Error::fsync(self.path(), *self.0.write_error.get_or_init(|| errno))),
+        }
+    }
+
+    fn dirty(&self) -> MutexGuard<'_, DirtyRanges> {
+        self.0.dirty.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,7 +6,9 @@
 //! When an operation completes, the partition that started it becomes ready, and the store polls
 //! it.
 
+mod dirty;
 mod fs;
+mod throttle;
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -19,6 +21,7 @@ use ringmesh_ring::{FileOp, FileOutcome, Op, Time, Token};
 use slab::Slab;
 
 pub(crate) use self::fs::{File, Fs};
+pub(crate) use self::throttle::{Claim, IN_FLIGHT_BYTES_MAX, Throttle};
 use crate::PartitionId;
 use crate::error::{Error, Result};
 
@@ -68,7 +71,12 @@ struct InFlight {
 
 impl Io {
     pub(crate) fn new(disk: Arc<dyn Disk>) -> Self {
-        let fs = Fs::new(disk);
+        Self::with_throttle(disk, Throttle::default())
+    }
+
+    /// The access of a shard that shares its disk, and `throttle`, with other shards.
+    pub(crate) fn with_throttle(disk: Arc<dyn Disk>, throttle: Throttle) -> Self {
+        let fs = Fs::with_throttle(disk, throttle);
         // Closing an unlinked file is too slow for the shard. With this list in place, dropped
         // files collect in it, and `take_ops` queues their closing.
         *fs.closing() = Some(Vec::new());

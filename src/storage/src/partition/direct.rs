@@ -39,7 +39,7 @@ impl Durable {
     /// Replaces the messages of entry `index` with a reference, if that saves enough bytes to be
     /// worth syncing the segment as well as the WAL. With `None`, the entry is logged as it is.
     pub(super) fn write_directly(&self, index: u64, entry: &[u8]) -> Option<Bytes> {
-        let bytes_min = self.segments.direct_write_bytes_min()?;
+        let bytes_min = self.segments.direct_write_bytes_min(self.log.wal_pending_bytes())?;
         if entry.len() < bytes_min {
             return None;
         }

@@ -21,7 +21,7 @@ use super::batch::{Batch, Usage};
 use super::directory::Directory;
 use super::format::{Appender, Extent};
 use super::load::Miss;
-use super::reader::Reader;
+use super::reader::{Pace, Reader};
 use super::segment::{Erasure, Part, Phase, Segment, Summary};
 use super::state::SegmentList;
 use super::writer::Removal;
@@ -102,7 +102,9 @@ impl SegmentList {
         let output = self.new_segment(segments[0].summary.first, Phase::Sealed);
         let sources: Vec<_> = segments
             .into_iter()
-            .map(|segment| (self.writer.reader(&segment.summary), segment))
+            .map(|segment| {
+                (self.writer.reader(&segment.summary).with_pace(Pace::Background), segment)
+            })
             .collect();
         let reader = self.writer.reader(&output.summary);
         let summary = output.summary;

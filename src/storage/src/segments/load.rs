@@ -20,7 +20,7 @@ use super::directory::{Directory, Entry, position};
 use super::files::to_usize;
 use super::format::Extent;
 use super::live::LiveSet;
-use super::reader::{Loaded, Reader};
+use super::reader::{Loaded, Pace, Reader};
 use super::segment::{Part, Phase};
 use super::state::SegmentList;
 use crate::error::Result;
@@ -221,8 +221,8 @@ impl SegmentList {
         {
             return task;
         }
-        let mut reader = self.writer.reader(&self.segments[index].summary);
-        reader.is_sequential = request.is_sequential(self.shared.options.batch_bytes as u64);
+        let pace = request.pace(self.shared.options.batch_bytes as u64);
+        let reader = self.writer.reader(&self.segments[index].summary).with_pace(pace);
         let request = request.clone();
         self.io.spawn(Queue::Short, move |_| request.run(&reader))
     }
@@ -411,11 +411,16 @@ impl Request {
         (entries[0].first..=entries[entries.len() - 1].first).contains(&entry.first)
     }
 
-    /// Whether the request is part of a long run, and should use the kernel's read-ahead. For
-    /// random reads, that would multiply the amount read.
-    fn is_sequential(&self, batch_bytes: u64) -> bool {
-        matches!(self, Self::Batches { entries, with_bodies: true } if entries.len() > 1)
-            && self.len() >= batch_bytes * SEQUENTIAL_BATCHES_MIN
+    /// A request for several batches reads ahead of a run. Only a long run should use the kernel's
+    /// read-ahead too, which would multiply the amount that random reads transfer.
+    fn pace(&self, batch_bytes: u64) -> Pace {
+        match self {
+            Self::Batches { entries, with_bodies } if entries.len() > 1 => {
+                let is_long = *with_bodies && self.len() >= batch_bytes * SEQUENTIAL_BATCHES_MIN;
+                if is_long { Pace::Sequential } else { Pace::Background }
+            }
+            Self::Batches { .. } | Self::Footer(_) | Self::Bitmap(_) => Pace::Immediate,
+        }
     }
 
     fn len(&self) -> u64 {

@@ -27,6 +27,7 @@ mod files;
 mod format;
 mod live;
 mod load;
+mod publishers;
 mod query;
 mod reader;
 mod repair;
@@ -137,7 +138,9 @@ impl Segments {
     }
 
     pub(crate) fn append(&self, message: Message<'_>) {
-        self.0.borrow_mut().append(&message);
+        let mut state = self.0.borrow_mut();
+        state.append(&message);
+        state.shared.publishers.borrow_mut().on_append(state.id, state.writer.queued_bytes());
     }
 
     pub(crate) fn remove(&self, seq: u64) -> Option<Meta> {
@@ -261,12 +264,19 @@ impl Segments {
     /// The size from which a log entry should use a [`reference`](Self::reference) to its messages
     /// instead of containing them.
     ///
-    /// The size is lower while a sync is running, because the entry would have to wait anyway.
+    /// A direct write takes several disk writes in series, so it is only for an entry that would
+    /// give the WAL a backlog, on top of the `pending_bytes` that the WAL has yet to write. The
+    /// size is much lower while a sync is running, because the entry would have to wait anyway.
     /// `None` if direct writes are not allowed at the moment.
-    pub(crate) fn direct_write_bytes_min(&self) -> Option<usize> {
+    pub(crate) fn direct_write_bytes_min(&self, pending_bytes: u64) -> Option<usize> {
         let state = self.0.borrow();
-        let divisor = if state.writer.is_syncing() { 8 } else { 1 };
-        let bytes = state.shared.options.direct_write_bytes_min / divisor;
+        let options = &state.shared.options;
+        let bytes = if state.writer.is_syncing() {
+            options.direct_write_bytes_min / 8
+        } else {
+            let room = options.wal_backlog_bytes.saturating_sub(pending_bytes);
+            options.direct_write_bytes_min.max(files::to_usize(room))
+        };
         state.shared.allows_direct_writes.get().then_some(bytes)
     }
 

@@ -30,8 +30,19 @@ pub(super) struct Reader {
     pub(super) fingerprint: u64,
     /// The queued writes, oldest first, with their offsets.
     pub(super) queued: Vec<(u64, Bytes)>,
-    /// Use the kernel's read-ahead, whose large folios take less CPU time per byte.
-    pub(super) is_sequential: bool,
+    pub(super) pace: Pace,
+}
+
+/// How the reads of a [`Reader`] share the disk with the WAL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pace {
+    /// The reads start at once, because a client or the shard waits for them.
+    Immediate,
+    /// The reads keep to the store's bound on background I/O.
+    Background,
+    /// Like `Background`, for a long run of batches. While the bound is not in force, the reads use
+    /// the kernel's read-ahead. That is faster, but queues megabytes at the disk.
+    Sequential,
 }
 
 /// A batch that was read.
@@ -44,6 +55,10 @@ pub(super) struct Loaded {
 }
 
 impl Reader {
+    pub(super) fn with_pace(self, pace: Pace) -> Self {
+        Self { pace, ..self }
+    }
+
     pub(super) fn directory(&self, segment: &Segment) -> Result<Arc<Directory>> {
         match &segment.directory {
             Part::Resident(directory) => Ok(directory.clone()),
@@ -142,8 +157,12 @@ impl Reader {
     /// so a truncated or missing file fails its checksums.
     pub(super) fn read(&self, offset: u64, len: u64) -> Result<Vec<u8>> {
         let mut bytes = vec![0; to_usize(len)];
-        if let Some(file) = self.files.open(self.partition, self.file, self.is_sequential)? {
-            file.read_into(offset, &mut bytes)?;
+        let is_sequential = self.pace == Pace::Sequential && !self.files.fs.throttle().is_claimed();
+        if let Some(file) = self.files.open(self.partition, self.file, is_sequential)? {
+            match self.pace {
+                Pace::Immediate => file.read_into(offset, &mut bytes)?,
+                Pace::Background | Pace::Sequential => file.read_throttled(offset, &mut bytes)?,
+            };
         }
         for (at, queued) in &self.queued {
             let start = offset.max(*at);

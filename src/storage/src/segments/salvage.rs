@@ -25,7 +25,7 @@ use super::directory::{Directory, Entry};
 use super::files::to_usize;
 use super::format::{COMPRESSED, Kind};
 use super::live::{self, LiveSet};
-use super::reader::{Loaded, Reader};
+use super::reader::{Loaded, Pace, Reader};
 use super::segment::{Part, Segment};
 use super::state::SegmentList;
 use crate::Lost;
@@ -125,7 +125,7 @@ impl SegmentList {
             let damaged = self.segments.iter().find(|segment| segment.is_damaged).cloned();
             self.salvage.is_needed = damaged.is_some();
             self.salvage.running = damaged.map(|segment| {
-                let reader = self.writer.reader(&segment.summary);
+                let reader = self.writer.reader(&segment.summary).with_pace(Pace::Background);
                 (segment.key, self.io.spawn(Queue::Long, move |_| inspect(&reader, &segment)))
             });
             if !self.salvage.is_needed {

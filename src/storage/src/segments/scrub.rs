@@ -17,7 +17,7 @@ use ringmesh_ring::Time;
 use super::checkpoint::Image;
 use super::directory::position;
 use super::files::Files;
-use super::reader::Reader;
+use super::reader::{Pace, Reader};
 use super::salvage::inspect;
 use super::segment::Segment;
 use super::store::Shared;
@@ -141,7 +141,7 @@ impl Pass {
             };
             let key = segment.key;
             let seq = self.seq;
-            let reader = state.writer.reader(&segment.summary);
+            let reader = state.writer.reader(&segment.summary).with_pace(Pace::Background);
             // If the step fails, the pass continues with the next segment, because the salvage
             // checks the rest of this segment. A successful step overwrites this position.
             self.seq = segment.summary.last + 1;
@@ -218,7 +218,7 @@ impl Verifier {
     fn reader(&self, partition: PartitionId, file: u64, fingerprint: u64) -> Reader {
         let files = self.0.clone();
         let queued = Vec::new();
-        Reader { files, partition, file, fingerprint, queued, is_sequential: false }
+        Reader { files, partition, file, fingerprint, queued, pace: Pace::Immediate }
     }
 }
 

@@ -18,7 +18,7 @@ use ringmesh_ring::{FileOp, FileOutcome};
 
 use super::directory::Entry;
 use super::files::to_usize;
-use super::reader::{Loaded, Reader};
+use super::reader::{Loaded, Pace, Reader};
 use super::segment::Summary;
 use super::state::SegmentList;
 use crate::error::Error;
@@ -135,7 +135,7 @@ impl SegmentList {
             file: summary.file,
             fingerprint: summary.fingerprint,
             queued: Vec::new(),
-            is_sequential: false,
+            pace: Pace::Immediate,
         }
     }
 }

@@ -17,6 +17,7 @@ use super::Segments;
 use super::cache::Caches;
 use super::checkpoint::Image;
 use super::files::{Files, Spare};
+use super::publishers::Publishers;
 use super::scrub::Scrubber;
 use super::small_reads::SmallReads;
 use super::state::SegmentList;
@@ -48,6 +49,7 @@ pub(super) struct Shared {
     pub(super) spare: Spare,
     pub(super) caches: RefCell<Caches>,
     pub(super) small_reads: Rc<SmallReads>,
+    pub(super) publishers: RefCell<Publishers>,
     /// The bytes in the partitions' write buffers, which are not yet large enough to be written.
     pub(super) buffered_bytes: Cell<u64>,
     /// The capacity that write buffers have reserved ahead of their contents.
@@ -85,6 +87,7 @@ impl SegmentStore {
             spare: Spare::new(io.fs(), options),
             caches: RefCell::new(Caches::new(options.cache_bytes)),
             small_reads: Rc::default(),
+            publishers: RefCell::default(),
             buffered_bytes: Cell::new(0),
             reserved_bytes: Cell::new(0),
             queued_bytes: Cell::new(0),
@@ -147,6 +150,8 @@ impl SegmentStore {
     /// Handles completed I/O and starts background work. Call it after the turn's mutations and
     /// checkpoints.
     pub(crate) fn end_turn(&mut self) {
+        let io = &self.shared.io;
+        self.shared.publishers.borrow_mut().end_turn(io.now(), io.fs().throttle());
         self.shared.deadline.set(None);
         self.scrubber.poll(&self.shared, &self.partitions);
         // Many partitions with small write buffers add up. Once they take half as much memory as
@@ -180,7 +185,8 @@ impl SegmentStore {
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         let now = self.shared.has_work.get().then(|| self.shared.io.now());
         let scrub = if self.partitions.is_empty() { None } else { self.scrubber.deadline() };
-        [now, self.shared.deadline.get(), scrub].into_iter().flatten().min()
+        let claim = self.shared.publishers.borrow().deadline();
+        [now, self.shared.deadline.get(), scrub, claim].into_iter().flatten().min()
     }
 
     /// The bytes that wait to be written. The owner must apply backpressure to bound them.

@@ -23,7 +23,7 @@ use ringmesh_ring::Time;
 
 use super::files::{Files, to_usize};
 use super::format::Appender;
-use super::reader::Reader;
+use super::reader::{Pace, Reader};
 use super::segment::Summary;
 use super::store::Shared;
 use crate::PartitionId;
@@ -38,6 +38,8 @@ pub(super) struct Writer {
     buffer: Buffer,
     /// Operations with their ascending ids.
     queue: VecDeque<(u64, Op)>,
+    /// The bytes of the writes in `queue`.
+    queued_bytes: u64,
     last_id: u64,
     /// The id of the last sync. A [`SyncMark`] may wait for every operation up to it.
     last_sync: u64,
@@ -102,6 +104,7 @@ impl Writer {
             partition,
             buffer: Buffer::default(),
             queue: VecDeque::new(),
+            queued_bytes: 0,
             last_id: 0,
             last_sync: 0,
             completed: Rc::default(),
@@ -199,6 +202,10 @@ impl Writer {
         SyncMark { id: self.last_sync, completed: self.completed.clone() }
     }
 
+    pub(super) const fn queued_bytes(&self) -> u64 {
+        self.queued_bytes
+    }
+
     pub(super) fn is_syncing(&self) -> bool {
         self.completed.get() < self.last_sync
     }
@@ -275,7 +282,7 @@ impl Writer {
             file,
             fingerprint,
             queued: queued.collect(),
-            is_sequential: false,
+            pace: Pace::Immediate,
         }
     }
 
@@ -381,6 +388,7 @@ impl Writer {
 
     fn push(&mut self, op: Op) {
         self.last_id += 1;
+        self.queued_bytes += op.len();
         self.shared.queued_bytes.update(|bytes| bytes + op.len());
         self.queue.push_back((self.last_id, op));
         self.shared.schedule(self.partition);
@@ -389,7 +397,9 @@ impl Writer {
     fn retain(&mut self, keep: impl Fn(u64, &Op) -> bool) {
         self.queue.retain(|(id, op)| {
             let is_kept = keep(*id, op);
-            self.shared.queued_bytes.update(|bytes| bytes - if is_kept { 0 } else { op.len() });
+            let freed = if is_kept { 0 } else { op.len() };
+            self.queued_bytes -= freed;
+            self.shared.queued_bytes.update(|bytes| bytes - freed);
             is_kept
         });
     }
@@ -431,10 +441,11 @@ fn write(
     let mut unsynced = BTreeSet::new();
     let mut has_new_file = false;
     let mut error = None;
+    let mut appended = None;
     for (id, op) in ops {
         let result = match op {
             Op::Write { file, offset, bytes } => {
-                open(file).and_then(|file| file.write(*offset, bytes))
+                open(file).and_then(|file| appended.insert(file).write(*offset, bytes))
             }
             Op::Truncate { file, len } => open(file).and_then(|file| file.truncate(*len)),
             Op::Sync { files, with_directory } => {
@@ -443,16 +454,23 @@ fn write(
                 Ok(())
             }
         };
-        error = result.err();
-        if error.is_some() {
-            break;
+        match result {
+            Ok(()) => completed = *id,
+            // The write-back of earlier operations has failed, so their syncs must not succeed.
+            Err(failure) if failure.is_failed_fsync() => return Err(failure),
+            Err(failure) => {
+                error = Some(failure);
+                break;
+            }
         }
-        completed = *id;
     }
     unsynced.iter().try_for_each(|file| open(file)?.sync())?;
     if has_new_file {
         files.sync_directory()?;
     }
+    // The next job may be far off. If hundreds of slow streams each left a write in the page cache,
+    // the kernel would send them all to the disk together, after half a minute.
+    appended.map_or(Ok(()), |file| file.write_back_tail(WRITE_BACK_BYTES_MIN))?;
     Ok((completed, error))
 }
 
@@ -480,5 +498,7 @@ fn remove(files: &Files, partition: PartitionId, removals: &[Removal]) -> Result
 const WHOLE_FILE: Range<u64> = 0..u64::MAX;
 const BATCHES_PER_WRITE_MIN: usize = 8;
 const BATCHES_PER_WRITE_MAX: usize = 16;
+/// A shorter write waits for more, because it is not worth an operation of the disk.
+const WRITE_BACK_BYTES_MIN: u64 = 64 << 10;
 const OPS_PER_JOB_MAX: usize = 64;
 const RETRY_DELAY: Duration = Duration::from_millis(200);

@@ -19,7 +19,7 @@ use super::space::Space;
 use super::watchdog::Watchdog;
 use super::{Health, Member, Members};
 use crate::error::{Error, Result};
-use crate::io::Io;
+use crate::io::{Fs, Io};
 use crate::manifest::Manifest;
 use crate::partition::Signals;
 use crate::segments::SegmentStore;
@@ -61,7 +61,7 @@ impl Durable {
         now: Time,
         signals: &Signals,
     ) -> Result<Self> {
-        let io = Io::new(directory.disk.clone());
+        let io = Io::with_throttle(directory.disk.clone(), directory.throttle.clone());
         let path = directory.shard_directory(shard);
         io.set_now(now);
         let codec = &directory.codec;
@@ -227,7 +227,7 @@ impl Durable {
 /// Recovers a shard. If the WAL is damaged, the entries that could be saved are moved to a new WAL.
 /// The same happens if the WAL is unencrypted and the store now has a key.
 fn recover(directory: &Directory, shard: usize) -> Result<(Manifest, Recovered, Vec<Error>)> {
-    let fs = crate::io::Fs::new(directory.disk.clone());
+    let fs = Fs::with_throttle(directory.disk.clone(), directory.throttle.clone());
     let path = directory.shard_directory(shard);
     let (mut manifest, mut recovered) = directory.recover(&fs, &path)?;
     let mut damage = directory.damage.clone();

@@ -4,6 +4,12 @@
 //! time, so that an append does not wait for an allocation. During a burst of writes, new files are
 //! made larger. Once a checkpoint has made a file obsolete, it is recycled under a new number.
 //!
+//! The WAL writes only into blocks of the disk that have been written before, so a new file is
+//! filled with zeros. The first write to any other block changes the file's metadata, and its fsync
+//! then waits for the file system's journal: three writes in series instead of one. The exception
+//! is a WAL with a [backlog](Options::wal_backlog_bytes). Its records wait for bandwidth, of which
+//! the zeros would take as much as the blocks, so its new files are only reserved.
+//!
 //! A recycled file still holds old messages, and keeps its size. To erase a message securely or to
 //! free disk space, the store therefore asks for a *renewal*: the WAL moves on to small, newly
 //! created files, and all earlier files are deleted instead of recycled.
@@ -14,6 +20,8 @@
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ringmesh_ring::file::{PAGE, Preallocation};
@@ -22,7 +30,7 @@ use ringmesh_ring::{Errno, Time};
 use crate::Options;
 use crate::error::{Error, Result};
 use crate::frame::{FILE_HEADER, FileKind, Place, u64_at};
-use crate::io::{Access, File, Fs, Io, Pages, Queue, Task};
+use crate::io::{Access, File, Fs, IN_FLIGHT_BYTES_MAX, Io, Pages, Queue, Task};
 
 /// The offset of a file's first block.
 pub(super) const FIRST_BLOCK: u64 = PAGE as u64;
@@ -33,21 +41,14 @@ const READY_FILES: usize = 2;
 /// If a file fills within this time, the next files are larger.
 const GROWTH_PERIOD: Duration = Duration::from_secs(2);
 /// The mean block size below which blocks are *small*. Most such blocks hold a lone publish.
-///
-/// While blocks are small, new files are filled with zeros in advance. The fsync of a block then
-/// need not update the file's metadata, and is faster. But each file is written twice, first with
-/// zeros and then with blocks. With larger blocks, that delays other work by more than the fsyncs
-/// gain.
 const SMALL_BLOCK_BYTES: u64 = 2 * PAGE as u64;
-/// The mean block size from which `BURST_DIVISOR` no longer limits the size of new files.
-const BULK_BLOCK_BYTES: u64 = 32 << 10;
-/// With blocks below `BULK_BLOCK_BYTES`, a new file is at most a quarter of what has been written
-/// since the last renewal.
+/// Without a backlog, a new file is at most a quarter of what has been written since the last
+/// renewal.
 ///
 /// The files that are ready when a burst ends were prepared in vain, so they should be small.
 const BURST_DIVISOR: u64 = 4;
-/// The size of a direct write of zeros. A larger one would delay the blocks that share the disk.
-const ZERO_FILL_BYTES: usize = 32 << 10;
+/// The size of a direct write of zeros. It leaves room for other background I/O.
+const ZERO_FILL_BYTES: usize = IN_FLIGHT_BYTES_MAX / 2;
 /// The name of a new file until it is complete and gets its number.
 const TEMPORARY: &str = "new";
 
@@ -92,7 +93,11 @@ pub(super) struct Files {
     size_max: u64,
     /// A further cap on the size of new files, for a small disk.
     pub(super) size_limit: u64,
-    preallocation: Preallocation,
+    /// Whether the previous file was filled with synced blocks, and without a backlog.
+    needs_zeros: bool,
+    /// Whether the WAL has had a backlog since it entered the active file. The job that fills a new
+    /// file with zeros reads it too.
+    has_backlog: Arc<AtomicBool>,
     /// Whether each block is synced, which is the case unless there is a `sync_interval`.
     syncs_blocks: bool,
     /// Whether the last file was filled with small blocks, and each of them was synced.
@@ -142,7 +147,8 @@ impl Location {
         Ok(files)
     }
 
-    /// Durably creates a file.
+    /// Durably creates a file. If `may_end` accepts the length that has been filled with zeros so
+    /// far, the file is shorter than `size`.
     pub(super) fn create(
         &self,
         fs: &Fs,
@@ -150,10 +156,11 @@ impl Location {
         size: u64,
         preallocation: Preallocation,
         access: Access,
+        may_end: impl Fn(u64) -> bool,
     ) -> Result<WalFile> {
         let path = self.directory.join(TEMPORARY);
-        let created = allocate(fs, &path, size, preallocation)
-            .and_then(|file| self.install(fs, &file, number, size, access));
+        let created = allocate(fs, &path, size, preallocation, may_end)
+            .and_then(|(file, size)| self.install(fs, &file, number, size, access));
         if created.is_err() {
             let _ = fs.remove(&path);
         }
@@ -235,7 +242,8 @@ impl Files {
             size_min: options.wal_file_bytes_min,
             size_max: options.wal_file_bytes_max,
             size_limit: u64::MAX,
-            preallocation: preallocation(options.sync_interval.is_none()),
+            needs_zeros: options.sync_interval.is_none(),
+            has_backlog: Arc::default(),
             syncs_blocks: options.sync_interval.is_none(),
             has_small_blocks: false,
             rotated_at: Time::ZERO,
@@ -268,6 +276,11 @@ impl Files {
             .sum()
     }
 
+    /// Notes that the WAL has a backlog, which ends the zero-filling of new files for a while.
+    pub(super) fn on_backlog(&self) {
+        self.has_backlog.store(true, Ordering::Relaxed);
+    }
+
     /// Continues in the next file, and returns false if none is ready. `blocks` is the number of
     /// blocks that filled the active file, or 0 if a renewal leaves that file before it is full.
     pub(super) fn rotate(&mut self, blocks: u64) -> bool {
@@ -282,6 +295,7 @@ impl Files {
         };
         let now = self.io.now();
         let filled = self.active().size;
+        let had_backlog = self.has_backlog.swap(false, Ordering::Relaxed);
         // Choose the size and allocation of future files from how this file was filled. During a
         // renewal, keep what `renew` has chosen.
         if !self.is_renewing() {
@@ -290,13 +304,9 @@ impl Files {
             self.has_small_blocks = self.syncs_blocks && block_bytes < SMALL_BLOCK_BYTES;
             self.filled_bytes += filled;
             let size = if is_fast { self.size * 4 } else { self.size / 2 };
-            let limit = if block_bytes >= BULK_BLOCK_BYTES {
-                size
-            } else {
-                self.filled_bytes / BURST_DIVISOR
-            };
+            let limit = if had_backlog { size } else { self.filled_bytes / BURST_DIVISOR };
             self.size = size.min(limit).clamp(self.size_min, self.size_max);
-            self.preallocation = preallocation(self.has_small_blocks);
+            self.needs_zeros = self.syncs_blocks && !had_backlog;
         }
         self.rotated_at = now;
         self.used.extend(self.ready.drain(..=position));
@@ -308,7 +318,8 @@ impl Files {
         // A file that is being prepared may be a recycled file, so the renewal starts after it.
         self.boundary = self.last_number + 1 + u64::from(self.preparing.is_some());
         self.size = self.size_min;
-        self.preallocation = preallocation(self.syncs_blocks);
+        self.needs_zeros = self.syncs_blocks;
+        self.has_backlog.store(false, Ordering::Relaxed);
         self.filled_bytes = 0;
         let pool = std::mem::take(&mut self.pool);
         self.remove(pool);
@@ -402,10 +413,15 @@ impl Files {
         let access = self.access;
         let recycled = self.pool.pop();
         let size = self.next_size();
-        let preallocation = self.preallocation;
+        let preallocation =
+            preallocation(self.needs_zeros && !self.has_backlog.load(Ordering::Relaxed));
+        // A backlog may mean that the WAL is waiting for this very file.
+        let has_backlog = self.has_backlog.clone();
+        let size_min = self.size_min;
+        let may_end = move |len| len >= size_min && has_backlog.load(Ordering::Relaxed);
         self.preparing = Some(self.io.spawn(Queue::Allocation, move |fs| match recycled {
             Some(old) => location.install(fs, &old.file, number, old.size, access),
-            None => location.create(fs, number, size, preallocation, access),
+            None => location.create(fs, number, size, preallocation, access, may_end),
         }));
     }
 
@@ -427,10 +443,9 @@ impl Files {
     }
 }
 
-/// How to allocate a file. In a file that is filled with zeros first, the fsync of a block need not
-/// update the file's metadata, which takes much of the time for a small block.
-pub(super) const fn preallocation(expects_small_synced_blocks: bool) -> Preallocation {
-    if expects_small_synced_blocks { Preallocation::Written } else { Preallocation::Reserved }
+/// How to allocate a file. Zeros help only if each block is synced, and the WAL has no backlog.
+pub(super) const fn preallocation(needs_zeros: bool) -> Preallocation {
+    if needs_zeros { Preallocation::Written } else { Preallocation::Reserved }
 }
 
 /// Opens a file for direct I/O, unless its file system does not support that in units of a page.
@@ -446,26 +461,33 @@ fn open_direct(fs: &Fs, path: &Path) -> Result<Option<(File, u64)>> {
     Ok((!probe.is_err_and(|error| is_unsupported(&error))).then_some((file, size)))
 }
 
-fn allocate(fs: &Fs, path: &Path, size: u64, preallocation: Preallocation) -> Result<File> {
+/// Creates a file of up to `size` bytes, and returns it with its size.
+fn allocate(
+    fs: &Fs,
+    path: &Path,
+    size: u64,
+    preallocation: Preallocation,
+    may_end: impl Fn(u64) -> bool,
+) -> Result<(File, u64)> {
     if preallocation == Preallocation::Reserved {
-        return fs.preallocate(path, size, preallocation, Access::Cached);
+        return Ok((fs.preallocate(path, size, preallocation, Access::Cached)?, size));
     }
-    match zero_fill(fs, path, size, Access::Direct, ZERO_FILL_BYTES) {
+    let zero_fill = |access, step: usize| {
+        let file = fs.create(path, access)?;
+        let len_at = |at: u64| usize::try_from(size - at).map_or(step, |left| left.min(step));
+        let zeros = Pages::zeroed(len_at(0));
+        let mut len = 0;
+        while len < size && !may_end(len) {
+            file.write(len, &zeros[..len_at(len)])?;
+            len += len_at(len) as u64;
+        }
+        Ok((file, len))
+    };
+    match zero_fill(Access::Direct, ZERO_FILL_BYTES) {
         // Larger buffered writes make larger folios, which each small fsync would write back whole.
-        Err(error) if is_unsupported(&error) => zero_fill(fs, path, size, Access::Cached, PAGE),
+        Err(error) if is_unsupported(&error) => zero_fill(Access::Cached, PAGE),
         result => result,
     }
-}
-
-/// Creates a file of zeros with writes of `step` bytes.
-fn zero_fill(fs: &Fs, path: &Path, size: u64, access: Access, step: usize) -> Result<File> {
-    let file = fs.create(path, access)?;
-    let len_at = |at: u64| usize::try_from(size - at).map_or(step, |left| left.min(step));
-    let zeros = Pages::zeroed(len_at(0));
-    for at in (0..size).step_by(step) {
-        file.write(at, &zeros[..len_at(at)])?;
-    }
-    Ok(file)
 }
 
 /// Whether an error is how a file system refuses direct I/O.

@@ -82,6 +82,7 @@ impl Wal {
             options.wal_file_bytes_min,
             files::preallocation(options.sync_interval.is_none()),
             options.wal_file_access(),
+            |_| false,
         )?;
         let files = Files::new(io.clone(), location, options, vec![file], Vec::new());
         let cursor = Cursor { file: 1, offset: FIRST_BLOCK, block: 1, checksum: 0, record };

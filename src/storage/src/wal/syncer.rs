@@ -4,14 +4,18 @@
 //! them later. One sync runs at a time, and covers the blocks whose writes had completed when it
 //! began. If blocks 5 to 9 are written when a sync starts, and 10 and 11 follow while it runs, then
 //! its completion makes 9 the last durable block. Blocks 10 and 11 wait for the next sync.
+//!
+//! Between syncs, a job writes the blocks back to the disk in bounded steps. A sync would otherwise
+//! queue megabytes at once, and even a write to the page cache can get stuck behind those.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
 use ringmesh_ring::{FileOp, Time};
 
 use crate::error::{Error, Result};
-use crate::io::{File, Io, Task};
+use crate::io::{File, IN_FLIGHT_BYTES_MAX, Io, Lane, Queue, Task};
 use crate::{Options, PartitionId};
 
 pub(super) struct Syncer {
@@ -24,6 +28,9 @@ pub(super) struct Syncer {
     /// The blocks that no sync covers yet.
     waiting: Option<Blocks>,
     running: Option<Running>,
+    /// The waiting blocks that no write-back covers yet, each range with its file's twin.
+    dirty: Vec<(File, Range<u64>)>,
+    writing_back: Option<Task<()>>,
 }
 
 /// Consecutive blocks that have been written.
@@ -43,6 +50,10 @@ pub(super) struct Written<'a> {
     pub(super) record: u64,
     pub(super) partitions: &'a [PartitionId],
     pub(super) file: &'a File,
+    /// A descriptor of the same file that is never synced. A write-back on `file` could consume the
+    /// error that the sync must report.
+    pub(super) twin: &'a File,
+    pub(super) offset: u64,
     pub(super) bytes: u64,
     pub(super) submitted_at: Time,
 }
@@ -64,6 +75,8 @@ impl Syncer {
             bytes_max: options.checkpoint_bytes.min(options.wal_queue_bytes) / 2,
             waiting: None,
             running: None,
+            dirty: Vec::new(),
+            writing_back: None,
         })
     }
 
@@ -82,6 +95,11 @@ impl Syncer {
         blocks.bytes += written.bytes;
         if blocks.files.last().is_none_or(|last| last.path() != written.file.path()) {
             blocks.files.push(written.file.clone());
+        }
+        let end = written.offset + written.bytes;
+        match self.dirty.last_mut() {
+            Some((twin, range)) if twin.id() == written.twin.id() => range.end = end,
+            Some(_) | None => self.dirty.push((written.twin.clone(), written.offset..end)),
         }
         // A block without partitions is empty. The WAL writes such a block to record that the
         // earlier blocks are durable, or to test whether the disk works. The block serves neither
@@ -113,9 +131,10 @@ impl Syncer {
 
     pub(super) fn start_if_due(&mut self, io: &Io, is_awaited: bool) {
         if self.due_at(is_awaited).is_none_or(|at| at > io.now()) {
-            return;
+            return self.write_back_if_due(io);
         }
         let Some(blocks) = self.waiting.take() else { return };
+        self.dirty.clear();
         let sync = |file: &File| {
             let file = file.clone();
             io.submit(FileOp::Flush { file: file.id() }, move |outcome| {
@@ -124,6 +143,19 @@ impl Syncer {
         };
         let tasks = blocks.files.iter().map(sync).collect();
         self.running = Some(Running { blocks, tasks, started_at: io.now() });
+    }
+
+    fn write_back_if_due(&mut self, io: &Io) {
+        let bytes: u64 = self.dirty.iter().map(|(_, range)| range.end - range.start).sum();
+        let is_running = self.writing_back.as_ref().is_some_and(|task| !task.is_done());
+        if is_running || bytes < IN_FLIGHT_BYTES_MAX as u64 / 2 {
+            return;
+        }
+        let dirty = std::mem::take(&mut self.dirty);
+        // Nobody takes the job's result, because the sync gets the same error on its descriptor.
+        self.writing_back = Some(io.spawn(Queue::Write(Lane::of(0)), move |_| {
+            dirty.into_iter().try_for_each(|(twin, range)| twin.write_back(range))
+        }));
     }
 
     /// Takes the result of a finished sync: the blocks that are now durable, and when the sync

@@ -107,6 +107,8 @@ pub(super) struct Writer {
     /// torn block cannot pass for the successor of the new block.
     session: u32,
     block_bytes: usize,
+    /// See [`Options::wal_backlog_bytes`].
+    backlog_bytes: u64,
     queue: VecDeque<Record>,
     /// How many bytes of the first queued record have already been put into blocks. It is above 0
     /// only while a record is split between blocks.
@@ -158,6 +160,8 @@ struct Write {
     record: u64,
     partitions: Vec<PartitionId>,
     file: File,
+    /// The file's other descriptor.
+    twin: File,
     offset: u64,
     len: u64,
     durable: Durable,
@@ -191,6 +195,7 @@ impl Writer {
             files,
             sealer,
             block_bytes: options.wal_block_bytes.min(BLOCK_BYTES_MAX),
+            backlog_bytes: options.wal_backlog_bytes,
             queue: VecDeque::new(),
             sent: 0,
             queued_bytes: 0,
@@ -265,6 +270,9 @@ impl Writer {
         if self.has_failed {
             return;
         }
+        if self.pending_bytes() > self.backlog_bytes {
+            self.files.on_backlog();
+        }
         self.poll_files();
         self.retry_refused();
         let now = self.io.now();
@@ -336,6 +344,8 @@ impl Writer {
                     record,
                     partitions: &write.partitions,
                     file: &write.file,
+                    twin: &write.twin,
+                    offset: write.offset,
                     bytes: write.len,
                     submitted_at,
                 }),
@@ -368,6 +378,11 @@ impl Writer {
         self.has_failed = true;
         self.queued_bytes = 0;
         self.queue.clear();
+    }
+
+    /// The bytes that are queued or being written.
+    pub(super) fn pending_bytes(&self) -> u64 {
+        self.queued_bytes + self.in_flight.iter().map(|write| write.len).sum::<u64>()
     }
 
     pub(super) fn is_flushed(&self) -> bool {
@@ -497,8 +512,12 @@ impl Writer {
         let active = self.files.active();
         // Consecutive blocks alternate between two descriptors of the file. The kernel reports a
         // writeback error once per descriptor, so on a shared descriptor the wrong fsync could
-        // fail.
-        let file = if at.block.is_multiple_of(2) { &active.file } else { &active.twin }.clone();
+        // fail. A `Syncer` runs one fsync at a time, and needs the twin for its write-backs.
+        let (file, twin) = if at.block.is_multiple_of(2) || self.syncer.is_some() {
+            (active.file.clone(), active.twin.clone())
+        } else {
+            (active.twin.clone(), active.file.clone())
+        };
         // `Durable::Synced` would take less CPU time than `Durable::Flushed`, but a direct write
         // then completes on a kernel thread that is bound to one CPU, and waits for milliseconds if
         // that CPU is busy.
@@ -512,6 +531,7 @@ impl Writer {
             partitions,
             state: submit(&self.io, &file, at.offset, pages, durable),
             file,
+            twin,
             offset: at.offset,
             len: len as u64,
             durable,

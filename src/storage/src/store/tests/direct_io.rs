@@ -103,9 +103,12 @@ fn a_file_is_zero_filled_in_steps_of_several_pages() {
     let options = Options { wal_file_bytes_min: 4 << 20, ..Options::tiny("/store".into(), 1) };
     let server = Server::with(options, 1);
     assert_eq!(server.bytes(".wal"), 4 << 20);
-    // 128 of them are the writes of zeros.
+    // 16 of them are the writes of zeros.
     let counts = server.disk.counts();
-    assert!((128..200).contains(&counts.mutations), "{counts:?}");
+    assert!(
+        (4 << 20..5 << 20).contains(&counts.written_bytes) && counts.mutations < 88,
+        "{counts:?}"
+    );
 }
 
 #[test]

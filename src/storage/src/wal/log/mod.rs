@@ -264,6 +264,11 @@ impl Log {
         LogMark(state.persisted_mark.max(state.durable_mark))
     }
 
+    /// The bytes that the WAL has yet to write, for all partitions.
+    pub(crate) fn wal_pending_bytes(&self) -> u64 {
+        self.0.wal.0.writer.borrow().pending_bytes()
+    }
+
     /// Keeps the entry at `index`, which is yet to be appended, out of the WAL until the segments
     /// are synced up to `mark`. `bytes` is the size of the messages that the entry refers to, and
     /// counts towards the next checkpoint.

@@ -1,0 +1,168 @@
+//! Bounds the background I/O that the shards of a store have in flight together.
+//!
+//! A disk works through its queue roughly in order, and every acknowledgement waits for a WAL
+//! write. If a checkpoint hands 50 MB to a volume of 125 MB/s, the next publish waits for 400 ms.
+//! Worker threads therefore transfer their data in steps, and hold a [`Permit`] until the disk has
+//! completed a step. All permits together cover at most [`IN_FLIGHT_BYTES_MAX`], which that volume
+//! transfers in 4 ms.
+//!
+//! The bound also limits the throughput, to about 400 MB/s if the disk takes a millisecond to
+//! respond. So it applies only while some shard has a [`Claim`], because it has publishers to
+//! protect.
+//!
+//! A thread must not wait for anything but the disk while it holds a permit.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+
+/// The most bytes of background I/O in flight, and so the size of the largest step.
+pub(crate) const IN_FLIGHT_BYTES_MAX: usize = 512 << 10;
+/// A shorter transfer counts as this many bytes, because disks also limit their operations per
+/// second. At 3,000 of those, an operation takes about as long as 32 KiB take at 125 MB/s.
+pub(super) const OPERATION_BYTES: usize = 32 << 10;
+
+/// A handle to the bound of one store.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Throttle(Arc<Shared>);
+
+/// Keeps the bound in force until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Claim(Throttle);
+
+/// The right to have some bytes in flight, until it is dropped.
+#[derive(Debug)]
+pub(super) struct Permit<'a> {
+    shared: &'a Shared,
+    bytes: usize,
+}
+
+#[derive(Debug, Default)]
+struct Shared {
+    claims: AtomicUsize,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+/// Threads get their permits in the order of their tickets. Otherwise small steps could keep a
+/// large step waiting for ever.
+#[derive(Debug, Default)]
+struct State {
+    in_flight_bytes: usize,
+    next_ticket: u64,
+    /// The ticket that gets the next permit.
+    served_ticket: u64,
+}
+
+impl Throttle {
+    pub(crate) fn claim(&self) -> Claim {
+        self.0.claims.fetch_add(1, Ordering::Relaxed);
+        Claim(self.clone())
+    }
+
+    /// Whether the bound is in force.
+    pub(crate) fn is_claimed(&self) -> bool {
+        self.0.claims.load(Ordering::Relaxed) > 0
+    }
+
+    /// Whether [`acquire`](Self::acquire) would return at once.
+    pub(super) fn has_room(&self, bytes: usize) -> bool {
+        let state = self.0.lock();
+        state.served_ticket == state.next_ticket && self.admits(&state, bytes)
+    }
+
+    /// Waits until a step of `bytes` may start.
+    ///
+    /// A single short transfer, such as the header of the WAL's next file, does not wait. Each
+    /// thread makes one at a time, so the number of threads bounds those.
+    pub(super) fn acquire(&self, bytes: usize) -> Option<Permit<'_>> {
+        if bytes <= OPERATION_BYTES {
+            return None;
+        }
+        let mut state = self.0.lock();
+        let ticket = state.next_ticket;
+        state.next_ticket += 1;
+        while state.served_ticket != ticket || !self.admits(&state, bytes) {
+            state = self.0.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+        }
+        state.served_ticket += 1;
+        state.in_flight_bytes += bytes;
+        self.0.wake_waiters(state);
+        Some(Permit { shared: &self.0, bytes })
+    }
+
+    /// A step that exceeds the bound by itself, such as the read of one large message, runs alone.
+    fn admits(&self, state: &State, bytes: usize) -> bool {
+        state.in_flight_bytes == 0
+            || state.in_flight_bytes + bytes <= IN_FLIGHT_BYTES_MAX
+            || !self.is_claimed()
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn wake_waiters(&self, state: MutexGuard<'_, State>) {
+        let has_waiters = state.served_ticket != state.next_ticket;
+        drop(state);
+        if has_waiters {
+            self.changed.notify_all();
+        }
+    }
+}
+
+impl Drop for Claim {
+    /// A thread waits only behind a permit, whose end wakes it. So the shard need not take the
+    /// lock.
+    fn drop(&mut self) {
+        self.0.0.claims.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Permit<'_> {
+    fn drop(&mut self) {
+        let mut state = self.shared.lock();
+        state.in_flight_bytes -= self.bytes;
+        self.shared.wake_waiters(state);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+
+    #[test]
+    fn threads_share_the_bound() {
+        let throttle = Throttle::default();
+        let _claim = throttle.claim();
+        let in_flight = AtomicUsize::new(0);
+        thread::scope(|scope| {
+            for eighths in 1..=8 {
+                let bytes = IN_FLIGHT_BYTES_MAX * eighths / 8;
+                let (throttle, in_flight) = (&throttle, &in_flight);
+                scope.spawn(move || {
+                    for _ in 0..20 {
+                        let _permit = throttle.acquire(bytes);
+                        let others = in_flight.fetch_add(bytes, Ordering::SeqCst);
+                        assert!(others + bytes <= IN_FLIGHT_BYTES_MAX);
+                        thread::yield_now();
+                        in_flight.fetch_sub(bytes, Ordering::SeqCst);
+                    }
+                });
+            }
+        });
+    }
+
+    #[test]
+    fn the_bound_lasts_as_long_as_a_claim() {
+        let throttle = Throttle::default();
+        let claim = throttle.claim();
+        let _oversized = throttle.acquire(2 * IN_FLIGHT_BYTES_MAX);
+        assert!(!throttle.has_room(IN_FLIGHT_BYTES_MAX));
+        drop(claim);
+        assert!(throttle.has_room(IN_FLIGHT_BYTES_MAX));
+    }
+}
