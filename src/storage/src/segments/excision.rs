@@ -148,9 +148,9 @@ impl SegmentList {
         let (count, batches) = self.erased_batches(index, &directory)?;
         if count == 0 {
             // Not even the first batch fits. Space may be freed later.
-            self.excision.retry_at = Some(self.io.now() + RETRY_DELAY);
-            // Called for its side effect: it wakes the event loop at the time of the retry.
-            self.shared.is_due(&mut self.excision.retry_at);
+            let retry_at = self.io.now() + RETRY_DELAY;
+            self.excision.retry_at = Some(retry_at);
+            self.shared.wake_at(retry_at);
             return Ok(());
         }
         let segment = &mut self.segments[index];

@@ -71,7 +71,7 @@ pub(super) struct Shared {
     /// A scheduled partition has work to start.
     has_work: Cell<bool>,
     compaction_requests: RefCell<BTreeSet<PartitionId>>,
-    /// The earliest time at which a partition wants to retry something; see `is_due`.
+    /// The earliest time at which a partition wants to retry something; see `wake_at`.
     deadline: Cell<Option<Time>>,
 }
 
@@ -265,7 +265,14 @@ impl Shared {
     /// turn at that time.
     pub(super) fn is_due(&self, retry_at: &mut Option<Time>) -> bool {
         *retry_at = retry_at.filter(|at| *at > self.io.now());
-        self.deadline.update(|deadline| deadline.into_iter().chain(*retry_at).min());
+        if let Some(at) = *retry_at {
+            self.wake_at(at);
+        }
         retry_at.is_none()
+    }
+
+    /// Requests a turn at `at`. The request lasts only until the next `SegmentStore::end_turn`.
+    pub(super) fn wake_at(&self, at: Time) {
+        self.deadline.update(|deadline| Some(deadline.map_or(at, |earlier| earlier.min(at))));
     }
 }
