@@ -5,19 +5,25 @@
 //! new messages are rejected, but clients can still acknowledge, purge and create consumers,
 //! because that is how they drain the disk.
 //!
-//! Two limits keep those writes from using up the margin. Stream and consumer definitions may grow
-//! by 64 KiB in all, and an account pauses whenever it has 128 KiB of uncommitted changes.
+//! Three limits keep those writes from using up the margin. Stream and consumer definitions may
+//! grow by 64 KiB in all, and an account pauses whenever it has 128 KiB of uncommitted changes.
+//! Once unacknowledged messages have taken their part of the margin, a consumer may have only 64 of
+//! them.
 
 use std::cell::Cell;
 
 use ringmesh_storage::Health;
 
 use super::error::{ApiError, STORAGE_MAX};
+use super::stream::log::MessageLog;
 
 /// How much the definitions of a shard may grow while its disk is full, in bytes.
 const GROWTH_BYTES_MAX: usize = 64 << 10;
 /// On a full disk, an account pauses once it has this many bytes of uncommitted changes.
 const UNCOMMITTED_BYTES_MAX: usize = 128 << 10;
+/// On a tight disk, a consumer with this many unacknowledged messages gets no new message. They
+/// take about as many bytes as the consumer's definition, which the margin already counts.
+pub(crate) const PENDING_MAX: usize = 64;
 
 /// What has been taken from the margin of a shard's disk.
 #[derive(Debug, Default)]
@@ -25,6 +31,8 @@ pub(crate) struct Margin {
     is_full: bool,
     /// No account may make a change until the store has written a checkpoint.
     pub(crate) must_pause: bool,
+    /// See [`Store::is_tight`](ringmesh_storage::Store::is_tight).
+    pub(crate) is_tight: bool,
     growth_bytes: Cell<usize>,
 }
 
@@ -32,6 +40,13 @@ impl Margin {
     pub(crate) fn set_health(&mut self, health: &Health) {
         self.is_full = *health == Health::Full;
         self.growth_bytes.set(0);
+    }
+
+    /// Whether the consumers of a stream must keep to [`PENDING_MAX`]. We do not know how much is
+    /// left of another server's margin, so a full disk that the quorum needs counts as tight,
+    /// unless our own disk is full too and can stand in for that disk.
+    pub(crate) fn is_tight_for(&self, log: &MessageLog) -> bool {
+        (self.is_tight || (log.commits.is_full && !self.is_full)) && log.messages.is_durable()
     }
 
     /// Whether an account that has `uncommitted_bytes` must wait before it makes another change.

@@ -51,6 +51,7 @@ pub struct Directory {
     pub(crate) stalled_stores: crate::store::StalledStores,
     /// The bound on the background I/O of all shards.
     pub(crate) throttle: Throttle,
+    pub(crate) state_bytes: crate::store::StateBytes,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -116,6 +117,7 @@ impl Directory {
             damage: Vec::new(),
             stalled_stores: Arc::default(),
             throttle: Throttle::default(),
+            state_bytes: Arc::default(),
         }
     }
 

@@ -5,14 +5,20 @@
 //! checkpoint appends a transaction with its changes. When the file is twice as large as the state
 //! that it describes, it is rewritten as one transaction. So the file shrinks with the state.
 //!
-//! A large transaction takes several frames, and counts only with its last frame. The state includes
-//! each message id within a duplicate window, so a single frame could exceed the format's 4 GiB, and
-//! building that frame would take three times the state's memory.
+//! A large transaction takes several frames, and counts only with its last frame. The state
+//! includes each message id within a duplicate window, so a single frame could exceed the format's
+//! 4 GiB, and building that frame would take three times the state's memory.
 //!
 //! Without the manifest the shard's data cannot be found, so there are two copies. They are written
 //! and synced one after the other, so a crash tears at most one copy. For example, after a crash
 //! copy A ends with transaction 41, and copy B with a torn 41. Opening uses A, and rewrites B from
 //! it. A transaction counts as published once the first copy has it.
+//!
+//! A rewrite normally creates a third file, and the store's margin has room for that file. If the
+//! room is gone, for example because another program has filled the disk, a copy is emptied and
+//! then written again, while the other copy holds the state. A transaction that cannot be appended
+//! is published by such a rewrite. So checkpoints go on for as long as the disk holds the state
+//! twice.
 //!
 //! The manifest is also the root of trust of an encrypted store: a file may be unencrypted only if
 //! the manifest says so.
@@ -52,8 +58,11 @@ pub(crate) struct Manifest {
     contents: Contents,
     /// `None` for a copy that lacks transactions, for example because the disk was full.
     copies: [Option<Copy>; 2],
-    /// A copy up to this length is not rewritten to save space.
+    /// A copy up to this length is not rewritten to save space, unless the disk is nearly full.
     bytes_min: u64,
+    /// Set while a copy is empty because of [`Self::release_space`]: the bytes that must remain
+    /// free when that copy is written again.
+    released_bytes: Option<u64>,
     was_outdated: bool,
     predates_key: bool,
 }
@@ -73,7 +82,7 @@ pub(crate) struct ShardState {
     pub(crate) needs_scrub: bool,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Update {
     Partition(PartitionId, LogState, Vec<Edit>),
     Remove(PartitionId),
@@ -128,6 +137,7 @@ impl Manifest {
             contents: Contents { sequence, shard, partitions },
             copies: [None, None],
             bytes_min: 0,
+            released_bytes: None,
             was_outdated: false,
             predates_key: false,
         };
@@ -167,6 +177,7 @@ impl Manifest {
             contents,
             copies,
             bytes_min,
+            released_bytes: None,
             was_outdated,
             predates_key,
         };
@@ -214,6 +225,7 @@ impl Manifest {
             contents,
             copies: [None, None],
             bytes_min: 0,
+            released_bytes: None,
             was_outdated: loaded.is_outdated,
             predates_key: loaded.predates_key,
         }))
@@ -229,6 +241,11 @@ impl Manifest {
 
     pub(crate) const fn shard(&self) -> &ShardState {
         &self.contents.shard
+    }
+
+    /// About how many bytes a copy takes just after a rewrite.
+    pub(crate) fn state_bytes(&self) -> u64 {
+        self.contents.encoded_bytes() as u64
     }
 
     /// Whether the manifest was encrypted with an old key when it was loaded.
@@ -258,20 +275,78 @@ impl Manifest {
     /// other error the outcome is unknown.
     pub(crate) fn commit(
         &mut self,
+        fs: &Fs,
         shard: ShardState,
         updates: Vec<Update>,
         images: &BTreeMap<PartitionId, SharedImage>,
         tables: BTreeMap<PartitionId, CowMap>,
     ) -> Result<()> {
-        let head = encode(Vec::new(), &(self.contents.sequence + 1, &shard));
-        let old_tables = self.contents.tables_before(&updates);
+        if !unless_full(self.append(&shard, &updates, &tables))? {
+            // The logs read their images, which must not change if the rewrite fails too.
+            let mut next = self.contents.detached();
+            next.commit(shard.clone(), updates.clone(), &BTreeMap::new(), tables.clone());
+            self.publish_by_rewrite(fs, next)?;
+        }
+        self.contents.commit(shard, updates, images, tables);
+        Ok(())
+    }
+
+    /// Rewrites the copies that lack transactions or hold too many obsolete bytes, or both copies
+    /// if `is_forced`. Returns false if the disk is too full for that.
+    pub(crate) fn compact(&mut self, fs: &Fs, is_forced: bool) -> Result<bool> {
+        let state = self.state_bytes();
+        // The free space that would remain during a rewrite.
+        let spare = fs.free_space(&self.directory)?.saturating_sub(state);
+        // On a full disk, appends would use up the room for the rewrite long before a copy has
+        // doubled. So the obsolete bytes of both copies may take only half as much as is spare.
+        let len_max =
+            (2 * state).max(self.bytes_min).min(state + (spare / 4).max(self.bytes_min / 2));
+        let is_due = |index: &usize| match &self.copies[*index] {
+            Some(copy) => is_forced || copy.len > len_max,
+            None => self.released_bytes.is_none_or(|released| spare >= released),
+        };
+        let mut due: Vec<_> = (0..COPIES.len()).filter(is_due).collect();
+        // A current copy can be emptied only once the other copy is current too.
+        due.sort_by_key(|index| self.copies[*index].is_some());
+        unless_full(self.rewrite(fs, &due))
+    }
+
+    /// Tries to leave `bytes` free on a disk that has no other space left for the WAL. Without the
+    /// WAL no removal can commit, so this gives up one copy if rewrites do not free enough.
+    /// [`Self::compact`] restores that copy once there is room.
+    pub(crate) fn release_space(&mut self, fs: &Fs, bytes: u64) -> Result<()> {
+        self.compact(fs, false)?;
+        if fs.free_space(&self.directory)? >= bytes {
+            return Ok(());
+        }
+        let index = usize::from(self.copies[0].is_some());
+        if self.empty(fs, index, self.bytes_min)? {
+            let path = self.directory.join(COPIES[index]);
+            tracing::warn!(
+                "{}: the disk is full, so this copy of the manifest stays empty for now",
+                path.display()
+            );
+            self.released_bytes = Some(bytes);
+        }
+        Ok(())
+    }
+
+    /// Appends the next transaction to the current copies. After `DiskFull` no copy has it.
+    fn append(
+        &mut self,
+        shard: &ShardState,
+        updates: &[Update],
+        tables: &BTreeMap<PartitionId, CowMap>,
+    ) -> Result<()> {
+        let head = encode(Vec::new(), &(self.contents.sequence + 1, shard));
+        let old_tables = self.contents.tables_before(updates);
         let mut is_published = false;
         for slot in &mut self.copies {
             let Some(copy) = slot else { continue };
             let pieces = updates
                 .iter()
                 .zip(&old_tables)
-                .flat_map(|(update, old)| update.pieces(old, &tables));
+                .flat_map(|(update, old)| update.pieces(old, tables));
             match copy.append(&head, pieces) {
                 Ok(()) => is_published = true,
                 // The other copy has published the transaction. `compact` rewrites this one later.
@@ -280,47 +355,76 @@ impl Manifest {
             }
         }
         assert!(is_published, "one copy is always current");
-        self.contents.sequence += 1;
-        self.contents.shard = shard;
-        for update in updates {
-            self.contents.apply(update, images);
-        }
-        for (id, table) in tables {
-            // The transaction may have removed the partition after its update.
-            if let Some((_, image)) = self.contents.partitions.get(&id) {
-                image.set_table(table);
+        Ok(())
+    }
+
+    /// Publishes the next transaction by writing `next`, the state after that transaction, to one
+    /// copy. The other copy holds the earlier state meanwhile, and is then out of date.
+    fn publish_by_rewrite(&mut self, fs: &Fs, next: Contents) -> Result<()> {
+        let index = usize::from(self.copies[0].is_some());
+        let current = std::mem::replace(&mut self.contents, next);
+        let result = self.rewrite(fs, &[index]);
+        self.contents = current;
+        result.map(|()| self.copies[1 - index] = None)
+    }
+
+    fn rewrite(&mut self, fs: &Fs, copies: &[usize]) -> Result<()> {
+        for &index in copies {
+            let bytes = self.state_bytes();
+            let free = fs.free_space(&self.directory)?;
+            let old_file = self.copies[index].as_ref().map(|copy| copy.file.clone());
+            // An attempt that cannot succeed would fill the disk, and fail other shards' writes.
+            if free >= bytes && unless_full(self.replace(fs, index))? {
+                // The shard closes the old file later, and the next rewrite needs its space now. An
+                // error must not be returned, because the new file may have published a
+                // transaction.
+                if let Some(file) = old_file.filter(|_| free < 2 * bytes) {
+                    let _ = file.truncate(0);
+                }
+            } else if self.empty(fs, index, bytes.saturating_sub(free))? {
+                self.replace(fs, index)?;
+            } else {
+                return Err(Error::DiskFull { path: self.directory.join(COPIES[index]) });
             }
         }
         Ok(())
     }
 
-    /// Rewrites the copies that lack transactions or are twice as large as the state, or both
-    /// copies if `is_forced`. Returns false if the disk is too full for that.
-    pub(crate) fn compact(&mut self, fs: &Fs, is_forced: bool) -> Result<bool> {
-        let len_max = (2 * self.contents.encoded_bytes() as u64).max(self.bytes_min);
-        let is_due = |index: &usize| {
-            self.copies[*index].as_ref().is_none_or(|copy| is_forced || copy.len > len_max)
-        };
-        let due: Vec<_> = (0..COPIES.len()).filter(is_due).collect();
-        if due.is_empty() { Ok(true) } else { unless_full(self.rewrite(fs, &due)) }
-    }
-
-    fn rewrite(&mut self, fs: &Fs, copies: &[usize]) -> Result<()> {
+    /// Writes the state to a new file, which then replaces a copy.
+    fn replace(&mut self, fs: &Fs, index: usize) -> Result<()> {
         let temporary = self.directory.join(TEMPORARY);
-        for &index in copies {
-            let path = self.directory.join(COPIES[index]);
-            // The checksum of each frame covers the file's id. The id differs between the two
-            // copies and changes with the sequence, so stale frames of an earlier file are invalid
-            // in this file.
-            let id = self.contents.shard.wal_id ^ (self.contents.sequence << 1 | index as u64);
-            let written = Copy::create(fs, &self.codec, &temporary, id, &self.contents);
-            let copy = written.and_then(|copy| fs.rename(&temporary, &path).map(|()| copy));
-            let copy = copy.inspect_err(|_| drop(fs.remove(&temporary)))?;
-            fs.sync_directory(&self.directory)?;
-            let (file, _) = fs.open(&path, Access::Cached)?;
-            self.copies[index] = Some(Copy { file, ..copy });
+        let path = self.directory.join(COPIES[index]);
+        // The checksum of each frame covers the file's id. The id differs between the two copies
+        // and changes with the sequence, so stale frames of an earlier file are invalid in this
+        // file.
+        let id = self.contents.shard.wal_id ^ (self.contents.sequence << 1 | index as u64);
+        let written = Copy::create(fs, &self.codec, &temporary, id, &self.contents);
+        let copy = written.and_then(|copy| fs.rename(&temporary, &path).map(|()| copy));
+        let copy = copy.inspect_err(|_| drop(fs.remove(&temporary)))?;
+        fs.sync_directory(&self.directory)?;
+        let (file, _) = fs.open(&path, Access::Cached)?;
+        if self.copies[index].replace(Copy { file, ..copy }).is_none() {
+            self.released_bytes = None;
         }
         Ok(())
+    }
+
+    /// Empties a copy's file, if the other copy is current and that frees at least `bytes_min`.
+    /// Returns whether it did.
+    fn empty(&mut self, fs: &Fs, index: usize, bytes_min: u64) -> Result<bool> {
+        if self.copies[1 - index].is_none() {
+            return Ok(false);
+        }
+        let file = match fs.open(&self.directory.join(COPIES[index]), Access::Cached) {
+            Ok((file, len)) if len >= bytes_min => file,
+            Err(error) if !error.is_not_found() => return Err(error),
+            Ok(_) | Err(_) => return Ok(false),
+        };
+        self.copies[index] = None;
+        file.truncate(0)?;
+        // A journaling file system reuses the blocks only once the truncation is durable.
+        file.sync()?;
+        Ok(true)
     }
 }
 
@@ -364,6 +468,40 @@ impl Update {
 }
 
 impl Contents {
+    /// Applies the next transaction. See [`Manifest::commit`].
+    fn commit(
+        &mut self,
+        shard: ShardState,
+        updates: Vec<Update>,
+        images: &BTreeMap<PartitionId, SharedImage>,
+        tables: BTreeMap<PartitionId, CowMap>,
+    ) {
+        self.sequence += 1;
+        self.shard = shard;
+        for update in updates {
+            self.apply(update, images);
+        }
+        for (id, table) in tables {
+            // The transaction may have removed the partition after its update.
+            if let Some((_, image)) = self.partitions.get(&id) {
+                image.set_table(table);
+            }
+        }
+    }
+
+    /// The same state, in images that no log shares.
+    fn detached(&self) -> Self {
+        let partitions = self.partitions.iter().map(|(id, (state, image))| {
+            let image = SharedImage(Arc::new(Mutex::new(image.lock().clone())));
+            (*id, (state.clone(), image))
+        });
+        Self {
+            sequence: self.sequence,
+            shard: self.shard.clone(),
+            partitions: partitions.collect(),
+        }
+    }
+
     fn apply(&mut self, update: Update, images: &BTreeMap<PartitionId, SharedImage>) {
         match update {
             Update::Remove(id) => {

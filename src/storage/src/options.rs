@@ -60,7 +60,8 @@ pub struct Options {
     pub erasure_pause: Duration,
     /// The size below which the manifest is not rewritten.
     pub manifest_bytes_min: u64,
-    /// The space kept back so that removals can be checkpointed on a full disk.
+    /// The space kept back so that removals can be checkpointed on a full disk. The store keeps
+    /// back more, in proportion to the state in its manifest.
     pub reserve_bytes: u64,
     /// The size at which a segment is sealed.
     pub segment_bytes: u64,

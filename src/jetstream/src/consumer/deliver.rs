@@ -48,9 +48,9 @@ use crate::time::{span, stored_at};
 
 /// Messages that a consumer delivers before yielding.
 const DELIVERIES_PER_TURN: usize = 256;
-/// How often a consumer that lacks memory tries again. Any account on any shard can free memory,
-/// and nothing signals that.
-const MEMORY_RETRY: Duration = Duration::from_secs(1);
+/// How often a consumer that lacks memory or disk space tries again. Any account on any shard can
+/// free them, and nothing signals that.
+const SHORTAGE_RETRY: Duration = Duration::from_secs(1);
 
 /// Whether the delivery loop continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,6 +126,7 @@ impl Consumer {
         if has_failed && self.persistence.is_some() {
             self.state.cancel_redeliveries();
         }
+        self.state.is_disk_tight = self.persistence.is_some() && core.margin.is_tight_for(log);
         let mut acked = Vec::new();
         // `is_leaving` means that another replica is about to take over, and should deliver
         // instead.
@@ -261,7 +262,11 @@ impl Consumer {
             Pick::Nothing => return Err(Flow::Stop),
             Pick::OutOfMemory => {
                 refusals::note(core, log.account, Resource::PendingBytes);
-                core.arm(self.timer_key(log.slot), core.now + MEMORY_RETRY);
+                core.arm(self.timer_key(log.slot), core.now + SHORTAGE_RETRY);
+                return Err(Flow::Stop);
+            }
+            Pick::OutOfDiskSpace => {
+                core.arm(self.timer_key(log.slot), core.now + SHORTAGE_RETRY);
                 return Err(Flow::Stop);
             }
             // Every remaining message waits for the acknowledgement of an earlier message of its

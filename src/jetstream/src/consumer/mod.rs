@@ -166,6 +166,8 @@ pub(crate) enum Pick {
     Blocked,
     /// The account's state has no room for another pending message.
     OutOfMemory,
+    /// A full disk has no room for another pending message.
+    OutOfDiskSpace,
     /// Nothing can be delivered now.
     Nothing,
 }
@@ -374,6 +376,9 @@ impl Consumer {
         }
         if self.state.lacks_memory() {
             return Ok(Pick::OutOfMemory);
+        }
+        if self.state.lacks_disk_space() {
+            return Ok(Pick::OutOfDiskSpace);
         }
         if self.state.keys.is_some() {
             return self.pick_by_key(core, messages);

@@ -36,6 +36,8 @@ use crate::time::nanos;
 
 /// The fewest changes between two checkpoints.
 const CHANGES_MIN: usize = 256;
+/// On a full disk, checkpoints are this many times more frequent.
+const FULL_DISK_DIVISOR: usize = 16;
 /// A state with more entries than this moves into pages. It moves back at [`CHANGES_MIN`] entries.
 const UNPAGED_MAX: usize = 4096;
 /// Encoding this many bytes costs one subject visit.
@@ -81,7 +83,11 @@ impl Persistence {
                 *changes > CHANGES_MIN.max(state.state_len()) || state.state_len() > UNPAGED_MAX
             }
         };
-        if is_due {
+        // On a full disk the value must not grow much beyond its checkpoint. If 1,000 idle
+        // consumers began to read, they would otherwise add megabytes that the margin lacks.
+        let is_too_long = core.health == Health::Full
+            && *changes > CHANGES_MIN.max(state.state_len()) / FULL_DISK_DIVISOR;
+        if is_due || is_too_long {
             return self.checkpoint(core, state);
         }
         self.scratch.clear();

@@ -418,6 +418,7 @@ impl JetStream {
         let ctx = &mut self.ctx;
         let health = ctx.node.store().health();
         ctx.streams.core.margin.must_pause = ctx.node.store().must_pause();
+        ctx.streams.core.margin.is_tight = ctx.node.store().is_tight();
         ctx.streams.core.message_bytes_max = ctx.node.store().message_bytes_max();
         self.handlers.dispatch(ctx, bus);
         ctx.alerts.set_health(&health);

@@ -4,6 +4,8 @@ use ringmesh_base::ids::AccountId;
 use ringmesh_storage::Health;
 
 use super::*;
+use crate::margin::PENDING_MAX;
+use crate::stream::table::Key;
 
 fn large_config() -> Value {
     json!({"metadata": (0..9).map(|key| (key.to_string(), "x".repeat(12_000))).collect::<Value>()})
@@ -48,6 +50,27 @@ fn consumers_grow_only_a_little_on_a_full_disk() {
     server.consumer("SMALL", &json!({}));
     purge_and_recover(&mut server);
     server.call("CONSUMER.CREATE.S.B", &request);
+}
+
+#[test]
+fn consumers_have_few_pending_messages_while_the_disk_is_tight() {
+    let mut server = full_server();
+    server.consumer("C", &json!({}));
+    assert_eq!(server.pull("C", 70).len(), 70, "a full disk has room for some growth");
+    server.process.ring.disk().set_free_space(Some(400 << 10));
+    run(&mut server, 500);
+    server.consumer("D", &json!({"deliver_subject": "in.push"}));
+    run(&mut server, 10);
+    assert_eq!(server.take_deliveries("in.push").len(), PENDING_MAX);
+    server.ack("D", 1, "");
+    run(&mut server, 10);
+    assert_eq!(server.take_deliveries("in.push"), [(PENDING_MAX as u64 + 1, 1)]);
+    let progress =
+        server.process.jetstream.streams[0].log.messages.value(&Key::Progress("D").encode());
+    assert!(progress.unwrap().len() < 10 * PENDING_MAX, "changes do not pile up");
+    server.process.ring.disk().set_free_space(None);
+    run(&mut server, 2000);
+    assert!(server.take_deliveries("in.push").len() > PENDING_MAX);
 }
 
 #[test]

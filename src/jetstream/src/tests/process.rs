@@ -239,6 +239,7 @@ impl Process {
         self.use_disk();
         self.jetstream.begin_turn(self.ring.clocks());
         self.jetstream.core.margin.must_pause = self.store.must_pause();
+        self.jetstream.core.margin.is_tight = self.store.is_tight();
         self.jetstream.set_health(self.store.health(), &mut self.bus);
         let mut ready: Vec<_> = self.store.take_ready().into_iter().collect();
         if self.jetstream.core.options.is_replicated {

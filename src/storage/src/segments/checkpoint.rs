@@ -262,14 +262,21 @@ impl SegmentList {
         if self.open.is_empty() { Batch::default() } else { tail }
     }
 
-    /// Moves a sealed segment's changed bitmap to its file, unless it is tiny.
+    /// Moves a sealed segment's changed bitmap to its file, unless it is tiny or the disk is full.
+    ///
+    /// Each version of a bitmap stays in the file until the segment is compacted. Acknowledgements
+    /// in random order would so use up a full disk's margin, whereas the manifest drops old
+    /// versions when it is rewritten.
     fn write_bitmap(&mut self, index: usize) {
         let segment = &mut self.segments[index];
         let Some(Part::Resident(bitmap)) = &mut segment.bitmap else { return };
         let compact = Arc::make_mut(bitmap);
         compact.remove_range(..segment.summary.first);
         compact.optimize();
-        if segment.phase == Phase::Sealed && bitmap.serialized_size() > INLINE_BITMAP_BYTES_MAX {
+        if segment.phase == Phase::Sealed
+            && bitmap.serialized_size() > INLINE_BITMAP_BYTES_MAX
+            && !self.shared.is_disk_full.get()
+        {
             let extent =
                 self.writer.append(&mut segment.summary, |appender| appender.bitmap(bitmap));
             let mut caches = self.shared.caches.borrow_mut();

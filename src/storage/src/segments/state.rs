@@ -188,6 +188,9 @@ impl SegmentList {
             self.drop_segment(index);
         } else {
             self.remove_live(index, live, seq);
+            if self.shared.is_disk_full.get() && self.is_sparse(index) {
+                self.shared.can_free_space.set(true);
+            }
             if is_erasure {
                 self.seal(index);
             }
@@ -305,6 +308,7 @@ impl SegmentList {
         if segment.is_referenced {
             self.obsolete.push(Obsolete { removal, len, epoch: self.epoch });
             self.needs_checkpoint = true;
+            self.shared.can_free_space.set(true);
         } else {
             self.writer.remove(removal);
         }

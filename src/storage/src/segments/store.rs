@@ -65,6 +65,9 @@ pub(super) struct Shared {
     pub(super) allows_direct_writes: Cell<bool>,
     /// The free space of the disk, as last measured.
     pub(super) free_bytes: Cell<u64>,
+    pub(super) is_disk_full: Cell<bool>,
+    /// See [`SegmentStore::can_free_space`].
+    pub(super) can_free_space: Cell<bool>,
     last_number: Cell<u64>,
     /// The partitions to poll at the end of the turn.
     scheduled: RefCell<BTreeSet<PartitionId>>,
@@ -95,6 +98,8 @@ impl SegmentStore {
             checkpoint_debt: Cell::new(0),
             allows_direct_writes: Cell::new(false),
             free_bytes: Cell::new(u64::MAX),
+            is_disk_full: Cell::new(false),
+            can_free_space: Cell::new(false),
             last_number: Cell::new(unclaimed.values().flatten().copied().max().unwrap_or(0)),
             scheduled: RefCell::default(),
             has_work: Cell::new(false),
@@ -213,6 +218,19 @@ impl SegmentStore {
 
     pub(crate) fn set_free_bytes(&self, bytes: u64) {
         self.shared.free_bytes.set(bytes);
+    }
+
+    pub(crate) fn set_disk_full(&self, is_full: bool) {
+        self.shared.is_disk_full.set(is_full);
+    }
+
+    /// Whether the next checkpoint would let a segment file be deleted or compacted.
+    pub(crate) fn can_free_space(&self) -> bool {
+        self.shared.can_free_space.get()
+    }
+
+    pub(crate) fn on_checkpoint_begun(&self) {
+        self.shared.can_free_space.set(false);
     }
 
     pub(crate) fn cached_bytes(&self) -> u64 {

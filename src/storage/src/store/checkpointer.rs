@@ -45,6 +45,8 @@ pub(super) struct Checkpointer {
     manifest: Arc<Mutex<Manifest>>,
     /// The shard's state as the manifest has it.
     pub(super) shard: ShardState,
+    /// The [size of the manifest's state](Manifest::state_bytes).
+    pub(super) state_bytes: u64,
     phase: Phase,
     captures: BTreeMap<PartitionId, Capture>,
     /// Partitions whose removal the manifest does not have yet.
@@ -84,7 +86,7 @@ enum Phase {
     Idle,
     Collecting(Collection),
     Assembling(Box<Assembly>),
-    Writing(Task<(Written, bool)>, Box<Publication>),
+    Writing(Task<Outcome>, Box<Publication>),
     Finishing(Box<Publication>),
 }
 
@@ -133,6 +135,14 @@ struct Transaction {
     needs_rewrite: bool,
 }
 
+/// The result of a transaction that was published.
+struct Outcome {
+    subjects: Written,
+    /// False if the manifest was due for a rewrite, and the disk was too full for it.
+    is_compacted: bool,
+    state_bytes: u64,
+}
+
 impl Checkpointer {
     pub(super) fn new(io: &Io, wal: &Wal, subjects: &SubjectStore, manifest: Manifest) -> Self {
         Self {
@@ -140,6 +150,7 @@ impl Checkpointer {
             wal: wal.clone(),
             subjects: subjects.clone(),
             shard: manifest.shard().clone(),
+            state_bytes: manifest.state_bytes(),
             needs_rewrite: false,
             manifest: Arc::new(Mutex::new(manifest)),
             phase: Phase::Idle,
@@ -384,9 +395,10 @@ impl Checkpointer {
         Phase::Writing(task, Box::new(publication))
     }
 
-    fn on_written(&mut self, publication: &mut Publication, result: Result<(Written, bool)>) {
+    fn on_written(&mut self, publication: &mut Publication, result: Result<Outcome>) {
         match result {
-            Ok((written, is_compacted)) => {
+            Ok(Outcome { subjects: written, is_compacted, state_bytes }) => {
+                self.state_bytes = state_bytes;
                 self.shard =
                     ShardState { subjects_root: written.root().to_vec(), ..publication.shard };
                 self.needs_rewrite |= publication.is_rewrite && !is_compacted;
@@ -495,18 +507,21 @@ impl Publication {
 }
 
 impl Transaction {
-    /// Writes the subject index, and then the manifest. The flag in the result is false if the
-    /// manifest was due for a rewrite and the disk was too full for it.
-    fn run(
-        mut self,
-        fs: &Fs,
-        subjects: Writer,
-        manifest: &mut Manifest,
-    ) -> Result<(Written, bool)> {
-        let written = subjects.run(fs)?;
-        self.shard.subjects_root = written.root().to_vec();
-        manifest.commit(self.shard, self.updates, &self.images, self.tables)?;
-        Ok((written, manifest.compact(fs, self.needs_rewrite)?))
+    /// Writes the subject index, and then the manifest.
+    fn run(mut self, fs: &Fs, subjects: Writer, manifest: &mut Manifest) -> Result<Outcome> {
+        let subjects = match subjects.run(fs) {
+            Err(error) if error.is_disk_full() => {
+                // The manifest's obsolete bytes may be the only space that the next attempt can
+                // get.
+                manifest.compact(fs, false)?;
+                return Err(error);
+            }
+            result => result?,
+        };
+        self.shard.subjects_root = subjects.root().to_vec();
+        manifest.commit(fs, self.shard, self.updates, &self.images, self.tables)?;
+        let is_compacted = manifest.compact(fs, self.needs_rewrite)?;
+        Ok(Outcome { subjects, is_compacted, state_bytes: manifest.state_bytes() })
     }
 }
 

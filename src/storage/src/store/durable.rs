@@ -66,7 +66,11 @@ impl Durable {
         io.set_now(now);
         let codec = &directory.codec;
         let options = &directory.options;
-        let (manifest, mut recovered, damage) = recover(directory, shard)?;
+        let (mut manifest, mut recovered, damage) = recover(directory, shard)?;
+        let space = Space::open(&io, directory, &path, manifest.state_bytes())?;
+        if let Some(bytes) = space.missing_wal_bytes() {
+            manifest.release_space(io.fs(), bytes)?;
+        }
         // A scrub destroys erased data and data under an old key. A removed partition needs a scrub
         // too: its entries are never applied, so we cannot see whether they include an erasure.
         let needs_scrub = manifest.shard().needs_scrub
@@ -82,7 +86,7 @@ impl Durable {
             schedule: Schedule::default(),
             erasures: Erasures::default(),
             rotation: Rotation::Done,
-            space: Space::open(&io, options, &path, directory.shards())?,
+            space,
             watchdog: Watchdog::new(directory.stalled_stores.clone()),
             options: options.clone(),
             members: Members::new(),
@@ -145,7 +149,8 @@ impl Durable {
             // interval.
             let always_syncs = self.options.sync_interval.is_none();
             self.segments.allow_direct_writes(has_space && always_syncs && !self.is_full());
-            self.segments.set_free_bytes(self.space.free);
+            self.segments.set_free_bytes(self.space.free_for_compaction());
+            self.segments.set_disk_full(self.is_full());
             self.wal.poll_files();
             // The watchdog probes for a stalled disk by writing an empty block to the WAL.
             let may_probe = !self.is_full() && !self.schedule.is_closing;

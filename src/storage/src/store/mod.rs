@@ -24,6 +24,7 @@ use std::time::Duration;
 use ringmesh_ring::{FileOutcome, Op, RegisteredPool, Time, Token};
 
 use self::durable::Durable;
+pub(crate) use self::space::StateBytes;
 pub(crate) use self::watchdog::StalledStores;
 use crate::checkpoint::Participant;
 use crate::error::{Error, Result};
@@ -262,6 +263,14 @@ impl Store {
             .is_some_and(|durable| durable.failure.is_none() && durable.is_using_up_margin())
     }
 
+    /// Whether the disk is so full that the partitions' tables must not grow much more. They may
+    /// still change. A checkpoint would otherwise lack the space for the removals that empty the
+    /// disk.
+    #[must_use]
+    pub fn is_tight(&self) -> bool {
+        self.durable.as_ref().is_some_and(|durable| durable.space.is_tight())
+    }
+
     /// The size of the largest message that fits on the disk. The caller must reject a larger one,
     /// which would stall the WAL.
     ///
@@ -269,7 +278,7 @@ impl Store {
     /// partition's own files.
     #[must_use]
     pub fn message_bytes_max(&self) -> u64 {
-        self.durable.as_ref().map_or(u64::MAX, |durable| durable.space.free / 2)
+        self.durable.as_ref().map_or(u64::MAX, |durable| durable.space.free_for_messages() / 2)
     }
 
     /// The damage that recovery found in the WAL. Each partition that it may affect reports

@@ -6,7 +6,8 @@
 //! - under load, after 64 MiB of WAL growth, or earlier if the WAL's blocks are small;
 //! - when a change is a minute old;
 //! - when the store goes idle, so that the WAL can shrink and its memory be freed;
-//! - on request, for example for a snapshot, an erasure or a shutdown.
+//! - on request, for example for a snapshot, an erasure or a shutdown;
+//! - on a full disk, after 256 KiB of WAL growth, or at once if the checkpoint can free space.
 //!
 //! After a checkpoint, the WAL files before the oldest entry that recovery still needs are
 //! released. A partition without a quorum has entries that no checkpoint can cover, and 1 KiB of
@@ -60,6 +61,10 @@ pub(super) struct Schedule {
     has_burst_ended: bool,
     /// The running checkpoint was not caused by write load, so it keeps no WAL files for reuse.
     is_quiet: bool,
+    /// The last checkpoint began on a full disk, so it kept no WAL files for lagging followers.
+    began_full: bool,
+    /// The last checkpoint that ended has failed, or has left out changes.
+    is_incomplete: bool,
     /// The bytes of the entries that the last checkpoint did not cover.
     needed_bytes: u64,
     relocation: Option<Relocation>,
@@ -245,7 +250,7 @@ impl Durable {
         let schedule = &self.schedule;
         let is_urgent = self.wal.is_checkpoint_requested()
             || self.is_loaded()
-            || (schedule.changed_at.is_some() && self.is_full());
+            || (schedule.changed_at.is_some() && self.is_full() && self.can_free_space());
         let due = if is_urgent {
             Time::ZERO
         } else if self.wal.is_erasure_waiting() {
@@ -255,6 +260,15 @@ impl Durable {
             schedule.changed_at? + self.options.checkpoint_interval
         };
         Some(due.max(schedule.not_before.unwrap_or(Time::ZERO)))
+    }
+
+    /// Whether a checkpoint on a full disk may release a file. One that only saves the progress of
+    /// consumers takes space instead.
+    fn can_free_space(&self) -> bool {
+        self.segments.can_free_space()
+            || self.wal.retry_at().is_some()
+            || !self.schedule.began_full
+            || self.schedule.is_incomplete
     }
 
     /// The WAL growth that starts a checkpoint.
@@ -298,6 +312,8 @@ impl Durable {
         let is_periodic = !self.is_loaded()
             && !self.wal.is_checkpoint_requested()
             && !self.wal.is_erasure_waiting();
+        self.schedule.began_full = self.is_full();
+        self.segments.on_checkpoint_begun();
         let schedule = &mut self.schedule;
         schedule.is_quiet =
             is_periodic || schedule.idleness != Idleness::Busy || schedule.is_closing;
@@ -320,6 +336,8 @@ impl Durable {
         let limit =
             if self.is_full() { self.space.checkpoint_bytes() } else { self.checkpoint_growth() };
         self.schedule.ended_at = Some(now);
+        self.schedule.is_incomplete = report.is_partial || !report.is_published;
+        self.space.set_state_bytes(self.checkpointer.state_bytes);
         if report.is_published {
             self.schedule.checkpoints += 1;
             self.schedule.needed_bytes = report.needed_bytes;
@@ -342,8 +360,7 @@ impl Durable {
         if !self.schedule.is_closing {
             self.repeat_requests(&logs);
         }
-        let is_stuck =
-            report.is_partial || !report.is_published || self.is_full() || self.is_backlogged();
+        let is_stuck = self.schedule.is_incomplete || self.is_full() || self.is_backlogged();
         // The last checkpoint of a shutdown does not pause.
         let is_final_due = self.schedule.is_closing && self.wal.is_checkpoint_requested();
         if is_stuck && !is_final_due {

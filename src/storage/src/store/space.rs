@@ -1,26 +1,41 @@
 //! Tracks free disk space: when the store is full, and how much of the disk the WAL may take.
 //!
 //! Freeing space takes space: a removal needs a WAL block and a checkpoint before any file is
-//! deleted. The store therefore reports `Full` while a *margin*, by default 1 MiB per shard, is
-//! still free. Another program could fill that margin, so each shard also keeps a *reserve* file of
-//! 1 MiB, and deletes it when a write fails for lack of space.
+//! deleted. The store therefore reports `Full` while a *margin* is still free. Another program
+//! could fill that margin, so each shard also keeps a *reserve* file of 1 MiB, and deletes it when
+//! a write fails for lack of space.
+//!
+//! Consumers go on reading a full disk, and each checkpoint appends their progress to the manifest.
+//! Only a rewrite of the manifest returns that space, so the margin follows the *state*, which is
+//! what a rewrite writes. With one shard and 10 MiB of state, the margin is 21 MiB:
+//!
+//! - 1 MiB for each shard's WAL and index;
+//! - the state's size for a rewrite;
+//! - half of the state's size for the appends between two rewrites;
+//! - another half by which the state may grow. Once that is gone, the disk is *tight*.
 //!
 //! Asking the file system is a blocking call, so a worker thread *probes* the free space now and
 //! then. Between probes, the store subtracts what it has appended.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use ringmesh_ring::Time;
 use ringmesh_ring::file::Preallocation;
 
-use crate::Options;
+use crate::Directory;
 use crate::error::Result;
 use crate::io::{Access, Fs, Io, Queue, Task};
 use crate::wal::RETRY_INTERVAL;
 
 /// The maximum age of the free space measurement while the store is written to.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The bytes of state in the manifests of all stores of a directory. The stores share the disk, so
+/// a shard without state must leave room for the state of the others.
+pub(crate) type StateBytes = Arc<AtomicU64>;
 
 pub(super) struct Space {
     io: Io,
@@ -29,18 +44,32 @@ pub(super) struct Space {
     /// The bounds of [`Self::checkpoint_bytes`].
     checkpoint_bytes_min: u64,
     checkpoint_bytes_max: u64,
+    shared_state_bytes: StateBytes,
+    /// This store's part of `shared_state_bytes`.
+    own_state_bytes: u64,
+    /// `shared_state_bytes` at the last probe. The margin must change only together with `is_full`.
+    state_bytes: u64,
     /// The free bytes at the last probe.
+    measured: u64,
+    /// `measured`, without the space that belongs to the reserve.
     pub(super) free: u64,
     /// The total bytes that had been appended to the WAL when the last probe began.
     appended: u64,
     probed_at: Time,
-    /// The running probe, which yields the new `free` and `has_reserve`.
-    probe: Option<Task<(u64, bool)>>,
+    probe: Option<Task<Probe>>,
     /// The reserve file exists.
     has_reserve: bool,
     /// A write failed for lack of space since the last probe began.
     is_exhausted: bool,
     pub(super) is_full: bool,
+}
+
+struct Probe {
+    /// The free bytes of the file system.
+    measured: u64,
+    /// How many of those bytes must not be used for new messages.
+    withheld: u64,
+    has_reserve: bool,
 }
 
 #[derive(Clone)]
@@ -52,34 +81,69 @@ struct Reserve {
 impl Space {
     pub(super) fn open(
         io: &Io,
-        options: &Options,
-        directory: &Path,
-        shards: usize,
+        directory: &Directory,
+        path: &Path,
+        state_bytes: u64,
     ) -> Result<Self> {
-        let reserve = Reserve { directory: directory.into(), bytes: options.reserve_bytes };
+        let options = &directory.options;
+        let reserve = Reserve { directory: path.into(), bytes: options.reserve_bytes };
         let opened = io.fs().open(&reserve.path(), Access::Cached);
+        let free = io.fs().free_space(path)?;
         let mut space = Self {
             io: io.clone(),
             has_reserve: opened.is_ok_and(|(_, size)| size == reserve.bytes),
             reserve,
-            shards: shards as u64,
+            shards: directory.shards() as u64,
             checkpoint_bytes_min: (2 * options.wal_file_bytes_min).min(options.checkpoint_bytes),
             checkpoint_bytes_max: options.checkpoint_bytes,
-            free: io.fs().free_space(directory)?,
+            shared_state_bytes: directory.state_bytes.clone(),
+            own_state_bytes: 0,
+            state_bytes: 0,
+            measured: free,
+            free,
             appended: 0,
             probed_at: Time::ZERO,
             probe: None,
             is_exhausted: false,
             is_full: false,
         };
+        space.set_state_bytes(state_bytes);
+        space.state_bytes = space.shared_state_bytes.load(Ordering::Relaxed);
         space.is_full = space.available(0, 0) == 0;
         Ok(space)
+    }
+
+    /// Records the size of this store's state. The margin follows at the next probe.
+    pub(super) fn set_state_bytes(&mut self, bytes: u64) {
+        let before = std::mem::replace(&mut self.own_state_bytes, bytes);
+        self.shared_state_bytes.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
+    }
+
+    /// The bytes that the WAL needs to go on, if neither the disk nor the reserve has them.
+    pub(super) fn missing_wal_bytes(&self) -> Option<u64> {
+        Some(self.reserve.bytes / 2).filter(|bytes| !self.has_reserve && self.free < *bytes)
+    }
+
+    /// The free bytes without the margin's part for the state.
+    pub(super) const fn free_for_messages(&self) -> u64 {
+        self.free.saturating_sub(2 * self.state_bytes)
+    }
+
+    /// The free bytes without the room for a rewrite of the manifests.
+    pub(super) const fn free_for_compaction(&self) -> u64 {
+        self.free.saturating_sub(self.state_bytes)
+    }
+
+    /// Whether the margin's part for the growth of the state is gone.
+    pub(super) const fn is_tight(&self) -> bool {
+        self.is_full && self.measured < (self.fixed_margin() + 3 * self.state_bytes) / 2
     }
 
     /// The WAL growth that starts a checkpoint. A small disk lowers it to a twelfth of the shard's
     /// share of the free space, so that the WAL leaves most of that space to the streams.
     pub(super) fn checkpoint_bytes(&self) -> u64 {
-        (self.free / (12 * self.shards)).clamp(self.checkpoint_bytes_min, self.checkpoint_bytes_max)
+        (self.free_for_messages() / (12 * self.shards))
+            .clamp(self.checkpoint_bytes_min, self.checkpoint_bytes_max)
     }
 
     /// An estimate of the bytes that may still be appended. Each byte is written twice: to the WAL
@@ -102,9 +166,14 @@ impl Space {
         if let Some(result) = self.probe.as_ref().and_then(Task::take) {
             self.probe = None;
             match result {
-                Ok(probed) => (self.free, self.has_reserve) = probed,
+                Ok(probe) => {
+                    self.free = probe.measured.saturating_sub(probe.withheld);
+                    self.measured = probe.measured;
+                    self.has_reserve = probe.has_reserve;
+                }
                 Err(error) => self.io.report(error),
             }
+            self.state_bytes = self.shared_state_bytes.load(Ordering::Relaxed);
             // A full store needs some extra space before it accepts writes again, so that its state
             // does not flap.
             let needed = unflushed + if self.is_full { self.reserve.bytes } else { 0 };
@@ -138,26 +207,38 @@ impl Space {
         let reserve = self.reserve.clone();
         let has_reserve = self.has_reserve;
         let is_exhausted = std::mem::take(&mut self.is_exhausted);
-        let needed = self.margin() + unflushed + 2 * reserve.bytes;
+        let needed = self.fixed_margin() + unflushed + 2 * reserve.bytes;
         self.probe = Some(self.io.spawn(Queue::Allocation, move |fs| {
             if is_exhausted {
                 fs.remove(&reserve.path())?;
-                // The space that the reserve freed is for removals, so it is not reported as free.
-                return Ok((0, false));
             }
-            let free = fs.free_space(&reserve.directory)?;
+            let measured = fs.free_space(&reserve.directory)?;
+            if is_exhausted {
+                // The space that the reserve freed is for removals, so it is not reported as free.
+                return Ok(Probe { measured, withheld: measured, has_reserve: false });
+            }
             if has_reserve {
-                return Ok((free, true));
+                return Ok(Probe { measured, withheld: 0, has_reserve });
             }
             // Create the reserve only if that leaves room to spare. Its size is not reported as
             // free even if it is still missing, so that appends do not take its space.
-            let is_created = free >= needed && reserve.create(fs)?;
-            Ok((free.saturating_sub(reserve.bytes), is_created))
+            let has_reserve = measured >= needed && reserve.create(fs)?;
+            Ok(Probe { measured, withheld: reserve.bytes, has_reserve })
         }));
     }
 
     const fn margin(&self) -> u64 {
+        self.fixed_margin() + 2 * self.state_bytes
+    }
+
+    const fn fixed_margin(&self) -> u64 {
         self.reserve.bytes * self.shards
+    }
+}
+
+impl Drop for Space {
+    fn drop(&mut self) {
+        self.set_state_bytes(0);
     }
 }
 

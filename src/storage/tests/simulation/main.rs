@@ -8,6 +8,7 @@
 
 mod check;
 mod coverage;
+mod full_disk;
 mod group;
 mod model;
 mod server;
@@ -18,6 +19,7 @@ use std::ops::Range;
 use std::panic::catch_unwind;
 use std::path::Path;
 
+use crate::full_disk::FullDisk;
 use crate::world::World;
 
 type PathFilter = fn(&Path) -> bool;
@@ -41,6 +43,14 @@ fn committed_state_survives_every_fault() {
 #[ignore = "takes minutes; the same checks on more seeds"]
 fn nightly_more_seeds() {
     run(100..5000);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_full_disk_can_be_emptied() {
+    let fails = |seed: &u64| catch_unwind(|| FullDisk::run(*seed)).is_err();
+    let failed: Vec<u64> = ringmesh_ring::sim::seeds(0..8).filter(fails).take(10).collect();
+    assert!(failed.is_empty(), "replay with SEEDS=n, for n in {failed:?}");
 }
 
 /// Shows that the simulation can fail, and that every class of fsync is needed.

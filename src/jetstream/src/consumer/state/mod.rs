@@ -89,6 +89,9 @@ pub(crate) struct AckState {
     dirty: Option<Vec<u64>>,
     /// Charges the memory of the unacknowledged messages to the account.
     permit: Permit,
+    /// The state is stored on a disk that was [tight](crate::margin::Margin::is_tight_for) when the
+    /// last round of deliveries began.
+    pub(super) is_disk_tight: bool,
 }
 
 /// The part of a consumer's configuration that governs its [`AckState`].
@@ -273,6 +276,7 @@ impl AckState {
             dead_letters: None,
             dirty: None,
             permit: account.sibling(Resource::PendingBytes),
+            is_disk_tight: false,
         }
     }
 
@@ -737,9 +741,14 @@ impl AckState {
     }
 
     /// Whether no further message may become pending, because of `max_ack_pending` or for lack of
-    /// memory.
+    /// memory or disk space.
     pub(super) fn is_full(&self) -> bool {
-        self.is_at_max_ack_pending() || self.lacks_memory()
+        self.is_at_max_ack_pending() || self.lacks_memory() || self.lacks_disk_space()
+    }
+
+    /// Whether another pending message would take disk space that removals need.
+    pub(super) fn lacks_disk_space(&self) -> bool {
+        self.is_disk_tight && self.pending.len() >= crate::margin::PENDING_MAX
     }
 
     pub(super) fn is_at_max_ack_pending(&self) -> bool {

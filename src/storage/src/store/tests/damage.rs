@@ -400,7 +400,9 @@ fn a_large_transaction_of_the_manifest_counts_only_with_its_last_frame() {
     let before = fs.read(&b).unwrap();
     let edits = (0..6).map(|key| Edit::Put(vec![key], vec![key; 100_000])).collect();
     let updates = vec![Update::Partition(id, LogState::default(), edits)];
-    manifest.commit(manifest.shard().clone(), updates, &BTreeMap::new(), BTreeMap::new()).unwrap();
+    manifest
+        .commit(&fs, manifest.shard().clone(), updates, &BTreeMap::new(), BTreeMap::new())
+        .unwrap();
     let appended = fs.read(&a).unwrap();
     assert!(manifest.compact(&fs, true).unwrap());
     let rewritten = [&a, &b].map(|path| fs.read(path).unwrap());

@@ -188,6 +188,100 @@ fn removals_commit_after_another_program_fills_the_disk() {
     }
 }
 
+/// A server with 400 keys of 1,000 bytes in the table of `A`, on a disk with `free` bytes left.
+fn server_with_large_table(free: u64) -> Server {
+    let mut server = Server::new();
+    let partition = server.create(A);
+    for key in 0..400_u32 {
+        partition.put(&key.to_be_bytes(), &[1; 1000]);
+        assert!(key % 20 < 19 || server.commit(&partition));
+    }
+    server.wait(Duration::from_secs(5));
+    server.disk.set_free_space(Some(free));
+    server.restart();
+    server.wait(Duration::from_secs(1));
+    server
+}
+
+#[test]
+fn the_margin_follows_the_state() {
+    for (free, is_full, is_tight) in
+        [(1_000_000, false, false), (800_000, true, false), (500_000, true, true)]
+    {
+        let server = server_with_large_table(free);
+        let store = &server.stores[0];
+        assert_eq!(
+            (store.health() == Health::Full, store.is_tight()),
+            (is_full, is_tight),
+            "{free}"
+        );
+    }
+}
+
+#[test]
+fn a_checkpoint_on_a_full_disk_is_urgent_only_if_it_frees_space() {
+    let mut server = server_with_large_table(800_000);
+    let partition = server.partition(A);
+    (0..5).for_each(|_| server.publish(&partition, &[1; 1000]));
+    server.wait(Duration::from_secs(5));
+    let before = server.stores[0].stats().checkpoints;
+    partition.put(b"key", b"value");
+    assert!(server.commit(&partition));
+    server.wait(server.options.idle_timeout / 2);
+    assert_eq!(server.stores[0].stats().checkpoints, before);
+    partition.clear();
+    assert!(server.commit(&partition));
+    server.wait(server.options.idle_timeout / 2);
+    assert_eq!((server.bytes(".seg"), server.stores[0].health()), (0, Health::Full));
+}
+
+#[test]
+fn a_restart_makes_room_for_removals_after_the_state_has_filled_the_disk() {
+    let mut server = server_with_large_table(0);
+    let partition = server.partition(A);
+    // This caller ignores `is_tight`, and grows the table until the WAL is stuck.
+    for key in 400_u32.. {
+        partition.put(&key.to_be_bytes(), &[1; 1000]);
+        let index = propose(&partition);
+        server.wait(Duration::from_millis(500));
+        if partition.durable_mark() < partition.log_mark() {
+            break;
+        }
+        partition.commit(index);
+        assert!(key < 1000, "the disk never fills");
+    }
+    drop(partition);
+    server.restart();
+    assert!(server.partition(A).value(&400_u32.to_be_bytes()).is_some());
+    server.store(A).remove(A);
+    server.wait(Duration::from_secs(2));
+    assert_eq!(server.stores[0].health(), Health::Ok);
+    let copies = server.files("manifest");
+    assert!(copies.iter().all(|(_, size)| (1..10_000).contains(size)), "{copies:?}");
+}
+
+#[test]
+fn a_full_disk_keeps_changing_bitmaps_out_of_the_segments() {
+    let options = Options { segment_bytes: 512 << 10, ..Options::tiny("/store".into(), 1) };
+    let mut server = Server::with(options, 1);
+    let partition = server.create(A);
+    (0..1000).for_each(|_| append(&partition, &[1; 100]));
+    assert!(server.commit(&partition));
+    server.wait(Duration::from_secs(5));
+    server.disk.set_free_space(Some(server.options.reserve_bytes));
+    server.restart();
+    server.wait(Duration::from_secs(5));
+    let (partition, before) = (server.partition(A), server.bytes(".seg"));
+    for first in [3, 6] {
+        (first..1000).step_by(6).for_each(|seq| drop(partition.remove(seq)));
+        assert!(server.commit(&partition));
+        server.wait(Duration::from_secs(3));
+    }
+    assert_eq!(server.bytes(".seg"), before);
+    server.restart();
+    assert_eq!(crate::blocking(|| server.partition(A).count_from(2)), 666);
+}
+
 #[test]
 fn a_burst_of_small_writes_prepares_little_more_than_it_uses() {
     let mut server = Server::with(Options::new("/store".into(), 1), 1);
