@@ -207,7 +207,7 @@ impl Space {
         let reserve = self.reserve.clone();
         let has_reserve = self.has_reserve;
         let is_exhausted = std::mem::take(&mut self.is_exhausted);
-        let needed = self.fixed_margin() + unflushed + 2 * reserve.bytes;
+        let needed = self.margin() + unflushed + 2 * reserve.bytes;
         self.probe = Some(self.io.spawn(Queue::Allocation, move |fs| {
             if is_exhausted {
                 fs.remove(&reserve.path())?;
