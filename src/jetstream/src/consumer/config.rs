@@ -204,6 +204,12 @@ impl ConsumerConfig {
         self.mem_storage && self.durable_name.is_empty() && self.num_replicas == 1
     }
 
+    /// Whether this is an ordered consumer without acknowledgements. Its client keeps the position
+    /// and notices a gap or a repeat, so it needs only that its messages have committed.
+    pub(crate) const fn only_reads(&self) -> bool {
+        self.is_ordered() && matches!(self.ack_policy, AckPolicy::None)
+    }
+
     /// Applies defaults and validates the configuration against its stream.
     ///
     /// With the request's `pedantic` flag, several values that the server would otherwise adjust,

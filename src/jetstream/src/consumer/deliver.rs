@@ -103,6 +103,7 @@ pub(crate) struct PinAdvisory<'a> {
 impl Consumer {
     /// Delivers the available messages, within the turn's budget. Returns the sequences that count
     /// as acknowledged because the ack policy is `none`, or `None` if the account has no JetStream.
+    /// The caller must record that [progress](super::progress).
     pub(crate) fn deliver(
         &mut self,
         core: &mut Core,
@@ -146,12 +147,6 @@ impl Consumer {
             // The consumer cannot deliver now, so it gives up its copy of an evicted message.
             self.state.cursor.evicted = None;
         }
-        if !acked.is_empty() {
-            // One record covers all deliveries of the turn.
-            let last = self.state.delivered;
-            let (seq, consumer_seq, at) = (last.stream_seq, last.consumer_seq, last.last_active.0);
-            self.log(core, Change::Advanced { seq, consumer_seq, at });
-        }
         self.checkpoint_if_due(core);
         Some(acked)
     }
@@ -194,7 +189,8 @@ impl Consumer {
     fn next_needs(&self, core: &Core, log: &MessageLog) -> Needs {
         let is_confirmed =
             log.commits.confirmed_at == Some(core.now) && self.sends_before_recording();
-        let needs_record = self.is_counted() && self.persistence.is_some();
+        let only_reads = self.config.only_reads();
+        let needs_record = self.is_counted() && self.persistence.is_some() && !only_reads;
         // Say the consumer has skipped message 5 because it was removed, and the removal has not
         // committed. If we sent message 6 and a crash undid the removal, 5 would be back. A client
         // that continues after the last sequence that it has received would never ask for 5.
@@ -203,7 +199,7 @@ impl Consumer {
             && log.commits.removed_at > log.visible_change_id();
         if (needs_record || reveals_removal) && log.awaits_commits(core) {
             Needs::Commit
-        } else if log.commits.is_replicated && !is_confirmed {
+        } else if log.commits.is_replicated && !is_confirmed && !only_reads {
             Needs::Leadership
         } else {
             Needs::Order
@@ -296,13 +292,28 @@ impl Consumer {
             return Err(Flow::Stop);
         }
         // A held delivery need not wait here for its message to commit: the message and the record
-        // of the delivery can commit in the same log entry.
-        let shares_entry = is_held && !self.sends_before_recording();
-        let (found, needs) = if shares_entry && !log.is_visible(seq) && !log.has_failed(core) {
+        // of the delivery can commit in the same log entry. A watcher in a cluster holds its
+        // delivery for that purpose. If it waited here, later updates of a key could evict each
+        // other during the commit, and the watcher would miss them.
+        let may_hold = || {
+            is_held
+                || (self.config.only_reads()
+                    && core.options.is_replicated
+                    && log.commits.deliveries.has_room(core, log.account, &self.window, bus))
+        };
+        let shares_entry = !log.is_visible(seq) && !self.sends_before_recording() && may_hold();
+        let (found, needs) = if shares_entry && !log.has_failed(core) {
             (log.read_uncommitted_body(core, &stored).map_err(Wait::from), Needs::Commit)
         } else {
             (log.read_body(core, &stored), needs)
         };
+        // The search or the read has found corrupt messages, which another replica may restore. A
+        // client that was sent a later message would never return to them, so end this round. The
+        // stream checks for losses before the next round.
+        if log.config.num_replicas > 1 && log.has_new_losses() {
+            self.wake(core, log.slot);
+            return Err(Flow::Stop);
+        }
         match found {
             Ok(true) => Ok(Next { pull_index, seq, deliveries, stored, is_evicted: false, needs }),
             // The body is corrupt.
@@ -494,14 +505,13 @@ fn headers_size(stored: &Meta) -> usize {
 
 impl Consumer {
     /// Whether the record of the next delivery must survive a crash or failover, and so must commit
-    /// before the message is sent.
+    /// before the message is sent. A consumer that only reads waits for no record, even if this
+    /// holds.
     fn is_counted(&self) -> bool {
         // Some clients give an ordered pull consumer a `max_deliver`. Ignore it: those clients
         // notice a repeated delivery at once, but notice a lost delivery only when the next message
         // arrives.
-        let is_ordered_pull = self.push.is_none()
-            && self.config.is_ordered()
-            && self.config.ack_policy == AckPolicy::None;
+        let is_ordered_pull = self.push.is_none() && self.config.only_reads();
         (self.config.max_deliver > 0 && !is_ordered_pull)
             || self.state.first_redelivery().is_some()
             || self.state.keys.is_some()

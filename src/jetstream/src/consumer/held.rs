@@ -18,6 +18,9 @@
 //!
 //! A delivery that needs none of this, on a stream with one replica, is sent at once.
 //!
+//! An ordered consumer without acknowledgements needs only the last rule, on any stream. A deposed
+//! leader can send it nothing but committed messages, and its client notices a repeat.
+//!
 //! Holding need not cost a round trip. For example, a pull request waits on a stream with three
 //! replicas, and message 7 arrives. The consumer decides on the delivery in the same turn of the
 //! event loop, so message 7 and the record of its delivery go into one log entry. When that entry

@@ -36,6 +36,7 @@ pub(super) mod options;
 pub(super) mod pacing;
 pub(super) mod pages;
 pub(super) mod persist;
+mod progress;
 pub(super) mod pull;
 pub(super) mod push;
 pub(super) mod redrive;

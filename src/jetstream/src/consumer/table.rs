@@ -25,6 +25,7 @@ use super::acks::stream_tokens;
 use super::config::ConsumerConfig;
 use super::held::Window;
 use super::load::stored_count;
+use super::progress::Unrecorded;
 use super::pull::EXPIRED;
 use super::state::Revision;
 use crate::bus::{Destination, Subscription};
@@ -51,6 +52,8 @@ pub(crate) struct Consumers {
     /// Consumers with the option `ringmesh.dead_letter`, so that monitoring need not visit the
     /// others.
     with_dead_letters: BTreeSet<u32>,
+    /// `None` while all [progress](super::progress) is recorded.
+    pub(super) unrecorded: Option<Unrecorded>,
     /// The number of consumers with the option `direct`, which mirrors and sources use. They are
     /// hidden from clients.
     direct: usize,
@@ -79,6 +82,7 @@ impl Consumers {
             by_filter: None,
             unfiltered: BTreeSet::new(),
             with_dead_letters: BTreeSet::new(),
+            unrecorded: None,
             direct: 0,
             search: 0,
             seed,
@@ -106,6 +110,9 @@ impl Consumers {
         self.unlink(slot);
         let consumer = self.slots.remove(slot as usize);
         self.by_name.remove(&consumer.name);
+        if let Some(unrecorded) = &mut self.unrecorded {
+            unrecorded.slots.remove(&slot);
+        }
         Some(*consumer)
     }
 

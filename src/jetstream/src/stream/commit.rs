@@ -160,6 +160,7 @@ impl MessageLog {
         consumers: &mut Consumers,
         staged: &mut Staged,
     ) {
+        consumers.record_progress(core, self);
         let has_erased = std::mem::take(&mut self.commits.has_erased);
         // How far commits and read barriers have got. Every gate up to here is open.
         let mut reached =

@@ -114,6 +114,9 @@ impl Stream {
         // With the ack policy `none`, a delivery counts as an acknowledgement. `None` means that
         // the account has no JetStream.
         let Some(acked) = consumer.deliver(core, bus, &mut self.log) else { return };
+        if !acked.is_empty() {
+            self.consumers.on_advanced(core, &self.log, slot);
+        }
         self.reaper().release(core, &acked);
         // Skip this during a restore, during a handover to another leader, and after a disk
         // failure.

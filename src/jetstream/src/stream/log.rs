@@ -122,6 +122,12 @@ impl MessageLog {
         matches!(core.health, Health::Congested) && self.messages.is_durable()
     }
 
+    /// Whether the storage engine has dropped corrupt messages that the stream still counts. Every
+    /// ordinary removal also lowers `charged_bytes`.
+    pub(crate) fn has_new_losses(&self) -> bool {
+        !self.is_reader && self.charged_bytes != self.messages.bytes()
+    }
+
     /// The partition, for writing to its table. `None` if nothing would ever read that state, as
     /// for a memory stream on a standalone server.
     pub(crate) fn table(&self) -> Option<&Partition> {

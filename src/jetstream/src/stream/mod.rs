@@ -497,9 +497,7 @@ impl Stream {
 
     /// Updates the ledger and the consumers if messages were dropped because they were corrupt.
     pub(crate) fn check_for_losses(&mut self, core: &mut Core) {
-        // Every ordinary removal also lowers `charged_bytes`. So if the two sizes differ, the
-        // storage engine has dropped messages by itself.
-        if !self.log.is_reader && self.log.charged_bytes != self.log.messages.bytes() {
+        if self.log.has_new_losses() {
             self.log.charge_bytes(core);
             self.runner().recount_all(core);
             if self.log.config.num_replicas > 1 {

@@ -151,9 +151,13 @@ fn a_sparse_wildcard_consumer_reads_a_stream_in_linear_time() {
 
 #[test]
 fn a_replicated_stream_leaves_time_for_a_repair_before_it_skips_corrupt_messages() {
-    for (replicas, at_once, later) in [(1, &[(2, 1)][..], &[][..]), (3, &[], &[(2, 1)])] {
+    // A read from the page cache finds the corruption in the middle of a round of deliveries.
+    for (replicas, cached_rate, at_once, later) in
+        [(1, 0, &[(2, 1)][..], &[][..]), (3, 0, &[], &[(2, 1)]), (3, 10_000, &[], &[(2, 1)])]
+    {
         let mut server = Server::cold(&("<corrupt>".to_owned() + &"x".repeat(100_000)));
         let disk = server.process.ring.disk();
+        disk.set_cached_rate(cached_rate);
         for (path, _) in disk.files() {
             let at = disk.content(&path).windows(9).position(|window| window == b"<corrupt>");
             at.into_iter().for_each(|at| disk.damage(&path, at));

@@ -22,7 +22,7 @@ fn watch(server: &mut Server) {
 }
 
 /// Crashes the leader, and runs a successor with the same log for 20 ms.
-fn fail_over(server: Server) -> Server {
+pub(super) fn fail_over(server: Server) -> Server {
     let Server { sim, process } = server;
     process.ring.kill();
     let mut server = Server { process: Process::start_clustered(&sim), sim };

@@ -17,6 +17,7 @@ mod model;
 mod pauses;
 pub(super) mod process;
 mod quotas;
+mod readers;
 mod redelivery;
 mod redrive;
 mod resumption;

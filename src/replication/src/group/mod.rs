@@ -320,6 +320,8 @@ impl Groups {
         // replica roll back uncommitted changes and apply the entries of a new leader.
         if let Event::Stopped(group) = event {
             self.update(group, |replica, _| replica.on_stopped_polled());
+        } else if let Event::Draining(group) = event {
+            self.update(group, |replica, _| replica.on_draining_polled());
         }
         Some(event)
     }

@@ -173,7 +173,8 @@ pub enum Event {
     /// event has been polled.
     Stopped(GroupId),
     /// A leadership transfer is about to begin. The host should accept no new requests, so that the
-    /// pending requests can commit. `Stopped` follows.
+    /// pending requests can commit. So can the changes that the host makes before the next poll.
+    /// `Stopped` follows.
     Draining(GroupId),
     /// More of the host's changes to a serving partition have committed.
     Committed(GroupId),

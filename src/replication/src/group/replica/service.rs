@@ -4,7 +4,7 @@
 //! never both be in charge of the partition, and they pass it back and forth:
 //!
 //! ```text
-//! Idle ──▶ Serving ──▶ (Draining) ──▶ Stopping ──▶ Stopped ──▶ Idle
+//! Idle ──▶ Serving ──▶ (Notifying ──▶ Draining) ──▶ Stopping ──▶ Stopped ──▶ Idle
 //! ```
 //!
 //! A leader starts *serving* once it has applied its whole log. When it must stop, it emits
@@ -23,8 +23,10 @@ pub(super) enum Service {
     /// Raft is in charge of the partition, and may apply entries to it.
     Idle,
     Serving,
-    /// The leadership is about to be transferred. [`Event::Draining`] has been emitted, and the
-    /// pending writes get time to commit.
+    /// The leadership is about to be transferred. [`Event::Draining`] has been emitted but not
+    /// polled, so the host may still have state to write for its successor.
+    Notifying,
+    /// The host knows of the transfer, and the pending writes get time to commit.
     Draining,
     /// [`Event::Stopped`] has been emitted but not polled, so the host may still be using the
     /// partition.
@@ -70,7 +72,7 @@ impl Reads {
 
 impl Replica {
     pub(in crate::group) const fn is_serving(&self) -> bool {
-        matches!(self.service, Service::Serving | Service::Draining)
+        matches!(self.service, Service::Serving | Service::Notifying | Service::Draining)
     }
 
     /// Whether the host should hold back writes, because too many bytes await their commit: in this
@@ -114,7 +116,9 @@ impl Replica {
                 shard.events.push_back(Event::Serving(group));
             }
             // The replica has lost messages to corruption, and is fetching them from its peers.
-            (Service::Serving | Service::Draining, _) if self.repair.is_some() => {
+            (Service::Serving | Service::Notifying | Service::Draining, _)
+                if self.repair.is_some() =>
+            {
                 self.stop_serving(shard);
             }
             // The disk has failed, so the entries that this leader has proposed can never commit.
@@ -123,9 +127,8 @@ impl Replica {
                 self.stop_serving(shard);
             }
             (Service::Serving, Some(_)) => {
-                self.service = Service::Draining;
+                self.service = Service::Notifying;
                 shard.events.push_back(Event::Draining(group));
-                self.advance_service(shard);
             }
             (Service::Draining, _) => {
                 let is_drained = !self.partition.has_uncommitted() && !self.reads.is_pending();
@@ -138,7 +141,14 @@ impl Replica {
                     self.stop_serving(shard);
                 }
             }
-            (Service::Idle | Service::Serving | Service::Stopping | Service::Stopped, _) => {}
+            (
+                Service::Idle
+                | Service::Serving
+                | Service::Notifying
+                | Service::Stopping
+                | Service::Stopped,
+                _,
+            ) => {}
         }
     }
 
@@ -194,6 +204,12 @@ impl Replica {
         }
     }
 
+    pub(in crate::group) fn on_draining_polled(&mut self) {
+        if self.service == Service::Notifying {
+            self.service = Service::Draining;
+        }
+    }
+
     pub(in crate::group) fn on_stopped_polled(&mut self) {
         if self.service == Service::Stopping {
             self.service = Service::Stopped;
@@ -207,7 +223,7 @@ impl Replica {
         // Whether the host has left changes that are in no log entry, and so cannot commit.
         // `speculative` is the last uncommitted entry that this replica has proposed.
         let is_orphaned = match self.service {
-            Service::Serving | Service::Draining => return true,
+            Service::Serving | Service::Notifying | Service::Draining => return true,
             Service::Stopping => return false,
             Service::Idle => false,
             Service::Stopped => {
