@@ -49,6 +49,11 @@ pub trait MessageBus {
     fn subscribe(&mut self, key: InterestKey<'_>, id: InternalId) -> SubscriptionId;
     /// Removes a subscription.
     fn unsubscribe(&mut self, id: SubscriptionId);
+    /// Says that a request has added all its subscriptions. If its response to `reply` must wait
+    /// until other shards and servers know of them, that wait begins now.
+    ///
+    /// Only the wrapper that JetStream puts around the shard's bus overrides this method.
+    fn begin_barrier(&mut self, _account: AccountId, _reply: &[u8]) {}
     /// Whether the response to a request will be published on `reply` by another shard or server,
     /// which has forwarded the request here. If so, `waiter` is woken once that has happened.
     ///

@@ -119,6 +119,6 @@ mod timers;
 
 pub use api::system_account_rejection;
 pub use bus::{MessageBus, PublishOutcome, Waiter};
-pub use node::{FORMAT_LEVEL, JetStream, SealedStore, SharedState};
+pub use node::{BarrierScope, FORMAT_LEVEL, JetStream, SealedStore, SharedState};
 pub use overload::StreamBacklog;
 pub use ringmesh_storage::Gather;

@@ -193,6 +193,11 @@ impl GatedBus<'_> {
         }
     }
 
+    /// See [`MessageBus::begin_barrier`].
+    pub(crate) fn begin_barrier(&mut self, account: AccountId, reply: &[u8]) {
+        self.bus.begin_barrier(account, reply);
+    }
+
     /// Whether another shard or server has forwarded the request, and will publish the response to
     /// `reply`. If so, `waiter` is woken once it has. See [`MessageBus::await_relay`].
     pub(crate) fn await_relay(&mut self, account: AccountId, reply: &[u8], waiter: Waiter) -> bool {

@@ -300,7 +300,9 @@ impl Harness {
         let (mut ops, mut completions) = (Vec::new(), Vec::new());
         jetstream.take_ops(ring.now(), &mut ops);
         jetstream.take_packets().for_each(drop);
-        jetstream.take_barrier().into_iter().for_each(|number| jetstream.on_barrier(number));
+        while let Some((number, _)) = jetstream.take_barrier() {
+            jetstream.on_barrier(number);
+        }
         *in_flight += ops.len();
         // A routed request retries after a few milliseconds.
         let has_timer =

@@ -191,6 +191,9 @@ impl ConsumerHandle<'_> {
             return Err(CONSUMER_NAME_IN_USE);
         }
         let slot = stream.create_consumer(core, bus, config, request.principal)?;
+        if let Some(reply) = &request.reply {
+            bus.begin_barrier(request.account, reply);
+        }
         // If another shard publishes our response, a push consumer waits for that. Otherwise its
         // first deliveries could overtake the response.
         stream.consumers[slot].await_relay(bus, &stream.log, request);

@@ -16,7 +16,7 @@ use super::calls::{Call, Calls, Network, Owner, Target};
 use super::envelope::{Caller, Head, Method, Outcome};
 use super::gets::{self, Gets};
 use super::index::Index;
-use super::responses::{Intercept, Responses};
+use super::responses::{BarrierScope, Intercept, Responses};
 use super::transport::Transport;
 use crate::api::ApiResult;
 use crate::bus::{MessageBus, Subscription, is_direct_get};
@@ -162,16 +162,16 @@ impl Context {
         }
     }
 
-    /// Replies to `caller` once all shards and servers have applied this shard's changes of
-    /// interest, or after the timeout.
-    pub(super) fn reply_after_barrier(&mut self, caller: Caller, timeout: Duration) {
+    /// Replies to `caller` once everyone in `scope` has processed this shard's messages and changes
+    /// of interest, or after the timeout.
+    pub(super) fn reply_after_barrier(
+        &mut self,
+        caller: Caller,
+        scope: BarrierScope,
+        timeout: Duration,
+    ) {
         let timeout = if self.is_clustered() { timeout } else { STANDALONE_BARRIER_TIMEOUT };
-        self.responses.reply_after_barrier(
-            caller,
-            Outcome::Done(0),
-            Bytes::new(),
-            self.now + timeout,
-        );
+        self.responses.reply_after_barrier(caller, scope, self.now + timeout);
     }
 
     /// Publishes `$JS.EVENT.ADVISORY.<subject>` with the type `advisory.v1.<kind>`.

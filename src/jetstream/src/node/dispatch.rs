@@ -27,7 +27,7 @@ use super::metadata::{self, Metadata};
 use super::missing_accounts::MissingAccounts;
 use super::operations::Parsed;
 use super::replicas::{BARRIER_TIMEOUT, Replicas, stop_reader};
-use super::responses::Inbound;
+use super::responses::{BarrierScope, Inbound};
 use super::surveys::{self, Surveys};
 use super::usage::ShardUsage;
 use super::{gets, view};
@@ -231,7 +231,7 @@ impl Handlers {
             // With several shards, the response may still be in the mailbox of its client's shard.
             // A barrier waits until that shard has taken it.
             Method::AwaitRelay(_) if ctx.shards > 1 => {
-                ctx.reply_after_barrier(caller, CONSUMER_BARRIER_TIMEOUT);
+                ctx.reply_after_barrier(caller, BarrierScope::Shards, CONSUMER_BARRIER_TIMEOUT);
                 return Ok(());
             }
             Method::AwaitRelay(_) => Bytes::new(),
@@ -290,6 +290,7 @@ impl Handlers {
             from_catalog,
             is_started: false,
             barrier,
+            early_barrier: None,
             waiter: None,
         };
         ctx.responses.register(ctx.now, inbound, &mut message);

@@ -180,8 +180,8 @@ impl Frontend {
         message.subject = [b"$JS.API.", rest].concat().into();
         message.subscription = Subscription::Api.id();
         let Some(call) = api::resolve(message.account, &message.subject) else { return };
-        // A stream or consumer subscribes by itself to pull requests, consumer resets and direct
-        // gets, so these three are not queued here. The code below takes them to their stream.
+        // A stream subscribes by itself to pull requests, consumer resets and direct gets, so these
+        // three are not queued here. The code below takes them to their stream.
         if !call.jetstream().is_some_and(JsOp::is_served_by_asset) {
             return self.handle(message, ctx, bus);
         }

@@ -74,6 +74,7 @@ pub(crate) use self::definitions::spec_of;
 use self::dispatch::Handlers;
 use self::extension::{Access, Extender};
 use self::nats_servers::NatsServers;
+pub use self::responses::BarrierScope;
 use self::responses::Responses;
 pub use self::send::SealedStore;
 use self::subscriptions::Subscriptions;
@@ -595,12 +596,12 @@ impl JetStream {
         self.handlers.missing_accounts.take_due(&self.ctx)
     }
 
-    /// The number of a barrier to start.
+    /// The number and scope of a barrier to start. Call it until it returns `None`.
     ///
     /// Some responses wait for a barrier, so that the subscriptions which their request has added
-    /// are known everywhere. Report with [`on_barrier`](Self::on_barrier) when all shards and
-    /// routes have applied the interest changes of this shard so far.
-    pub fn take_barrier(&mut self) -> Option<u32> {
+    /// are known everywhere. Report with [`on_barrier`](Self::on_barrier) when everyone in the
+    /// scope has processed the messages and interest changes of this shard so far.
+    pub fn take_barrier(&mut self) -> Option<(u32, BarrierScope)> {
         self.ctx.responses.take_barrier()
     }
 

@@ -24,6 +24,7 @@ use super::consumer_backup::ConsumerBackups;
 use super::context::Context;
 use super::envelope::{Caller, Method, Outcome};
 use super::operations::{Parsed, Route, route_of};
+use super::responses::BarrierScope;
 use super::{admin, gets, index, view};
 use crate::bus::MessageBus;
 use crate::core::Event;
@@ -361,7 +362,7 @@ impl Replicas {
         for (group, caller, deadline) in std::mem::take(&mut self.removals) {
             if ctx.node.hosted(group).is_none() && !self.led.contains_key(&group) {
                 // Reply once the other shards and servers know that the stream has unsubscribed.
-                ctx.reply_after_barrier(caller, BARRIER_TIMEOUT);
+                ctx.reply_after_barrier(caller, BarrierScope::Routes, BARRIER_TIMEOUT);
             } else if ctx.now < deadline {
                 self.removals.push((group, caller, deadline));
             } else {

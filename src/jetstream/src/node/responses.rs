@@ -9,7 +9,8 @@
 //! A request may add subscriptions: a new stream subscribes to its subjects, for example. A client
 //! that publishes as soon as it has the response must find those subscriptions in place. So such a
 //! response is held back until a *barrier* completes: a round trip through all shards and routes,
-//! after which those shards and servers know of the subscriptions.
+//! after which those shards and servers know of the subscriptions. A stream subscribes for its first
+//! consumer before the creation has committed, so that barrier runs during the commit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,6 +35,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// uses the higher numbers for its own barriers.
 const BARRIERS_MAX: u32 = 1 << 23;
 
+/// Who must have processed a shard's earlier output when a barrier completes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BarrierScope {
+    /// The other shards of this server, of which there must be at least one.
+    Shards,
+    /// All shards, and the servers at the other end of their routes.
+    Routes,
+}
+
 /// A forwarded request in progress.
 pub(super) struct Inbound {
     pub(super) caller: Caller,
@@ -48,6 +58,8 @@ pub(super) struct Inbound {
     /// How long its response may wait for a [barrier](Responses::reply_after_barrier), if it needs
     /// one.
     pub(super) barrier: Option<Duration>,
+    /// The number of that barrier, if the handler has begun it ahead of the response.
+    pub(super) early_barrier: Option<u32>,
     /// The push consumer that the request has created. It delivers nothing until the response has
     /// been published, so that no message overtakes the response.
     pub(super) waiter: Option<Waiter>,
@@ -78,6 +90,29 @@ impl HeldReply {
     }
 }
 
+/// The barriers that have not completed.
+#[derive(Default)]
+struct Barriers {
+    /// The replies that wait for each barrier, by its number.
+    held: BTreeMap<u32, Vec<HeldReply>>,
+    /// The barriers that the shard has yet to start: at most one of each scope.
+    unstarted: Vec<(u32, BarrierScope)>,
+    last_number: u32,
+}
+
+impl Barriers {
+    /// The number of a barrier that will cover the shard's output so far.
+    fn begin(&mut self, scope: BarrierScope) -> u32 {
+        if let Some((number, _)) = self.unstarted.iter().find(|(_, other)| *other == scope) {
+            return *number;
+        }
+        self.last_number = (self.last_number + 1) % BARRIERS_MAX;
+        self.unstarted.push((self.last_number, scope));
+        self.held.entry(self.last_number).or_default();
+        self.last_number
+    }
+}
+
 /// The forwarded requests that one shard is serving.
 pub(super) struct Responses {
     /// The start of the private reply subjects. It is random, so that no client can name one.
@@ -87,10 +122,7 @@ pub(super) struct Responses {
     last_id: u64,
     /// The request, header length and body of each captured response.
     captured: Vec<(RequestId, u32, Bytes)>,
-    /// Replies by the number of the barrier that they wait for.
-    held: BTreeMap<u32, Vec<HeldReply>>,
-    /// The number of the barrier that the shard starts next.
-    next_barrier: u32,
+    barriers: Barriers,
     /// The push consumers whose creation responses have been sent, each with the shard that will
     /// publish the response.
     pub(super) relayed: Vec<(Address, Waiter)>,
@@ -103,8 +135,7 @@ impl Responses {
             inbound: BTreeMap::new(),
             last_id: 0,
             captured: Vec::new(),
-            held: BTreeMap::new(),
-            next_barrier: 0,
+            barriers: Barriers::default(),
             relayed: Vec::new(),
         }
     }
@@ -154,56 +185,54 @@ impl Responses {
     }
 
     pub(super) fn intercept<'a>(&'a mut self, bus: &'a mut dyn MessageBus) -> Intercept<'a> {
-        let Self { prefix, inbound, captured, .. } = self;
-        Intercept { bus, prefix, inbound, captured }
+        let Self { prefix, inbound, captured, barriers, .. } = self;
+        Intercept { bus, prefix, inbound, captured, barriers }
     }
 
     /// Sends the captured responses.
     pub(super) fn flush(&mut self, now: Time, transport: &mut Transport) {
         for (id, header_len, payload) in std::mem::take(&mut self.captured) {
-            let Some((Inbound { caller, barrier, waiter, .. }, _)) = self.inbound.remove(&id)
-            else {
-                continue;
-            };
+            let Some((inbound, _)) = self.inbound.remove(&id) else { continue };
+            let Inbound { caller, barrier, early_barrier, waiter, .. } = inbound;
             let outcome = Outcome::Done(header_len);
             match barrier.map(|timeout| now + timeout) {
                 Some(deadline) => {
-                    self.hold(HeldReply { caller, outcome, payload, deadline, waiter })
+                    let number =
+                        early_barrier.unwrap_or_else(|| self.barriers.begin(BarrierScope::Routes));
+                    let reply = HeldReply { caller, outcome, payload, deadline, waiter };
+                    match self.barriers.held.get_mut(&number) {
+                        Some(waiting) => waiting.push(reply),
+                        // The early barrier has completed during the commit.
+                        None => self.relayed.extend(reply.send(transport)),
+                    }
                 }
                 None => transport.reply(caller, outcome, payload),
             }
         }
     }
 
-    /// Replies once all shards and routes have applied this shard's interest changes so far. The
-    /// deadline keeps an unresponsive route from delaying the API.
+    /// Sends an empty reply once everyone in `scope` has processed this shard's messages and
+    /// interest changes so far. The deadline keeps an unresponsive route from delaying the API.
     pub(super) fn reply_after_barrier(
         &mut self,
         caller: Caller,
-        outcome: Outcome,
-        payload: Bytes,
+        scope: BarrierScope,
         deadline: Time,
     ) {
-        self.hold(HeldReply { caller, outcome, payload, deadline, waiter: None });
+        let (outcome, payload) = (Outcome::Done(0), Bytes::new());
+        let number = self.barriers.begin(scope);
+        let reply = HeldReply { caller, outcome, payload, deadline, waiter: None };
+        self.barriers.held.entry(number).or_default().push(reply);
     }
 
-    fn hold(&mut self, reply: HeldReply) {
-        self.held.entry(self.next_barrier).or_default().push(reply);
-    }
-
-    /// The number of a barrier that the shard must start; `None` if no reply waits for a new
-    /// barrier.
-    pub(super) fn take_barrier(&mut self) -> Option<u32> {
-        let number = self.next_barrier;
-        self.held.contains_key(&number).then(|| {
-            self.next_barrier = (number + 1) % BARRIERS_MAX;
-            number
-        })
+    /// The number and scope of a barrier that the shard must start.
+    pub(super) fn take_barrier(&mut self) -> Option<(u32, BarrierScope)> {
+        self.barriers.unstarted.pop()
     }
 
     /// Sends the replies that were waiting for the barrier that has now completed.
     pub(super) fn on_barrier(&mut self, number: u32, transport: &mut Transport) {
-        for reply in self.held.remove(&number).unwrap_or_default() {
+        for reply in self.barriers.held.remove(&number).unwrap_or_default() {
             self.relayed.extend(reply.send(transport));
         }
     }
@@ -220,7 +249,7 @@ impl Responses {
             transport.reply(caller, Outcome::Unavailable, Bytes::new());
             self.relayed.extend(waiter.map(|waiter| (caller.address, waiter)));
         }
-        for waiting in self.held.values_mut() {
+        for waiting in self.barriers.held.values_mut() {
             for late in waiting.extract_if(.., |held| held.deadline <= now) {
                 self.relayed.extend(late.send(transport));
             }
@@ -228,13 +257,11 @@ impl Responses {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Time> {
-        self.held.values().flatten().map(|held| held.deadline).min()
+        self.barriers.held.values().flatten().map(|held| held.deadline).min()
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.captured.is_empty()
-            && self.relayed.is_empty()
-            && !self.held.contains_key(&self.next_barrier)
+        self.captured.is_empty() && self.relayed.is_empty() && self.barriers.unstarted.is_empty()
     }
 }
 
@@ -250,6 +277,7 @@ pub(super) struct Intercept<'a> {
     prefix: &'a [u8],
     inbound: &'a mut BTreeMap<RequestId, (Inbound, Time)>,
     captured: &'a mut Vec<(RequestId, u32, Bytes)>,
+    barriers: &'a mut Barriers,
 }
 
 impl MessageBus for Intercept<'_> {
@@ -271,6 +299,13 @@ impl MessageBus for Intercept<'_> {
 
     fn unsubscribe(&mut self, id: SubscriptionId) {
         self.bus.unsubscribe(id);
+    }
+
+    fn begin_barrier(&mut self, account: AccountId, reply: &[u8]) {
+        let found = id_of(self.prefix, account, reply).and_then(|id| self.inbound.get_mut(&id));
+        if let Some((inbound, _)) = found.filter(|(inbound, _)| inbound.barrier.is_some()) {
+            inbound.early_barrier = Some(self.barriers.begin(BarrierScope::Routes));
+        }
     }
 
     fn await_relay(&mut self, account: AccountId, reply: &[u8], waiter: Waiter) -> bool {
@@ -370,6 +405,7 @@ mod tests {
             from_catalog: Value::Null,
             is_started: true,
             barrier: None,
+            early_barrier: None,
         };
         responses.register(Time::ZERO, inbound, &mut request);
         let reply = request.reply.clone().unwrap();

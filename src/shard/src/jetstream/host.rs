@@ -33,7 +33,9 @@ use ringmesh_base::report::{
 };
 use ringmesh_base::work;
 use ringmesh_conn::INLINE_MESSAGE_MAX;
-use ringmesh_jetstream::{Gather, JetStream, MessageBus, PublishOutcome, SharedState};
+use ringmesh_jetstream::{
+    BarrierScope, Gather, JetStream, MessageBus, PublishOutcome, SharedState,
+};
 use ringmesh_ring::{Clocks, FileOutcome, Time, Token};
 use ringmesh_routing::mailbox::{HoldCause, ShardMessage};
 use ringmesh_routing::router::{Delivered, InterestKey, InternalId, Message, Requester};
@@ -64,8 +66,7 @@ pub(crate) struct JetStreamHost {
     ran_at: Time,
     /// What the JetStream instances of other shards have sent to this instance.
     packets: Vec<Bytes>,
-    /// For each barrier in progress, by number, how many shards have yet to acknowledge it. A
-    /// barrier proves that all shards and their routes know this shard's earlier subscriptions.
+    /// For each barrier in progress, by number, how many shards have yet to acknowledge it.
     barriers: BTreeMap<u32, usize>,
     phase: Phase,
     /// The ring's registered buffers, kept in case a reload enables JetStream.
@@ -340,7 +341,7 @@ impl JetStreamDriver<'_> {
         let phase = std::mem::take(&mut self.services.jetstream_host.phase);
         self.services.jetstream_host.phase = match phase {
             Phase::Recovering if jetstream.is_recovered() => {
-                self.start_barrier(STARTUP_BARRIER);
+                self.start_barrier(STARTUP_BARRIER, BarrierScope::Routes);
                 Phase::Announcing
             }
             Phase::Announcing
@@ -360,14 +361,23 @@ impl JetStreamDriver<'_> {
         };
     }
 
-    /// Starts a barrier that completes once all shards and their routes have applied this shard's
-    /// interest changes so far.
-    fn start_barrier(&mut self, number: u32) {
-        let token = Token::new(JETSTREAM_BARRIER, number);
-        self.services.jetstream_host.barriers.insert(number, self.cx.mail.shards());
-        self.cx.mail.post_all(self.cx.mail.others(), || ShardMessage::RoutesBarrier(token));
-        let waiter = BarrierWaiter { shard: self.cx.mail.shard, token };
-        self.barriers().begin_cluster_barrier(waiter);
+    /// Starts a barrier that completes once everyone in `scope` has processed this shard's messages
+    /// and interest changes so far.
+    fn start_barrier(&mut self, number: u32, scope: BarrierScope) {
+        let (token, others) = (Token::new(JETSTREAM_BARRIER, number), self.cx.mail.others());
+        let acknowledgements = match scope {
+            BarrierScope::Shards => {
+                self.barriers().post_barrier(others, token);
+                self.cx.mail.shards() - 1
+            }
+            BarrierScope::Routes => {
+                self.cx.mail.post_all(others, || ShardMessage::RoutesBarrier(token));
+                let waiter = BarrierWaiter { shard: self.cx.mail.shard, token };
+                self.barriers().begin_cluster_barrier(waiter);
+                self.cx.mail.shards()
+            }
+        };
+        self.services.jetstream_host.barriers.insert(number, acknowledgements);
     }
 
     /// Moves JetStream out of its host for a call that also borrows the bus. `None` if it is
@@ -460,8 +470,8 @@ impl JetStreamDriver<'_> {
         {
             self.cx.mail.post(shard, ShardMessage::JetStream(packet));
         }
-        if let Some(number) = jetstream.take_barrier() {
-            self.start_barrier(number);
+        while let Some((number, scope)) = jetstream.take_barrier() {
+            self.start_barrier(number, scope);
         }
         for account in jetstream.take_missing_accounts() {
             self.cx.emit(ShardEvent::MissingAccount(account));

@@ -11,6 +11,7 @@ mod forwarding;
 mod inline;
 mod memory_only;
 mod placement;
+mod round_trips;
 mod sources;
 
 use std::collections::BTreeMap;
