@@ -79,6 +79,20 @@ fn memory_consumers_survive_a_leader_change() {
 }
 
 #[test]
+fn an_idle_leader_hands_over_the_progress_of_an_ordered_consumer() {
+    let mut cluster = Cluster::start(3, "");
+    cluster.create("S", replicas(3));
+    cluster.store("S", 1, "first");
+    cluster.store("S", 2, "second");
+    let config = json!({ "mem_storage": true, "num_replicas": 1, "ack_policy": "none" });
+    cluster.put_consumer("S", "C", &config);
+    let pull = api("CONSUMER.MSG.NEXT.S.C", &json!(1));
+    assert_eq!(cluster.request(APP, &pull).text(), "first");
+    cluster.step_down("S");
+    assert_eq!(cluster.request(APP, &pull).text(), "second");
+}
+
+#[test]
 fn an_ordered_consumer_that_becomes_replicated_survives_a_leader_change() {
     let mut cluster = Cluster::start(3, "");
     cluster.create("S", replicas(3));
