@@ -197,7 +197,15 @@ impl Consumer {
         let reveals_removal = self.state.cursor.has_passed_removal
             && self.is_resumed_by_client()
             && log.commits.removed_at > log.visible_change_id();
-        if (needs_record || reveals_removal) && log.awaits_commits(core) {
+        // A watcher's initial values end with the delivery that reports no pending message. If only
+        // uncommitted messages followed this delivery and a crash lost them, the client would wait
+        // for ever.
+        let uncommitted = log.messages.last_seq().saturating_sub(log.messages.committed_seq());
+        let promises_uncommitted = only_reads
+            && self.push.is_some()
+            && log.commits.is_replicated
+            && (1..=uncommitted).contains(&self.state.cursor.num_pending.saturating_sub(1));
+        if (needs_record || reveals_removal || promises_uncommitted) && log.awaits_commits(core) {
             Needs::Commit
         } else if log.commits.is_replicated && !is_confirmed && !only_reads {
             Needs::Leadership
@@ -214,6 +222,7 @@ impl Consumer {
         bus: &mut GatedBus<'_>,
         log: &mut MessageLog,
     ) -> Result<Next, Flow> {
+        self.expose_renumbering(core);
         let needs = self.next_needs(core, log);
         let evicted = self
             .state
@@ -504,9 +513,8 @@ fn headers_size(stored: &Meta) -> usize {
 }
 
 impl Consumer {
-    /// Whether the record of the next delivery must survive a crash or failover, and so must commit
-    /// before the message is sent. A consumer that only reads waits for no record, even if this
-    /// holds.
+    /// Whether the next delivery counts towards `max_deliver` or holds a key, so that a crash or
+    /// failover must not forget it. `next_needs` says when such a delivery waits for its record.
     fn is_counted(&self) -> bool {
         // Some clients give an ordered pull consumer a `max_deliver`. Ignore it: those clients
         // notice a repeated delivery at once, but notice a lost delivery only when the next message

@@ -110,6 +110,9 @@ pub(crate) struct Consumer {
     inboxes: Inboxes,
     /// `None` unless it is an ordered consumer that has been pulled from.
     largest_pull: Option<PullSize>,
+    /// The stream's last sequence when this leader took the consumer over, if the former leader may
+    /// have delivered messages without recording its [`progress`].
+    inherited_up_to: Option<u64>,
     window: Window,
     pub(crate) announcement: Announcement,
     pub(crate) push: Option<Box<Push>>,
@@ -197,6 +200,7 @@ impl Consumer {
             pulls: Pulls::default(),
             inboxes: Inboxes::default(),
             largest_pull: None,
+            inherited_up_to: None,
             window: Window::default(),
             announcement: Announcement::Sent,
             push: config.is_push().then(Box::default),

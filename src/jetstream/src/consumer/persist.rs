@@ -380,6 +380,8 @@ impl Consumers {
         // persist a new consumer with the same configuration.
         consumer.persistence = Some(Persistence::new(&log.messages, name));
         consumer.take_over(core);
+        consumer.inherited_up_to = (log.commits.is_replicated && consumer.config.only_reads())
+            .then(|| log.messages.last_seq());
         consumer.unpersist_ordered_if_failed(core, log);
         Ok(slot)
     }

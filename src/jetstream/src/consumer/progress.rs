@@ -6,8 +6,8 @@
 //!
 //! A consumer that [only reads](super::config::ConsumerConfig::only_reads) does not need them. Say
 //! it has delivered message 900 when its leader crashes, and its last record says 600. The next
-//! leader delivers 601 again, with the same consumer sequence as before. The client notices the
-//! repeat, and asks for a new consumer that starts at 901.
+//! leader delivers 601 again. The client notices the repeat by its consumer sequence, and asks for
+//! a new consumer that starts at 901.
 //!
 //! The progress of such a consumer is therefore recorded only
 //!
@@ -29,6 +29,9 @@ use crate::stream::log::MessageLog;
 /// How long progress waits for a log entry to share. A group hibernates after an idle second, and
 /// a later record would wake it again.
 const DELAY_MAX: Duration = Duration::from_millis(700);
+
+/// More deliveries than a leader can leave unrecorded.
+const SEQUENCE_JUMP: u64 = 1 << 30;
 
 /// The consumers of a stream that have delivered messages since their last record.
 pub(super) struct Unrecorded {
@@ -79,6 +82,25 @@ impl Consumers {
 }
 
 impl Consumer {
+    /// Makes the client replace the consumer if this leader may number a message differently from
+    /// the former leader.
+    ///
+    /// Say the client has deliveries 1 to 10, none of them recorded, and is reconnecting. Message 7
+    /// is then overwritten by message 11. This leader sends 11 as its tenth delivery, and all ten
+    /// are lost. A heartbeat would show 10, as the client expects, so it would never ask for 11.
+    pub(super) fn expose_renumbering(&mut self, core: &Core) {
+        if self.state.cursor.has_passed_removal
+            && self
+                .inherited_up_to
+                .take()
+                .is_some_and(|last| self.state.delivered.stream_seq < last)
+        {
+            let delivered = &mut self.state.delivered;
+            delivered.consumer_seq = delivered.consumer_seq.saturating_add(SEQUENCE_JUMP);
+            self.log_progress(core);
+        }
+    }
+
     /// Persists one change that covers all deliveries so far.
     fn log_progress(&mut self, core: &Core) {
         let SequencePair { consumer_seq, stream_seq: seq, last_active } = self.state.delivered;

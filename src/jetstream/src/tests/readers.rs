@@ -1,6 +1,7 @@
 //! An ordered consumer without acknowledgements waits for no quorum, and seldom causes a write.
 
 use super::*;
+use crate::consumer::Announcement;
 
 /// A replicated stream with two messages, and such a consumer `C` that has delivered nothing.
 fn start(mut config: Value) -> Server {
@@ -70,6 +71,33 @@ fn a_successor_repeats_only_the_deliveries_that_had_no_occasion_to_be_recorded()
         server.run_until_idle();
         assert_eq!(server.take_deliveries("to"), repeated, "{name}");
     }
+}
+
+#[test]
+fn a_successor_that_numbers_the_deliveries_differently_shows_a_gap() {
+    let mut server = failover::fail_over(caught_up());
+    server.call("STREAM.MSG.DELETE.S", &json!({"seq": 2, "no_erase": true}));
+    server.publish(["s.b"]);
+    server.process.bus.add_interest("to");
+    server.run_until_idle();
+    let info = server.call("CONSUMER.INFO.S.C", &Value::Null);
+    assert_eq!(info["delivered"]["stream_seq"], 3);
+    assert_ne!(info["delivered"]["consumer_seq"], 2, "the client has had two other deliveries");
+}
+
+#[test]
+fn a_watcher_is_not_left_waiting_for_an_uncommitted_message() {
+    let mut server = start(json!({"deliver_subject": "to"}));
+    // Otherwise the consumer's first round would wait behind the PubAck.
+    server.process.jetstream.streams[0].consumers[0].announcement = Announcement::Sent;
+    server.process.is_cut_off = true;
+    server.process.send("s.c", "");
+    server.process.bus.add_interest("to");
+    server.run();
+    assert_eq!(server.take_deliveries("to"), [(1, 1)]);
+    server.process.is_cut_off = false;
+    server.run_until_idle();
+    assert_eq!(server.take_deliveries("to"), [(2, 1), (3, 1)]);
 }
 
 #[test]
