@@ -16,6 +16,7 @@
 //! | [`pool`] | how shards and connections share an account's limit |
 //! | [`work`] | the cost model that divides a turn of the event loop among connections |
 //! | [`timer`], [`calendar`] | timers for intervals, and for dates |
+//! | [`throttle`] | the limit on how often a warning is repeated |
 //! | [`slot_index`] | a hash index that never rehashes much at once |
 //! | [`stats`], [`hist`], [`report`] | counters, histograms and the reports that shards send |
 //! | [`jetstream`], [`mqtt`], [`system`] | what other layers know of these parts of the server |
@@ -57,6 +58,7 @@ pub mod stats;
 pub mod store_dir;
 pub mod subject;
 pub mod system;
+pub mod throttle;
 pub mod timer;
 pub mod varint;
 pub mod work;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::throttle::Throttle;
 use ringmesh_ring::Time;
 
 use crate::core::Core;
@@ -18,7 +19,7 @@ const INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(crate) struct Refusals {
     total: Cell<u64>,
-    quiet_until: RefCell<BTreeMap<(AccountId, &'static str), Time>>,
+    throttles: RefCell<BTreeMap<(AccountId, &'static str), Throttle>>,
 }
 
 impl Refusals {
@@ -34,13 +35,7 @@ impl Refusals {
 
     /// Whether to log a refusal of this kind now. If so, restarts its interval.
     pub(crate) fn is_due(&self, account: AccountId, name: &'static str, now: Time) -> bool {
-        let mut all = self.quiet_until.borrow_mut();
-        let quiet_until = all.entry((account, name)).or_insert(now);
-        let is_due = *quiet_until <= now;
-        if is_due {
-            *quiet_until = now + INTERVAL;
-        }
-        is_due
+        self.throttles.borrow_mut().entry((account, name)).or_default().admit(now, INTERVAL)
     }
 }
 

@@ -6,6 +6,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use ringmesh_base::throttle::Throttle;
 use ringmesh_config::Options;
 use ringmesh_ring::Time;
 use ringmesh_shard::ShardCommand;
@@ -55,7 +56,7 @@ fn usable_cpus(options: &Options) -> usize {
 #[derive(Default)]
 struct Load {
     last_sample: Option<(Time, Vec<Duration>)>,
-    warned_at: Option<Time>,
+    throttle: Throttle,
 }
 
 impl Load {
@@ -65,14 +66,9 @@ impl Load {
             let threshold = (now - *at) * BUSY_PERCENT / 100;
             busy.iter().zip(before).all(|(total, before)| *total > *before + threshold)
         });
-        let is_due = all_busy
-            && (1..cpus).contains(&busy.len())
-            && self.warned_at.is_none_or(|at| now - at >= WARNING_INTERVAL);
+        let has_spare_cpus = (1..cpus).contains(&busy.len());
         self.last_sample = Some((now, busy));
-        if is_due {
-            self.warned_at = Some(now);
-        }
-        is_due
+        all_busy && has_spare_cpus && self.throttle.admit(now, WARNING_INTERVAL)
     }
 }
 

@@ -5,7 +5,7 @@
 
 /// A reason for a refusal that the configured permissions do not show. The rules marked "Strict"
 /// apply only with `strict_permissions`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
     /// The sender may publish to the subject as written, but not to what it stands for. For
     /// example, `$JS.hub.API.INFO` is also checked without its domain, as `$JS.API.INFO`.

@@ -34,6 +34,7 @@ use ringmesh_auth::permissions::Principal;
 use ringmesh_auth::permissions::namespace::Namespace;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::report::DeadLetterMetrics;
+use ringmesh_base::throttle::Throttle;
 use ringmesh_proto::headers;
 use ringmesh_ring::{Time, WallTime};
 use ringmesh_routing::router::Delivered;
@@ -128,15 +129,14 @@ pub(super) struct DeadLetters {
 /// A log message whose rate is limited.
 #[derive(Debug, Default)]
 struct Warning {
-    raised_at: Option<Time>,
+    throttle: Throttle,
     /// The text, until it is logged.
     text: Option<String>,
 }
 
 impl Warning {
     fn raise(&mut self, seq: u64, problem: &str, now: Time) {
-        if self.raised_at.is_none_or(|at| at + WARNING_INTERVAL <= now) {
-            self.raised_at = Some(now);
+        if self.throttle.admit(now, WARNING_INTERVAL) {
             self.text = Some(format!("message {seq}: {problem}"));
         }
     }

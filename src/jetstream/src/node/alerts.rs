@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::throttle::Throttle;
 use ringmesh_ring::Time;
 use ringmesh_storage::Health;
 use serde_json::json;
@@ -26,7 +27,7 @@ pub(super) struct Alerts {
 #[derive(Default)]
 struct Throttled {
     pending: u64,
-    quiet_until: Time,
+    throttle: Throttle,
 }
 
 impl Alerts {
@@ -42,16 +43,15 @@ impl Alerts {
 
     pub(super) fn next_deadline(&self) -> Option<Time> {
         let all = [&self.full_disks, &self.rejected_requests];
-        all.into_iter().filter(|alert| alert.pending > 0).map(|alert| alert.quiet_until).min()
+        let pending = all.into_iter().filter(|alert| alert.pending > 0);
+        pending.map(|alert| alert.throttle.quiet_until()).min()
     }
 }
 
 impl Throttled {
     fn take(&mut self, now: Time) -> Option<u64> {
-        (self.pending > 0 && self.quiet_until <= now).then(|| {
-            self.quiet_until = now + INTERVAL;
-            std::mem::take(&mut self.pending)
-        })
+        (self.pending > 0 && self.throttle.admit(now, INTERVAL))
+            .then(|| std::mem::take(&mut self.pending))
     }
 }
 

@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::throttle::Throttle;
 use ringmesh_ring::Time;
 
 /// How long a link sheds after it was chosen. It is chosen again while memory stays short.
@@ -45,7 +46,7 @@ pub struct Shedding {
     until: Time,
     /// The account that was shed last, and the messages of all accounts since the last report.
     unreported: Option<(AccountId, u64)>,
-    next_report_at: Time,
+    throttle: Throttle,
 }
 
 impl Shedding {
@@ -66,11 +67,6 @@ impl Shedding {
 
     /// The account that was shed last and the number of messages shed, if a report is due.
     pub fn take_report(&mut self, now: Time) -> Option<(AccountId, u64)> {
-        if now < self.next_report_at {
-            return None;
-        }
-        let report = self.unreported.take()?;
-        self.next_report_at = now + REPORT_INTERVAL;
-        Some(report)
+        self.unreported.take_if(|_| self.throttle.admit(now, REPORT_INTERVAL))
     }
 }

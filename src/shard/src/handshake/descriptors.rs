@@ -13,8 +13,9 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use ringmesh_base::throttle::Throttle;
 use ringmesh_conn::EngineOptions;
-use ringmesh_ring::{Socket, Time};
+use ringmesh_ring::Socket;
 use ringmesh_routing::mailbox::ListenerKind;
 
 use crate::drivers::Handshaker;
@@ -66,7 +67,7 @@ impl LentDescriptors {
 pub(crate) struct DescriptorGuard {
     /// Without a policy, as in simulations, nothing is reserved.
     pub(crate) policy: Option<ReservePolicy>,
-    warned_at: Option<Time>,
+    throttle: Throttle,
 }
 
 impl Handshaker<'_> {
@@ -78,8 +79,7 @@ impl Handshaker<'_> {
             return true;
         }
         self.telemetry.counters.accept_errors += 1;
-        if self.conns.descriptors.warned_at.is_none_or(|at| at + WARNING_INTERVAL <= self.cx.now) {
-            self.conns.descriptors.warned_at = Some(self.cx.now);
+        if self.conns.descriptors.throttle.admit(self.cx.now, WARNING_INTERVAL) {
             tracing::error!(
                 "Refusing connections: {} file descriptors are in use, and the others are reserved \
                  for the server. Raise the limit of open files (LimitNOFILE=, `ulimit -n`)",

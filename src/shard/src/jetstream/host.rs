@@ -31,6 +31,7 @@ use ringmesh_base::jetstream::Peers;
 use ringmesh_base::report::{
     JetStreamReport, JetStreamRequest, MetricsPage, MetricsRequest, Stage, Step,
 };
+use ringmesh_base::throttle::Throttle;
 use ringmesh_base::work;
 use ringmesh_conn::INLINE_MESSAGE_MAX;
 use ringmesh_jetstream::{
@@ -58,8 +59,8 @@ pub(crate) struct JetStreamHost {
     jetstream: Option<Box<JetStream>>,
     shared: Option<Arc<SharedState>>,
     inbox: Inbox,
-    /// Rejections are not logged again before this time.
-    quiet_until: Time,
+    /// Limits the warnings about rejected messages.
+    throttle: Throttle,
     /// When JetStream must run next, even without input.
     schedule: Schedule,
     /// The start of the last turn in which JetStream ran.
@@ -283,8 +284,7 @@ impl JetStreamDriver<'_> {
     /// Responds to the messages that a full inbox has rejected, and logs a rate-limited warning.
     fn respond_to_rejected(&mut self, jetstream: &mut JetStream) {
         for message in self.services.jetstream_host.inbox.take_rejected() {
-            if self.services.jetstream_host.quiet_until <= self.cx.now {
-                self.services.jetstream_host.quiet_until = self.cx.now + WARNING_INTERVAL;
+            if self.services.jetstream_host.throttle.admit(self.cx.now, WARNING_INTERVAL) {
                 tracing::warn!(
                     "JetStream is rejecting messages of account {}: its queue has reached \
                      max_buffered_msgs or max_buffered_size",

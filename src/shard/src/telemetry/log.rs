@@ -15,6 +15,7 @@ use ringmesh_auth::permissions::Rule;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::memory::Bound;
+use ringmesh_base::throttle::Throttle;
 use ringmesh_conn::{
     Claim, ClientMetadata, EngineOptions, Label, Session, SessionTable, identity_label,
 };
@@ -29,15 +30,15 @@ use crate::owners::{Connections, Context};
 /// When each rate-limited message was last logged.
 #[derive(Default)]
 pub(super) struct LogThrottle {
-    max_connections: Option<Time>,
-    max_subscriptions: Option<Time>,
-    overflows: BTreeMap<Bound, Option<Time>>,
+    max_connections: Throttle,
+    max_subscriptions: Throttle,
+    overflows: BTreeMap<Bound, Throttle>,
 }
 
-/// The rules that have been explained recently. The cell lets a check that changes nothing else log
-/// its refusal.
+/// When each rule was last explained. The cell lets a check that changes nothing else log its
+/// refusal.
 #[derive(Default)]
-pub(crate) struct RuleThrottle(RefCell<Vec<(Rule, Time)>>);
+pub(crate) struct RuleThrottle(RefCell<BTreeMap<Rule, Throttle>>);
 
 /// The minimum interval between `max_connections` errors.
 const MAX_CONNECTIONS_EVERY: Duration = Duration::from_secs(1);
@@ -48,38 +49,23 @@ const RULE_EVERY: Duration = Duration::from_secs(10);
 /// The minimum interval between warnings about one bound.
 const OVERFLOW_EVERY: Duration = Duration::from_secs(10);
 
-/// Whether a message may be logged again. If so, restarts its interval.
-fn is_due(last: &mut Option<Time>, now: Time, every: Duration) -> bool {
-    let due = last.is_none_or(|at| now - at >= every);
-    if due {
-        *last = Some(now);
-    }
-    due
-}
-
 impl LogThrottle {
     /// Whether to log a close for this reason now.
     pub(super) fn admits_close(&mut self, reason: CloseReason, now: Time) -> bool {
         reason != CloseReason::MaxConnectionsExceeded
-            || is_due(&mut self.max_connections, now, MAX_CONNECTIONS_EVERY)
+            || self.max_connections.admit(now, MAX_CONNECTIONS_EVERY)
     }
 
     /// Whether to log now that a client has reached its subscription limit.
     pub(super) fn admits_subscription_limit(&mut self, now: Time) -> bool {
-        is_due(&mut self.max_subscriptions, now, MAX_SUBSCRIPTIONS_EVERY)
+        self.max_subscriptions.admit(now, MAX_SUBSCRIPTIONS_EVERY)
     }
 }
 
 impl Context {
     /// Whether to explain a rule now.
     pub(super) fn admits_rule(&self, rule: Rule) -> bool {
-        let mut rules = self.rule_throttle.0.borrow_mut();
-        rules.retain(|(_, at)| self.now - *at < RULE_EVERY);
-        let is_due = rules.iter().all(|(logged, _)| *logged != rule);
-        if is_due {
-            rules.push((rule, self.now));
-        }
-        is_due
+        self.rule_throttle.0.borrow_mut().entry(rule).or_default().admit(self.now, RULE_EVERY)
     }
 
     /// Logs that a user gets fewer permissions than its template lists, unless that was logged
@@ -123,7 +109,7 @@ impl Telemetry {
             Bound::Queries | Bound::Relays => (&mut counters.unheard, "requests are refused"),
         };
         *counter += 1;
-        if is_due(log_throttle.overflows.entry(bound).or_default(), cx.now, OVERFLOW_EVERY) {
+        if log_throttle.overflows.entry(bound).or_default().admit(cx.now, OVERFLOW_EVERY) {
             let account = cx.options.accounts.label(account);
             tracing::warn!("Account {account} has reached the limit on {}: {effect}", bound.name());
         }
