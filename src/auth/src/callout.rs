@@ -148,6 +148,8 @@ pub struct Admission {
     pub account: Box<str>,
     /// The user name.
     pub user: Box<str>,
+    /// Whether the service has chosen that name. Otherwise the client has claimed it.
+    pub is_named: bool,
     /// The user's permissions; `None` allows everything.
     pub permissions: Option<Arc<Permissions>>,
     /// The user's payload, subscription and rate limits.
@@ -426,6 +428,7 @@ impl Callout {
         let limit = |value: i64| u32::try_from(value).ok().filter(|value| *value > 0);
         Ok(Admission {
             account: user.audience,
+            is_named: !user.name.is_empty(),
             user: callout_client.user_name(user.name),
             permissions,
             limits: SessionLimits {
@@ -453,6 +456,7 @@ impl Callout {
         }
         Ok(Admission {
             account,
+            is_named: !user.name.is_empty(),
             user: callout_client.user_name(user.name),
             permissions: None,
             limits: SessionLimits::default(),

@@ -41,7 +41,7 @@ pub struct Trust {
     /// The only accounts, beside the system account, whose users may log in. Empty for all.
     pinned: BTreeSet<Box<str>>,
     /// The user JWT that is assumed for clients that send no JWT.
-    sentinel: Option<Box<str>>,
+    pub(super) sentinel: Option<Box<str>>,
 }
 
 /// An account that an operator has signed.

@@ -9,9 +9,8 @@
 //! threads, two at a time. The waiting tasks are served in rotation by client address, so that a
 //! flood from one address does not lock out the other addresses.
 
-use std::cell::{RefCell, RefMut};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 use std::rc::Rc;
 
 use ringmesh_auth::callout::{Admission, Callout, RequestError, SUBJECT, ServerDetails};
@@ -25,15 +24,13 @@ use ringmesh_proto::headers;
 use ringmesh_proto::info::COMPATIBLE_VERSION;
 use ringmesh_routing::router::{Delivered, InternalId};
 use ringmesh_shard::{
-    CalloutOutcome, CalloutPurpose, CalloutRequest, CalloutResult, InternalCommand, RecheckId,
-    RecheckOutcome, ShardCommand,
+    CalloutOutcome, CalloutPurpose, CalloutRequest, CalloutResult, InternalCommand, ShardCommand,
 };
-use tokio::sync::oneshot;
+use tokio::sync::{Mutex, oneshot};
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::timeout;
 
 use super::account_lookup::Lookups;
-use super::callout_pace::Pace;
 use super::control::Control;
 use super::fair_queue::{FairSlots, Source};
 use super::logins::{LoginTasks, Registration};
@@ -62,8 +59,9 @@ pub(super) struct Callouts {
     subscribed: RefCell<BTreeSet<AccountId>>,
     /// Limits the signing and verification tasks, and shares them among client addresses.
     work: Rc<FairSlots>,
-    /// The pace of each service, by its account.
-    paces: RefCell<BTreeMap<AccountId, Pace>>,
+    /// Held during a request about a client that is logged in, so that the service gets one such
+    /// request at a time however many shards there are.
+    recheck_lock: Mutex<()>,
 }
 
 impl Callouts {
@@ -74,12 +72,8 @@ impl Callouts {
             waiting: RefCell::default(),
             subscribed: RefCell::default(),
             work: FairSlots::new(CRYPTO_TASKS_MAX),
-            paces: RefCell::default(),
+            recheck_lock: Mutex::default(),
         }
-    }
-
-    fn pace(&self, service: AccountId) -> RefMut<'_, Pace> {
-        RefMut::map(self.paces.borrow_mut(), |paces| paces.entry(service).or_default())
     }
 
     /// Signs or verifies on a blocking thread, when it is the turn of `source`.
@@ -163,29 +157,13 @@ impl Control {
             }
             // A check after a reload is never cancelled, because the shard's next check waits for
             // this task.
-            CalloutPurpose::Recheck(id) => drop(spawn_local(control.recheck(id, request))),
+            CalloutPurpose::Recheck => drop(spawn_local(async move {
+                let shard = request.shard;
+                let _lock = control.callouts.recheck_lock.lock().await;
+                let result = control.authorize(request).await;
+                control.send_to(shard, ShardCommand::CalloutRechecked(Box::new(result)));
+            })),
         }
-    }
-
-    /// Asks about a client that is logged in. The shard may ask about its next client when the
-    /// service has answered, or when it probably never will.
-    async fn recheck(self: Rc<Self>, id: RecheckId, request: CalloutRequest) {
-        let CalloutRequest { shard, account: service, .. } = request;
-        let turn = Rc::clone(&self.callouts.pace(service).turn);
-        let turn = turn.lock().await;
-        let auth_timeout = self.options().authorization.timeout;
-        let patience = self.callouts.pace(service).begin_recheck(auth_timeout);
-        let mut pending = pin!(self.authorize(request));
-        let early = timeout(patience, &mut pending).await;
-        drop(turn);
-        self.send_to(shard, ShardCommand::RecheckNextCalloutClient);
-        let result = match early {
-            Ok(result) => result,
-            Err(_) => pending.await,
-        };
-        self.callouts.pace(service).end_recheck();
-        let outcome = RecheckOutcome { id, result };
-        self.send_to(shard, ShardCommand::CalloutRechecked(Box::new(outcome)));
     }
 
     /// Asks the service, and waits for up to `authorization.timeout`.
@@ -260,11 +238,10 @@ impl Control {
         name: &str,
         request: CalloutRequest,
     ) -> Verdict {
-        let CalloutRequest { account, callout_client, purpose, .. } = request;
+        let CalloutRequest { account, callout_client, .. } = request;
         let service = callout.account.clone();
         let auth_timeout = self.options().authorization.timeout;
         let source = callout_client.address.into();
-        let began = crate::read_clocks().now;
         let signed = self.callouts.compute(source, move || {
             let pending =
                 callout.build_request(&callout_client, crate::read_clocks().wall, auth_timeout);
@@ -302,11 +279,6 @@ impl Control {
         });
         let verified = verified.await.ok_or(FAILED)?;
         if let Ok(admission) = &verified {
-            let elapsed = crate::read_clocks().now - began;
-            match purpose {
-                CalloutPurpose::Login(_) => self.callouts.pace(account).on_login(elapsed),
-                CalloutPurpose::Recheck(_) => self.callouts.pace(account).on_readmission(elapsed),
-            }
             // In operator mode, the service may assign an account whose JWT is not loaded yet.
             Lookups::load_missing(self, &admission.account).await;
         }

@@ -48,7 +48,6 @@ mod account_store;
 mod authenticators;
 mod backlogs;
 mod callout;
-mod callout_pace;
 mod capacity;
 mod certificate_watch;
 mod cluster;

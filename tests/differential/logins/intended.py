@@ -75,14 +75,6 @@ class Case:
         return bool(anew["callout"]) and anew.get("account") == self.visitor.account
 
     @property
-    def has_rights_of_new_login(self):
-        """A visitor subscribes once, so new rights do not bring back a refused subscription."""
-        before = self.visitor.agreed.get("receives", ())
-        kept = [subject for subject in self.new_login.get("receives", ()) if subject in before]
-        expected = self.new_login | {"receives": kept}
-        return all(self.ours.get(key) == expected.get(key) for key in ("account", *RIGHTS))
-
-    @property
     def is_unaffected(self):
         return self.ours == self.visitor.agreed
 
@@ -144,20 +136,12 @@ INTENDED = (
         ),
     ),
     Intended(
-        "A reload keeps the clients that the service admits again to the same account",
-        lambda case: (
-            case.is_rechecked
-            and case.ours["status"] == "connected"
-            and case.has_rights_of_new_login
-        ),
-    ),
-    Intended(
-        "A client that the service does not admit again to its account is closed without an error",
+        "A client that a reload does not keep is closed without an error",
         lambda case: (
             case.is_rechecked
             and case.ours["status"] == "disconnected"
             and not case.ours["error"]
-            and not case.is_admitted_again
+            and (case.reference["status"] == "disconnected" or not case.is_admitted_again)
         ),
     ),
     Intended(

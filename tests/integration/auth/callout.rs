@@ -186,13 +186,16 @@ fn untrusted_key(kind: KeyPairType) -> KeyPair {
 
 /// Modifies the claims of the issued user JWT.
 fn change_user(name: &str, user: &mut Value) {
+    if name.starts_with("unnamed") {
+        user["name"] = json!("");
+    }
     match name {
-        "rights" => {
+        "rights" | "unnamed with rights" => {
             user["nats"]["pub"] = json!({"allow": ["may.>"], "deny": ["may.not"]});
             user["nats"]["sub"] = json!({"allow": ["may.>", "_INBOX.>"]});
         }
         "no limits" => user["nats"] = json!({"type": "user", "version": 2}),
-        "unnamed" => user["name"] = json!(""),
+        "as app" => user["name"] = json!("app"),
         "answers" => user["nats"]["resp"] = json!({"max": 1, "ttl": 0}),
         _ if name.starts_with("until ") => user["exp"] = name["until ".len()..].parse().unwrap(),
         "over" => user["exp"] = json!(now() - 9),
@@ -408,6 +411,7 @@ on_each_kind! {
     unresponsive_callout_service_does_not_delay_other_clients
     client_is_disconnected_when_its_jwt_expires
     a_reload_asks_the_service_again_on_the_open_connection
+    a_reload_closes_the_clients_whose_credentials_it_does_not_repeat
 }
 
 fn unresponsive_callout_service_does_not_delay_other_clients(kind: Kind) {
@@ -490,7 +494,8 @@ impl ManualService {
     /// Sends the response that [`response`] has for the user `name`.
     fn respond(&mut self, request: Message, name: &str) {
         let mut claims = decode(std::str::from_utf8(&request.payload).unwrap());
-        assert_eq!(claims["nats"]["connect_opts"]["auth_token"], "secret");
+        let options = &claims["nats"]["connect_opts"];
+        assert!(options["auth_token"] == "secret" || options["pass"] == "x", "{options}");
         claims["nats"]["connect_opts"]["user"] = name.into();
         self.0.publish(&request.reply.unwrap(), response(&Keys::PLAINTEXT, &claims).unwrap());
     }
@@ -502,7 +507,7 @@ impl ManualService {
 
     fn admit(&mut self, mut client: Client) -> Client {
         client.send_lines(TOKEN_CONNECT);
-        self.respond_to_next("ok");
+        self.respond_to_next("unnamed");
         client.flush();
         client
     }
@@ -522,13 +527,47 @@ fn a_reload_asks_the_service_again_on_the_open_connection(kind: Kind) {
         assert_eq!(client.message().sid, 1);
         // The response to the first reload's request does not settle this second reload.
         server.reload(&config);
-        service.respond(request, "rights");
+        service.respond(request, "unnamed with rights");
         client.await_text("Permissions Violation for Subscription to \"other\"");
         client.await_text("\r\n");
         client.publish("may.a", "");
         assert_eq!(client.message().sid, 2);
         service.respond_to_next(last);
         assert_eq!(client.read_until_closed(), "<closed>");
+    }
+}
+
+fn a_reload_closes_the_clients_whose_credentials_it_does_not_repeat(kind: Kind) {
+    // The name that the client claims, the response that it gets, and whether it is asked about.
+    let covered = [
+        (None, "ok", false),
+        (None, "unnamed", true),
+        (Some("stranger"), "unnamed", false),
+        (Some("other"), "unnamed", false),
+        (Some("app"), "unnamed", true),
+        (Some("app"), "ok", false),
+        (Some("stranger"), "as app", true),
+    ];
+    let uncovered = [(None, "unnamed", false)];
+    for (more, cases) in [("", &covered[..]), ("allowed_accounts: [AUTH]", &uncovered)] {
+        let config = Keys::PLAINTEXT.config(60, more);
+        let server = Broker::with_config(kind, &config);
+        let mut service = ManualService::start(&server);
+        for case @ &(user, response, is_asked) in cases {
+            let mut client = server.connect(Listener::Client);
+            let with_password =
+                |user| format!(r#"CONNECT {{"verbose":false{}}}"#, login(user, "x"));
+            client.send_lines(&user.map_or_else(|| TOKEN_CONNECT.to_owned(), with_password));
+            service.respond_to_next(response);
+            client.flush();
+            // nats-server reports the reload only when it has the service's response.
+            server.signal("HUP");
+            if is_asked {
+                service.respond_to_next("refused");
+            }
+            assert!(client.read_until_closed().ends_with("<closed>"), "{case:?}");
+            assert!(!service.0.ping().contains("MSG"), "{case:?}");
+        }
     }
 }
 
@@ -545,7 +584,7 @@ fn a_reload_during_a_login_asks_the_service_again() {
     let request = service.request();
     server.reload(&config);
     service.respond(outdated, "refused");
-    service.respond(request, "ok");
+    service.respond(request, "unnamed");
     let recheck = service.request();
     client.flush();
     service.respond(recheck, "refused");
@@ -579,7 +618,7 @@ fn several_shards_ask_about_one_client_at_a_time_after_a_reload() {
         let login = service.request();
         let claims = decode(std::str::from_utf8(&login.payload).unwrap());
         assert_eq!(claims["nats"]["connect_opts"]["name"], "new");
-        service.respond(recheck, "ok");
+        service.respond(recheck, "unnamed");
     }
     for client in &mut clients {
         client.flush();
@@ -593,10 +632,12 @@ fn a_reload_keeps_the_connections_of_a_callout_while_their_account_exists() {
     let config = Keys::PLAINTEXT.config(60, "").replace("APP {", "APP { jetstream: true,") + more;
     let server = Broker::with_config(Kind::SHARDED, &config);
     let service = admit_everyone(&server);
-    let options = mqtt::Options { login: Some(("ok", "x")), ..mqtt::Options::new("a") };
+    let options = mqtt::Options { login: Some(("as app", "x")), ..mqtt::Options::new("a") };
     let mut device = mqtt::Client::connect(&server, &options);
     let mut leaf = server.leaf(&format!(r#""name":"L","server_id":"L"{}"#, login("ok", "x")));
-    let first = decode(&service.requests.lock().unwrap()[0]);
+    let mut first = decode(&service.requests.lock().unwrap()[0]);
+    // An MQTT password is also the token, which is not repeated for a named user.
+    first["nats"]["connect_opts"].as_object_mut().unwrap().remove("auth_token").unwrap();
     // The second request shows that the server has applied the response to the first.
     for index in [2, 3] {
         server.reload(&config);
@@ -747,7 +788,7 @@ fn a_reload_does_not_ask_the_service_about_a_certificate_whose_ca_is_gone() {
     let tls = |ca: &Authority| ca.block("verify: true, timeout: 60");
     let (server, service) = with_websocket_tls(Kind::DEFAULT, &tls(&before), "");
     let client = server.connect_tls(Listener::WebSocket, &before.client(Some("device")));
-    let mut client = client.handshake(&login("ok", "x")[1..]).unwrap();
+    let mut client = client.handshake(&login("as app", "x")[1..]).unwrap();
     // An INFO follows the first PONG.
     client.flush();
     server.reload(&Keys::PLAINTEXT.config(60, "").replace("no_tls: true", &tls(&after)));

@@ -176,17 +176,28 @@ fn operator_mode_callout_responses_are_handled_like_nats_server() {
 }
 
 #[test]
-fn a_reload_asks_the_service_again_in_operator_mode() {
+fn in_operator_mode_a_reload_asks_the_service_again_only_with_a_default_sentinel() {
     let fixture = Fixture::new(None);
     let config = fixture.config().replace("{ timeout: 1 }", "{ timeout: 60 }");
     let server = Broker::with_config(Kind::DEFAULT, &config);
     let service = fixture.start_service(&server);
     let sentinel = fixture.user(&fixture.sentinel, "sentinel", &json!({}));
-    let client = server.connect(Listener::Client);
-    let mut client = client.jwt_handshake(&sentinel, &fixture.sentinel).unwrap();
-    let first = decode(&service.requests.lock().unwrap()[0]);
+    let connect = || {
+        let client = server.connect(Listener::Client);
+        client.jwt_handshake(&sentinel, &fixture.sentinel).unwrap()
+    };
+    let mut closed = connect();
+    closed.flush();
+    server.reload(&config);
+    assert_eq!(closed.read_until_closed(), "<closed>");
+
+    let bearer = fixture.user(&fixture.sentinel, "sentinel", &json!({"bearer_token": true}));
+    let config = format!("{config}default_sentinel: {bearer}\n");
+    server.reload(&config);
+    let mut client = connect();
+    let first = decode(&service.requests.lock().unwrap()[1]);
     // The second request shows that the server has applied the response to the first.
-    for index in [1, 2] {
+    for index in [2, 3] {
         server.reload(&config);
         let again = decode(&poll(|| service.requests.lock().unwrap().get(index).cloned()).unwrap());
         for part in ["client_info", "connect_opts"] {
@@ -197,5 +208,5 @@ fn a_reload_asks_the_service_again_in_operator_mode() {
     // A repeated CONNECT must not inherit the issued JWT, which would bypass the service.
     client.send_lines("CONNECT {}");
     client.flush();
-    assert_eq!(service.requests.lock().unwrap().len(), 4);
+    assert_eq!(service.requests.lock().unwrap().len(), 5);
 }

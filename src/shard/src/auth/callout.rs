@@ -18,7 +18,6 @@ use ringmesh_base::system::CalloutRefusal;
 use ringmesh_conn::{Claim, ConnectionKind, Disconnect, PauseReason, Phase, Session};
 use ringmesh_ring::Token;
 
-use super::callout_recheck::RecheckId;
 use crate::ShardEvent;
 use crate::auth::login::LoginProgress;
 use crate::drivers::{LoginDriver, Reloader};
@@ -42,7 +41,7 @@ pub enum CalloutPurpose {
     /// This connection is logging in.
     Login(Token),
     /// The client is logged in, and the configuration was reloaded.
-    Recheck(RecheckId),
+    Recheck,
 }
 
 /// A client's account and grant, or why it is rejected.
@@ -168,6 +167,11 @@ impl LoginDriver<'_> {
         account: AccountId,
         admission: Admission,
     ) -> Verdict {
+        if admission.is_named
+            && let Some(client) = self.conns.sessions.known_mut(slot)
+        {
+            client.login.get_or_insert_default().issued_name = Some(admission.user.clone());
+        }
         // The admission has a JWT only in operator mode.
         if admission.jwt.is_some() {
             return self.take_issued_jwt(slot, admission);

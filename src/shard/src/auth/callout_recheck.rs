@@ -1,13 +1,14 @@
-//! After a reload, asks the auth service again about each client that it has admitted.
+//! What a reload does to the clients that an auth service has admitted.
 //!
-//! The service cannot tell the server that it has removed a user, so operators reload to put such a
-//! user out. But most reloads have other causes, so a client is served while it waits, and stays
-//! connected if the service admits it to the same account. As in nats-server, the service is not
-//! asked again about leaf nodes.
+//! The service cannot tell the server that it has removed a user, so operators reload to disconnect
+//! such a user. As in nats-server, the reload closes some clients at once, which then log in anew,
+//! and asks the service again about the others; `Authenticator::repeats_callout` tells them apart.
+//! A client is served while it waits for that request, and stays connected if the service admits it
+//! to the same account. Leaf nodes are neither closed nor asked about.
 //!
-//! If 10,000 requests went at once to a service that takes 10 ms for each, all but 200 would miss
-//! a timeout of two seconds, and so would new logins. So a shard sends one request, and the control
-//! plane, which sees how fast the service answers, says when the next request may follow.
+//! Each request waits for the response or timeout of the previous request. If 10,000 requests went
+//! at once to a service that takes 10 ms for each, all but 200 would miss a timeout of two seconds,
+//! and so would new logins.
 //!
 //! A client that is not admitted again gets no `-ERR`, after which libraries such as nats.py never
 //! reconnect. The client may be honest: the service may be down, or the token of its login may have
@@ -31,129 +32,118 @@ use crate::drivers::Reloader;
 pub(crate) struct CalloutRechecks {
     waiting: BTreeSet<ConnSlot>,
     /// Clients whose login was waiting for the service at the reload. The service may have decided
-    /// before the reload, so these clients join `waiting` once they are admitted.
+    /// before the reload, so the reload applies to these clients once they are admitted.
     logging_in: BTreeSet<ConnSlot>,
     /// The slot of the latest request. The requests go on from here after another reload, or
     /// frequent reloads would keep the highest slots from ever being checked.
     cursor: Option<ConnSlot>,
-    /// The number of the latest request.
-    started: u64,
-    /// Whether the control plane has yet to allow a request after the latest.
-    is_held: bool,
-    /// The requests in flight whose result still applies.
-    valid: BTreeSet<RecheckId>,
+    in_flight: Option<InFlight>,
 }
 
-/// Identifies a request about a client that is logged in.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RecheckId {
-    slot: ConnSlot,
-    number: u64,
-}
-
-/// How a request about a client that is logged in has ended.
-#[derive(Debug)]
-pub struct RecheckOutcome {
-    /// The request.
-    pub id: RecheckId,
-    /// What the service has decided. A timeout counts as a refusal.
-    pub result: CalloutResult,
+/// A request that the control plane has not answered yet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum InFlight {
+    For(ConnSlot),
+    /// The result must not be applied, because the slot may have another login by now.
+    Abandoned,
 }
 
 impl CalloutRechecks {
-    /// Forgets a client that has closed or sent another CONNECT. The result of a request in flight
-    /// must not be applied, because the slot may have another login by then.
+    /// Forgets a client that has closed or sent another CONNECT.
     pub(crate) fn remove(&mut self, slot: ConnSlot) {
         self.waiting.remove(&slot);
         self.logging_in.remove(&slot);
-        self.invalidate_through(RecheckId { slot, number: self.started });
-    }
-
-    fn invalidate_through(&mut self, last: RecheckId) {
-        while let Some(&id) = self.valid.range(RecheckId { number: 0, ..last }..=last).next() {
-            self.valid.remove(&id);
+        if self.in_flight == Some(InFlight::For(slot)) {
+            self.in_flight = Some(InFlight::Abandoned);
         }
     }
 
-    /// The request about the next client, if a client is waiting and a request is allowed.
-    fn start_next(&mut self) -> Option<RecheckId> {
-        if self.is_held {
+    /// The next client to ask about, unless a request is in flight.
+    fn start_next(&mut self) -> Option<ConnSlot> {
+        if self.in_flight.is_some() {
             return None;
         }
         let after = self.cursor.map_or(Unbounded, Excluded);
         let slot = *self.waiting.range((after, Unbounded)).chain(&self.waiting).next()?;
         self.waiting.remove(&slot);
         self.cursor = Some(slot);
-        self.started += 1;
-        self.is_held = true;
-        let id = RecheckId { slot, number: self.started };
-        self.valid.insert(id);
-        Some(id)
+        self.in_flight = Some(InFlight::For(slot));
+        Some(slot)
     }
 
-    /// Ends a request, and returns the client to which its result applies. A late result from an
-    /// earlier reload must not replace this result.
-    fn finish(&mut self, id: RecheckId) -> Option<ConnSlot> {
-        let is_valid = self.valid.contains(&id);
-        self.invalidate_through(id);
-        is_valid.then_some(id.slot)
+    /// Ends the request in flight, and returns the client to which its result applies.
+    fn finish(&mut self) -> Option<ConnSlot> {
+        match self.in_flight.take()? {
+            InFlight::For(slot) => Some(slot),
+            InFlight::Abandoned => None,
+        }
     }
 }
 
 impl Reloader<'_> {
-    /// Queues all clients of an auth service.
+    /// Closes or queues each client of an auth service.
     pub(crate) fn recheck_callout_clients(&mut self) {
-        let rechecks = &mut self.logins.callout_rechecks;
+        let mut admitted = Vec::new();
         for (slot, client) in self.conns.sessions.iter() {
             if client.callout_account.is_none() || client.kind.is_leaf() {
                 continue;
             }
             if client.is_open() {
-                rechecks.waiting.insert(slot);
+                admitted.push(slot);
             } else {
-                rechecks.logging_in.insert(slot);
+                self.logins.callout_rechecks.logging_in.insert(slot);
             }
         }
+        admitted.into_iter().for_each(|slot| self.close_or_queue(slot));
         self.request_callout_recheck();
     }
 
-    /// Queues a client that the service has just admitted, if a reload came during its login.
+    /// Applies a reload to a client that the service has just admitted, if the reload came during
+    /// the client's login.
     pub(crate) fn on_callout_login(&mut self, slot: ConnSlot) {
-        let rechecks = &mut self.logins.callout_rechecks;
         let is_open = self.conns.sessions.get(slot).is_some_and(Session::is_open);
-        if is_open && rechecks.logging_in.remove(&slot) {
-            rechecks.waiting.insert(slot);
+        if is_open && self.logins.callout_rechecks.logging_in.remove(&slot) {
+            self.close_or_queue(slot);
             self.request_callout_recheck();
         }
     }
 
-    /// Sends the next request, now that the control plane allows it.
-    pub(crate) fn recheck_next_callout_client(&mut self) {
-        self.logins.callout_rechecks.is_held = false;
-        self.request_callout_recheck();
+    fn close_or_queue(&mut self, slot: ConnSlot) {
+        let account = self.conns.sessions.get(slot).map(|client| client.account);
+        let client = self.login().callout_client(slot).zip(account);
+        // The users of the client listener count for the clients of every listener.
+        let auth = &self.cx.options.auth;
+        if client.is_some_and(|(client, account)| auth.repeats_callout(&client, account)) {
+            self.logins.callout_rechecks.waiting.insert(slot);
+        } else {
+            self.closer().close(slot, CloseReason::ClientClosed.into());
+        }
     }
 
     fn request_callout_recheck(&mut self) {
-        let Some(id) = self.logins.callout_rechecks.start_next() else { return };
-        let slot = id.slot;
+        let Some(slot) = self.logins.callout_rechecks.start_next() else { return };
         let account = self.conns.sessions.known(slot).and_then(|client| client.callout_account);
-        let (account, callout_client) = (account.zip(self.login().callout_client(slot)))
+        let (account, mut callout_client) = (account.zip(self.login().callout_client(slot)))
             .expect("a client leaves the queue when its login ends");
+        if callout_client.login.issued_name.is_some() {
+            // The token may be spent, and nats-server would not repeat it.
+            callout_client.login.token = None;
+        }
         let shard = self.cx.mail.shard;
-        let purpose = CalloutPurpose::Recheck(id);
-        let request = CalloutRequest { shard, purpose, account, callout_client };
+        let request =
+            CalloutRequest { shard, purpose: CalloutPurpose::Recheck, account, callout_client };
         self.cx.emit(ShardEvent::Callout(Box::new(request)));
     }
 
-    /// Applies the result or timeout of a request.
-    pub(crate) fn on_callout_recheck(&mut self, outcome: RecheckOutcome) {
-        let RecheckOutcome { id, result } = outcome;
-        if let Some(slot) = self.logins.callout_rechecks.finish(id) {
+    /// Applies the result or timeout of the request in flight, and sends the next request.
+    pub(crate) fn on_callout_recheck(&mut self, result: CalloutResult) {
+        if let Some(slot) = self.logins.callout_rechecks.finish() {
             match self.renewed_identity(slot, result) {
                 Ok(identity) => self.on_identity_changed(slot, identity),
                 Err(reason) => self.closer().close(slot, Disconnect { reason, error: None }),
             }
         }
+        self.request_callout_recheck();
     }
 
     /// The identity with which a client stays connected, or why it is closed.
@@ -201,10 +191,9 @@ mod tests {
         let mut rechecks = CalloutRechecks::default();
         for slot in slots().repeat(2) {
             rechecks.waiting.extend(slots());
-            let id = rechecks.start_next().unwrap();
-            assert_eq!(rechecks.finish(id), Some(slot));
-            assert_eq!(rechecks.start_next(), None, "only the control plane allows a request");
-            rechecks.is_held = false;
+            assert_eq!(rechecks.start_next(), Some(slot));
+            assert_eq!(rechecks.start_next(), None, "one request at a time");
+            assert_eq!(rechecks.finish(), Some(slot));
         }
     }
 
@@ -213,13 +202,12 @@ mod tests {
         let [reused, closed, _] = slots();
         let mut rechecks = CalloutRechecks::default();
         rechecks.waiting.extend([reused, closed]);
-        let outdated = rechecks.start_next().unwrap();
+        assert_eq!(rechecks.start_next(), Some(reused));
         rechecks.remove(reused);
         rechecks.remove(closed);
         rechecks.waiting.insert(reused);
-        rechecks.is_held = false;
-        let current = rechecks.start_next().unwrap();
-        assert_eq!(rechecks.finish(outdated), None);
-        assert_eq!(rechecks.finish(current), Some(reused));
+        assert_eq!(rechecks.start_next(), None);
+        assert_eq!(rechecks.finish(), None);
+        assert_eq!(rechecks.start_next(), Some(reused));
     }
 }

@@ -84,7 +84,7 @@ impl LoginDriver<'_> {
         if jwt.is_some() || (signature.is_some() && auth.wants_nonce()) {
             self.flow.budget.spend(work::SIGNATURE);
         }
-        client.login = Login { user, pass, token, nkey, signature, jwt, issued_jwt: None }.kept();
+        client.login = Login { user, pass, token, nkey, signature, jwt, ..Login::default() }.kept();
         client.callout_account = None;
     }
 

@@ -41,7 +41,6 @@ impl Engine {
                 self.continue_login(token, outcome);
             }
             ShardCommand::RecheckCalloutClients => self.reloader().recheck_callout_clients(),
-            ShardCommand::RecheckNextCalloutClient => self.reloader().recheck_next_callout_client(),
             ShardCommand::CalloutRechecked(result) => self.reloader().on_callout_recheck(*result),
             ShardCommand::CloseExcess(account) => self.reloader().close_excess(account),
             ShardCommand::Handshake(done) => {

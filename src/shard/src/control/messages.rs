@@ -22,8 +22,8 @@ use ringmesh_routing::router::Delivery;
 use crate::auth::domains::ClusterDomains;
 use crate::handshake::descriptors::LentDescriptors;
 use crate::{
-    CalloutOutcome, HandshakeRate, HandshakeStepDone, HubConnection, InternalCommand, JetStream,
-    RecheckOutcome,
+    CalloutOutcome, CalloutResult, HandshakeRate, HandshakeStepDone, HubConnection,
+    InternalCommand, JetStream,
 };
 
 /// The counters and registries that all shards share.
@@ -122,13 +122,10 @@ pub enum ShardCommand {
         /// Send the new INFO to the clients that support asynchronous INFO.
         announce: bool,
     },
-    /// Asks the auth callout service again about the clients that it has admitted.
+    /// Closes the clients that an auth callout service has admitted, or asks it about them again.
     RecheckCalloutClients,
-    /// Lets the shard ask the auth callout service about its next client. The control plane sends
-    /// this once for each request about a client that is already logged in.
-    RecheckNextCalloutClient,
     /// The result or timeout of an auth callout for a client that is already logged in.
-    CalloutRechecked(Box<RecheckOutcome>),
+    CalloutRechecked(Box<CalloutResult>),
     /// A command for routes.
     Route(RouteCommand),
     /// Solicits a leaf node connection.
