@@ -31,6 +31,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ringmesh_auth::jwt::{self, Jwt};
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::system::{ResolverLink, Scope};
+use ringmesh_base::throttle::Throttle;
 use ringmesh_config::{Options, Resolver, RouteUrl};
 use ringmesh_proto::headers;
 use ringmesh_routing::router::{Delivered, Delivery, InternalId};
@@ -41,6 +42,7 @@ use tokio::task::{JoinSet, spawn_local};
 use tokio::time::timeout;
 use url::Url;
 
+use super::account_store::decode_for;
 use super::control::Control;
 use super::descriptors::Shares;
 use super::fair_queue::{FairSlots, Source};
@@ -60,6 +62,8 @@ const CONNECTION_SLOT_TIMEOUT: Duration = Duration::from_millis(500);
 const JWT_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 /// Maximum lookups at once for the exporters of one account, or for the refresh of a cache.
 const PARALLEL_MAX: usize = 16;
+/// The least time between two warnings about failed lookups, which any peer can cause.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An account JWT from a trusted operator, decoded and as text.
 type Fetched = (Jwt<jwt::Account>, String);
@@ -76,6 +80,7 @@ pub(super) struct Lookups {
     connection_slots: Rc<FairSlots>,
     /// Signals that a link to a full resolver has come up.
     link_up: Notify,
+    warnings: RefCell<Throttle>,
 }
 
 /// The responses to one request to the full resolvers.
@@ -94,6 +99,8 @@ struct Load {
     /// A receiver of `done`, for a load that the server itself needs. The load then continues
     /// although no login waits for it.
     own: Option<watch::Receiver<()>>,
+    /// The account, and those of its exporters that the load has asked for so far.
+    accounts: BTreeSet<String>,
 }
 
 impl Lookups {
@@ -106,6 +113,21 @@ impl Lookups {
             request_slots: FairSlots::new(REQUESTS_MAX),
             connection_slots: FairSlots::new(Shares::current().account_server()),
             link_up: Notify::new(),
+            warnings: RefCell::default(),
+        }
+    }
+
+    /// Whether a load in progress has asked for the account's JWT.
+    pub(super) fn is_loading(&self, account: &str) -> bool {
+        self.loads.borrow().values().any(|load| load.accounts.contains(account))
+    }
+
+    /// Logs a failed lookup: as a warning, or for debugging if there was a warning recently.
+    pub(super) fn log_failure(&self, reason: &str) {
+        if self.warnings.borrow_mut().admit(crate::read_clocks().now, WARNING_INTERVAL) {
+            tracing::warn!("Account fetch failed: {reason}");
+        } else {
+            tracing::debug!("Account fetch failed: {reason}");
         }
     }
 
@@ -169,7 +191,8 @@ impl Lookups {
             return None;
         }
         let (sender, receiver) = watch::channel(());
-        loads.insert(account.into(), Load { done: sender.clone(), own: None });
+        let accounts = BTreeSet::from([account.to_owned()]);
+        loads.insert(account.into(), Load { done: sender.clone(), own: None, accounts });
         let control = Rc::clone(control);
         let account = Box::<str>::from(account);
         spawn_local(async move {
@@ -346,7 +369,6 @@ async fn fetch_with_exporters(
     source: Source,
 ) -> Vec<Fetched> {
     let mut wanted = vec![account.to_owned()];
-    let mut seen = BTreeSet::from([account.to_owned()]);
     let mut running = JoinSet::new();
     let mut fetched = Vec::new();
     loop {
@@ -361,10 +383,12 @@ async fn fetch_with_exporters(
                 let exporters = jwt.claims.imports.iter().map(|import| import.account.clone());
                 let missing = exporters.filter(|key| !control.has_account_jwt(key));
                 let missing = missing.filter(|key| jwt::is_public_key(key, &['A']));
-                wanted.extend(missing.filter(|key| seen.insert(key.clone())));
+                let mut loads = control.lookups.loads.borrow_mut();
+                let load = loads.get_mut(account).expect("a load is listed until it has ended");
+                wanted.extend(missing.filter(|key| load.accounts.insert(key.clone())));
                 fetched.push((jwt, text));
             }
-            Some(Ok(Err(reason))) => tracing::warn!("Account fetch failed: {reason}"),
+            Some(Ok(Err(reason))) => control.lookups.log_failure(&reason),
             Some(Err(error)) => tracing::error!("Account fetch failed: {error}"),
         }
     }
@@ -391,18 +415,11 @@ async fn fetch(control: Rc<Control>, account: String, source: Source) -> Result<
         }
     };
     let failed = |reason: String| format!("JWT of {account}: {reason}");
-    let jwt = Jwt::<jwt::Account>::decode(&text).map_err(|error| failed(error.to_string()))?;
-    if *jwt.subject != *account {
-        return Err(failed(format!("its subject is {}", jwt.subject)));
-    }
+    let jwt = decode_for(&account, &text).map_err(failed)?;
     // The issuer is checked here, so that the imports of an untrusted JWT cause no further lookups.
-    control
-        .options()
-        .operator
-        .as_ref()
-        .map(|operator| operator.check(&jwt))
-        .transpose()
-        .map_err(failed)?;
+    if let Some(operator) = &control.options().operator {
+        operator.check(&jwt).map_err(failed)?;
+    }
     Ok((jwt, text))
 }
 

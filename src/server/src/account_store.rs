@@ -14,10 +14,11 @@
 //! account's entry in `Options`, with its imports checked against the exporters. When an account
 //! changes, its importers are therefore resolved again too.
 //!
-//! A deleted account must not come back by accident. For example, the operator deletes account A,
-//! whose JWT was issued at 10:00, while server 2 is down. Server 2 returns and offers its old copy
-//! in a sync. The store remembers "deleted, issued at 10:00", and accepts from a sync only a JWT
-//! that was issued later.
+//! An older JWT must not undo a revocation or a deletion by accident. For example, the operator
+//! deletes account A, whose JWT was issued at 10:00, while server 2 is down. Server 2 returns and
+//! offers its old copy in a sync. The store remembers "deleted, issued at 10:00", and refuses the
+//! copy. [`AccountStore::judge`] decides on every JWT that is offered. Only the files that a start
+//! or a reload finds are loaded whatever their age, which is how an operator rolls an account back.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, DirBuilder};
@@ -26,6 +27,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use jiff::Timestamp;
 use ringmesh_auth::jwt::{self, Jwt};
 use ringmesh_base::files;
 use ringmesh_config::{
@@ -50,12 +52,9 @@ pub(super) struct AccountStore {
     accounts: BTreeMap<Box<str>, Stored>,
     /// The XOR of the SHA-256 hashes of the loaded JWTs, which resolvers compare in a sync.
     digest: [u8; 32],
-    /// Tombstones with the issue time of each deleted JWT, so that a sync cannot restore it.
-    deleted: BTreeMap<Box<str>, i64>,
-    /// The signature of each JWT that was deleted since startup. A push is checked against this
-    /// instead of `deleted`: a script that pushes all accounts must not undo the deletion by
-    /// pushing the same JWT again, but pushing any other JWT brings the account back.
-    withdrawn: BTreeMap<Box<str>, Box<[u8]>>,
+    /// The tombstones of deleted accounts: the recency of the last JWT, and its signature if the
+    /// deletion was since startup.
+    deleted: BTreeMap<Box<str>, (Recency, Option<Signature>)>,
     /// Accounts deleted since startup, kept as expired JWTs so that their clients get an expiry
     /// error.
     expired: BTreeMap<Box<str>, CheckedAccount>,
@@ -67,9 +66,12 @@ pub(super) struct AccountStore {
     changed: BTreeSet<Box<str>>,
     /// The index of each account in the options.
     positions: BTreeMap<String, usize>,
-    /// The files of a cache with the Unix times at which the store found or wrote them, oldest
-    /// first.
+    /// The files that a cache may evict, with the Unix times at which the store found or wrote
+    /// them, oldest first. A preloaded account is never among them: without its file, the next
+    /// start would use the preloaded JWT, which may be from before a revocation.
     cached: VecDeque<(i64, Box<str>)>,
+    /// The accounts of `resolver_preload`.
+    preloaded: BTreeSet<Box<str>>,
 }
 
 /// An account JWT: encoded, decoded and checked.
@@ -86,29 +88,105 @@ impl Stored {
     }
 }
 
+/// The result of [`recency`].
+type Recency = (i64, Option<i64>, usize);
+type Signature = Box<[u8]>;
+
+/// How a JWT has reached the store.
+#[derive(Clone, Copy)]
+pub(super) enum Origin {
+    Push,
+    Sync,
+    /// A lookup, or `resolver_preload`.
+    Copy,
+}
+
+/// What becomes of a JWT that is offered to the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Stored,
+    /// The store has this very JWT, or has deleted it.
+    Unchanged,
+    /// The store has, or has deleted, a more recent JWT that was issued at this Unix second.
+    Outdated(i64),
+}
+
 impl AccountStore {
     /// Loads the directory and adds `resolver_preload` to it. Invalid files are logged and skipped.
+    /// On a reload, `earlier` is the store that this one replaces.
     ///
     /// # Errors
     /// The directory cannot be read or written.
-    fn open(operator: &OperatorOptions) -> Result<Option<Self>, String> {
+    fn open(operator: &OperatorOptions, earlier: Option<&Self>) -> Result<Option<Self>, String> {
         if operator.resolver == Resolver::Memory {
             return Ok(None);
         }
-        let mut store = Self { resolver: operator.resolver.clone(), ..Self::default() };
+        let preload = operator.preload.iter().map(|text| decode(text));
+        let preload = preload.collect::<Result<Vec<_>, _>>()?;
+        let preloaded = preload.iter().map(|jwt| jwt.subject.clone()).collect();
+        let mut store = Self { resolver: operator.resolver.clone(), preloaded, ..Self::default() };
         if let Some(AccountDirectory { path, .. }) = operator.resolver.directory() {
             store.load(operator, path).map_err(|error| files::open_error(path, &error))?;
         }
-        for text in &operator.preload {
-            store.preload(operator, text)?;
+        if let Some(earlier) = earlier {
+            store.inherit(operator, earlier)?;
+        }
+        for (jwt, text) in preload.into_iter().zip(&operator.preload) {
+            // Invalid claims of one account do not keep the server from serving the others.
+            match operator.check(&jwt) {
+                Ok(_) => drop(store.save(operator, jwt, text, Origin::Copy)?),
+                Err(reason) => {
+                    tracing::error!("Account {} is not preloaded: {reason}", jwt.subject)
+                }
+            }
         }
         Ok(Some(store))
     }
 
+    /// Takes over what only the `earlier` store remembers: its tombstones, of which a hard delete
+    /// leaves no file, and the JWTs that were loaded on demand. A preloaded account that has lost
+    /// its file gets the file back, or the preloaded JWT would replace a more recent JWT.
+    fn inherit(&mut self, operator: &OperatorOptions, earlier: &Self) -> Result<(), String> {
+        self.deleted.extend(earlier.deleted.clone());
+        for (account, Stored { jwt, text, .. }) in &earlier.accounts {
+            let is_preloaded = self.preloaded.contains(account);
+            if !self.contains(account) && (is_preloaded || earlier.resolver.is_on_demand()) {
+                if let Some(path) = self.path(account).filter(|_| is_preloaded) {
+                    write(&path, text)?;
+                }
+                self.insert(Stored::new(operator, jwt.clone(), text));
+            }
+        }
+        Ok(())
+    }
+
+    /// Decides whether a JWT replaces the JWT that its account has, or had when it was deleted.
+    fn judge(&self, jwt: &Jwt<jwt::Account>, text: &str, origin: Origin) -> Outcome {
+        let loaded = self.accounts.get(&jwt.subject);
+        let (known, signature) = match (loaded, self.deleted.get(&jwt.subject)) {
+            (Some(loaded), _) => (recency(&loaded.jwt), Some(&loaded.jwt.signature)),
+            (None, Some((recency, signature))) => (*recency, signature.as_ref()),
+            (None, None) => return Outcome::Stored,
+        };
+        // This also keeps a script that pushes all accounts from undoing a deletion.
+        if signature == Some(&jwt.signature) {
+            return Outcome::Unchanged;
+        }
+        let (offered, (known_at, ..)) = (recency(jwt), known);
+        let replaces = match (origin, loaded) {
+            // Of two pushes from one second the last counts, even if it lifts a revocation.
+            (Origin::Push, Some(_)) => jwt.issued_at >= known_at,
+            // Break ties by content, so that all servers converge.
+            (Origin::Sync, Some(loaded)) => (offered, text.trim()) > (known, &*loaded.text),
+            (Origin::Copy, Some(_)) | (Origin::Push, None) => offered >= known,
+            (Origin::Copy | Origin::Sync, None) => jwt.issued_at > known_at,
+        };
+        if replaces { Outcome::Stored } else { Outcome::Outdated(known_at) }
+    }
+
     fn load(&mut self, operator: &OperatorOptions, directory: &Path) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-        let is_cache = self.resolver.is_on_demand();
-        let which = if is_cache { "some" } else { "all" };
+        let which = if self.resolver.is_on_demand() { "some" } else { "all" };
         tracing::info!("Managing {which} jwt in exclusive directory {}", directory.display());
         let mut found = Vec::new();
         for entry in fs::read_dir(directory)? {
@@ -119,11 +197,11 @@ impl AccountStore {
             };
             match read(operator, &path, account) {
                 Ok(stored) if extension == DELETED => {
-                    self.deleted.insert(account.into(), stored.jwt.issued_at);
+                    self.deleted.insert(account.into(), (recency(&stored.jwt), None));
                 }
                 Ok(stored) => {
                     let modified_at = fs::metadata(&path).and_then(|file| file.modified()).ok();
-                    found.extend(is_cache.then(|| (modified_at, account.into())));
+                    found.extend(self.may_evict(account).then(|| (modified_at, account.into())));
                     self.insert(stored);
                 }
                 Err(reason) => tracing::error!("{} is not used: {reason}", path.display()),
@@ -133,6 +211,10 @@ impl AccountStore {
         let now = unix_now();
         self.cached = found.into_iter().map(|(_, account)| (now, account)).collect();
         Ok(())
+    }
+
+    fn may_evict(&self, account: &str) -> bool {
+        matches!(self.resolver, Resolver::Cache(_)) && !self.preloaded.contains(account)
     }
 
     /// Removes the files of a cache that have outlived its `ttl`, or else the oldest file if the
@@ -179,7 +261,7 @@ impl AccountStore {
             self.importers.entry(exporter.into()).or_default().insert(account.clone());
         }
         self.expired.remove(&account);
-        self.withdrawn.remove(&account);
+        self.deleted.remove(&account);
         self.changed.insert(account.clone());
         self.toggle_digest(&stored.text);
         if let Some(earlier) = self.accounts.insert(account, stored) {
@@ -197,9 +279,8 @@ impl AccountStore {
         // The name comes from a peer, and becomes part of a path.
         let path = self.path(account).filter(|_| jwt::is_public_key(account, &['A']))?;
         let Stored { jwt, text, .. } = read(operator, &path, account).ok()?;
-        let loaded = self.accounts.get(account);
-        let is_newer = loaded.is_none_or(|loaded| recency(&loaded.jwt) < recency(&jwt));
-        (is_newer && !self.is_outdated(&jwt) && operator.check(&jwt).is_ok()).then(|| text.into())
+        let is_newer = self.judge(&jwt, &text, Origin::Copy) == Outcome::Stored;
+        (is_newer && operator.check(&jwt).is_ok()).then(|| text.into())
     }
 
     /// Whether the JWT of an account is loaded.
@@ -212,56 +293,20 @@ impl AccountStore {
         self.accounts.get(account).map(|stored| jwt::undecorated(&stored.text).to_owned())
     }
 
-    /// Stores a JWT that a lookup has returned, unless a newer one is loaded or was deleted.
-    ///
-    /// # Errors
-    /// The JWT is invalid, or the write failed.
-    pub(super) fn add_fetched(
-        &mut self,
-        operator: &OperatorOptions,
-        jwt: Jwt<jwt::Account>,
-        text: &str,
-    ) -> Result<(), String> {
-        if self.is_outdated(&jwt) {
-            return Ok(());
-        }
-        self.save_and_evict(operator, jwt, text).map(drop)
-    }
-
-    /// Stores a JWT of `resolver_preload`, unless it is outdated. Invalid claims of one account
-    /// do not keep the server from serving the others.
-    fn preload(&mut self, operator: &OperatorOptions, text: &str) -> Result<(), String> {
-        let jwt = Jwt::<jwt::Account>::decode(text).map_err(|error| error.to_string())?;
-        if let Err(reason) = operator.check(&jwt) {
-            tracing::error!("Account {} is not preloaded: {reason}", jwt.subject);
-        } else if !self.is_outdated(&jwt) {
-            self.save(operator, jwt, text)?;
-        }
-        Ok(())
-    }
-
-    /// Whether the JWT's account has been deleted since, or is loaded with a more recent JWT.
-    fn is_outdated(&self, jwt: &Jwt<jwt::Account>) -> bool {
-        let loaded = self.accounts.get(&jwt.subject);
-        self.deleted.get(&jwt.subject).is_some_and(|at| *at >= jwt.issued_at)
-            || loaded.is_some_and(|loaded| recency(&loaded.jwt) > recency(jwt))
-    }
-
     fn has_file(&self, account: &str) -> bool {
         self.path(account).is_some_and(|path| path.exists())
     }
 
-    fn is_in_file(&self, account: &str, text: &str) -> bool {
-        let file = self.path(account).and_then(|path| fs::read_to_string(path).ok());
-        file.is_some_and(|file| file.trim() == text.trim())
-    }
-
     /// Handles a request. Changes take effect with [`define_changed`](Self::define_changed).
+    ///
+    /// `is_loading` says whether a lookup is about to add an account. That lookup may have got its
+    /// JWT before the request was made, so a push or a deletion must not pass the account over.
     pub(super) fn handle(
         &mut self,
         operator: &OperatorOptions,
         system_account: &str,
         request: ClaimsRequest,
+        is_loading: &dyn Fn(&str) -> bool,
     ) -> ClaimsResponse {
         match request {
             ClaimsRequest::Lookup { account } => {
@@ -285,7 +330,7 @@ impl AccountStore {
                 ClaimsResponse::Payloads(pack)
             }
             ClaimsRequest::Delete { jwt } => {
-                ClaimsResponse::Deleted(self.delete(operator, system_account, &jwt))
+                ClaimsResponse::Deleted(self.delete(operator, system_account, &jwt, is_loading))
             }
             ClaimsRequest::Digest => ClaimsResponse::Payloads(vec![self.digest.to_vec()]),
             ClaimsRequest::Merge { accounts } => {
@@ -301,67 +346,69 @@ impl AccountStore {
                 ClaimsResponse::Payloads(Vec::new())
             }
             ClaimsRequest::Update { account, jwt } => {
-                let (subject, result) = self.update(operator, account.as_deref(), &jwt);
-                let is_loaded = subject.as_ref().is_some_and(|account| self.contains(account));
-                let is_cache = matches!(self.resolver, Resolver::Cache(_));
-                let result = result.map(|_| match (is_loaded, is_cache) {
-                    (true, false) => "jwt updated",
-                    (true, true) => "jwt updated cache",
-                    (false, false) => "jwt update skipped",
-                    (false, true) => "jwt update cache skipped",
+                let decoded = decode(&jwt);
+                let subject = decoded.as_ref().map_or("n/a", |jwt| &*jwt.subject).to_owned();
+                let result = decoded.and_then(|decoded| {
+                    if account.is_some_and(|named| *named != *subject) {
+                        return Err("subject does not match jwt content".into());
+                    }
+                    self.update(operator, decoded, &jwt, is_loading(&subject))
                 });
-                let account = subject.map_or_else(|| "n/a".to_owned(), String::from);
-                ClaimsResponse::Updated { account, result }
+                ClaimsResponse::Updated { account: subject, result }
             }
         }
     }
 
-    /// Stores a pushed JWT. Returns the JWT's account and whether the store has changed. `named` is
-    /// the account for which the request says that it is, if it names one.
+    /// Stores a pushed JWT, and returns the message for the response.
     fn update(
         &mut self,
         operator: &OperatorOptions,
-        named: Option<&str>,
+        jwt: Jwt<jwt::Account>,
         text: &str,
-    ) -> (Option<Box<str>>, Result<bool, String>) {
-        let jwt = match Jwt::<jwt::Account>::decode(text) {
-            Ok(jwt) => jwt,
-            Err(error) => return (None, Err(error.to_string())),
-        };
-        let account = jwt.subject.clone();
-        if named.is_some_and(|named| named != &*account) {
-            return (Some(account), Err("subject does not match jwt content".into()));
-        }
-        let is_in_use = self.contains(&account)
-            || self.expired.contains_key(&account)
-            || self.has_file(&account);
-        let is_withdrawn = self.withdrawn.get(&account) == Some(&jwt.signature);
+        is_loading: bool,
+    ) -> Result<&'static str, String> {
+        let (account, issued_at) = (jwt.subject.clone(), jwt.issued_at);
+        let is_known = self.contains(&account) || self.expired.contains_key(&account);
         // The cache and URL resolvers ignore a push for an account that they do not have. They
         // look it up when it is needed.
-        if is_withdrawn || (self.resolver.is_on_demand() && !is_in_use) {
-            return (Some(account), Ok(false));
+        if (!self.resolver.is_on_demand() || is_known || is_loading || self.has_file(&account))
+            && let Outcome::Outdated(known_at) = self.save(operator, jwt, text, Origin::Push)?
+        {
+            let reason = self.explain_outdated(&account, issued_at, known_at);
+            tracing::warn!("A push for account {account} is refused: {reason}");
+            return Err(reason);
         }
-        (Some(account), self.save_and_evict(operator, jwt, text))
+        Ok(match (self.contains(&account), matches!(self.resolver, Resolver::Cache(_))) {
+            (true, false) => "jwt updated",
+            (true, true) => "jwt updated cache",
+            (false, false) => "jwt update skipped",
+            (false, true) => "jwt update cache skipped",
+        })
+    }
+
+    /// Why a push has no effect, and what the operator can do. The times are in Unix seconds.
+    fn explain_outdated(&self, account: &str, issued_at: i64, known_at: i64) -> String {
+        let date = |at| Timestamp::from_second(at).unwrap_or(Timestamp::MAX);
+        let [issued_at, known_at] = [issued_at, known_at].map(|at| format!("{} ({at})", date(at)));
+        let which = if self.contains(account) { "stored" } else { "deleted" };
+        let remedy = match self.path(account) {
+            Some(path) => format!("write it to {} and reload", path.display()),
+            None => "put it on the account server and restart".to_owned(),
+        };
+        format!(
+            "the JWT was issued at {issued_at}, and is older than the {which} JWT of {known_at}. \
+             To roll back to it, {remedy}, on every server"
+        )
     }
 
     /// Stores a JWT from another server if it is newer.
-    fn merge(&mut self, operator: &OperatorOptions, packed: &str) -> Result<bool, String> {
+    fn merge(&mut self, operator: &OperatorOptions, packed: &str) -> Result<Outcome, String> {
         let (account, text) = packed.split_once('|').ok_or("its name is missing")?;
         // Most JWTs of a pack are loaded already, and verifying their signatures would be slow.
         if self.accounts.get(account).is_some_and(|stored| *stored.text == *text.trim()) {
-            return Ok(false);
+            return Ok(Outcome::Unchanged);
         }
-        let jwt = Jwt::<jwt::Account>::decode(text).map_err(|error| error.to_string())?;
-        if *account != *jwt.subject {
-            return Err("subject does not match jwt content".into());
-        }
-        // Break ties by content, so that all servers converge.
-        let is_known =
-            |stored: &Stored| (recency(&stored.jwt), &*stored.text) >= (recency(&jwt), text.trim());
-        if self.is_outdated(&jwt) || self.accounts.get(account).is_some_and(is_known) {
-            return Ok(false);
-        }
-        self.save(operator, jwt, text)
+        self.save(operator, decode_for(account, text)?, text, Origin::Sync)
     }
 
     /// Deletes the accounts that an operator-signed request lists. Returns the number of listed
@@ -371,6 +418,7 @@ impl AccountStore {
         operator: &OperatorOptions,
         system_account: &str,
         text: &str,
+        is_loading: &dyn Fn(&str) -> bool,
     ) -> Result<usize, String> {
         let jwt = Jwt::<jwt::Deletion>::decode(text);
         let by = jwt.as_ref().map_or("", |jwt| &*jwt.subject).to_owned();
@@ -391,7 +439,13 @@ impl AccountStore {
         if named.iter().any(|account| **account == *system_account) {
             return Err(failed("not allowed to delete system account"));
         }
-        named.iter().try_for_each(|account| self.delete_one(operator, account))?;
+        for account in &named {
+            self.delete_one(operator, account)?;
+            // The JWT that is on its way is unknown, but it was issued before this request.
+            if is_loading(account) {
+                self.deleted.entry(account.clone()).or_insert(((jwt.issued_at, None, 0), None));
+            }
+        }
         Ok(named.len())
     }
 
@@ -412,9 +466,9 @@ impl AccountStore {
         self.cached.retain(|(_, cached)| **cached != *account);
         if let Some((account, Stored { mut jwt, text, .. })) = self.accounts.remove_entry(account) {
             self.toggle_digest(&text);
-            self.deleted.insert(account.clone(), jwt.issued_at);
             // Clear the signature so that shards see the JWT as changed.
-            self.withdrawn.insert(account.clone(), std::mem::take(&mut jwt.signature));
+            let signature = Some(std::mem::take(&mut jwt.signature));
+            self.deleted.insert(account.clone(), (recency(&jwt), signature));
             // Keep the account as an expired JWT, so that its clients get an expiry error. Any time
             // in the past will do.
             jwt.validity.expires_at = Some(1);
@@ -440,8 +494,7 @@ impl AccountStore {
     }
 
     /// Opens the configured resolver, unless it is the memory resolver, and loads its accounts into
-    /// `options`. On a reload, `earlier` is the store that this one replaces. If that store loaded
-    /// accounts on demand, they stay loaded, because they may be in no file.
+    /// `options`. On a reload, `earlier` is the store that this one replaces.
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -450,21 +503,7 @@ impl AccountStore {
         earlier: Option<&Self>,
     ) -> Result<Option<Self>, String> {
         let Some(operator) = &options.operator else { return Ok(None) };
-        let Some(mut store) = Self::open(operator)? else { return Ok(None) };
-        store.withdrawn = earlier.map(|earlier| earlier.withdrawn.clone()).unwrap_or_default();
-        // A hard delete leaves no file from which its tombstone could be read again.
-        store.deleted.extend(earlier.into_iter().flat_map(|earlier| earlier.deleted.clone()));
-        if let Some(earlier) = earlier.filter(|earlier| earlier.resolver.is_on_demand()) {
-            for (account, Stored { jwt, text, .. }) in &earlier.accounts {
-                if store
-                    .accounts
-                    .get(account)
-                    .is_none_or(|stored| stored.jwt.issued_at < jwt.issued_at)
-                {
-                    store.insert(Stored::new(operator, jwt.clone(), text));
-                }
-            }
-        }
+        let Some(mut store) = Self::open(operator, earlier)? else { return Ok(None) };
         store.define_accounts(options);
         Ok(Some(store))
     }
@@ -524,43 +563,27 @@ impl AccountStore {
         self.changed.clear();
     }
 
-    /// Like [`save`](Self::save). If that adds a file to a cache, the cache gives up others.
-    fn save_and_evict(
-        &mut self,
-        operator: &OperatorOptions,
-        jwt: Jwt<jwt::Account>,
-        text: &str,
-    ) -> Result<bool, String> {
-        let had_file = self.has_file(&jwt.subject);
-        let is_saved = self.save(operator, jwt, text)?;
-        if is_saved && !had_file {
-            self.evict();
-        }
-        Ok(is_saved)
-    }
-
-    /// Writes a JWT to its file and then loads it, unless the same or a newer JWT is loaded.
-    /// Returns whether it was stored.
+    /// Writes a JWT to its file and then loads it, if [`judge`](Self::judge) says so. If that adds
+    /// a file to a cache, the cache gives up others.
     ///
     /// # Errors
     /// The JWT is invalid, the store is full, or the write failed.
-    fn save(
+    pub(super) fn save(
         &mut self,
         operator: &OperatorOptions,
         jwt: Jwt<jwt::Account>,
         text: &str,
-    ) -> Result<bool, String> {
+        origin: Origin,
+    ) -> Result<Outcome, String> {
         operator.check(&jwt)?;
-        let before = self.accounts.get(&jwt.subject);
-        let is_known = |before: &Stored| {
-            before.jwt.issued_at > jwt.issued_at || before.jwt.signature == jwt.signature
-        };
-        if before.is_some_and(is_known) {
-            return Ok(false);
+        let outcome = self.judge(&jwt, text, origin);
+        if outcome != Outcome::Stored {
+            return Ok(outcome);
         }
-        let needs_write = !self.is_in_file(&jwt.subject, text);
+        let file = self.path(&jwt.subject).and_then(|path| fs::read_to_string(path).ok());
+        let needs_write = file.as_ref().is_none_or(|file| file.trim() != text.trim());
         if let Resolver::Full(AccountDirectory { accounts_max: Some(max), .. }) = self.resolver
-            && before.is_none()
+            && !self.contains(&jwt.subject)
             && needs_write
             && self.accounts.len() >= max
         {
@@ -570,12 +593,15 @@ impl AccountStore {
         if let Some(path) = self.path(&jwt.subject).filter(|_| needs_write) {
             write(&path, text)?;
         }
-        if matches!(self.resolver, Resolver::Cache(_)) {
+        if self.may_evict(&jwt.subject) {
             self.cached.retain(|(_, account)| *account != jwt.subject);
             self.cached.push_back((unix_now(), jwt.subject.clone()));
+            if file.is_none() {
+                self.evict();
+            }
         }
         self.insert(Stored::new(operator, jwt, text));
-        Ok(true)
+        Ok(outcome)
     }
 
     fn path(&self, account: &str) -> Option<PathBuf> {
@@ -592,7 +618,7 @@ impl AccountStore {
 /// Orders the JWTs of one account by their time of issue, and then by their latest revocation and
 /// their number of revocations. The time has whole seconds, so a script can edit an account and
 /// revoke a user at the same time. A server that has only the edit must not undo the revocation.
-fn recency(jwt: &Jwt<jwt::Account>) -> (i64, Option<i64>, usize) {
+fn recency(jwt: &Jwt<jwt::Account>) -> Recency {
     let revocations = || jwt.claims.revocations.iter().map(|(_, until)| until);
     (jwt.issued_at, revocations().max(), revocations().count())
 }
@@ -669,12 +695,17 @@ fn remove(path: &Path) -> Result<(), String> {
 /// Reads the JWT of an account.
 fn read(operator: &OperatorOptions, path: &Path, account: &str) -> Result<Stored, String> {
     let text = fs::read_to_string(path).map_err(|error| files::os_error(&error))?;
-    let jwt = Jwt::<jwt::Account>::decode(&text).map_err(|error| error.to_string())?;
-    if *account == *jwt.subject {
-        Ok(Stored::new(operator, jwt, &text))
-    } else {
-        Err(format!("its subject is {}", jwt.subject))
-    }
+    Ok(Stored::new(operator, decode_for(account, &text)?, &text))
+}
+
+fn decode(text: &str) -> Result<Jwt<jwt::Account>, String> {
+    Jwt::decode(text).map_err(|error| error.to_string())
+}
+
+/// Decodes a JWT that must be this account's.
+pub(super) fn decode_for(account: &str, text: &str) -> Result<Jwt<jwt::Account>, String> {
+    let jwt = decode(text)?;
+    if *jwt.subject == *account { Ok(jwt) } else { Err(format!("its subject is {}", jwt.subject)) }
 }
 
 #[cfg(test)]
@@ -727,7 +758,7 @@ mod tests {
         for (text, resolved, imports) in
             [(exporting, 2, 1), (account(7, &signer, 2), 1, 1), (account(1, &signer, 2), 2, 0)]
         {
-            assert_eq!(store.update(&operator, None, &text).1, Ok(true));
+            assert_eq!(push(&mut store, &operator, &text), Ok(()));
             assert_eq!(store.define_changed(&mut options).len(), resolved);
             assert_eq!(
                 options.accounts.iter().flat_map(|account| &account.streams).count(),
@@ -745,6 +776,67 @@ mod tests {
         OperatorOptions { signers, resolver, ..OperatorOptions::default() }
     }
 
+    fn push(
+        store: &mut AccountStore,
+        operator: &OperatorOptions,
+        text: &str,
+    ) -> Result<(), String> {
+        store.update(operator, decode(text)?, text, false).map(drop)
+    }
+
+    #[test]
+    fn an_outdated_push_fails_and_names_a_way_to_roll_back() {
+        let signer = key(KeyPairType::Operator, 1);
+        let name = key(KeyPairType::Account, 1).public_key();
+        let [old, new] = [60, 120].map(|time| account(1, &signer, time));
+        for resolver in [Resolver::Full, Resolver::Cache] {
+            for is_deleted in [false, true] {
+                let home = tempfile::tempdir().unwrap();
+                let directory = AccountDirectory { path: home.path().into(), ..Default::default() };
+                let mut operator = trusting(&signer, resolver(directory));
+                operator.preload.push(old.clone());
+                let mut store = AccountStore::open(&operator, None).unwrap().unwrap();
+                push(&mut store, &operator, &new).unwrap();
+                if is_deleted {
+                    store.delete_one(&operator, &name).unwrap();
+                }
+                assert_eq!(push(&mut store, &operator, &new), Ok(()), "a repetition is no error");
+                let error = push(&mut store, &operator, &old).unwrap_err();
+                let path = store.path(&name).unwrap();
+                for part in ["T00:01:00Z", "T00:02:00Z", path.to_str().unwrap()] {
+                    assert!(error.contains(part), "{error}");
+                }
+                store = AccountStore::open(&operator, Some(&store)).unwrap().unwrap();
+                assert_eq!(store.token(&name), (!is_deleted).then(|| new.clone()));
+                fs::write(path, &old).unwrap();
+                store = AccountStore::open(&operator, Some(&store)).unwrap().unwrap();
+                assert_eq!(store.token(&name).as_ref(), Some(&old));
+            }
+        }
+    }
+
+    #[test]
+    fn a_lookup_in_progress_does_not_undo_a_push_or_a_deletion() {
+        let home = tempfile::tempdir().unwrap();
+        let signer = key(KeyPairType::Operator, 1);
+        let deletion = AccountDeletion::Soft;
+        let directory =
+            AccountDirectory { path: home.path().into(), deletion, ..Default::default() };
+        let operator = trusting(&signer, Resolver::Cache(directory));
+        let mut store = AccountStore::open(&operator, None).unwrap().unwrap();
+        let names = [1, 2].map(|number| key(KeyPairType::Account, number).public_key());
+        let new = account(1, &signer, 2);
+        store.update(&operator, decode(&new).unwrap(), &new, true).unwrap();
+        let iss = signer.public_key();
+        let claims = json!({"type": "generic", "version": 2, "accounts": [names[1]]});
+        let request = sign(&signer, &json!({"iss": iss, "sub": iss, "iat": 2, "nats": claims}));
+        store.delete(&operator, "", &request, &|_| true).unwrap();
+        for old in [1, 2].map(|number| account(number, &signer, 1)) {
+            store.save(&operator, decode(&old).unwrap(), &old, Origin::Copy).unwrap();
+        }
+        assert_eq!(names.map(|name| store.token(&name)), [Some(new), None]);
+    }
+
     #[test]
     fn an_older_jwt_does_not_undo_a_revocation() {
         let home = tempfile::tempdir().unwrap();
@@ -755,13 +847,16 @@ mod tests {
         let claims = json!({"type": "account", "version": 2, "revocations": {"*": 5}});
         let iss = signer.public_key();
         let revoking = sign(&signer, &json!({"iss": iss, "sub": name, "iat": 5, "nats": claims}));
-        let mut store = AccountStore::open(&operator).unwrap().unwrap();
-        store.preload(&operator, &account(1, &signer, 5)).unwrap();
-        assert_eq!(store.merge(&operator, &format!("{name}|{revoking}")), Ok(true));
+        let mut store = AccountStore::open(&operator, None).unwrap().unwrap();
+        push(&mut store, &operator, &account(1, &signer, 5)).unwrap();
+        assert_eq!(store.merge(&operator, &format!("{name}|{revoking}")), Ok(Outcome::Stored));
         for old in [4, 5].map(|time| account(1, &signer, time)) {
             store.merge(&operator, &format!("{name}|{old}")).unwrap();
-            store.add_fetched(&operator, Jwt::decode(&old).unwrap(), &old).unwrap();
-            store.preload(&operator, &old).unwrap();
+            store.save(&operator, decode(&old).unwrap(), &old, Origin::Copy).unwrap();
+            let preloading = OperatorOptions { preload: vec![old.clone()], ..operator.clone() };
+            fs::remove_file(store.path(&name).unwrap()).unwrap();
+            store = AccountStore::open(&preloading, Some(&store)).unwrap().unwrap();
+            assert_eq!(fs::read_to_string(store.path(&name).unwrap()).unwrap(), revoking);
             fs::write(store.path(&name).unwrap(), &old).unwrap();
             assert_eq!(store.newer_file(&operator, &name), None);
             assert_eq!(store.token(&name).as_ref(), Some(&revoking));
@@ -786,14 +881,15 @@ mod tests {
         };
         let mut operator = trusting(&signer, Resolver::Cache(directory));
         operator.preload.push(account(4, &signer, 1));
-        let mut store = AccountStore::open(&operator).unwrap().unwrap();
+        let mut store = AccountStore::open(&operator, None).unwrap().unwrap();
         let files = || fs::read_dir(home.path()).unwrap().count();
         assert_eq!((store.names().len(), files()), (4, 4));
-        for (number, seconds_later, expected) in [(5, 0, 4), (6, 3601, 1)] {
+        for (number, seconds_later, expected) in [(5, 0, 4), (6, 3601, 2)] {
             store.cached.iter_mut().for_each(|(at, _)| *at -= seconds_later);
             let text = account(number, &signer, 1);
-            store.add_fetched(&operator, Jwt::decode(&text).unwrap(), &text).unwrap();
+            store.save(&operator, decode(&text).unwrap(), &text, Origin::Copy).unwrap();
             assert_eq!(files(), expected);
+            assert!(store.has_file(&key(KeyPairType::Account, 4).public_key()), "it is preloaded");
         }
     }
 
@@ -803,13 +899,13 @@ mod tests {
         let signer = key(KeyPairType::Operator, 1);
         let directory = AccountDirectory { path: home.path().into(), ..Default::default() };
         let operator = trusting(&signer, Resolver::Cache(directory));
-        let mut store = AccountStore::open(&operator).unwrap().unwrap();
+        let mut store = AccountStore::open(&operator, None).unwrap().unwrap();
         let names = [1, 2].map(|number| key(KeyPairType::Account, number).public_key());
         for (name, number) in names.iter().zip(1..) {
             fs::write(store.path(name).unwrap(), account(number, &signer, 1)).unwrap();
             assert!(store.newer_file(&operator, name).is_some());
         }
-        assert_eq!(store.update(&operator, None, &account(1, &signer, 2)).1, Ok(true));
+        push(&mut store, &operator, &account(1, &signer, 2)).unwrap();
         store.delete_one(&operator, &names[1]).unwrap();
         assert!(names.iter().all(|name| store.newer_file(&operator, name).is_none()));
     }
@@ -829,18 +925,16 @@ mod tests {
             preload: vec![account(1, &ours, 5)],
             ..OperatorOptions::default()
         };
-        let mut store = AccountStore::open(&options).unwrap().unwrap();
-        let mut update = |text: &str| store.update(&options, None, text).1;
-        assert_eq!(update(&account(2, &ours, 5)), Ok(true));
-        assert_eq!(update(&account(2, &ours, 5)), Ok(false), "it is there");
-        assert_eq!(update(&account(2, &ours, 4)), Ok(false), "it is older");
+        let mut store = AccountStore::open(&options, None).unwrap().unwrap();
+        let mut update = |text: &str| push(&mut store, &options, text);
+        assert_eq!(update(&account(2, &ours, 5)), Ok(()));
         assert_eq!(update(&account(3, &ours, 5)), Err("jwt store is full".into()));
         let foreign = update(&account(2, &theirs, 9)).unwrap_err();
         assert_eq!(foreign, "Account JWT not signed by trusted operator");
 
         fs::write(directory.path.join("AB.jwt"), account(3, &ours, 5)).unwrap();
         fs::write(directory.path.join("notes.txt"), "x").unwrap();
-        let mut again = AccountStore::open(&options).unwrap().unwrap();
+        let mut again = AccountStore::open(&options, None).unwrap().unwrap();
         assert_eq!(again.digest, store.digest);
         let mut options = Options { operator: Some(options), ..Options::default() };
         let mut names = Vec::new();

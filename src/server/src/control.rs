@@ -44,7 +44,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::Shared;
 use super::account_lookup::Lookups;
-use super::account_store::{self, AccountStore};
+use super::account_store::{self, AccountStore, Origin};
 use super::backlogs::Backlogs;
 use super::callout::Callouts;
 use super::certificate_watch::CertificateWatch;
@@ -661,7 +661,8 @@ impl Control {
             let (Some(store), Some(operator)) = (&mut *store, &loaded.options.operator) else {
                 return QueryResult::Nothing;
             };
-            store.handle(operator, &loaded.options.system_account, request)
+            let is_loading = |account: &str| self.lookups.is_loading(account);
+            store.handle(operator, &loaded.options.system_account, request, &is_loading)
         };
         let changed = self.resolve_changed_accounts();
         let options = self.options();
@@ -679,8 +680,8 @@ impl Control {
             (&mut *self.accounts.borrow_mut(), &self.options().operator)
         {
             for (jwt, text) in fetched {
-                let added = store.add_fetched(operator, jwt, &text);
-                added.unwrap_or_else(|reason| tracing::warn!("Account fetch failed: {reason}"));
+                let added = store.save(operator, jwt, &text, Origin::Copy).map(drop);
+                added.unwrap_or_else(|reason| self.lookups.log_failure(&reason));
             }
         }
         self.resolve_changed_accounts();

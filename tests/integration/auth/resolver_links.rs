@@ -136,10 +136,10 @@ fn a_cache_asks_again_after_each_ttl_and_removes_a_file_that_its_hub_lacks() {
     let [old, revoking] = world.jwts();
     let hub = world.server(Kind::DEFAULT, FULL, None, HUB);
     let cache = r#"resolver { type: cache, dir: {dir}, ttl: "2s", timeout: "500ms" }"#;
-    let edge = world.server(Kind::DEFAULT, cache, Some(&old), &world.remotes(&[&tree.system]));
-    let mut client = login(&edge, &tree.account, &json!({})).unwrap();
+    let edge = world.server(Kind::DEFAULT, cache, None, &world.remotes(&[&tree.system]));
     let name = format!("{}.jwt", tree.account.public_key());
-    assert!(edge.dir().join(&name).exists());
+    std::fs::write(edge.dir().join(&name), old).unwrap();
+    let mut client = login(&edge, &tree.account, &json!({})).unwrap();
     world.relay.forward_to(&hub.address(Listener::Leaf));
     eventually("the removal of the file", || !edge.dir().join(&name).exists());
     std::fs::write(hub.dir().join(&name), revoking).unwrap();
