@@ -273,9 +273,11 @@ impl ConfigReader {
                 self.set(node, |s| &mut s.jetstream.store_dir);
             }
             "max_memory_store" | "max_mem_store" | "max_mem" => {
-                self.set(node, |s| &mut s.jetstream.max_memory);
+                self.settings.jetstream.max_memory = self.take(storage_size(node));
             }
-            "max_file_store" | "max_file" => self.set(node, |s| &mut s.jetstream.max_storage),
+            "max_file_store" | "max_file" => {
+                self.settings.jetstream.max_storage = self.take(storage_size(node))
+            }
             "domain" => self.settings.jetstream.domain = self.take(domain(node)),
             "extension_hint" => {
                 self.settings.jetstream.will_extend = self.take(will_extend(node)).flatten();
@@ -301,10 +303,12 @@ impl ConfigReader {
                 self.errors.push(node.error("max_concurrent_io must be between 4 and 8192"));
             }
             "max_buffered_msgs" => self.set(node, |s| &mut s.jetstream.max_buffered_msgs),
-            "max_buffered_size" => self.set(node, |s| &mut s.jetstream.max_buffered_size),
+            "max_buffered_size" => {
+                self.settings.jetstream.max_buffered_size = self.take(storage_size(node))
+            }
             "unique_tag" => self.set(node, |s| &mut s.jetstream.unique_tag),
             "max_outstanding_catchup" => {
-                self.set(node, |s| &mut s.jetstream.max_outstanding_catchup);
+                self.settings.jetstream.max_outstanding_catchup = self.take(storage_size(node));
             }
             "failure_timeout" => {
                 self.settings.jetstream.failure_timeout = self.take(failure_timeout(node));
@@ -389,6 +393,24 @@ fn will_extend(node: &Node) -> Result<Option<bool>, ConfigError> {
             quote(&hint)
         ))),
     }
+}
+
+/// Reads a number of bytes, which may also be a string, because JSON has no other way to write a
+/// unit. As in nats-server, `"1G"` is 1,024³ bytes although a bare `1G` is 1,000³, and `""` is 0.
+fn storage_size(node: &Node) -> Result<i64, ConfigError> {
+    let Value::Text(text) = &node.value else { return decode(node) };
+    if text.is_empty() {
+        return Ok(0);
+    }
+    let in_unit = |(unit, shift): (char, u32)| {
+        text.strip_suffix(unit)?.parse::<i64>().ok()?.checked_mul(1 << shift)
+    };
+    [('K', 10), ('M', 20), ('G', 30), ('T', 40)].into_iter().find_map(in_unit).ok_or_else(|| {
+        node.error(format!(
+            "invalid size {}: a size in quotes is a whole number and K, M, G or T, such as \"10G\"",
+            quote(text)
+        ))
+    })
 }
 
 fn domain(node: &Node) -> Result<String, ConfigError> {

@@ -223,6 +223,23 @@ fn the_sync_interval_is_a_duration_or_always() {
 }
 
 #[test]
+fn a_jetstream_size_in_quotes_has_a_binary_unit() {
+    let block = |size: &str| {
+        let keys = ["max_mem", "max_file", "max_buffered_size", "max_outstanding_catchup"];
+        format!("jetstream {{ {} }}", keys.map(|key| format!("{key}: {size:?}")).join(", "))
+    };
+    for (size, bytes) in [("3K", 3 << 10), ("48M", 48 << 20), ("1G", 1 << 30), ("2T", 2 << 40)] {
+        let config = options(&block(size)).unwrap().jetstream.unwrap();
+        assert_eq!((config.max_memory, config.max_storage), (bytes, Some(bytes)), "{size}");
+        let buffers = [config.inbox_limits.bytes, config.max_outstanding_catchup];
+        assert_eq!(buffers.map(|size| size as u64), [bytes; 2], "{size}");
+    }
+    for size in ["1024", "1g", "1GB", "1.5G", "G", "1é", "9000000T"] {
+        assert!(diagnostics(&block(size)).contains("invalid size"), "{size}");
+    }
+}
+
+#[test]
 fn jetstream_is_on_or_off_and_has_limits() {
     let jetstream = |text: &str| options(text).unwrap().jetstream;
     for off in ["", "jetstream: disabled", "jetstream { enabled: false }", "store_dir: /a"] {
