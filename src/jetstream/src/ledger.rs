@@ -141,6 +141,12 @@ impl AccountUsage {
             .map(|table| table[replicas][storage].load(Ordering::Relaxed));
         local.saturating_add(remote.saturating_sub(inherited))
     }
+
+    /// The bytes of all replicas that have this storage type, over the whole cluster.
+    fn total(&self, storage: Storage) -> u64 {
+        let of_tier = |replicas| self.used(replicas, storage).saturating_mul(replicas as u64);
+        (1..=REPLICAS_MAX).map(of_tier).fold(0, u64::saturating_add)
+    }
 }
 
 impl Ledger {
@@ -220,6 +226,11 @@ impl Ledger {
     /// Bytes of all replicas on this server.
     pub(crate) fn used(&self, storage: Storage) -> u64 {
         self.used[storage as usize].total(&self.shared.used[storage as usize])
+    }
+
+    /// Bytes of all replicas of an account's streams, on all servers.
+    pub(crate) fn used_by(&self, account: AccountId, storage: Storage) -> u64 {
+        self.accounts.get(account.index()).map_or(0, |usage| usage.total(storage))
     }
 
     /// The estimated memory of the server's memory streams, with their indexes.
@@ -491,9 +502,7 @@ impl Ledger {
         // A stream of 10 MB with three replicas counts as 30 MB towards an untiered limit, and as
         // 10 MB towards the limit of the tier R3.
         let wanted = if usage.tiers.is_empty() {
-            let tiers = (1..=REPLICAS_MAX)
-                .map(|replicas| usage.used(replicas, storage).saturating_mul(replicas as u64));
-            tiers.fold(more * copies as u64, u64::saturating_add)
+            usage.total(storage).saturating_add(more * copies as u64)
         } else {
             usage.used(copies, storage).saturating_add(more)
         };

@@ -61,12 +61,12 @@ pub struct JetStreamProblem {
     pub error: String,
 }
 
-/// What one account has on this server.
+/// An account's usage and limits, and what the account has on this server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JetStreamAccount {
-    /// Bytes of messages in memory.
+    /// Bytes of messages in memory, in all replicas of the cluster.
     pub memory: u64,
-    /// Bytes of messages in files.
+    /// Bytes of messages in files, in all replicas of the cluster.
     pub storage: u64,
     /// The account's memory limit; -1 for none.
     pub max_memory: i64,
@@ -156,8 +156,8 @@ pub struct JetStreamReport {
 }
 
 impl JetStreamReport {
-    /// Adds the report of a later shard. The settings and the metadata group stay as in `self`, the
-    /// report of the first shard.
+    /// Adds the report of a later shard. The settings, the metadata group and each account's usage
+    /// and limits stay as in `self`, the report of the first shard.
     #[must_use]
     pub fn merge(mut self, other: Self) -> Self {
         self.memory += other.memory;
@@ -174,8 +174,6 @@ impl JetStreamReport {
         self.bytes += other.bytes;
         for (name, account) in other.details {
             let sum = self.details.entry(name).or_default();
-            sum.memory += account.memory;
-            sum.storage += account.storage;
             sum.requests += account.requests;
             sum.errors += account.errors;
             sum.streams.extend(account.streams);

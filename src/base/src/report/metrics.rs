@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::JetStreamReport;
+use super::{JetStreamAccount, JetStreamReport};
 
 /// Requests one page from each shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,9 +138,8 @@ pub struct ServerMetrics {
     pub is_metadata_current: bool,
     /// Members of the cluster that send no heartbeats.
     pub offline_servers: u64,
-    /// The name, memory limit and storage limit of up to `METRICS_ACCOUNTS_MAX` accounts; -1 for no
-    /// limit.
-    pub accounts: Vec<(String, i64, i64)>,
+    /// The name, usage and limits of up to `METRICS_ACCOUNTS_MAX` accounts.
+    pub accounts: Vec<(String, JetStreamAccount)>,
 }
 
 /// One replica of a stream.

@@ -153,10 +153,8 @@ fn server_metrics(ctx: &Context) -> ServerMetrics {
     let core = &ctx.streams.core;
     let enabled =
         core.accounts.iter().filter(|(id, account)| account.jetstream && *id != AccountId::SYSTEM);
-    let accounts = enabled.take(METRICS_ACCOUNTS_MAX).map(|(id, account)| {
-        let limits = core.ledger.limits(id);
-        (account.name.to_string(), limits.max_memory, limits.max_storage)
-    });
+    let accounts = enabled.take(METRICS_ACCOUNTS_MAX);
+    let accounts = accounts.map(|(id, account)| (account.name.to_string(), report::usage(id, ctx)));
     ServerMetrics {
         is_metadata_current: matches!(ctx.node.health(), Ok(()) | Err(Unhealthy::Storage)),
         offline_servers: ctx.node.servers().iter().filter(|server| !server.online).count() as u64,
@@ -172,7 +170,6 @@ fn add_replica(
     ctx: &Context,
 ) -> u64 {
     let mut own = JetStreamReport::default();
-    own.details.entry(assignment.namespace.clone()).or_default();
     report::add_totals(&mut own, assignment, replicas, ctx);
     let status = ctx.node.status(assignment.group);
     let followers = check_health(&mut page.health, assignment, status.as_ref(), replicas, ctx);

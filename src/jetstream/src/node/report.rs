@@ -149,17 +149,24 @@ pub(super) fn add_accounts(
         }
         report.accounts += 1;
         if request.accounts && (request.account.is_empty() || *request.account == *account.name) {
-            let limits = ctx.streams.core.ledger.limits(id);
-            let (max_memory, max_storage) = (limits.max_memory, limits.max_storage);
-            let detail = JetStreamAccount {
-                max_memory,
-                max_storage,
-                requests,
-                errors,
-                ..JetStreamAccount::default()
-            };
+            let detail = JetStreamAccount { requests, errors, ..usage(id, ctx) };
             report.details.insert(account.name.to_string(), detail);
         }
+    }
+}
+
+/// An account's limits, and the usage against which the ledger enforces them. That is the usage of
+/// the whole cluster. This server's replicas alone may be a third of it, and an alert that divides
+/// them by the limit would stay silent until publishes fail.
+pub(super) fn usage(account: AccountId, ctx: &Context) -> JetStreamAccount {
+    let ledger = &ctx.streams.core.ledger;
+    let limits = ledger.limits(account);
+    JetStreamAccount {
+        memory: ledger.used_by(account, Storage::Memory),
+        storage: ledger.used_by(account, Storage::File),
+        max_memory: limits.max_memory,
+        max_storage: limits.max_storage,
+        ..JetStreamAccount::default()
     }
 }
 
@@ -167,7 +174,7 @@ pub(super) fn storage_of(assignment: &Assignment) -> Storage {
     if assignment.spec.durable { Storage::File } else { Storage::Memory }
 }
 
-/// Adds one replica to the totals, and to its account's entry if the report has one.
+/// Adds one replica to the totals.
 pub(super) fn add_totals(
     report: &mut JetStreamReport,
     assignment: &Assignment,
@@ -193,9 +200,6 @@ pub(super) fn add_totals(
     report.consumers += stream
         .map_or_else(|| stored_count(partition), |stream| stream.consumers.visible(&stream.log))
         as u64;
-    if let Some(account) = report.details.get_mut(&assignment.namespace) {
-        *if assignment.spec.durable { &mut account.storage } else { &mut account.memory } += bytes;
-    }
 }
 
 /// Describes one stream in its account's entry, if the report has one.

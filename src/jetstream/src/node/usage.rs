@@ -4,7 +4,7 @@
 //! Each shard's ledger counts the bytes of the streams that the shard leads. It keeps them per
 //! account in a `Table`, with one cell for each tier and storage type. The response to
 //! `$JS.API.INFO` adds up the tables of all shards. Separately, twice a second, each server reports
-//! its sums for the accounts that have limits to the other servers.
+//! its sums to the other servers, which need them for the limits and for monitoring.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -218,8 +218,7 @@ fn followed_bytes(ctx: &Context) -> ([u64; 2], u64) {
     (bytes, indexes)
 }
 
-/// Reports what this server's leaders store for accounts with limits, and reads the others'
-/// reports.
+/// Reports what this server's leaders store for each account, and reads the others' reports.
 fn exchange(ctx: &mut Context) {
     let mut remote: BTreeMap<u64, Table> = BTreeMap::new();
     for server in
@@ -240,7 +239,11 @@ fn exchange(ctx: &mut Context) {
     // would let each shard store too much.
     ctx.streams.core.ledger.set_cluster_shards(shards.max(3 * u64::from(ctx.shards)));
     let (ledger, mut report) = (&ctx.streams.core.ledger, Vec::new());
-    for (id, account) in ctx.streams.core.accounts.iter().filter(|(id, _)| ledger.is_limited(*id)) {
+    // The accounts with limits come first, so that a report that is too long loses the others.
+    let accounts = || ctx.streams.core.accounts.iter();
+    let limited = accounts().filter(|(id, _)| ledger.is_limited(*id));
+    let unlimited = accounts().filter(|(id, account)| account.jetstream && !ledger.is_limited(*id));
+    for (id, account) in limited.chain(unlimited) {
         let hash = SipHasher13::new().hash(account.name.as_bytes());
         ledger.set_remote(id, &remote.get(&hash).copied().unwrap_or_default());
         for (cell, bytes) in

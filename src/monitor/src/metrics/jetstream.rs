@@ -6,8 +6,8 @@
 //! server is its leader. Only then are its consumers, sources and followers known here.
 
 use ringmesh_base::report::{
-    ConsumerMetrics, JetStreamReport, LeaderMetrics, ReplicaHealth, SourceMetrics, StoreMetrics,
-    StreamMetrics,
+    ConsumerMetrics, JetStreamAccount, JetStreamReport, LeaderMetrics, ReplicaHealth,
+    SourceMetrics, StoreMetrics, StreamMetrics,
 };
 
 use super::float;
@@ -32,7 +32,7 @@ impl Inventory {
         write_rows(text, "jetstream_server", &[row], &disabled);
         let Some(totals) = &self.totals else { return };
         write_rows(text, "jetstream_server", &SERVER_ROWS, &[(labels.clone(), totals)]);
-        self.write_accounts(text, &labels, totals);
+        self.write_accounts(text, &labels);
         self.write_streams(text, &labels, server_name);
         self.write_health(text, server_name, totals);
         self.write_omitted(text, server_name, totals);
@@ -56,10 +56,9 @@ impl Inventory {
         Labels::new(&labels)
     }
 
-    fn write_accounts(&self, text: &mut Text, server: &Labels, totals: &JetStreamReport) {
-        let describe = |(name, max_memory, max_storage): &(String, i64, i64)| {
-            let (memory, storage) =
-                totals.details.get(name).map_or((0, 0), |usage| (usage.memory, usage.storage));
+    fn write_accounts(&self, text: &mut Text, server: &Labels) {
+        let describe = |(name, account): &(String, JetStreamAccount)| {
+            let JetStreamAccount { max_memory, max_storage, memory, storage, .. } = *account;
             // The exporter shows an unlimited -1 as `u64::MAX`.
             let values = [max_memory.cast_unsigned(), max_storage.cast_unsigned(), memory, storage];
             (account_labels(server, name), values)

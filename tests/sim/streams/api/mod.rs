@@ -10,6 +10,7 @@ mod failover;
 mod forwarding;
 mod inline;
 mod memory_only;
+mod monitoring;
 mod placement;
 mod round_trips;
 mod sources;
