@@ -41,12 +41,13 @@ pub struct JetStreamRequest {
     pub page: Option<Vec<Option<u64>>>,
 }
 
-/// The first of the account, stream and consumer of a [`JetStreamRequest`] that does not exist.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The first of the account, stream and consumer of a [`JetStreamRequest`] that a shard or a server
+/// does not have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MissingAsset {
     /// The account is unknown, or has no JetStream.
     Account,
-    /// The account has no such stream.
+    /// There is no replica of such a stream here.
     Stream,
     /// The stream has no such consumer.
     Consumer,
@@ -148,7 +149,7 @@ pub struct JetStreamReport {
     pub off_reason: Option<String>,
     /// The failed health checks.
     pub problems: Vec<JetStreamProblem>,
-    /// What the request names, but does not exist.
+    /// What the request names, but is not here.
     pub missing: Option<MissingAsset>,
     /// The id of the Raft group at which the shard's next [page](JetStreamRequest::page) begins;
     /// `None` on its last page.
@@ -182,7 +183,8 @@ impl JetStreamReport {
             self.raft_groups.entry(account).or_default().extend(groups);
         }
         self.problems.extend(other.problems);
-        self.missing = self.missing.or(other.missing);
+        // Only one shard has the stream, so the shard that has found the most decides.
+        self.missing = self.missing.zip(other.missing).map(|(own, other)| own.max(other));
         self
     }
 }

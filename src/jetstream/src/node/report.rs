@@ -358,9 +358,8 @@ fn stream_problem(
     }
 }
 
-/// Which of the requested account, stream and consumer does not exist, if any. Only shard 0 checks
-/// the stream, because it has the catalog, and only the shard that hosts the stream checks the
-/// consumer.
+/// Which of the requested account, stream and consumer this shard does not have, if any. A server
+/// without a replica knows nothing of a stream's health, so it must not vouch for the stream.
 fn missing_asset(request: &JetStreamRequest, ctx: &Context) -> Option<MissingAsset> {
     let JetStreamRequest { account, stream, consumer, .. } = request;
     if account.is_empty() {
@@ -370,19 +369,17 @@ fn missing_asset(request: &JetStreamRequest, ctx: &Context) -> Option<MissingAss
     if !accounts.find(account.as_bytes()).is_some_and(|id| accounts.get(id).jetstream) {
         return Some(MissingAsset::Account);
     }
-    if !stream.is_empty()
-        && ctx.address().shard == 0
-        && ctx.node.catalog().find(account, stream).is_none()
-    {
-        return Some(MissingAsset::Stream);
-    }
-    if consumer.is_empty() {
+    if stream.is_empty() {
         return None;
     }
     let mut hosted = ctx.node.hosted_groups();
-    let group = hosted
-        .find(|assignment| assignment.namespace == *account && assignment.name == *stream)?
-        .group;
+    let found = hosted.find(|hosted| hosted.namespace == *account && hosted.name == *stream);
+    let Some(group) = found.map(|assignment| assignment.group) else {
+        return Some(MissingAsset::Stream);
+    };
+    if consumer.is_empty() {
+        return None;
+    }
     let is_running = ctx
         .streams
         .stream(group)

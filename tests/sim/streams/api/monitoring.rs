@@ -1,5 +1,6 @@
 //! What monitoring reports in a cluster.
 
+use ringmesh_base::report::{JetStreamReport, JetStreamRequest, MissingAsset, ReportRequest};
 use serde_json::json;
 
 use super::{APP, Cluster, SECOND, named, on, replicas};
@@ -16,5 +17,25 @@ fn every_server_reports_the_usage_that_an_account_is_charged() {
         let charged = cluster.ok_as(login, "INFO", &json!({}))["storage"].as_u64().unwrap();
         let shown = [0, 1, 2].map(|server| cluster.report(server).details[account].storage);
         assert!(charged > 0 && shown == [charged; 3], "{account}: {shown:?} of {charged}");
+    }
+}
+
+#[test]
+fn a_health_check_finds_a_stream_and_its_consumer_only_on_a_replica() {
+    let mut cluster = Cluster::start(3, "");
+    cluster.create("S", on("c"));
+    cluster.put_durable("S", "C", json!({}));
+    let elsewhere = Some(MissingAsset::Stream);
+    for (consumer, expected) in [("", None), ("C", None), ("X", Some(MissingAsset::Consumer))] {
+        let [account, stream, consumer] = ["APP", "S", consumer].map(String::from);
+        let jetstream = Some(JetStreamRequest { account, stream, consumer, ..Default::default() });
+        let request = ReportRequest { jetstream, ..Default::default() };
+        let missing = [0, 1, 2].map(|server| {
+            let process = cluster.world.machines[server].process.as_ref().unwrap();
+            let reports = process.reports(&mut cluster.world.sim, &request, 10_000).into_iter();
+            let reports = reports.filter_map(|report| report.jetstream);
+            reports.reduce(JetStreamReport::merge).unwrap().missing
+        });
+        assert_eq!(missing, [elsewhere, elsewhere, expected]);
     }
 }
