@@ -73,10 +73,36 @@ pub(super) struct Call {
     pub(super) is_idempotent: bool,
     /// Until when the call keeps retrying while it finds no leader.
     pub(super) hold_until: Time,
-    /// How long it waits for the reply to one attempt.
+    /// How long it waits for the reply to one attempt. For a `Describe`, see [`Calls::deadline`].
     pub(super) timeout: Duration,
     /// Charges the call's memory to its account, unless its owner does that.
     pub(super) _permit: Option<Permit>,
+}
+
+impl Call {
+    /// An idempotent call that ends within about `timeout`.
+    pub(super) fn query(
+        target: Target,
+        method: Method,
+        payload: Bytes,
+        owner: Owner,
+        timeout: Duration,
+        now: Time,
+    ) -> Self {
+        // A call to a leader is retried until `hold_until` while there is no leader. A call to a
+        // particular shard has no election to wait for.
+        let hold_until = if matches!(target, Target::Shard(_)) { now } else { now + timeout };
+        Self {
+            target,
+            method,
+            payload,
+            owner,
+            is_idempotent: true,
+            hold_until,
+            timeout,
+            _permit: None,
+        }
+    }
 }
 
 /// The result of a call. The outcome is `Retry` only if the call's stream has been deleted.
@@ -109,6 +135,8 @@ pub(super) struct Calls {
     timers: BTreeSet<(Time, u64)>,
     /// For each stream, the leader that last served a call to it.
     leaders: BTreeMap<GroupId, Address>,
+    /// When each server last replied to a `Describe`.
+    described_at: BTreeMap<NodeId, Time>,
     pub(super) finished: VecDeque<Finished>,
     last_id: u64,
 }
@@ -123,8 +151,15 @@ pub(super) struct Network<'a> {
 impl Calls {
     /// Ids start at a random number, so that a reply to an earlier process matches no call.
     pub(super) fn new(seed: u64) -> Self {
-        let (active, timers, leaders) = Default::default();
-        Self { active, timers, leaders, finished: VecDeque::new(), last_id: seed >> 16 }
+        let (active, timers, leaders, described_at) = Default::default();
+        Self {
+            active,
+            timers,
+            leaders,
+            described_at,
+            finished: VecDeque::new(),
+            last_id: seed >> 16,
+        }
     }
 
     pub(super) fn start(&mut self, call: Call, network: &mut Network<'_>) {
@@ -289,6 +324,11 @@ impl Calls {
         // Only the leader answers `Done` or `Proceed`, so remember it for the next call. Any other
         // outcome casts doubt on the leader that we remember.
         let is_served = matches!(outcome, Outcome::Done(_) | Outcome::Proceed(..));
+        if is_served
+            && let (Method::Describe(_), Some((shard, _))) = (&active.call.method, active.sent)
+        {
+            self.described_at.insert(shard.node, network.now);
+        }
         if let Target::Leader(group) = active.call.target {
             match active.sent {
                 Some((leader, _)) if is_served && network.node.catalog().get(group).is_some() => {
@@ -336,13 +376,15 @@ impl Calls {
         {
             match active.sent {
                 None => self.attempt(id, active, None, network),
-                Some((to, at)) if network.may_answer(to) && now < at + active.call.timeout => {
+                Some((to, at))
+                    if network.may_answer(to) && now < self.deadline(&active.call, to, at) =>
+                {
                     let caller = Caller { address: network.transport.address, id };
                     if to.node != caller.address.node {
                         let inquiry = Head::Inquiry(caller, active.attempts);
                         network.transport.send_for(&active.account, to, inquiry, Bytes::new());
                     }
-                    let due = (now + LIVENESS_INTERVAL).min(at + active.call.timeout);
+                    let due = (now + LIVENESS_INTERVAL).min(self.deadline(&active.call, to, at));
                     self.schedule(id, active, due);
                 }
                 // The attempt has timed out or its shard is gone, so its outcome is unknown. Put
@@ -353,6 +395,18 @@ impl Calls {
                 }
             }
         }
+    }
+
+    /// When an attempt times out that was sent to a shard at `sent_at`.
+    ///
+    /// `STREAM.LIST` sends up to 256 `Describe` calls at once. On a slow link their replies queue
+    /// behind each other, and the last reply may take longer than the timeout although its stream
+    /// is healthy. So the timeout of a `Describe` starts again with each info from its server,
+    /// whose shards share that link.
+    fn deadline(&self, call: &Call, to: Address, sent_at: Time) -> Time {
+        let is_describe = matches!(call.method, Method::Describe(_));
+        let described_at = self.described_at.get(&to.node).filter(|_| is_describe);
+        described_at.map_or(sent_at, |at| sent_at.max(*at)) + call.timeout
     }
 
     pub(super) fn next_deadline(&self) -> Option<Time> {
@@ -384,8 +438,7 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_lost_call_is_repeated_long_before_its_timeout_and_a_slow_one_is_not() {
+    fn node() -> Node {
         let (profile, limits) = (Profile::default(), Limits::default());
         let options = Options {
             shard: 1,
@@ -398,13 +451,12 @@ mod tests {
             profile,
             limits,
         };
-        let node = Node::open(options, Store::without_disk(), Time::ZERO).unwrap();
-        let (mut transport, mut callee) = (Transport::new(1, "", 1), Transport::new(0, "", 2));
-        callee.address.node = NodeId(2);
-        let network = &mut Network { now: Time::ZERO, node: &node, transport: &mut transport };
-        let timeout = Duration::from_secs(15);
-        let call = Call {
-            target: Target::Shard(callee.address),
+        Node::open(options, Store::without_disk(), Time::ZERO).unwrap()
+    }
+
+    fn describe(shard: Address, timeout: Duration) -> Call {
+        Call {
+            target: Target::Shard(shard),
             method: Method::Describe(GroupId(1)),
             payload: Bytes::new(),
             owner: Owner::Nobody,
@@ -412,7 +464,41 @@ mod tests {
             hold_until: Time::ZERO + timeout,
             timeout,
             _permit: None,
-        };
+        }
+    }
+
+    #[test]
+    fn a_describe_times_out_only_when_its_server_has_stopped_replying() {
+        let (node, mut transport) = (node(), Transport::new(1, "", 1));
+        let network = &mut Network { now: Time::ZERO, node: &node, transport: &mut transport };
+        let [first, second] = [0, 1].map(|shard| Address { node: NodeId(2), shard });
+        let silent = Address { node: NodeId(3), shard: 0 };
+        let mut calls = Calls::new(0);
+        for shard in [first, first, first, second, second, silent] {
+            calls.start(describe(shard, Duration::from_secs(2)), network);
+        }
+        // Two shards of a slow server send one info each second, but never the fifth.
+        let mut timeouts = Vec::new();
+        for second in 1..=7 {
+            network.now = Time::ZERO + Duration::from_secs(second);
+            if second < 5 {
+                calls.on_reply(second, Outcome::Done(0), Bytes::new(), network);
+            }
+            calls.expire(network);
+            let failed =
+                calls.finished.drain(..).filter(|call| call.outcome == Outcome::Unavailable);
+            timeouts.extend(failed.map(|_| second));
+        }
+        assert_eq!(timeouts, [2, 6]);
+    }
+
+    #[test]
+    fn a_lost_call_is_repeated_long_before_its_timeout_and_a_slow_one_is_not() {
+        let node = node();
+        let (mut transport, mut callee) = (Transport::new(1, "", 1), Transport::new(0, "", 2));
+        callee.address.node = NodeId(2);
+        let network = &mut Network { now: Time::ZERO, node: &node, transport: &mut transport };
+        let call = describe(callee.address, Duration::from_secs(15));
         let (mut calls, mut received) = (Calls::new(0), 0);
         calls.start(call, network);
         assert_eq!(network.transport.take_remote().len(), 1);

@@ -92,20 +92,7 @@ impl Context {
         owner: Owner,
         timeout: Duration,
     ) {
-        // A call to a leader is retried until `hold_until` while there is no leader. A call to a
-        // particular shard has no election to wait for.
-        let hold_until =
-            if matches!(target, Target::Shard(_)) { self.now } else { self.now + timeout };
-        let call = Call {
-            target,
-            method,
-            payload,
-            owner,
-            is_idempotent: true,
-            hold_until,
-            timeout,
-            _permit: None,
-        };
+        let call = Call::query(target, method, payload, owner, timeout, self.now);
         self.with_calls(|calls, network| calls.start(call, network));
     }
 

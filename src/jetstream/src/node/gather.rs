@@ -12,7 +12,7 @@ use ringmesh_base::ids::AccountId;
 use ringmesh_replication::{Address, GroupId};
 use ringmesh_routing::router::Delivered;
 
-use super::calls::{Finished, Owner, Target};
+use super::calls::{Call, Finished, Owner, Target};
 use super::context::{Context, HOLD};
 use super::deletion::{Deletion, Next};
 use super::envelope::{Method, Outcome};
@@ -26,6 +26,9 @@ use crate::stream::config::StreamConfig;
 
 /// The timeout of a standalone server, whose shards always reply.
 const STANDALONE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a `STREAM.LIST` waits for a server that is online, but sends no info.
+/// nats-server waits that long for all infos together.
+const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(super) enum Query {
     /// The usage of the request's account on every shard.
@@ -104,6 +107,7 @@ impl Gathers {
         let (calls, payload) = query.calls(&message, ctx);
         let bytes = query.reply_bytes(ctx);
         let permit = ctx.streams.core.quotas.charge(message.account, Resource::GatherBytes, bytes);
+        let is_list = matches!(query, Query::List(..));
         let gather = Gather {
             message,
             query,
@@ -120,7 +124,12 @@ impl Gathers {
         // `HOLD` is how long a request may wait for a leader to be elected.
         let timeout = if ctx.is_clustered() { HOLD } else { STANDALONE_TIMEOUT };
         for (part, (target, method)) in calls.into_iter().enumerate() {
-            ctx.query(target, method, payload.clone(), Owner::Gather(self.last_id, part), timeout);
+            let owner = Owner::Gather(self.last_id, part);
+            let mut call = Call::query(target, method, payload.clone(), owner, timeout, ctx.now);
+            if is_list {
+                call.timeout = timeout.max(LIST_TIMEOUT);
+            }
+            ctx.with_calls(|calls, network| calls.start(call, network));
         }
     }
 
