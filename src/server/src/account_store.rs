@@ -95,9 +95,11 @@ type Signature = Box<[u8]>;
 /// How a JWT has reached the store.
 #[derive(Clone, Copy)]
 pub(super) enum Origin {
+    /// An operator has pushed it.
     Push,
+    /// Another full resolver has sent it in a sync.
     Sync,
-    /// A lookup, or `resolver_preload`.
+    /// A lookup or `resolver_preload` has supplied a copy of it.
     Copy,
 }
 
@@ -397,7 +399,7 @@ impl AccountStore {
         };
         format!(
             "the JWT was issued at {issued_at}, and is older than the {which} JWT of {known_at}. \
-             To roll back to it, {remedy}, on every server"
+             Issue it again after that time, or roll back: {remedy}, on all servers at once"
         )
     }
 

@@ -80,7 +80,7 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// An idempotent call that ends within about `timeout`.
+    /// An idempotent call that waits for a leader, and for each reply, for up to `timeout`.
     pub(super) fn query(
         target: Target,
         method: Method,
