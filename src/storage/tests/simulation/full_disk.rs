@@ -36,7 +36,8 @@ impl FullDisk {
         world.server.disk.set_free_space(Some(volume));
         world.start();
         world.fill(keys).unwrap();
-        let has_margin = seed % 8 < 4;
+        // Seeds 0 to 3 alternate, and seeds 4 to 7 give each size the other case.
+        let has_margin = (seed + seed / 4).is_multiple_of(2);
         if !has_margin {
             // Another program fills the disk, so only the reserve is left.
             world.server.disk.set_free_space(Some(0));

@@ -48,8 +48,19 @@ fn nightly_more_seeds() {
 #[test]
 #[ignore = "slow"]
 fn a_full_disk_can_be_emptied() {
+    // These seeds have the two largest tables, one with the margin and one without.
+    run_full_disk(ringmesh_ring::sim::seeds(2..4));
+}
+
+#[test]
+#[ignore = "takes minutes; the same checks on more seeds"]
+fn nightly_more_full_disks() {
+    run_full_disk(ringmesh_ring::sim::seeds(0..40));
+}
+
+fn run_full_disk(seeds: Range<u64>) {
     let fails = |seed: &u64| catch_unwind(|| FullDisk::run(*seed)).is_err();
-    let failed: Vec<u64> = ringmesh_ring::sim::seeds(0..8).filter(fails).take(10).collect();
+    let failed: Vec<u64> = seeds.filter(fails).take(10).collect();
     assert!(failed.is_empty(), "replay with SEEDS=n, for n in {failed:?}");
 }
 
