@@ -335,6 +335,11 @@ pub(crate) fn frame_len(bytes: &[u8]) -> Option<usize> {
     Some(u32_at(header, 0) as usize).filter(|len| *len >= FRAME_HEADER)
 }
 
+/// The unverified kind of the frame that starts `bytes`.
+pub(crate) const fn frame_kind(bytes: &[u8]) -> u8 {
+    bytes[4]
+}
+
 /// Whether the frame that starts `bytes` claims to be unencrypted.
 pub(crate) fn is_unencrypted(bytes: &[u8]) -> bool {
     bytes.get(5) == Some(&0)

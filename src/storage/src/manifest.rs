@@ -20,6 +20,11 @@
 //! is published by such a rewrite. So checkpoints go on for as long as the disk holds the state
 //! twice.
 //!
+//! On a disk that holds less, one copy is left. That *lone* copy cannot be repaired, but damage to
+//! it must not pass for a torn write: files have been deleted on the strength of its transactions.
+//! So an empty transaction follows each checkpoint, and the outdated copy is made unreadable. If 41
+//! is invalid and a frame of 42 follows, then 41 was synced, and the store does not open.
+//!
 //! The manifest is also the root of trust of an encrypted store: a file may be unencrypted only if
 //! the manifest says so.
 
@@ -34,7 +39,7 @@ use crate::checkpoint::{Edit, Image};
 use crate::cow_map::CowMap;
 use crate::error::{Error, Result};
 use crate::frame::{
-    Codec, FILE_HEADER, FRAME_HEADER, FileKind, FrameError, Place, Sealer, frame_len,
+    Codec, FILE_HEADER, FRAME_HEADER, FileKind, FrameError, Place, Sealer, frame_kind, frame_len,
     is_unencrypted,
 };
 use crate::io::{Access, File, Fs};
@@ -63,6 +68,8 @@ pub(crate) struct Manifest {
     /// Set while a copy is empty because of [`Self::release_space`]: the bytes that must remain
     /// free when that copy is written again.
     released_bytes: Option<u64>,
+    /// Set while there is a lone copy: its sequence after the last [`Self::protect_lone_copy`].
+    protected_sequence: Option<u64>,
     was_outdated: bool,
     predates_key: bool,
 }
@@ -116,6 +123,8 @@ struct Loaded {
     copy: Copy,
     /// The last valid transaction is followed by bytes that are torn or corrupt.
     has_invalid_tail: bool,
+    /// The length of the file, with that tail.
+    size: u64,
     /// Some transaction is encrypted with an old key.
     is_outdated: bool,
     predates_key: bool,
@@ -138,6 +147,7 @@ impl Manifest {
             copies: [None, None],
             bytes_min: 0,
             released_bytes: None,
+            protected_sequence: None,
             was_outdated: false,
             predates_key: false,
         };
@@ -178,6 +188,7 @@ impl Manifest {
             copies,
             bytes_min,
             released_bytes: None,
+            protected_sequence: None,
             was_outdated,
             predates_key,
         };
@@ -226,6 +237,7 @@ impl Manifest {
             copies: [None, None],
             bytes_min: 0,
             released_bytes: None,
+            protected_sequence: None,
             was_outdated: loaded.is_outdated,
             predates_key: loaded.predates_key,
         }))
@@ -308,7 +320,9 @@ impl Manifest {
         let mut due: Vec<_> = (0..COPIES.len()).filter(is_due).collect();
         // A current copy can be emptied only once the other copy is current too.
         due.sort_by_key(|index| self.copies[*index].is_some());
-        unless_full(self.rewrite(fs, &due))
+        let is_compacted = unless_full(self.rewrite(fs, &due))?;
+        self.protect_lone_copy(fs)?;
+        Ok(is_compacted)
     }
 
     /// Tries to leave `bytes` free on a disk that has no other space left for the WAL. Without the
@@ -321,13 +335,45 @@ impl Manifest {
         }
         let index = usize::from(self.copies[0].is_some());
         if self.empty(fs, index, self.bytes_min)? {
-            let path = self.directory.join(COPIES[index]);
-            tracing::warn!(
-                "{}: the disk is full, so this copy of the manifest stays empty for now",
-                path.display()
-            );
             self.released_bytes = Some(bytes);
         }
+        self.protect_lone_copy(fs)
+    }
+
+    /// If only one copy is current, lets the next start detect damage to that copy.
+    fn protect_lone_copy(&mut self, fs: &Fs) -> Result<()> {
+        let Some(missing) = self.copies.iter().position(Option::is_none) else {
+            self.protected_sequence = None;
+            return Ok(());
+        };
+        let path = self.directory.join(COPIES[missing]);
+        match self.protected_sequence {
+            Some(sequence) if sequence == self.contents.sequence => return Ok(()),
+            Some(_) => {}
+            None => tracing::warn!(
+                "{}: the disk has no room for this copy of the manifest. Delete or purge a \
+                 stream now, or add space: consumers can use up the rest, and removals then wait",
+                path.display()
+            ),
+        }
+        // The outdated copy would be chosen if the lone copy became unreadable. It keeps its
+        // length, because the next rewrite needs that space.
+        match fs.open(&path, Access::Cached) {
+            Ok((file, len)) if len > 0 => {
+                if !unless_full(file.write(0, &[0; FILE_HEADER]))? {
+                    // A copy-on-write file system needs space even to overwrite.
+                    file.truncate(0)?;
+                }
+                file.sync()?;
+            }
+            Err(error) if !error.is_not_found() => return Err(error),
+            Ok(_) | Err(_) => {}
+        }
+        let shard = self.contents.shard.clone();
+        if unless_full(self.append(&shard, &[], &BTreeMap::new()))? {
+            self.contents.sequence += 1;
+        }
+        self.protected_sequence = Some(self.contents.sequence);
         Ok(())
     }
 
@@ -622,6 +668,29 @@ impl Loaded {
         }
         Ok(contents.expect("a loaded copy has a transaction"))
     }
+
+    /// Whether the invalid tail begins with a transaction that was synced. A crash can leave any
+    /// frames of the transaction that it tears, but no frame of a later transaction.
+    fn has_corrupt_tail(&self) -> Result<bool> {
+        let Copy { file, id, len, .. } = &self.copy;
+        // The damage may include the length of a frame, so a frame can begin at any byte.
+        for start in (*len..self.size).step_by(FRAME_BYTES) {
+            let window = file.read(start, FRAME_BYTES + FRAME_HEADER - 1)?;
+            for (offset, header) in (start..).zip(window.windows(FRAME_HEADER)) {
+                if !matches!(frame_kind(header), LAST | CONTINUED) || frame_len(header).is_none() {
+                    continue;
+                }
+                let mut bytes = read_frame(file, offset, self.size)?;
+                if let Ok(frame) = self.codec.open(Place { file: *id, offset }, &mut bytes)
+                    && let Ok(sequence) = postcard::from_bytes::<u64>(&bytes[frame.payload])
+                    && sequence > self.sequence + 1
+                {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
 }
 
 /// Divides a partition's edits among updates of about [`FRAME_BYTES`]. Without edits there is still
@@ -685,7 +754,8 @@ fn load(fs: &Fs, codec: &Codec, path: &Path) -> Result<Loaded> {
     }
     let (sequence, len) = last.ok_or_else(|| FrameError::Invalid.at(path, offset))?;
     let copy = Copy { file, id, sealer: codec.sealer(), len };
-    Ok(Loaded { sequence, codec, copy, has_invalid_tail: len < size, is_outdated, predates_key })
+    let has_invalid_tail = len < size;
+    Ok(Loaded { sequence, codec, copy, has_invalid_tail, size, is_outdated, predates_key })
 }
 
 /// The bytes of the frame at `offset`. They are empty, and so no valid frame, if the frame's header
@@ -726,6 +796,13 @@ fn choose(loaded: &[Result<Loaded>; 2]) -> Result<usize> {
             chosen.copy.file.path(),
             chosen.copy.len,
             "both copies of the manifest are corrupt",
+        ));
+    }
+    if chosen.has_corrupt_tail()? {
+        return Err(Error::corruption(
+            chosen.copy.file.path(),
+            chosen.copy.len,
+            "a transaction is corrupt, and the other copy of the manifest lacks it",
         ));
     }
     Ok(newest)

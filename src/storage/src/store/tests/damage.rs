@@ -414,3 +414,45 @@ fn a_large_transaction_of_the_manifest_counts_only_with_its_last_frame() {
     assert!(part.len() < rewritten[0].len());
     assert_eq!(keys_in(&part, &rewritten[1]), Some(6));
 }
+
+#[test]
+fn damage_to_a_lone_copy_of_the_manifest_does_not_pass_for_a_torn_write() {
+    for is_released in [true, false] {
+        let server = stopped_server();
+        let (fs, shards) = (fs(&server), Path::new("/store/shards"));
+        let directory = shards.join(&fs.list_directories(shards).unwrap()[0]);
+        let [a, b] = ["manifest-a", "manifest-b"].map(|name| directory.join(name));
+        let open = || Manifest::open(&fs, &Codec::default(), &directory, 0);
+        let mut manifest = open().unwrap();
+        if is_released {
+            manifest.release_space(&fs, u64::MAX).unwrap();
+        } else {
+            // Only the first copy has room for the transaction, so the second copy is outdated.
+            server.disk.set_free_space(Some(30_000));
+        }
+        let start = fs.read(&a).unwrap().len();
+        let edits = vec![Edit::Put(vec![1], vec![1; 20_000])];
+        let updates = vec![Update::Partition(crate::PartitionId(99), LogState::default(), edits)];
+        manifest
+            .commit(&fs, manifest.shard().clone(), updates, &BTreeMap::new(), BTreeMap::new())
+            .unwrap();
+        let end = fs.read(&a).unwrap().len();
+        manifest.compact(&fs, false).unwrap();
+        server.disk.set_free_space(None);
+        let [lone, other] = [&a, &b].map(|path| fs.read(path).unwrap());
+
+        let partitions_in = |bytes: &[u8]| {
+            fs.replace(&a, bytes).and_then(|()| fs.replace(&b, &other[..])).unwrap();
+            open().map(|manifest| manifest.partitions().count())
+        };
+        for at in [0, FILE_HEADER, start, start + 100, end - 1] {
+            let mut damaged = lone.clone();
+            damaged[at] ^= 1;
+            assert!(partitions_in(&damaged).is_err(), "{is_released}, byte {at}");
+            assert!(fs.read(&a).unwrap() == damaged, "the evidence is kept");
+        }
+        // A crash can tear the transaction, or the empty transaction behind it.
+        let torn = partitions_in(&lone[..end - 1]).unwrap();
+        assert_eq!(partitions_in(&lone[..lone.len() - 1]).unwrap(), torn + 1);
+    }
+}
