@@ -7,8 +7,9 @@
 //!
 //! Three limits keep those writes from using up the margin. Stream and consumer definitions may
 //! grow by 64 KiB in all, and an account pauses whenever it has 128 KiB of uncommitted changes.
-//! Once unacknowledged messages have taken their part of the margin, a consumer may have only 64 of
-//! them.
+//! Once unacknowledged messages have taken their part of the margin, the disk is *tight*, and each
+//! consumer keeps to the default `max_ack_pending`, or to the pending messages that it has by then.
+//! A lower limit would stop a worker that acknowledges in batches, and with it the draining.
 
 use std::cell::Cell;
 
@@ -21,9 +22,6 @@ use super::stream::log::MessageLog;
 const GROWTH_BYTES_MAX: usize = 64 << 10;
 /// On a full disk, an account pauses once it has this many bytes of uncommitted changes.
 const UNCOMMITTED_BYTES_MAX: usize = 128 << 10;
-/// On a tight disk, a consumer with this many unacknowledged messages gets no new message. They
-/// take about as many bytes as the consumer's definition, which the margin already counts.
-pub(crate) const PENDING_MAX: usize = 64;
 
 /// What has been taken from the margin of a shard's disk.
 #[derive(Debug, Default)]
@@ -42,11 +40,11 @@ impl Margin {
         self.growth_bytes.set(0);
     }
 
-    /// Whether the consumers of a stream must keep to [`PENDING_MAX`]. We do not know how much is
-    /// left of another server's margin, so a full disk that the quorum needs counts as tight,
-    /// unless our own disk is full too and can stand in for that disk.
+    /// Whether a stream's consumers are stored on a tight disk. We do not know how much is left of
+    /// another server's margin, so for a replicated stream a full disk counts as tight.
     pub(crate) fn is_tight_for(&self, log: &MessageLog) -> bool {
-        (self.is_tight || (log.commits.is_full && !self.is_full)) && log.messages.is_durable()
+        (self.is_tight || (log.commits.is_full && log.config.num_replicas > 1))
+            && log.messages.is_durable()
     }
 
     /// Whether an account that has `uncommitted_bytes` must wait before it makes another change.

@@ -62,6 +62,17 @@ pub(crate) fn note(core: &Core, account: AccountId, resource: Resource) {
     }
 }
 
+/// Counts and logs that a consumer gets no new message, because its state must not grow.
+pub(crate) fn note_tight_disk(core: &Core, account: AccountId, stream: &str, consumer: &str) {
+    if core.refusals.count(account, "disk space", core.now) {
+        let account = core.accounts.name(account);
+        tracing::warn!(
+            "JetStream delays deliveries of account {account:?}: a disk is full, so consumer \
+             '{stream} > {consumer}' gets new messages only as it acknowledges earlier ones"
+        );
+    }
+}
+
 /// Adds the name of the quota to an error, and keeps its codes.
 pub(crate) fn named(resource: Resource, error: &ApiError) -> ApiError {
     let reason = if resource.is_state() { "no memory is left for" } else { "too many" };

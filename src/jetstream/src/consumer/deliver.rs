@@ -127,7 +127,7 @@ impl Consumer {
         if has_failed && self.persistence.is_some() {
             self.state.cancel_redeliveries();
         }
-        self.state.is_disk_tight = self.persistence.is_some() && core.margin.is_tight_for(log);
+        self.state.set_disk_tight(self.persistence.is_some() && core.margin.is_tight_for(log));
         let mut acked = Vec::new();
         // `is_leaving` means that another replica is about to take over, and should deliver
         // instead.
@@ -271,6 +271,7 @@ impl Consumer {
                 return Err(Flow::Stop);
             }
             Pick::OutOfDiskSpace => {
+                refusals::note_tight_disk(core, log.account, &log.config.name, &self.name);
                 core.arm(self.timer_key(log.slot), core.now + SHORTAGE_RETRY);
                 return Err(Flow::Stop);
             }

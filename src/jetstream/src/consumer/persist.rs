@@ -85,7 +85,7 @@ impl Persistence {
         };
         // On a full disk the value must not grow much beyond its checkpoint. If 1,000 idle
         // consumers began to read, they would otherwise add megabytes that the margin lacks.
-        let is_too_long = core.health == Health::Full
+        let is_too_long = (core.health == Health::Full || state.is_disk_tight())
             && *changes > CHANGES_MIN.max(state.state_len()) / FULL_DISK_DIVISOR;
         if is_due || is_too_long {
             return self.checkpoint(core, state);

@@ -4,7 +4,6 @@ use ringmesh_base::ids::AccountId;
 use ringmesh_storage::Health;
 
 use super::*;
-use crate::margin::PENDING_MAX;
 use crate::stream::table::Key;
 
 fn large_config() -> Value {
@@ -12,7 +11,10 @@ fn large_config() -> Value {
 }
 
 fn full_server() -> Server {
-    let mut server = Server::new(&json!({}));
+    fill(Server::new(&json!({})))
+}
+
+fn fill(mut server: Server) -> Server {
     server.consumer("LARGE", &large_config());
     server.advance(10 * SECOND);
     server.process.ring.disk().set_free_space(Some(8 << 20));
@@ -53,24 +55,31 @@ fn consumers_grow_only_a_little_on_a_full_disk() {
 }
 
 #[test]
-fn consumers_have_few_pending_messages_while_the_disk_is_tight() {
-    let mut server = full_server();
-    server.consumer("C", &json!({}));
-    assert_eq!(server.pull("C", 70).len(), 70, "a full disk has room for some growth");
+fn consumers_keep_to_the_default_max_ack_pending_while_the_disk_is_tight() {
+    let mut server = Server::new(&json!({}));
+    for _ in 0..16 {
+        for _ in 0..100 {
+            server.process.send("s.a", "x");
+        }
+        run(&mut server, 10);
+    }
+    let mut server = fill(server);
     server.process.ring.disk().set_free_space(Some(400 << 10));
     run(&mut server, 500);
-    server.consumer("D", &json!({"deliver_subject": "in.push"}));
-    run(&mut server, 10);
-    assert_eq!(server.take_deliveries("in.push").len(), PENDING_MAX);
-    server.ack("D", 1, "");
-    run(&mut server, 10);
-    assert_eq!(server.take_deliveries("in.push"), [(PENDING_MAX as u64 + 1, 1)]);
+    let config = json!({"deliver_subject": "in.push", "ack_policy": "all", "max_ack_pending": -1});
+    server.consumer("D", &config);
+    run(&mut server, 500);
+    assert_eq!(server.take_deliveries("in.push").len(), 1000);
+    assert!(server.process.jetstream.core.refusals.total() > 0, "the limit is reported");
+    server.ack("D", 500, "");
+    run(&mut server, 500);
+    assert_eq!(server.take_deliveries("in.push").len(), 500);
     let progress =
         server.process.jetstream.streams[0].log.messages.value(&Key::Progress("D").encode());
-    assert!(progress.unwrap().len() < 10 * PENDING_MAX, "changes do not pile up");
+    assert!(progress.unwrap().len() < 10_000, "changes do not pile up");
     server.process.ring.disk().set_free_space(None);
     run(&mut server, 2000);
-    assert!(server.take_deliveries("in.push").len() > PENDING_MAX);
+    assert!(server.take_deliveries("in.push").len() >= 100);
 }
 
 #[test]

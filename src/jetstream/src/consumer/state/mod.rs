@@ -38,7 +38,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::checkpoint::Progress;
 use self::dense_map::{DenseMap, DenseSet};
 use super::SequencePair;
-use super::config::{AckPolicy, ConsumerConfig};
+use super::config::{AckPolicy, ConsumerConfig, MAX_ACK_PENDING};
 use super::cursor::Cursor;
 use super::dead_letter::{DeadLetters, Failure};
 use super::keys::Keys;
@@ -89,9 +89,9 @@ pub(crate) struct AckState {
     dirty: Option<Vec<u64>>,
     /// Charges the memory of the unacknowledged messages to the account.
     permit: Permit,
-    /// The state is stored on a disk that was [tight](crate::margin::Margin::is_tight_for) when the
-    /// last round of deliveries began.
-    pub(super) is_disk_tight: bool,
+    /// The most pending messages while the state is stored on a disk that is
+    /// [tight](crate::margin::Margin::is_tight_for).
+    tight_disk_limit: Option<usize>,
 }
 
 /// The part of a consumer's configuration that governs its [`AckState`].
@@ -276,7 +276,7 @@ impl AckState {
             dead_letters: None,
             dirty: None,
             permit: account.sibling(Resource::PendingBytes),
-            is_disk_tight: false,
+            tight_disk_limit: None,
         }
     }
 
@@ -748,7 +748,19 @@ impl AckState {
 
     /// Whether another pending message would take disk space that removals need.
     pub(super) fn lacks_disk_space(&self) -> bool {
-        self.is_disk_tight && self.pending.len() >= crate::margin::PENDING_MAX
+        self.tight_disk_limit.is_some_and(|limit| self.pending.len() >= limit)
+    }
+
+    pub(super) const fn is_disk_tight(&self) -> bool {
+        self.tight_disk_limit.is_some()
+    }
+
+    /// A consumer with 20,000 jobs in progress when the disk becomes tight may go on replacing
+    /// them, because its state does not grow that way.
+    pub(super) fn set_disk_tight(&mut self, is_tight: bool) {
+        let default = usize::try_from(MAX_ACK_PENDING).expect("the default is positive");
+        let limit = self.tight_disk_limit.unwrap_or_else(|| self.pending.len().max(default));
+        self.tight_disk_limit = is_tight.then_some(limit);
     }
 
     pub(super) fn is_at_max_ack_pending(&self) -> bool {
