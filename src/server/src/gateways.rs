@@ -9,7 +9,7 @@
 //! new socket. If the link stays silent, the task looks for another server of the cluster.
 //!
 //! A Ringmesh cluster advertises the ids of its servers with their URLs. Beyond `connect_retries`,
-//! no other server is accepted at a discovered URL, because addresses change hands.
+//! no other server is accepted at a discovered IP address, because addresses change hands.
 //!
 //! The module also tells JetStream which remote clusters are connected. A server with an empty
 //! store must not found a new JetStream cluster while an absent cluster may have the streams.
@@ -43,7 +43,7 @@ use super::cluster::client_urls;
 use super::control::Control;
 use super::derived::{DerivedOptions, advertised};
 use super::failover::{Failover, Next};
-use super::leaf_remotes::{is_reported, resolve};
+use super::leaf_remotes::{has_host_name, is_reported, resolve};
 use super::tls::server_names;
 use super::tls_names::TlsNames;
 
@@ -78,20 +78,58 @@ struct Remote {
     /// Configured URLs; empty for an implicit gateway.
     configured: Vec<RouteUrl>,
     /// URLs discovered by gossip.
-    discovered: Vec<RouteUrl>,
-    /// The servers that listened at the discovered URLs when the cluster last advertised them.
-    servers: ExpectedServer,
-    /// The discovered URLs that a third party has announced since, and that have not been dialled.
-    /// Their servers are not among `servers`.
-    announced: Vec<RouteUrl>,
-    /// The rounds of dials that have ended since the cluster last advertised its URLs; `None` if it
-    /// never has. A round ends when all URLs have failed, or when its connection closes.
-    rounds: Option<u32>,
+    discovered: Vec<DiscoveredUrl>,
     reports: mpsc::UnboundedSender<GatewayEvent>,
     outbound: Outbound,
     /// The last report. It outlasts the connection, or an outage of one JetStream would send its
     /// requests to another. It is forgotten only when this server gives up an implicit gateway.
     stream_host: Option<StreamHost>,
+}
+
+/// A URL that is not configured.
+struct DiscoveredUrl {
+    url: RouteUrl,
+    source: UrlSource,
+}
+
+/// Who has named a discovered URL, and how old that information is.
+enum UrlSource {
+    /// The cluster itself.
+    Cluster {
+        /// The servers that the cluster has advertised with its URLs.
+        servers: ExpectedServer,
+        /// The rounds of dials that have ended since. A round ends when all URLs have failed, or
+        /// when its connection closes.
+        rounds: u32,
+    },
+    /// A third party, which does not say who listens there.
+    Gossip {
+        /// The dials of the URL that have failed since.
+        failures: u32,
+    },
+}
+
+impl UrlSource {
+    /// Which server may answer at an IP address from this source.
+    fn expected(&self, connect_retries: u32) -> ExpectedServer {
+        match self {
+            // The first round ends with the loss of the connection, and the second is not yet a
+            // retry.
+            Self::Cluster { rounds, .. }
+                if connect_retries > 0 && rounds.saturating_sub(1) <= connect_retries =>
+            {
+                ExpectedServer::Any
+            }
+            Self::Cluster { servers, .. } => servers.clone(),
+            Self::Gossip { failures } if *failures <= connect_retries => ExpectedServer::Any,
+            Self::Gossip { .. } => nobody(),
+        }
+    }
+}
+
+/// Admits no server.
+fn nobody() -> ExpectedServer {
+    ExpectedServer::OneOf(Arc::from(Vec::<String>::new()))
 }
 
 /// The state of the outbound connection to a cluster.
@@ -107,37 +145,39 @@ enum Outbound {
 
 impl Remote {
     fn urls(&self) -> impl Iterator<Item = &RouteUrl> {
-        self.configured.iter().chain(&self.discovered)
+        self.configured.iter().chain(self.discovered.iter().map(|found| &found.url))
     }
 
     /// The addresses to gossip. Others would take a discovered URL for current, so it is left out
     /// unless the cluster itself has advertised it, and has not been lost since.
     fn gossip(&self) -> Vec<String> {
-        let discovered = self.discovered.iter().filter(|_| self.rounds == Some(0));
-        self.configured.iter().chain(discovered).map(RouteUrl::address).collect()
+        let current = self
+            .discovered
+            .iter()
+            .filter(|found| matches!(found.source, UrlSource::Cluster { rounds: 0, .. }))
+            .map(|found| &found.url);
+        self.configured.iter().chain(current).map(RouteUrl::address).collect()
     }
 
     /// Which server may answer a dial of `url`.
     fn expected_at(&self, url: &RouteUrl, connect_retries: u32) -> ExpectedServer {
-        // The first round ends with the loss of the connection, and the second is not yet a retry.
-        let is_retry =
-            |rounds: u32| connect_retries > 0 && rounds.saturating_sub(1) <= connect_retries;
-        let is_introduced = self.configured.contains(url)
-            || self.announced.contains(url)
-            || self.rounds.is_none_or(is_retry);
-        if is_introduced { ExpectedServer::Any } else { self.servers.clone() }
+        if self.configured.contains(url) || has_host_name(url) {
+            return ExpectedServer::Any;
+        }
+        // The cluster may have withdrawn the URL since this round of dials began.
+        let found = self.discovered.iter().find(|found| found.url == *url);
+        found.map_or_else(nobody, |found| found.source.expected(connect_retries))
     }
 
-    /// Adds discovered URLs, or replaces them if the list is complete. Returns whether the
-    /// addresses to gossip have changed.
+    /// Adds discovered URLs, or replaces them if the list is complete. Returns whether the URLs or
+    /// the addresses to gossip have changed.
     fn learn(&mut self, found: &GatewayUrls) -> bool {
-        let before = (self.discovered.clone(), self.gossip());
+        let urls_before: Vec<RouteUrl> = self.urls().cloned().collect();
+        let gossip_before = self.gossip();
         if found.is_complete {
             self.discovered.clear();
-            self.announced.clear();
-            self.servers = ExpectedServer::advertised(found.servers.clone());
-            self.rounds = Some(0);
         }
+        let servers = ExpectedServer::advertised(found.servers.clone());
         for address in &found.urls {
             // Discovered URLs inherit the configured credentials.
             let url = match self.configured.first() {
@@ -145,13 +185,27 @@ impl Remote {
                 None => RouteUrl::of_address(address),
             };
             let Some(url) = url else { continue };
+            let source = if found.is_complete {
+                UrlSource::Cluster { servers: servers.clone(), rounds: 0 }
+            } else {
+                // While the cluster is connected, nothing is dialled. The gossip may be days old at
+                // the first dial, so that dial already counts as a retry.
+                let is_connected = matches!(self.outbound, Outbound::Registered { .. });
+                UrlSource::Gossip { failures: u32::from(is_connected) }
+            };
+            // New gossip replaces older gossip, but not what the cluster itself has said.
+            if let Some(known) = self.discovered.iter_mut().find(|known| known.url == url) {
+                if matches!(known.source, UrlSource::Gossip { .. }) {
+                    known.source = source;
+                }
+                continue;
+            }
             let is_new = self.urls().all(|known| known.address() != url.address());
             if is_new && self.discovered.len() < URLS_MAX {
-                self.announced.extend((!found.is_complete).then(|| url.clone()));
-                self.discovered.push(url);
+                self.discovered.push(DiscoveredUrl { url, source });
             }
         }
-        self.discovered != before.0 || self.gossip() != before.1
+        self.urls().ne(urls_before.iter()) || self.gossip() != gossip_before
     }
 }
 
@@ -176,8 +230,23 @@ impl Gateways {
 
     /// Records the end of a round of dials.
     fn on_round_ended(&self, name: &str) {
-        if let Some(known) = self.known.borrow_mut().get_mut(name) {
-            known.rounds = known.rounds.map(|rounds| rounds.saturating_add(1));
+        let mut known = self.known.borrow_mut();
+        let Some(remote) = known.get_mut(name) else { return };
+        for found in &mut remote.discovered {
+            if let UrlSource::Cluster { rounds, .. } = &mut found.source {
+                *rounds = rounds.saturating_add(1);
+            }
+        }
+    }
+
+    /// Records that a dial of `url` has failed.
+    fn on_dial_failed(&self, name: &str, url: &RouteUrl) {
+        let mut known = self.known.borrow_mut();
+        let Some(remote) = known.get_mut(name) else { return };
+        for found in remote.discovered.iter_mut().filter(|found| found.url == *url) {
+            if let UrlSource::Gossip { failures } = &mut found.source {
+                *failures = failures.saturating_add(1);
+            }
         }
     }
 
@@ -223,9 +292,6 @@ impl Control {
         let mut known = Remote {
             configured,
             discovered: Vec::new(),
-            servers: ExpectedServer::Any,
-            announced: Vec::new(),
-            rounds: None,
             reports,
             outbound: Outbound::Closed,
             stream_host: None,
@@ -528,9 +594,6 @@ impl Dialler {
                 tracing::debug!("Connecting to {what}");
             }
             self.send_dial(url, &urls, address, None);
-            if let Some(known) = self.control.gateways.known.borrow_mut().get_mut(&self.name) {
-                known.announced.retain(|announced| announced != url);
-            }
             let error = match self.await_end().await {
                 Some(GatewayEvent::Failed { error, .. }) => error,
                 Some(GatewayEvent::OutboundClosed {
@@ -544,6 +607,7 @@ impl Dialler {
                 }
                 _ => return true,
             };
+            self.control.gateways.on_dial_failed(&self.name, url);
             if is_reported {
                 tracing::error!("Error connecting to {what}: {error}");
             } else {

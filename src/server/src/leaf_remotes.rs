@@ -6,7 +6,7 @@
 //! hands the connection to the shard.
 //!
 //! A hub advertises the URLs of its cluster, and each list replaces the previous list. A Ringmesh
-//! hub also says which servers listen there, and no other server is accepted at those URLs.
+//! hub also says which servers listen there, and no other server is accepted at an IP address.
 //!
 //! A connection to a Ringmesh hub has a resumable session. If the link stays silent, the task tries
 //! the other URLs meanwhile.
@@ -383,7 +383,7 @@ impl Dialler {
         Ok(Hub {
             index: self.index,
             url: url.address(),
-            expected: if self.remote.urls.contains(url) {
+            expected: if self.remote.urls.contains(url) || has_host_name(url) {
                 ExpectedServer::Any
             } else {
                 self.servers.clone()
@@ -468,6 +468,13 @@ impl Dialler {
             }
         }
     }
+}
+
+/// Whether `url` has a host name, and not an IP address. The name is resolved for each dial, so it
+/// introduces whoever answers, such as a server that has restarted with a new id.
+pub(super) fn has_host_name(url: &RouteUrl) -> bool {
+    // Every IPv6 address has a colon, including those with a zone, which do not parse.
+    !url.host.contains(':') && url.host.parse::<std::net::Ipv4Addr>().is_err()
 }
 
 /// Resolves the host and picks a random address.

@@ -94,6 +94,27 @@ fn a_discovered_url_gets_credentials_only_while_its_server_is_advertised() {
 }
 
 #[test]
+fn a_discovered_host_name_leads_to_a_hub_that_has_restarted() {
+    let [configured, discovered] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let [first, second] = [&configured, &discovered].map(|listener| listener.local_addr().unwrap());
+    let _leaf = Broker::new(&format!(
+        "leafnodes {{ reconnect: \"10ms\", remotes: [{{url: \"nats://u:secret@{first}\", \
+         first_info_timeout: \"1m\"}}] }}"
+    ));
+    let greet = |listener: TcpListener, id: &str| {
+        let mut hub = Client::new(listener.accept().unwrap().0);
+        let info = serde_json::json!({
+            "server_id": id, "client_id": 1, "info_on_connect": true,
+            "leafnode_urls": [format!("localhost:{}", second.port())], "ringmesh_servers": ["NX"],
+        });
+        hub.send(format!("INFO {info}\r\n"));
+        hub
+    };
+    greet(configured, "NX").await_text("secret");
+    greet(discovered, "NZ").await_text("secret");
+}
+
+#[test]
 fn both_sides_log_a_mismatch_of_handshake_first() {
     let tls = ringmesh_test_support::tls::Authority::new();
     let block = tls.block("handshake_first: true, timeout: 60");
