@@ -27,7 +27,7 @@ use super::options::RouteAuth;
 use super::retry::{Persistence, RETRY_DELAY, Retry, jitter};
 use super::state::{Mesh, Step};
 use super::target::{
-    Attempt, AttemptStage, DialKey, Endpoint, GOSSIP_TARGET_TTL, LookupStage, Seed, Target,
+    Answer, Attempt, AttemptStage, DialKey, Endpoint, GOSSIP_TARGET_TTL, LookupStage, Seed, Target,
     TargetId, TlsName,
 };
 use super::trust::Trust;
@@ -208,6 +208,9 @@ impl Mesh {
         }
         let target = self.targets.entry(id.clone()).or_insert_with(|| Target::new(now));
         target.requires_auth = info.auth_required;
+        if target.remote.as_ref() != Some(&info.server_id) {
+            target.answer = Answer::Unknown;
+        }
         target.set_remote(&info.server_id);
         Some(target)
     }
@@ -276,8 +279,8 @@ impl Mesh {
         }
     }
 
-    /// Whether the route that `key` describes is still missing.
-    fn is_needed(&self, key: &DialKey) -> bool {
+    /// Whether the route that `key` describes is still missing, or serves as a probe.
+    pub(super) fn is_needed(&self, key: &DialKey) -> bool {
         let Some(target) = self.targets.get(&key.target) else { return false };
         if target.is_self || self.is_lame_duck {
             return false;
@@ -290,7 +293,9 @@ impl Mesh {
         match (self.remote_at(target), &key.account) {
             // As far as we know, no connected peer is at this address, so every route is missing.
             (None, _) => true,
-            (Some(remote), None) => remote.free_slot().is_some(),
+            (Some(remote), None) => {
+                remote.free_slot().is_some() || self.entries.probes.contains(&key.target)
+            }
             (Some(remote), Some(account)) => {
                 remote.pool_size.is_some() && !remote.accounts.contains_key(account)
             }
@@ -393,7 +398,10 @@ impl Mesh {
 
     fn dial_failed(&mut self, key: DialKey, error: &str, step: &mut Step<'_>) {
         let is_first = self.attempts.remove(&key).is_some_and(|attempt| attempt.is_first);
-        let Some(target) = self.targets.get(&key.target) else { return };
+        let Some(target) = self.targets.get_mut(&key.target) else { return };
+        if !matches!(target.answer, Answer::Server(_)) {
+            target.answer = Answer::Nobody { at: step.now };
+        }
         let number = target.retry.failures().saturating_add(1);
         let is_reconnect = !is_first && key.target.is_configured();
         let every = if is_reconnect {

@@ -9,10 +9,18 @@
 //! An entry is *accounted for* if it has led any member to a member. For example, A cannot dial
 //! `a.example`, but B has reached A by that name.
 //!
+//! A loopback entry means something else on each host, so only the server that lists it can account
+//! for it.
+//!
 //! Nobody reaches a member that can only dial out, so its entry remains. We then count: if as many
-//! entries remain as there are members to which no entry has led, those members *stand in* for the
-//! entries. The count covers the entries of all members. If A lists B and C, and C is down, A must
-//! not stand in for C, and B's entry for A rules that out.
+//! entries remain as there are *unlisted* members, to which no entry has led, those members may
+//! *stand in* for the entries. The count covers the entries of all members. If A lists B and C, and
+//! C is down, A must not stand in for C, and B's entry for A rules that out.
+//!
+//! The count alone proves nothing. If five servers list the seeds A, B and C, and only B, C and D
+//! have started, then one entry remains and one member is unlisted, but D is not A. So each member
+//! *probes* an unlisted member: it dials the address that it would gossip for that member. A member
+//! stands in only while all others report that they cannot reach it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +32,7 @@ use super::conn::Remote;
 use super::event::Action;
 use super::gossip::GOSSIP_BYTES_MAX;
 use super::state::{CAP_ENTRIES, Mesh, Step};
-use super::target::{Endpoint, Target};
+use super::target::{Answer, DialKey, Endpoint, Target, TargetId};
 
 /// This server's entries, and when its peers learn of them.
 #[derive(Debug, Default)]
@@ -32,11 +40,15 @@ pub(super) struct OwnEntries {
     current: RouteEntries,
     /// When the entries are sent to the peers that lack them; `None` if all peers have them.
     pub(super) announce_at: Option<Time>,
+    /// The addresses that are dialled only to learn whether an unlisted peer can be reached.
+    pub(super) probes: BTreeSet<TargetId>,
 }
 
 /// What the entries of all members show together.
 pub(super) struct Census<'a> {
     accounted: BTreeSet<&'a str>,
+    /// The unlisted members, if their number equals the number of remaining entries.
+    candidates: Vec<&'a String>,
     /// Whether members stand in for the entries that are not accounted for.
     has_stand_ins: bool,
 }
@@ -52,36 +64,124 @@ impl Census<'_> {
 
 impl Mesh {
     pub(super) fn census(&self) -> Census<'_> {
-        let is_member = |id: &str| id == self.options.server_id || self.remotes.contains_key(id);
-        let of_peers = self.remotes.values().filter_map(|remote| remote.entries.as_ref());
-        let entries = || of_peers.clone().chain([&self.entries.current]).flatten();
+        let own_id = &self.options.server_id;
+        let is_member = |id: &str| id == own_id || self.remotes.contains_key(id);
+        let entries = || {
+            let all = self.reports().flat_map(|(_, entries)| entries);
+            all.filter(|(entry, _)| *entry != UNREACHABLE)
+        };
         let mut accounted = BTreeSet::new();
         let mut listed = BTreeSet::new();
         for (entry, ids) in entries() {
             for id in ids.iter().filter(|id| is_member(id)) {
-                accounted.insert(entry.as_str());
                 listed.insert(id);
+                if !is_loopback(entry) {
+                    accounted.insert(entry.as_str());
+                }
             }
         }
-        let remaining = || entries().filter(|(entry, _)| !accounted.contains(entry.as_str()));
+        let remaining = || {
+            entries().filter(|(entry, ids)| {
+                !accounted.contains(entry.as_str()) && !ids.iter().any(|id| is_member(id))
+            })
+        };
         let count = remaining().map(|(entry, _)| entry).collect::<BTreeSet<_>>().len();
-        let unlisted = self.remotes.len() + 1 - listed.len();
-        let has_stand_ins = count == unlisted
-            // A short list names seeds, not all members. If `routes` has two seeds and one is down,
-            // the third server of the cluster is not that seed.
-            && listed.len() > unlisted
+        let members = self.remotes.keys().chain([own_id]);
+        let unlisted: Vec<_> = members.filter(|id| !listed.contains(id)).collect();
+        let is_match = count == unlisted.len()
             // An entry at which a server has answered can be dialled, so that server is missing.
             && remaining().all(|(_, ids)| ids.is_empty())
+            // A server without peers has no witness.
+            && !self.remotes.is_empty()
             // A nats-server does not say whom it lists.
             && self.remotes.values().all(|remote| remote.entries.is_some());
-        Census { accounted, has_stand_ins }
+        let is_unreachable = |id: &&String| {
+            let mut others = self.reports().filter(|(reporter, _)| reporter != id);
+            others.all(|(_, entries)| entries.get(UNREACHABLE).is_some_and(|ids| ids.contains(*id)))
+        };
+        let has_stand_ins = is_match && unlisted.iter().all(is_unreachable);
+        let own = self.entries.current.iter().filter(|(_, ids)| ids.iter().any(|id| is_member(id)));
+        accounted.extend(own.map(|(entry, _)| entry.as_str()));
+        Census {
+            accounted,
+            candidates: if is_match { unlisted } else { Vec::new() },
+            has_stand_ins,
+        }
+    }
+
+    /// The id and the entries of this server, and of each peer that has sent its entries.
+    fn reports(&self) -> impl Iterator<Item = (&String, &RouteEntries)> {
+        let of_peers =
+            self.remotes.iter().filter_map(|(id, remote)| Some((id, remote.entries.as_ref()?)));
+        of_peers.chain([(&self.options.server_id, &self.entries.current)])
+    }
+
+    /// Probes the peers that could stand in for an entry, and returns the ids of those that we
+    /// cannot reach. Failed probes are repeated, because the cause may be a short partition.
+    fn probe(&mut self, now: Time) -> BTreeSet<String> {
+        let mut probes = BTreeSet::new();
+        let mut unreachable = BTreeSet::new();
+        // Usually every entry has led to a server, and the census is not worth building.
+        let is_open = self.reports().any(|(_, entries)| entries.values().any(BTreeSet::is_empty));
+        let candidates = if is_open { self.census().candidates } else { Vec::new() };
+        for (id, remote) in candidates.into_iter().filter_map(|id| self.remotes.get_key_value(id)) {
+            // The state of the link is known once the peer has accepted our credentials.
+            let Some(status) = remote.status else { continue };
+            let addresses = self.addresses_of(id, remote);
+            let misses = |(_, target): &(&TargetId, &Target)| match &target.answer {
+                Answer::Unknown => target.is_self,
+                // A dial that has failed before the peer connected says nothing about the present.
+                Answer::Nobody { at } => *at > status.since,
+                Answer::Server(other) => other != id,
+            };
+            if !addresses.is_empty() && addresses.iter().all(misses) {
+                unreachable.insert(id.clone());
+            }
+            let open = addresses.iter().filter(|(_, at)| !matches!(at.answer, Answer::Server(_)));
+            probes.extend(open.map(|(address, _)| (*address).clone()));
+        }
+        let keys: Vec<_> = probes.iter().map(DialKey::pooled).collect();
+        self.entries.probes = probes;
+        for key in keys {
+            if self.is_needed(&key) {
+                self.schedule(key, now);
+            }
+        }
+        unreachable
+    }
+
+    /// The targets at which peer `id` should answer.
+    ///
+    /// Servers on one host are told apart by their ports. So if the peer is on this host, and a
+    /// loopback entry has the peer's port, that entry is the peer's address. For example, its name
+    /// resolves to 127.0.1.1, but it listens on 127.0.0.1.
+    fn addresses_of(&self, id: &String, remote: &Remote) -> Vec<(&TargetId, &Target)> {
+        let is_local = |at: &Endpoint| at.is_loopback() && at.port == remote.endpoint.port;
+        let local = self.targets.iter().filter(|(at, _)| {
+            is_local(&remote.endpoint) && at.is_configured() && is_local(&at.endpoint)
+        });
+        let local: Vec<_> = local.collect();
+        if !local.is_empty() {
+            return local;
+        }
+        let claimed = Endpoint::claimed_by(&remote.info);
+        let leads_to_peer = |(at, target): &(&TargetId, &Target)| {
+            target.remote.as_ref() == Some(id)
+                || at.endpoint == remote.endpoint
+                || at.is_configured_at(&claimed)
+        };
+        self.targets.iter().filter(leads_to_peer).collect()
     }
 
     /// Brings this server's entries up to date, and sends them to the peers that lack them.
     pub(super) fn update_entries(&mut self, step: &mut Step<'_>) {
         let current = self.own_entries();
-        if current != self.entries.current {
-            self.entries.current = current;
+        let before = std::mem::replace(&mut self.entries.current, current);
+        let unreachable = self.probe(step.now);
+        if !unreachable.is_empty() {
+            self.entries.current.insert(UNREACHABLE.to_owned(), unreachable);
+        }
+        if self.entries.current != before {
             self.remotes.values_mut().for_each(|remote| remote.has_our_entries = false);
         }
         if !self.remotes.values().any(Remote::lacks_entries) {
@@ -146,6 +246,14 @@ impl Remote {
             && self.info.ringmesh.as_ref().is_some_and(|peer| peer.can(CAP_ENTRIES))
     }
 }
+
+fn is_loopback(entry: &str) -> bool {
+    Endpoint::parse(entry).is_some_and(|entry| entry.is_loopback())
+}
+
+/// The key under which a server reports, among its entries, the peers that its probes have missed.
+/// It has no port, so no entry has this key.
+const UNREACHABLE: &str = "unreachable";
 
 /// How long changes are collected. When 40 servers start together, each reaches 39 entries within a
 /// moment, and would otherwise send 39 lists to every peer.

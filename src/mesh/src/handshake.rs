@@ -35,7 +35,7 @@ use super::conn::{Conn, Role, Stage};
 use super::event::Action;
 use super::name::{self, NameClaim, NameVerdict, RESERVED};
 use super::state::{HANDSHAKES_MAX, Mesh, Step};
-use super::target::{Attempt, AttemptStage};
+use super::target::{Answer, Attempt, AttemptStage};
 use super::trust::Trust;
 
 /// Why a handshake was rejected.
@@ -113,6 +113,11 @@ impl Mesh {
         *attempt = Attempt { stage: AttemptStage::Handshake { conn: id }, ..*attempt };
         let key = key.clone();
         let trust = attempt.trust;
+        if let Some(target) = self.targets.get_mut(&key.target)
+            && matches!(target.answer, Answer::Nobody { .. })
+        {
+            target.answer = Answer::Unknown;
+        }
         let target = self.targets.get(&key.target);
         let gossip_mode = target.map_or(0, |target| target.gossip_mode);
         // The peer has refused this account's dedicated route before, or we have refused the server
@@ -343,6 +348,9 @@ impl Mesh {
         }
         if !is_token(&info.server_id) {
             return Err(Refusal::silent(CloseReason::ProtocolViolation));
+        }
+        if let Some(target) = conn.key().and_then(|key| self.targets.get_mut(&key.target)) {
+            target.answer = Answer::Server(info.server_id.clone());
         }
         // This comes first, so that a stranger cannot make us adopt the name of its cluster.
         self.check_identity(id, info, step)?;

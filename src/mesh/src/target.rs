@@ -57,6 +57,12 @@ impl Endpoint {
         Some(SocketAddr::new(self.host.parse().ok()?, self.port))
     }
 
+    /// Whether the host means a different machine to each server.
+    pub(super) fn is_loopback(&self) -> bool {
+        let is_local = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified();
+        self.host == "localhost" || self.host.parse().is_ok_and(is_local)
+    }
+
     /// The route URL in nats-server's format.
     pub(super) fn url(&self) -> String {
         format!("nats-route://{self}/")
@@ -139,6 +145,8 @@ pub(super) struct Target {
     pub(super) is_replaced: bool,
     /// Whether a peer has announced this address, as opposed to a server that has dialled us.
     pub(super) was_gossiped: bool,
+    /// What our dials of this address have found.
+    pub(super) answer: Answer,
     /// Whether the address belongs to this server.
     pub(super) is_self: bool,
     /// The gossip mode to send on the first route to this target. It tells the peer whether to
@@ -166,6 +174,17 @@ pub(super) struct Target {
     pub(super) joined: Option<Time>,
 }
 
+/// What the dials of a target have found.
+#[derive(Debug)]
+pub(super) enum Answer {
+    /// No dial has ended yet, or the last dial has connected and has not been sent an INFO.
+    Unknown,
+    /// No server has ever answered, and the last dial has failed to connect at this time.
+    Nobody { at: Time },
+    /// The id of the server that has answered last. Later failures do not change it.
+    Server(String),
+}
+
 /// What the certificate of a server that is dialled by its IP address is verified against.
 ///
 /// Servers gossip each other by address, but a certificate may list a name that the whole cluster
@@ -187,6 +206,7 @@ impl Target {
             has_shut_down: false,
             is_replaced: false,
             was_gossiped: false,
+            answer: Answer::Unknown,
             is_self: false,
             gossip_mode: 0,
             requires_auth: false,

@@ -163,7 +163,7 @@ pub struct RouteInfo {
 }
 
 /// The `host:port` of each URL in a server's `routes`, with the ids of the servers to which it has
-/// led.
+/// led. The key `unreachable` has the ids of the peers that the server has dialled in vain.
 pub type RouteEntries = BTreeMap<String, BTreeSet<String>>;
 
 /// Ringmesh's extension of the route INFO.

@@ -4,7 +4,7 @@
 //! addresses from one small pool, and a pod's name resolves only while the pod runs. The `World`
 //! asserts that no server sends its CONNECT to the other deployment, so no route can join the two.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -20,8 +20,8 @@ const PORT: u16 = 6222;
 enum Routes {
     All,
     Others,
-    /// The first two servers.
-    Seeds,
+    /// This many servers, from the first.
+    Seeds(usize),
     /// The first server, which has no `routes` itself.
     Seed,
 }
@@ -90,7 +90,7 @@ impl Network {
         let listed = (0..deployment.size).filter(|other| match deployment.routes {
             Routes::All => true,
             Routes::Others => *other != index,
-            Routes::Seeds => *other < 2,
+            Routes::Seeds(count) => *other < count,
             Routes::Seed => *other == 0 && index > 0,
         });
         let url =
@@ -172,7 +172,7 @@ fn ip(subnet: u8, host: usize) -> IpAddr {
 fn layouts() -> Vec<(Routes, Obstacle)> {
     let nats = [true, false].map(|advertises| Obstacle::Nat { advertises });
     let mut layouts = vec![(Routes::All, Obstacle::Firewall), (Routes::Others, Obstacle::Firewall)];
-    for routes in [Routes::All, Routes::Others, Routes::Seeds, Routes::Seed] {
+    for routes in [Routes::All, Routes::Others, Routes::Seeds(2), Routes::Seeds(3), Routes::Seed] {
         layouts.extend([Obstacle::None, nats[0], nats[1]].map(|obstacle| (routes, obstacle)));
     }
     layouts
@@ -205,7 +205,7 @@ fn deployments_that_exchange_addresses_stay_apart() {
 
 #[test]
 #[ignore = "slow"]
-fn nightly_deployments_that_exchange_addresses_stay_apart() {
+fn nightly_more_deployments() {
     run_two_deployments(6..306);
 }
 
@@ -235,32 +235,103 @@ fn run_with_a_missing_server(seed: u64) {
         let size = rng.usize(3..=5);
         let missing = match routes {
             Routes::All | Routes::Others => rng.usize(..size),
-            Routes::Seeds => rng.usize(..2),
+            Routes::Seeds(count) => rng.usize(..count),
             Routes::Seed => 0,
         };
-        let deployment = Deployment { size, routes, obstacle, is_named: true };
-        println!("seed {seed}: {deployment:?} without {missing}");
-        let mut network = Network::new(seed, &[deployment]);
-        if rng.bool() {
-            network.world.dns.insert(hostname(0, missing), ip(3, missing));
+        await_missing(seed, Deployment { size, routes, obstacle, is_named: true }, &[missing]);
+    }
+}
+
+/// Starts all servers except `late`, whose first is listed and must be awaited, and then the rest.
+fn await_missing(seed: u64, deployment: Deployment, late: &[usize]) {
+    let mut rng = fastrand::Rng::with_seed(seed);
+    let (size, missing) = (deployment.size, late[0]);
+    println!("seed {seed}: {deployment:?} without {late:?}");
+    let mut network = Network::new(seed, &[deployment]);
+    if rng.bool() {
+        network.world.dns.insert(hostname(0, missing), ip(3, missing));
+    }
+    let starts: Vec<_> = (0..size).map(|_| rng.u32(..100)).collect();
+    network.world.set_partitioned(rng.usize(..size), rng.usize(..size), true);
+    for tick in 0..600 {
+        for node in (0..size).filter(|node| !late.contains(node) && starts[*node] == tick) {
+            network.start(node);
         }
-        let starts: Vec<_> = (0..size).map(|_| rng.u32(..100)).collect();
-        network.world.set_partitioned(rng.usize(..size), rng.usize(..size), true);
-        for tick in 0..600 {
-            for node in (0..size).filter(|node| *node != missing && starts[*node] == tick) {
-                network.start(node);
-            }
-            if tick == 200 {
-                network.world.partitions.clear();
-            }
-            network.world.run(SECOND / 100);
-            for node in network.world.nodes.iter().filter(|node| !node.peers.members.is_empty()) {
-                let is_awaited = |url: &String| url.contains(&hostname(0, missing));
-                assert!(node.peers.absent.iter().any(is_awaited), "{tick}: {:?}", node.peers);
-            }
+        if tick == 200 {
+            network.world.partitions.clear();
         }
-        network.start(missing);
+        network.world.run(SECOND / 100);
+        for node in network.world.nodes.iter().filter(|node| !node.peers.members.is_empty()) {
+            let is_awaited = |url: &String| url.contains(&hostname(0, missing));
+            assert!(node.peers.absent.iter().any(is_awaited), "{tick}: {:?}", node.peers);
+        }
+    }
+    network.start_stopped();
+    network.assert_complete();
+}
+
+/// One entry remains and one member is unlisted, but that member can be dialled.
+fn run_with_an_unlisted_member(seed: u64) {
+    for obstacle in [Obstacle::None, Obstacle::Nat { advertises: true }] {
+        for (seeds, size, late) in [(2, 3, &[0][..]), (3, 4, &[0]), (3, 5, &[0, 4])] {
+            let routes = Routes::Seeds(seeds);
+            await_missing(seed, Deployment { size, routes, obstacle, is_named: true }, late);
+        }
+    }
+}
+
+#[test]
+fn an_unlisted_member_does_not_stand_in_for_a_missing_seed() {
+    run_with_an_unlisted_member(0);
+}
+
+#[test]
+fn a_member_that_only_dials_out_stands_in_for_its_entry() {
+    for (size, routes) in [(2, Routes::All), (2, Routes::Others), (3, Routes::All)] {
+        let deployment = Deployment { size, routes, obstacle: Obstacle::Firewall, is_named: true };
+        let mut network = Network::new(1, &[deployment]);
+        network.start_stopped();
         network.assert_complete();
+    }
+}
+
+/// Starts a server for each pair of a listener and the `routes`, and returns how many entries each
+/// server waits for. `tunnels` are the addresses that lead to a node, except from that node.
+fn count_absent(servers: &[(&str, &[&str])], tunnels: &[(&str, usize)]) -> Vec<usize> {
+    let mut world = World::new(servers.len(), 1, convergence::options);
+    world.nat.extend(tunnels.iter().map(|(ip, node)| (ip.parse::<IpAddr>().unwrap(), *node)));
+    let parse = |text: &str| text.parse::<SocketAddr>().unwrap();
+    let url = |at: SocketAddr| RouteUrl { host: at.ip().to_string(), port: at.port(), auth: None };
+    for (node, (listener, routes)) in servers.iter().enumerate() {
+        let listener = parse(listener);
+        world.start_with(node, |options| {
+            options.host = listener.ip().to_string();
+            options.port = listener.port();
+            options.interfaces = vec![listener.ip()];
+            options.routes = routes.iter().map(|route| url(parse(route))).collect();
+            options.has_jetstream = true;
+        });
+    }
+    world.run(5 * SECOND);
+    assert!(world.nodes.iter().all(|node| node.peers.members.len() == servers.len() - 1));
+    world.nodes.iter().map(|node| node.peers.absent.len()).collect()
+}
+
+#[test]
+fn a_peer_cannot_account_for_a_loopback_entry() {
+    // Each host has two tunnels. The tunnel to the third server, which is down, has the address
+    // that leads to a member on the other host.
+    let routes = &["127.0.0.1:7000", "127.0.0.2:7000"][..];
+    let servers = [("10.0.0.1:6222", routes), ("10.0.0.2:6222", routes)];
+    assert_eq!(count_absent(&servers, &[("127.0.0.1", 0), ("127.0.0.2", 1)]), [1, 1]);
+}
+
+#[test]
+fn servers_on_one_host_are_told_apart_by_their_ports() {
+    for (third, absent) in [("127.0.1.1:6003", 0), ("127.0.0.1:6004", 1)] {
+        let routes = &["127.0.0.1:6001", "127.0.0.1:6002", third][..];
+        let servers = ["127.0.0.1:6001", "127.0.0.1:6002", "127.0.0.1:6003"].map(|at| (at, routes));
+        assert_eq!(count_absent(&servers, &[]), [absent; 3], "{third}");
     }
 }
 
@@ -272,5 +343,6 @@ fn a_listed_server_that_has_not_started_is_always_awaited() {
 #[test]
 #[ignore = "slow"]
 fn nightly_a_listed_server_that_has_not_started_is_always_awaited() {
-    (1..40).for_each(run_with_a_missing_server);
+    (1..20).for_each(run_with_a_missing_server);
+    (1..20).for_each(run_with_an_unlisted_member);
 }
