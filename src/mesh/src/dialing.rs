@@ -186,11 +186,13 @@ impl Mesh {
 
     /// Whether a configured route has the name or address of the server that `info` describes.
     ///
-    /// The old addresses of a hostname that no longer resolves do not count. They cannot introduce
-    /// that server, so gossip has to.
+    /// An address to which a hostname no longer resolves does not count. It cannot introduce that
+    /// server, so gossip has to.
     pub(super) fn is_listed(&self, info: &RouteInfo) -> bool {
         let claimed = Endpoint::claimed_by(info);
-        let resolves = |id| self.hostname_of(id).is_none_or(|name| name.failures == 0);
+        let resolves = |id: &TargetId| {
+            self.hostname_of(id).is_none_or(|name| name.failures == 0 && name.has(&id.endpoint))
+        };
         self.names.keys().any(|seed| claimed.contains(&seed.endpoint))
             || self.targets.keys().any(|id| id.is_configured_at(&claimed) && resolves(id))
     }

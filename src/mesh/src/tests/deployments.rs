@@ -200,13 +200,15 @@ fn run_two_deployments(seeds: Range<u64>) {
 
 #[test]
 fn deployments_that_exchange_addresses_stay_apart() {
-    run_two_deployments(0..6);
+    run_two_deployments(0..5);
+    // A member gets the old address of the seed, and is gossiped while that is still remembered.
+    run_two_deployments(19..20);
 }
 
 #[test]
 #[ignore = "slow"]
 fn nightly_more_deployments() {
-    run_two_deployments(6..306);
+    run_two_deployments(0..300);
 }
 
 #[test]
