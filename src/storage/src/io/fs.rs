@@ -14,7 +14,7 @@ use ringmesh_ring::file::{Access, Disk, Preallocation, WriteBack};
 use ringmesh_ring::{Errno, FileOp, FileOutcome, OwnedFile};
 
 use super::dirty::DirtyRanges;
-use super::throttle::{IN_FLIGHT_BYTES_MAX, Throttle};
+use super::throttle::{IN_FLIGHT_BYTES_MAX, Permit, Priority, Throttle};
 use crate::error::{Error, Result};
 
 /// The pause between attempts while the system is short of memory or descriptors. With
@@ -28,6 +28,8 @@ pub(crate) struct Fs {
     shared: Arc<Shared>,
     /// See [`Fs::for_worker`].
     waits_for_descriptors: bool,
+    /// The priority of the files that this handle opens.
+    priority: Priority,
 }
 
 /// An open file, which closes when the last clone is dropped. Most methods block.
@@ -63,14 +65,18 @@ impl Fs {
     /// A disk whose background I/O counts towards the bound of a running store.
     pub(crate) fn with_throttle(disk: Arc<dyn Disk>, throttle: Throttle) -> Self {
         let shared = Arc::new(Shared { disk, throttle, closing: Mutex::new(None) });
-        Self { shared, waits_for_descriptors: false }
+        Self { shared, waits_for_descriptors: false, priority: Priority::Normal }
     }
 
     /// A handle that waits while the process is out of file descriptors, so that a flood of
     /// connections stalls the store instead of failing it. The shard itself must not use such a
     /// handle, because it is the thread that would close those connections.
     pub(crate) fn for_worker(&self) -> Self {
-        Self { shared: self.shared.clone(), waits_for_descriptors: true }
+        Self { waits_for_descriptors: true, ..self.clone() }
+    }
+
+    pub(crate) fn with_priority(&self, priority: Priority) -> Self {
+        Self { priority, ..self.clone() }
     }
 
     /// Opens an existing file for reading and writing, and returns its size.
@@ -240,15 +246,10 @@ impl File {
         })
     }
 
-    /// Like [`read_into`](Self::read_into), within the bound of the [`Throttle`]. The shard itself
-    /// must not call this.
+    /// Like [`read_into`](Self::read_into), within the bound of the [`Throttle`]. Neither the shard
+    /// nor a job of `Queue::Short` may call this, because clients would wait behind it.
     pub(crate) fn read_throttled(&self, at: u64, bytes: &mut [u8]) -> Result<usize> {
-        let throttle = self.0.fs.throttle();
-        // A read from the page cache need not queue for the disk, which may even hang. We try only
-        // the last byte, because a miss makes the kernel read what was asked for.
-        let last = at + bytes.len().saturating_sub(1) as u64;
-        let needs_permit = throttle.has_room(bytes.len()) || !self.read_cached(last, &mut [0]);
-        let _permit = needs_permit.then(|| throttle.acquire(bytes.len()));
+        let _permit = self.acquire(bytes.len());
         self.read_into(at, bytes)
     }
 
@@ -264,7 +265,7 @@ impl File {
         for (step, at) in steps {
             let is_direct = self.0.access == Access::Direct;
             self.0.fs.patiently(|| {
-                let _permit = is_direct.then(|| self.0.fs.throttle().acquire(step.len()));
+                let _permit = is_direct.then(|| self.acquire(step.len()));
                 let result = self.0.fs.disk().write_at(self.id(), at, step);
                 result.map_err(|errno| Error::io(self.path(), "write", errno))
             })?;
@@ -301,7 +302,7 @@ impl File {
     /// `fdatasync`. Never retry it after an error: the kernel may have dropped the dirty pages, so
     /// a second call would succeed without them.
     pub(crate) fn sync(&self) -> Result<()> {
-        while self.0.fs.throttle().is_claimed() && self.write_back_step(0..u64::MAX)? {}
+        while self.0.fs.throttle().is_in_force() && self.write_back_step(0..u64::MAX)? {}
         *self.dirty() = DirtyRanges::default();
         let outcome = self.0.fs.disk().run(FileOp::Flush { file: self.id() });
         let error = self.0.write_error.get().copied().or_else(|| outcome.error());
@@ -313,14 +314,18 @@ impl File {
     fn write_back_step(&self, starts: Range<u64>) -> Result<bool> {
         let Some(step) = self.dirty().take_step(starts) else { return Ok(false) };
         let throttle = self.0.fs.throttle();
-        let _permit = throttle.acquire(step.cost);
+        let _permit = self.acquire(step.cost);
         // Without the bound we still start the write-back. Otherwise a publisher that arrives later
         // could find the fsync of all these pages ahead of it.
-        let until = if throttle.is_claimed() { WriteBack::Completed } else { WriteBack::Started };
+        let until = if throttle.is_in_force() { WriteBack::Completed } else { WriteBack::Started };
         match self.0.fs.disk().write_back(self.id(), step.range, until) {
             Ok(()) => Ok(true),
             Err(errno) => Err(Error::fsync(self.path(), *self.0.write_error.get_or_init(|| errno))),
         }
+    }
+
+    fn acquire(&self, bytes: usize) -> Option<Permit<'_>> {
+        self.0.fs.throttle().acquire(self.0.fs.priority, bytes)
     }
 
     fn dirty(&self) -> MutexGuard<'_, DirtyRanges> {

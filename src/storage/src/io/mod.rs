@@ -21,7 +21,7 @@ use ringmesh_ring::{FileOp, FileOutcome, Op, Time, Token};
 use slab::Slab;
 
 pub(crate) use self::fs::{File, Fs};
-pub(crate) use self::throttle::{Claim, IN_FLIGHT_BYTES_MAX, Throttle};
+pub(crate) use self::throttle::{Claim, IN_FLIGHT_BYTES_MAX, Priority, Throttle, Waiver};
 use crate::PartitionId;
 use crate::error::{Error, Result};
 

@@ -8,7 +8,7 @@
 //!
 //! The bound also limits the throughput, to about 400 MB/s if the disk takes a millisecond to
 //! respond. So it applies only while some shard has a [`Claim`], because it has publishers to
-//! protect.
+//! protect, and no shard has a [`Waiver`], because its checkpoint has fallen behind.
 //!
 //! A thread must not wait for anything but the disk while it holds a permit.
 
@@ -29,24 +29,47 @@ pub(crate) struct Throttle(Arc<Shared>);
 #[derive(Debug)]
 pub(crate) struct Claim(Throttle);
 
+/// Lifts the bound until it is dropped, whatever the claims.
+#[derive(Debug)]
+pub(crate) struct Waiver(Throttle);
+
+/// Which steps a step waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Priority {
+    /// The step takes its turn, and then waits for room among all steps in flight.
+    Normal,
+    /// The step prepares a WAL file, without which all publishers of a shard would stop. It waits
+    /// only for steps of its own priority, so it may join a full bound of normal steps. Further
+    /// normal steps then wait for it.
+    Wal,
+}
+
 /// The right to have some bytes in flight, until it is dropped.
 #[derive(Debug)]
 pub(super) struct Permit<'a> {
     shared: &'a Shared,
+    priority: Priority,
     bytes: usize,
 }
 
 #[derive(Debug, Default)]
 struct Shared {
     claims: AtomicUsize,
+    waivers: AtomicUsize,
     state: Mutex<State>,
     changed: Condvar,
 }
 
-/// Threads get their permits in the order of their tickets. Otherwise small steps could keep a
-/// large step waiting for ever.
 #[derive(Debug, Default)]
 struct State {
+    normal: Line,
+    wal: Line,
+}
+
+/// The steps of one priority. Threads get their permits in the order of their tickets. Otherwise
+/// small steps could keep a large step waiting for ever.
+#[derive(Debug, Default)]
+struct Line {
     in_flight_bytes: usize,
     next_ticket: u64,
     /// The ticket that gets the next permit.
@@ -59,42 +82,54 @@ impl Throttle {
         Claim(self.clone())
     }
 
-    /// Whether the bound is in force.
-    pub(crate) fn is_claimed(&self) -> bool {
-        self.0.claims.load(Ordering::Relaxed) > 0
+    pub(crate) fn waive(&self) -> Waiver {
+        self.0.waivers.fetch_add(1, Ordering::Relaxed);
+        Waiver(self.clone())
     }
 
-    /// Whether [`acquire`](Self::acquire) would return at once.
-    pub(super) fn has_room(&self, bytes: usize) -> bool {
-        let state = self.0.lock();
-        state.served_ticket == state.next_ticket && self.admits(&state, bytes)
+    /// Whether steps must keep to the bound.
+    pub(crate) fn is_in_force(&self) -> bool {
+        self.0.claims.load(Ordering::Relaxed) > 0 && self.0.waivers.load(Ordering::Relaxed) == 0
     }
 
     /// Waits until a step of `bytes` may start.
     ///
     /// A single short transfer, such as the header of the WAL's next file, does not wait. Each
     /// thread makes one at a time, so the number of threads bounds those.
-    pub(super) fn acquire(&self, bytes: usize) -> Option<Permit<'_>> {
+    pub(super) fn acquire(&self, priority: Priority, bytes: usize) -> Option<Permit<'_>> {
         if bytes <= OPERATION_BYTES {
             return None;
         }
         let mut state = self.0.lock();
-        let ticket = state.next_ticket;
-        state.next_ticket += 1;
-        while state.served_ticket != ticket || !self.admits(&state, bytes) {
+        let ticket = state.line(priority).next_ticket;
+        state.line(priority).next_ticket += 1;
+        while state.line(priority).served_ticket != ticket || !self.admits(&state, priority, bytes)
+        {
             state = self.0.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
-        state.served_ticket += 1;
-        state.in_flight_bytes += bytes;
+        let line = state.line(priority);
+        line.served_ticket += 1;
+        line.in_flight_bytes += bytes;
         self.0.wake_waiters(state);
-        Some(Permit { shared: &self.0, bytes })
+        Some(Permit { shared: &self.0, priority, bytes })
     }
 
     /// A step that exceeds the bound by itself, such as the read of one large message, runs alone.
-    fn admits(&self, state: &State, bytes: usize) -> bool {
-        state.in_flight_bytes == 0
-            || state.in_flight_bytes + bytes <= IN_FLIGHT_BYTES_MAX
-            || !self.is_claimed()
+    fn admits(&self, state: &State, priority: Priority, bytes: usize) -> bool {
+        let ahead = match priority {
+            Priority::Normal => state.wal.in_flight_bytes + state.normal.in_flight_bytes,
+            Priority::Wal => state.wal.in_flight_bytes,
+        };
+        ahead == 0 || ahead + bytes <= IN_FLIGHT_BYTES_MAX || !self.is_in_force()
+    }
+}
+
+impl State {
+    const fn line(&mut self, priority: Priority) -> &mut Line {
+        match priority {
+            Priority::Normal => &mut self.normal,
+            Priority::Wal => &mut self.wal,
+        }
     }
 }
 
@@ -104,7 +139,8 @@ impl Shared {
     }
 
     fn wake_waiters(&self, state: MutexGuard<'_, State>) {
-        let has_waiters = state.served_ticket != state.next_ticket;
+        let has_waiters =
+            [&state.normal, &state.wal].iter().any(|line| line.served_ticket != line.next_ticket);
         drop(state);
         if has_waiters {
             self.changed.notify_all();
@@ -120,10 +156,16 @@ impl Drop for Claim {
     }
 }
 
+impl Drop for Waiver {
+    fn drop(&mut self) {
+        self.0.0.waivers.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 impl Drop for Permit<'_> {
     fn drop(&mut self) {
         let mut state = self.shared.lock();
-        state.in_flight_bytes -= self.bytes;
+        state.line(self.priority).in_flight_bytes -= self.bytes;
         self.shared.wake_waiters(state);
     }
 }
@@ -145,7 +187,7 @@ mod tests {
                 let (throttle, in_flight) = (&throttle, &in_flight);
                 scope.spawn(move || {
                     for _ in 0..20 {
-                        let _permit = throttle.acquire(bytes);
+                        let _permit = throttle.acquire(Priority::Normal, bytes);
                         let others = in_flight.fetch_add(bytes, Ordering::SeqCst);
                         assert!(others + bytes <= IN_FLIGHT_BYTES_MAX);
                         thread::yield_now();
@@ -156,13 +198,34 @@ mod tests {
         });
     }
 
+    fn has_room(throttle: &Throttle, priority: Priority, bytes: usize) -> bool {
+        throttle.admits(&throttle.0.lock(), priority, bytes)
+    }
+
     #[test]
-    fn the_bound_lasts_as_long_as_a_claim() {
+    fn the_bound_needs_a_claim_and_no_waiver() {
         let throttle = Throttle::default();
         let claim = throttle.claim();
-        let _oversized = throttle.acquire(2 * IN_FLIGHT_BYTES_MAX);
-        assert!(!throttle.has_room(IN_FLIGHT_BYTES_MAX));
+        let _oversized = throttle.acquire(Priority::Normal, 2 * IN_FLIGHT_BYTES_MAX);
+        let waiver = throttle.waive();
+        assert!(has_room(&throttle, Priority::Normal, IN_FLIGHT_BYTES_MAX));
+        drop(waiver);
+        assert!(!has_room(&throttle, Priority::Normal, IN_FLIGHT_BYTES_MAX));
         drop(claim);
-        assert!(throttle.has_room(IN_FLIGHT_BYTES_MAX));
+        assert!(has_room(&throttle, Priority::Normal, IN_FLIGHT_BYTES_MAX));
+    }
+
+    #[test]
+    fn the_steps_of_wal_files_wait_only_for_each_other() {
+        let throttle = Throttle::default();
+        let _claim = throttle.claim();
+        let running = throttle.acquire(Priority::Normal, IN_FLIGHT_BYTES_MAX);
+        // Another thread waits for its turn.
+        throttle.0.lock().normal.next_ticket += 1;
+        let _zeros = [(); 2].map(|()| throttle.acquire(Priority::Wal, IN_FLIGHT_BYTES_MAX / 2));
+        drop(running);
+        for priority in [Priority::Normal, Priority::Wal] {
+            assert!(!has_room(&throttle, priority, IN_FLIGHT_BYTES_MAX / 2));
+        }
     }
 }

@@ -55,6 +55,7 @@ impl Partition {
             && let Some(durable) = state.messages.as_durable()
         {
             durable.log.request_write();
+            durable.segments.on_consumer_waiting();
         }
     }
 

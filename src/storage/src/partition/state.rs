@@ -195,7 +195,15 @@ impl PartitionData {
                 self.messages.configure(settings);
             }
             Effect::Put(key, value) => self.table.set(key, Some(value), undo),
-            Effect::Extend(key, bytes) => self.table.extend(key, bytes, undo),
+            Effect::Extend(key, bytes) => {
+                self.table.extend(key, bytes, undo);
+                // The change is urgent, and waits for the WALs of the leader and its followers.
+                if self.is_replicated
+                    && let Some(durable) = self.messages.as_durable()
+                {
+                    durable.segments.on_consumer_waiting();
+                }
+            }
             Effect::Delete(key) => self.table.set(key, None, undo),
         }
     }

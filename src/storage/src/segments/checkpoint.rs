@@ -202,6 +202,7 @@ impl SegmentList {
         self.shared.checkpoint_debt.update(|debt| debt - self.debt);
         self.debt = 0;
         self.is_destroyed = true;
+        self.shared.publishers.borrow_mut().forget(self.id);
         self.shared.schedule(self.id);
     }
 

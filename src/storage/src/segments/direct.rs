@@ -63,7 +63,7 @@ impl SegmentList {
         self.segments.range_mut(start..).for_each(|segment| segment.is_referenced = true);
         // These bytes bypass the WAL, but bring the next checkpoint forward as if they were in it.
         self.add_debt(reference.0.iter().map(|span| span.len).sum());
-        let mark = self.writer.sync(reference.0.iter().map(|span| span.file));
+        let mark = self.writer.sync_direct(reference.0.iter().map(|span| span.file));
         Some((reference, mark))
     }
 

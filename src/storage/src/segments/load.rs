@@ -9,6 +9,11 @@
 //! A consumer reads batch after batch, and should not wait for each. When a reader reaches its
 //! third consecutive batch, it counts as a *run*, and the following batches are loaded ahead of it,
 //! in a window that grows with the run.
+//!
+//! All loads start on the shard's queue for reads, which runs one job at a time. While background
+//! I/O is bounded, a read-ahead that needs the disk would wait there for its turn, and hold up the
+//! lookups of every other client. Such a load is *deferred*: it moves to a queue for writes, whose
+//! jobs take turns anyway, and whose threads reads do not need.
 
 use std::sync::Arc;
 
@@ -20,11 +25,12 @@ use super::directory::{Directory, Entry, position};
 use super::files::to_usize;
 use super::format::Extent;
 use super::live::LiveSet;
+use super::publishers::Activity;
 use super::reader::{Loaded, Pace, Reader};
 use super::segment::{Part, Phase};
 use super::state::SegmentList;
 use crate::error::Result;
-use crate::io::{Queue, Task};
+use crate::io::{Lane, Queue, Task};
 use crate::types::Pending;
 
 /// A part of a segment that a lookup needs and that is not in memory.
@@ -70,6 +76,8 @@ enum Response {
     Bitmap(u64, RoaringTreemap),
     Batch(Loaded),
     Batches(Vec<Loaded>),
+    /// Nothing was read, and the load must continue with this reader on another queue.
+    Deferred(Reader),
 }
 
 struct Load {
@@ -198,6 +206,9 @@ impl SegmentList {
         self.loads.misses += 1;
         let (number, in_flight) = (self.loads.misses, &self.loads.in_flight);
         let same = in_flight.iter().find(|load| load.key == key && load.request.covers(&request));
+        if same.is_some_and(|load| load.request.read_ahead_end().is_some()) {
+            self.shared.publishers.borrow_mut().note(self.id, Activity::Replay);
+        }
         // If too many loads are in flight, this miss waits for another load to end and then tries
         // again. Such misses are spread over all loads, so that the end of one load does not wake
         // all of them.
@@ -221,10 +232,19 @@ impl SegmentList {
         {
             return task;
         }
-        let pace = request.pace(self.shared.options.batch_bytes as u64);
-        let reader = self.writer.reader(&self.segments[index].summary).with_pace(pace);
+        let is_long = request.is_sequential(self.shared.options.batch_bytes as u64);
+        let reader = self.writer.reader(&self.segments[index].summary);
         let request = request.clone();
-        self.io.spawn(Queue::Short, move |_| request.run(&reader))
+        self.io.spawn(Queue::Short, move |fs| match request.read_ahead_end() {
+            // We try only the last byte, because a miss makes the kernel read what was asked for.
+            Some(end) if fs.throttle().is_in_force() && !reader.is_in_memory(end - 1)? => {
+                Ok(Response::Deferred(reader.with_pace(Pace::Background)))
+            }
+            Some(_) if is_long && !fs.throttle().is_in_force() => {
+                request.run(&reader.with_pace(Pace::Sequential))
+            }
+            Some(_) | None => request.run(&reader),
+        })
     }
 
     /// Resolves a miss synchronously. An error means that the disk has failed.
@@ -245,11 +265,25 @@ impl SegmentList {
 
     /// Caches what has been loaded.
     pub(super) fn poll_loads(&mut self) {
-        let done = self.loads.in_flight.extract_if(.., |load| load.task.is_done());
+        // The key after the partition's own gives a lane that the partition's writes do not use.
+        let queue = Queue::Write(Lane::of(self.id.0.wrapping_add(1)));
+        let mut responses = Vec::new();
+        let done = self.loads.in_flight.extract_if(.., |load| match load.task.take() {
+            None => false,
+            Some(Ok(Response::Deferred(reader))) => {
+                let request = load.request.clone();
+                load.task = self.io.spawn(queue, move |_| request.run(&reader));
+                false
+            }
+            Some(response) => {
+                responses.push(response);
+                true
+            }
+        });
         let done: Vec<_> = done.collect();
-        for load in &done {
+        for (load, response) in done.iter().zip(responses) {
             self.shared.loading_bytes.update(|bytes| bytes - load.request.len());
-            self.on_loaded(load.key, load.task.take().expect("it is done"));
+            self.on_loaded(load.key, response);
         }
     }
 
@@ -271,6 +305,7 @@ impl SegmentList {
             Response::Batches(batches) => {
                 batches.into_iter().for_each(|batch| caches.insert_batch(key, batch));
             }
+            Response::Deferred(_) => unreachable!("a deferred load stays in flight"),
         }
     }
 
@@ -411,16 +446,19 @@ impl Request {
         (entries[0].first..=entries[entries.len() - 1].first).contains(&entry.first)
     }
 
-    /// A request for several batches reads ahead of a run. Only a long run should use the kernel's
-    /// read-ahead too, which would multiply the amount that random reads transfer.
-    fn pace(&self, batch_bytes: u64) -> Pace {
-        match self {
-            Self::Batches { entries, with_bodies } if entries.len() > 1 => {
-                let is_long = *with_bodies && self.len() >= batch_bytes * SEQUENTIAL_BATCHES_MIN;
-                if is_long { Pace::Sequential } else { Pace::Background }
-            }
-            Self::Batches { .. } | Self::Footer(_) | Self::Bitmap(_) => Pace::Immediate,
-        }
+    /// Where the request ends in the file, if it reads ahead of a run. Only such a request has
+    /// several batches.
+    fn read_ahead_end(&self) -> Option<u64> {
+        let Self::Batches { entries, with_bodies } = self else { return None };
+        let [_, .., last] = entries[..] else { return None };
+        Some(last.offset + last.len(*with_bodies))
+    }
+
+    /// Whether the request is part of a long run, and should use the kernel's read-ahead. For
+    /// random reads, that would multiply the amount read.
+    fn is_sequential(&self, batch_bytes: u64) -> bool {
+        matches!(self, Self::Batches { entries, with_bodies: true } if entries.len() > 1)
+            && self.len() >= batch_bytes * SEQUENTIAL_BATCHES_MIN
     }
 
     fn len(&self) -> u64 {

@@ -50,6 +50,7 @@ use self::checkpoint::Image;
 pub(crate) use self::direct::{Reference, Referenced};
 pub(crate) use self::files::{NAME as DIRECTORY, list};
 use self::load::Miss;
+use self::publishers::Activity;
 pub(crate) use self::scrub::{Verified, Verifier};
 use self::state::SegmentList;
 pub(crate) use self::store::SegmentStore;
@@ -140,7 +141,14 @@ impl Segments {
     pub(crate) fn append(&self, message: Message<'_>) {
         let mut state = self.0.borrow_mut();
         state.append(&message);
-        state.shared.publishers.borrow_mut().on_append(state.id, state.writer.queued_bytes());
+        let activity = Activity::of_append(state.writer.queued_bytes());
+        state.shared.publishers.borrow_mut().note(state.id, activity);
+    }
+
+    /// Notes that a consumer waits for the WAL to record a delivery or an acknowledgement.
+    pub(crate) fn on_consumer_waiting(&self) {
+        let state = self.0.borrow();
+        state.shared.publishers.borrow_mut().note(state.id, Activity::Consume);
     }
 
     pub(crate) fn remove(&self, seq: u64) -> Option<Meta> {
@@ -266,12 +274,12 @@ impl Segments {
     ///
     /// A direct write takes several disk writes in series, so it is only for an entry that would
     /// give the WAL a backlog, on top of the `pending_bytes` that the WAL has yet to write. The
-    /// size is much lower while a sync is running, because the entry would have to wait anyway.
-    /// `None` if direct writes are not allowed at the moment.
+    /// size is much lower behind another direct write, for which the entry would have to wait
+    /// anyway. `None` if direct writes are not allowed at the moment.
     pub(crate) fn direct_write_bytes_min(&self, pending_bytes: u64) -> Option<usize> {
         let state = self.0.borrow();
         let options = &state.shared.options;
-        let bytes = if state.writer.is_syncing() {
+        let bytes = if state.writer.has_direct_write_in_flight() {
             options.direct_write_bytes_min / 8
         } else {
             let room = options.wal_backlog_bytes.saturating_sub(pending_bytes);

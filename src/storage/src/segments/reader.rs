@@ -40,8 +40,8 @@ pub(super) enum Pace {
     Immediate,
     /// The reads keep to the store's bound on background I/O.
     Background,
-    /// Like `Background`, for a long run of batches. While the bound is not in force, the reads use
-    /// the kernel's read-ahead. That is faster, but queues megabytes at the disk.
+    /// Like `Immediate`, with the kernel's read-ahead. That is faster for a long run of batches,
+    /// but queues megabytes at the disk, so it is not for times when the bound is in force.
     Sequential,
 }
 
@@ -157,11 +157,11 @@ impl Reader {
     /// so a truncated or missing file fails its checksums.
     pub(super) fn read(&self, offset: u64, len: u64) -> Result<Vec<u8>> {
         let mut bytes = vec![0; to_usize(len)];
-        let is_sequential = self.pace == Pace::Sequential && !self.files.fs.throttle().is_claimed();
+        let is_sequential = self.pace == Pace::Sequential;
         if let Some(file) = self.files.open(self.partition, self.file, is_sequential)? {
             match self.pace {
-                Pace::Immediate => file.read_into(offset, &mut bytes)?,
-                Pace::Background | Pace::Sequential => file.read_throttled(offset, &mut bytes)?,
+                Pace::Immediate | Pace::Sequential => file.read_into(offset, &mut bytes)?,
+                Pace::Background => file.read_throttled(offset, &mut bytes)?,
             };
         }
         for (at, queued) in &self.queued {
@@ -173,6 +173,15 @@ impl Reader {
             }
         }
         Ok(bytes)
+    }
+
+    /// Whether the byte at `offset` is in a queued write or in the page cache.
+    pub(super) fn is_in_memory(&self, offset: u64) -> Result<bool> {
+        if self.queued.iter().any(|(at, bytes)| (*at..at + bytes.len() as u64).contains(&offset)) {
+            return Ok(true);
+        }
+        let file = self.files.open(self.partition, self.file, false)?;
+        Ok(file.is_some_and(|file| file.read_cached(offset, &mut [0])))
     }
 
     /// The size of the file, which may exceed the segment's valid length.

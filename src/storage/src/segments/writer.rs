@@ -43,6 +43,8 @@ pub(super) struct Writer {
     last_id: u64,
     /// The id of the last sync. A [`SyncMark`] may wait for every operation up to it.
     last_sync: u64,
+    /// The id of the last sync that a direct write waits for.
+    last_direct_sync: u64,
     /// The id of the last operation that succeeded.
     completed: Rc<Cell<u64>>,
     /// The files that have changed since their last sync. The flag is set if the file is new, so
@@ -107,6 +109,7 @@ impl Writer {
             queued_bytes: 0,
             last_id: 0,
             last_sync: 0,
+            last_direct_sync: 0,
             completed: Rc::default(),
             unsynced: BTreeMap::new(),
             writing: None,
@@ -202,11 +205,22 @@ impl Writer {
         SyncMark { id: self.last_sync, completed: self.completed.clone() }
     }
 
+    /// Like [`sync`](Self::sync), for a direct write.
+    pub(super) fn sync_direct(&mut self, files: impl Iterator<Item = u64>) -> SyncMark {
+        let mark = self.sync(files);
+        self.last_direct_sync = mark.id;
+        mark
+    }
+
+    pub(super) fn has_direct_write_in_flight(&self) -> bool {
+        self.completed.get() < self.last_direct_sync
+    }
+
     pub(super) const fn queued_bytes(&self) -> u64 {
         self.queued_bytes
     }
 
-    pub(super) fn is_syncing(&self) -> bool {
+    fn is_syncing(&self) -> bool {
         self.completed.get() < self.last_sync
     }
 

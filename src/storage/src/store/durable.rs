@@ -19,7 +19,7 @@ use super::space::Space;
 use super::watchdog::Watchdog;
 use super::{Health, Member, Members};
 use crate::error::{Error, Result};
-use crate::io::{Fs, Io};
+use crate::io::{Fs, Io, Waiver};
 use crate::manifest::Manifest;
 use crate::partition::Signals;
 use crate::segments::SegmentStore;
@@ -52,6 +52,8 @@ pub(super) struct Durable {
     pub(super) damage: Vec<Error>,
     /// The error after which nothing becomes durable any more, until a restart.
     pub(super) failure: Option<Error>,
+    /// See [`Self::hurry_late_checkpoint`].
+    waiver: Option<Waiver>,
 }
 
 impl Durable {
@@ -92,6 +94,7 @@ impl Durable {
             members: Members::new(),
             ready: BTreeSet::new(),
             failure: None,
+            waiver: None,
             io,
             wal,
             subjects,
@@ -161,6 +164,21 @@ impl Durable {
             self.maintain();
             self.advance_rotation();
             self.segments.end_turn();
+        }
+        self.hurry_late_checkpoint();
+    }
+
+    /// Lifts the bound on background I/O while a checkpoint runs, and the shard is halfway from
+    /// starting a checkpoint to pausing its writers. Within the bound, 20,000 scattered pages of the
+    /// subject index take 12 s on a disk that responds in 10 ms. A pause for the rest of that time
+    /// would hurt publishers more than a full queue at the disk does.
+    fn hurry_late_checkpoint(&mut self) {
+        let is_late = self.failure.is_none()
+            && self.checkpointer.is_running()
+            && (self.backlog_bytes() >= 2 * self.space.checkpoint_bytes()
+                || self.subjects.is_nearly_congested());
+        if is_late != self.waiver.is_some() {
+            self.waiver = is_late.then(|| self.io.fs().throttle().waive());
         }
     }
 

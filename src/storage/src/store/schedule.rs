@@ -161,6 +161,11 @@ impl Durable {
     /// Whether recovery would have too much to replay, so that writers must pause. Entries that
     /// wait for a quorum do not count, because pausing other partitions would not get rid of them.
     pub(super) fn is_backlogged(&self) -> bool {
+        self.backlog_bytes() >= 3 * self.space.checkpoint_bytes()
+    }
+
+    /// The bytes that wait for a checkpoint.
+    pub(super) fn backlog_bytes(&self) -> u64 {
         let replayed = self
             .wal
             .bytes_since(self.checkpointer.shard.start)
@@ -168,7 +173,7 @@ impl Durable {
         // Two other things wait for a checkpoint, and count like WAL growth (`checkpoint_debt`):
         // messages that were written straight to segment files, which recovery would replay too,
         // and the changed bitmaps that say which messages are removed, which stay in memory.
-        replayed + self.segments.checkpoint_debt() >= 3 * self.space.checkpoint_bytes()
+        replayed + self.segments.checkpoint_debt()
     }
 
     /// Whether the disk is full, and the WAL must not grow further until a checkpoint has started.

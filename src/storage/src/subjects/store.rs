@@ -135,6 +135,11 @@ impl SubjectStore {
         self.0.overlay_bytes.get() >= self.0.overlay_bytes_max / 2
     }
 
+    /// Whether the overlays are halfway from wanting a checkpoint to pausing the writers.
+    pub(crate) fn is_nearly_congested(&self) -> bool {
+        self.0.overlay_bytes.get() >= self.0.overlay_bytes_max / 4 * 3
+    }
+
     /// Whether a checkpoint has work even if no partition has changed: the database holds the rows
     /// of a removed partition or an erased subject, or is encrypted with an old key. None of this
     /// is urgent.

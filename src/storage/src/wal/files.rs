@@ -30,7 +30,7 @@ use ringmesh_ring::{Errno, Time};
 use crate::Options;
 use crate::error::{Error, Result};
 use crate::frame::{FILE_HEADER, FileKind, Place, u64_at};
-use crate::io::{Access, File, Fs, IN_FLIGHT_BYTES_MAX, Io, Pages, Queue, Task};
+use crate::io::{Access, File, Fs, IN_FLIGHT_BYTES_MAX, Io, Pages, Priority, Queue, Task};
 
 /// The offset of a file's first block.
 pub(super) const FIRST_BLOCK: u64 = PAGE as u64;
@@ -40,14 +40,16 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const READY_FILES: usize = 2;
 /// If a file fills within this time, the next files are larger.
 const GROWTH_PERIOD: Duration = Duration::from_secs(2);
-/// The mean block size below which blocks are *small*. Most such blocks hold a lone publish.
+/// The mean block size below which blocks are *small*. They are then mostly padding, so a checkpoint
+/// has little to write, and starts early. How files are allocated does not depend on this.
 const SMALL_BLOCK_BYTES: u64 = 2 * PAGE as u64;
 /// Without a backlog, a new file is at most a quarter of what has been written since the last
 /// renewal.
 ///
 /// The files that are ready when a burst ends were prepared in vain, so they should be small.
 const BURST_DIVISOR: u64 = 4;
-/// The size of a direct write of zeros. It leaves room for other background I/O.
+/// The size of a direct write of zeros. It keeps up with a lone publisher of the largest messages
+/// that give the WAL no backlog.
 const ZERO_FILL_BYTES: usize = IN_FLIGHT_BYTES_MAX / 2;
 /// The name of a new file until it is complete and gets its number.
 const TEMPORARY: &str = "new";
@@ -473,7 +475,7 @@ fn allocate(
         return Ok((fs.preallocate(path, size, preallocation, Access::Cached)?, size));
     }
     let zero_fill = |access, step: usize| {
-        let file = fs.create(path, access)?;
+        let file = fs.with_priority(Priority::Wal).create(path, access)?;
         let len_at = |at: u64| usize::try_from(size - at).map_or(step, |left| left.min(step));
         let zeros = Pages::zeroed(len_at(0));
         let mut len = 0;

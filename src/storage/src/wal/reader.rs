@@ -54,19 +54,15 @@ impl ReadPlan {
         self.bytes < READ_BYTES_MAX
     }
 
-    /// The data of the records, by number. `read` is the method of [`File`] that reads each block.
-    pub(super) fn run(
-        mut self,
-        codec: &Codec,
-        read: fn(&File, u64, &mut [u8]) -> Result<usize>,
-    ) -> Result<BTreeMap<u64, Bytes>> {
+    /// The data of the records, by number.
+    pub(super) fn run(mut self, codec: &Codec) -> Result<BTreeMap<u64, Bytes>> {
         self.records.sort_unstable();
         let mut found = BTreeMap::new();
         let mut assembler = Assembler::default();
         let mut pages = Pages::default();
         for (file, place, len) in self.blocks.values() {
             pages.grow(*len);
-            let count = read(file, place.offset, &mut pages)?;
+            let count = file.read_into(place.offset, &mut pages)?;
             let mut bytes = sectors::decode(&pages[..count]);
             let frame = codec.open(*place, &mut bytes);
             let frame = frame.map_err(|error| error.at(file.path(), place.offset))?;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard};
 
-use ringmesh_ring::file::{Disk, PAGE, Preallocation, WriteBack};
-use ringmesh_ring::{Errno, File, FileOp, FileOutcome};
+use ringmesh_ring::file::{Disk, PAGE, Preallocation, Queue, WriteBack};
+use ringmesh_ring::{Errno, File, FileOp, FileOutcome, Op, Token};
 
 use super::*;
 use crate::Health;
@@ -214,5 +214,118 @@ fn a_backlog_is_written_without_zeros_and_once_if_it_is_unreplicated() {
         partition.commit(index);
         let written = disk.seen().written_bytes - before;
         assert!(written < copies * 4_000_000 + 1_000_000, "{written}");
+    }
+}
+
+fn is_bounded(server: &Server) -> bool {
+    server.stores[0].durable.as_ref().unwrap().io.fs().throttle().is_in_force()
+}
+
+/// Runs a server of one shard, except for the jobs whose queue `is_stuck`. Returns those jobs.
+fn run_except(server: &mut Server, is_stuck: fn(Queue) -> bool) -> Vec<(Token, FileOp)> {
+    let Server { disk, stores, now, .. } = server;
+    let mut stuck = Vec::new();
+    loop {
+        let mut ops = Vec::new();
+        stores[0].take_ready();
+        stores[0].end_turn(*now);
+        stores[0].take_ops(*now, &mut ops);
+        if ops.is_empty() {
+            return stuck;
+        }
+        for (token, op) in ops {
+            let Op::File(op) = op else { panic!("a store submits only file operations") };
+            match op {
+                FileOp::Job { queue, .. } if is_stuck(queue) => stuck.push((token, op)),
+                _ => stores[0].complete(token, disk.run(op)),
+            }
+        }
+    }
+}
+
+fn resume(server: &mut Server, stuck: Vec<(Token, FileOp)>) {
+    for (token, op) in stuck {
+        server.stores[0].complete(token, server.disk.run(op));
+    }
+    server.run();
+}
+
+fn is_write(queue: Queue) -> bool {
+    matches!(queue, Queue::Write(_))
+}
+
+#[test]
+fn a_read_ahead_waits_for_its_turn_outside_the_queue_of_other_reads() {
+    for has_publisher in [false, true] {
+        let mut server = Server::with(Options::new("/store".into(), 1), 1);
+        let partition = server.create(A);
+        (0..40).for_each(|_| append(&partition, &[1; 20_000]));
+        assert!(server.commit(&partition));
+        server.shut_down();
+        server.restart();
+        server.disk.set_cached_rate(0);
+        if has_publisher {
+            let other = server.create(B);
+            server.publish(&other, b"body");
+        }
+        let partition = server.partition(A);
+        let mut deferred = 0;
+        for seq in 1..=40 {
+            let mut body = Vec::new();
+            while partition.read_body(seq, &mut body).is_err() {
+                let stuck = run_except(&mut server, is_write);
+                deferred += stuck.len();
+                resume(&mut server, stuck);
+            }
+            assert_eq!(body, [1; 20_000]);
+        }
+        assert_eq!(deferred > 0, has_publisher);
+    }
+}
+
+#[test]
+fn a_publish_does_not_wait_for_the_segment_sync_of_a_checkpoint() {
+    let mut server = Server::with(Options::new("/store".into(), 1), 1);
+    let partition = server.create(A);
+    partition.set_replicated(false);
+    server.publish(&partition, &[1; 20_000]);
+    server.store(A).request_checkpoint();
+    assert!(!run_except(&mut server, is_write).is_empty());
+    append(&partition, &[1; 20_000]);
+    propose(&partition);
+    run_except(&mut server, is_write);
+    assert_eq!(partition.durable_mark(), partition.log_mark());
+}
+
+#[test]
+fn a_late_checkpoint_lifts_the_bound_before_writers_pause() {
+    let options = Options { checkpoint_bytes: 256 << 10, ..Options::new("/store".into(), 1) };
+    let mut server = Server::with(options, 1);
+    let partition = server.create(A);
+    server.publish(&partition, b"body");
+    let mut stuck = Vec::new();
+    while is_bounded(&server) {
+        append(&partition, &[1; 20_000]);
+        let index = propose(&partition);
+        stuck.extend(run_except(&mut server, |queue| queue == Queue::Long));
+        partition.commit(index);
+        assert_eq!(server.store(A).health(), Health::Ok);
+    }
+    resume(&mut server, stuck);
+    assert!(is_bounded(&server));
+}
+
+#[test]
+fn a_consumer_bounds_background_work_if_it_waits_for_the_wal() {
+    for (is_replicated, is_confirmed) in [(false, false), (false, true), (true, false)] {
+        let mut server = Server::with(Options::new("/store".into(), 1), 1);
+        let partition = server.create(A);
+        partition.set_replicated(is_replicated);
+        partition.extend(b"consumer", b"acknowledgement");
+        if is_confirmed {
+            partition.request_commit();
+        }
+        assert!(server.commit(&partition));
+        assert_eq!(is_bounded(&server), is_replicated || is_confirmed);
     }
 }

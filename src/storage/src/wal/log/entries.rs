@@ -21,7 +21,7 @@ use bytes::Bytes;
 
 use super::{Base, Log, LogTail, Shared, UNWRITTEN};
 use crate::error::{Error, Result};
-use crate::io::{File, Queue, Task};
+use crate::io::{Queue, Task};
 use crate::types::is_blocking;
 use crate::wal::Urgency;
 use crate::wal::block::Kind;
@@ -158,17 +158,14 @@ impl Log {
         }
         if is_blocking() {
             wal.io.count_blocking_read();
-            self.install(state, &wanted, plan.run(&wal.codec, File::read_into));
+            self.install(state, &wanted, plan.run(&wal.codec));
             return Ok(());
         }
         if wal.writer.borrow().has_failed {
             return Err(Pending::UNSPECIFIED);
         }
         let codec = wal.codec.clone();
-        let task = wal
-            .io
-            .for_partition(self.0.id)
-            .spawn(Queue::Short, move |_| plan.run(&codec, File::read_throttled));
+        let task = wal.io.for_partition(self.0.id).spawn(Queue::Short, move |_| plan.run(&codec));
         state.read = Some(Read { wanted, task });
         Err(Pending::UNSPECIFIED)
     }
