@@ -169,9 +169,9 @@ impl Durable {
     }
 
     /// Lifts the bound on background I/O while a checkpoint runs, and the shard is halfway from
-    /// starting a checkpoint to pausing its writers. Within the bound, 20,000 scattered pages of the
-    /// subject index take 12 s on a disk that responds in 10 ms. A pause for the rest of that time
-    /// would hurt publishers more than a full queue at the disk does.
+    /// starting a checkpoint to pausing its writers. Within the bound, 20,000 scattered pages of
+    /// the subject index take 12 s on a disk that responds in 10 ms. A pause for the rest of that
+    /// time would hurt publishers more than a full queue at the disk does.
     fn hurry_late_checkpoint(&mut self) {
         let is_late = self.failure.is_none()
             && self.checkpointer.is_running()

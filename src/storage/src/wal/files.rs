@@ -40,8 +40,8 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const READY_FILES: usize = 2;
 /// If a file fills within this time, the next files are larger.
 const GROWTH_PERIOD: Duration = Duration::from_secs(2);
-/// The mean block size below which blocks are *small*. They are then mostly padding, so a checkpoint
-/// has little to write, and starts early. How files are allocated does not depend on this.
+/// The mean block size below which blocks are *small*. They are then mostly padding, so a
+/// checkpoint has little to write, and starts early. How files are allocated does not depend on this.
 const SMALL_BLOCK_BYTES: u64 = 2 * PAGE as u64;
 /// Without a backlog, a new file is at most a quarter of what has been written since the last
 /// renewal.
