@@ -49,7 +49,8 @@ fn a_reader_gets_committed_messages_without_a_quorum_or_a_write() {
 #[test]
 fn a_successor_repeats_only_the_deliveries_that_had_no_occasion_to_be_recorded() {
     type Occasion = fn(&mut Server);
-    let cases: [(&str, Occasion, &[(u64, u32)]); 4] = [
+    type Deliveries = &'static [(u64, u32)];
+    let cases: [(&str, Occasion, Deliveries); 4] = [
         ("none", |server| server.advance(SECOND / 2), &[(1, 1), (2, 1)]),
         ("time", |server| server.advance(SECOND), &[]),
         ("another write", |server| drop(server.consumer("D", &json!({}))), &[]),

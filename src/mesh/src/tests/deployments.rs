@@ -4,6 +4,8 @@
 //! addresses from one small pool, and a pod's name resolves only while the pod runs. The `World`
 //! asserts that no server sends its CONNECT to the other deployment, so no route can join the two.
 
+#![expect(clippy::print_stdout, reason = "the test harness shows it after a failure")]
+
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::time::Duration;
@@ -185,7 +187,6 @@ fn run_two_deployments(seeds: Range<u64>) {
             let (routes, obstacle) = rng.choice(layouts()).unwrap();
             Deployment { size: rng.usize(3..=4), routes, obstacle, is_named: rng.u8(..4) > 0 }
         });
-        // The test harness shows this only if the test fails.
         println!("seed {seed}: {deployments:?}");
         let mut network = Network::new(seed, &deployments);
         network.start_stopped();

@@ -3,6 +3,8 @@
 //! The tables range from nothing to 8 times the reserve. Whatever their size, every change must
 //! commit, the tables must survive power failures, and removing the partitions must empty the disk.
 
+#![expect(clippy::unwrap_used, reason = "a panic fails the seed")]
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;

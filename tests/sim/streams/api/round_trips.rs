@@ -67,7 +67,7 @@ fn operations_wait_for_the_documented_round_trips_and_writes() {
                 let time = cluster.world.now() - began - network;
                 // Round to the nearest half, because the client reads only every 2 ms.
                 let halves = (time + DELAY / 4).as_millis() / (DELAY / 2).as_millis();
-                format!("{}{}", halves / 2, if halves % 2 == 0 { "" } else { ".5" })
+                format!("{}{}", halves / 2, if halves.is_multiple_of(2) { "" } else { ".5" })
             };
             let trips = [near, far].map(|login| count(login, DELAY, Duration::ZERO));
             let writes = count(far, Duration::ZERO, DELAY);
