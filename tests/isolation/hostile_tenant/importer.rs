@@ -7,7 +7,7 @@
 
 use ringmesh_base::api::{ENDPOINTS, Object, Operation, Scope};
 use ringmesh_test_support::client::new_inbox;
-use ringmesh_test_support::{Broker, Client, Cluster, eventually, files_containing};
+use ringmesh_test_support::{Broker, Client, Cluster, TIMEOUT, eventually, files_containing};
 use serde_json::{Value, json};
 
 /// The growth of a server's peak memory that an account with limits of 4 MB may cause.
@@ -107,8 +107,12 @@ fn exhaust(client: &mut Client, hoard: &[String], meanwhile: impl FnOnce()) -> u
             .for_each(|_| client.publish_with_reply(&format!("$JS.API.{pattern}"), "nobody", ""));
     }
     meanwhile();
-    // The requests that name no stream keep their order, so all lists have had their memory now.
-    client.js_ok("STREAM.LIST", "");
+    // The requests that name no stream keep their order, so this response shows that all lists have
+    // had their memory. It follows 32 complete lists of 8 MB, each of which may take a while.
+    let inbox = new_inbox();
+    let sid = client.subscribe(&inbox);
+    client.publish_with_reply("$JS.API.STREAM.LIST", &inbox, "");
+    assert!(client.message_within(sid, 5 * TIMEOUT).is_some(), "the lists do not end");
     let bytes = |name: &String| {
         client.js_ok(&format!("STREAM.INFO.{name}"), "")["state"]["bytes"].as_u64().unwrap()
     };
