@@ -12,7 +12,7 @@ use ringmesh_conn::route::{Redial, RouteEvent};
 use ringmesh_proto::route_info::SubjectRules;
 use ringmesh_transport::Mode;
 
-use super::gateways::RemoteGateways;
+use super::gateways::{RemoteGateway, RemoteGateways};
 use super::options::MeshOptions;
 use super::urls::ClientUrls;
 
@@ -171,8 +171,8 @@ pub enum Action {
     Gateway {
         /// The cluster.
         name: String,
-        /// The cluster's gateway URLs.
-        urls: Vec<String>,
+        /// Its addresses and servers.
+        gateway: RemoteGateway,
     },
     /// The JetStream servers of the cluster changed.
     JetStreamPeers(ringmesh_base::jetstream::Peers),

@@ -89,7 +89,7 @@ mod urls;
 mod tests;
 
 pub use event::{Action, Event, Lane, Registration};
-pub use gateways::RemoteGateways;
+pub use gateways::{RemoteGateway, RemoteGateways};
 pub use links::{LinkConn, LinkState, LinkStatus, ServerLink};
 pub use options::{MeshOptions, RouteAuth, RouteUrl};
 pub use state::Mesh;

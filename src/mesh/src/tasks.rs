@@ -15,6 +15,7 @@ use ringmesh_proto::route_info::MESSAGE_TRACES;
 use ringmesh_ring::Time;
 
 use super::event::{Action, Event, Lane, Registration};
+use super::gateways::RemoteGateway;
 use super::state::Mesh;
 use super::urls::ClientUrls;
 
@@ -43,7 +44,7 @@ pub enum Task {
     /// The cluster name changed.
     ClusterName(String),
     /// A peer gossiped a remote gateway: its name and URLs.
-    Gateway(String, Vec<String>),
+    Gateway(String, RemoteGateway),
     /// The JetStream servers of the cluster changed.
     JetStreamPeers(ringmesh_base::jetstream::Peers),
     /// A peer joined.
@@ -115,7 +116,7 @@ impl Action {
             }
             Self::ClientUrls(urls) => Some(Task::ClientUrls(urls)),
             Self::ClusterName(name) => Some(Task::ClusterName(name)),
-            Self::Gateway { name, urls } => Some(Task::Gateway(name, urls)),
+            Self::Gateway { name, gateway } => Some(Task::Gateway(name, gateway)),
             Self::JetStreamPeers(peers) => Some(Task::JetStreamPeers(peers)),
             Self::RemoteJoined { .. } => Some(Task::Joined),
             Self::RemoteLeft { id } => Some(Task::Left(id)),

@@ -272,13 +272,8 @@ impl RouteInfo {
     /// # Errors
     /// When it is not a JSON object, or a known key has the wrong type.
     pub fn parse(json: &[u8]) -> Result<Self, RouteInfoError> {
-        let of_gateways = [
-            "gateway_cmd_payload",
-            "gateway_nrp",
-            "gateway_iom",
-            "ringmesh_jetstream",
-            "ringmesh_servers",
-        ];
+        let of_gateways =
+            ["gateway_cmd_payload", "gateway_nrp", "gateway_iom", "ringmesh_jetstream"];
         let mut info: Self = parse_keys(json, |key| !of_gateways.contains(&key))?;
         info.lnocu |= info.ln;
         info.lnoc |= info.ln;

@@ -19,7 +19,7 @@ use ringmesh_auth::HashJob;
 use ringmesh_base::files;
 use ringmesh_base::ids::{ConnId, ShardId};
 use ringmesh_config::{Advertise, ClusterOptions, GatewayOptions, Options};
-use ringmesh_mesh::{Action, ClientUrls, Event, LinkState, Mesh, MeshOptions, Task};
+use ringmesh_mesh::{Action, ClientUrls, Event, LinkState, Mesh, MeshOptions, RemoteGateway, Task};
 use ringmesh_monitor::{Member, MemberState, MeshView, RouteRules};
 use ringmesh_proto::info::COMPATIBLE_VERSION;
 use ringmesh_proto::route_info;
@@ -68,7 +68,7 @@ pub(super) enum Outcome {
     /// The last connection to a server is gone.
     Left(String),
     /// A member gossiped a remote gateway's name and URLs.
-    Gateway(String, Vec<String>),
+    Gateway(String, RemoteGateway),
     /// The JetStream servers of the cluster changed.
     JetStreamPeers(ringmesh_base::jetstream::Peers),
 }
@@ -207,7 +207,7 @@ impl Cluster {
             }
             Task::Joined => Some(Outcome::Joined),
             Task::Left(id) => Some(Outcome::Left(id)),
-            Task::Gateway(name, urls) => Some(Outcome::Gateway(name, urls)),
+            Task::Gateway(name, gateway) => Some(Outcome::Gateway(name, gateway)),
             Task::JetStreamPeers(peers) => Some(Outcome::JetStreamPeers(peers)),
         }
     }

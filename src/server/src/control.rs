@@ -489,7 +489,7 @@ impl Control {
                 Outcome::Left(id) => {
                     self.step_events(Some(ringmesh_system_account::Event::Left { id }));
                 }
-                Outcome::Gateway(name, urls) => self.on_gateway_gossip(name, urls),
+                Outcome::Gateway(name, gateway) => self.on_gateway_gossip(name, gateway),
                 Outcome::JetStreamPeers(peers) => self.on_jetstream_peers(peers),
             }
         }

@@ -31,7 +31,7 @@ use ringmesh_conn::gateway::{
 };
 use ringmesh_conn::peer::{ExpectedServer, OutboundTls};
 use ringmesh_conn::route::RouteCommand;
-use ringmesh_mesh::{Event, RemoteGateways};
+use ringmesh_mesh::{Event, RemoteGateway, RemoteGateways};
 use ringmesh_proto::gateway_handshake::JetStreamRole;
 use ringmesh_proto::info::ServerInfo;
 use ringmesh_proto::route_info::{RouteConnect, RouteInfo};
@@ -102,8 +102,10 @@ enum UrlSource {
         /// when its connection closes.
         rounds: u32,
     },
-    /// A third party, which does not say who listens there.
+    /// A third party.
     Gossip {
+        /// The servers that the third party has named with the URL. nats-server names none.
+        servers: Arc<[String]>,
         /// The dials of the URL that have failed since.
         failures: u32,
     },
@@ -121,8 +123,8 @@ impl UrlSource {
                 ExpectedServer::Any
             }
             Self::Cluster { servers, .. } => servers.clone(),
-            Self::Gossip { failures } if *failures <= connect_retries => ExpectedServer::Any,
-            Self::Gossip { .. } => nobody(),
+            Self::Gossip { failures, .. } if *failures <= connect_retries => ExpectedServer::Any,
+            Self::Gossip { servers, .. } => ExpectedServer::OneOf(Arc::clone(servers)),
         }
     }
 }
@@ -150,13 +152,22 @@ impl Remote {
 
     /// The addresses to gossip. Others would take a discovered URL for current, so it is left out
     /// unless the cluster itself has advertised it, and has not been lost since.
-    fn gossip(&self) -> Vec<String> {
-        let current = self
-            .discovered
-            .iter()
-            .filter(|found| matches!(found.source, UrlSource::Cluster { rounds: 0, .. }))
-            .map(|found| &found.url);
-        self.configured.iter().chain(current).map(RouteUrl::address).collect()
+    ///
+    /// The servers' ids go with the addresses. Gossip is not repeated, so without the ids a member
+    /// whose first dial fails could never use the address again.
+    fn gossip(&self) -> RemoteGateway {
+        let mut urls: Vec<_> = self.configured.iter().map(RouteUrl::address).collect();
+        let mut ids: &[String] = &[];
+        for found in &self.discovered {
+            if let UrlSource::Cluster { servers, rounds: 0 } = &found.source {
+                urls.push(found.url.address());
+                // All of these URLs are from one advertisement, and so have the same servers.
+                if let ExpectedServer::OneOf(advertised) = servers {
+                    ids = advertised;
+                }
+            }
+        }
+        RemoteGateway { urls, servers: ids.to_vec() }
     }
 
     /// Which server may answer a dial of `url`.
@@ -191,7 +202,10 @@ impl Remote {
                 // While the cluster is connected, nothing is dialled. The gossip may be days old at
                 // the first dial, so that dial already counts as a retry.
                 let is_connected = matches!(self.outbound, Outbound::Registered { .. });
-                UrlSource::Gossip { failures: u32::from(is_connected) }
+                UrlSource::Gossip {
+                    servers: found.servers.as_slice().into(),
+                    failures: u32::from(is_connected),
+                }
             };
             // New gossip replaces older gossip, but not what the cluster itself has said.
             if let Some(known) = self.discovered.iter_mut().find(|known| known.url == url) {
@@ -214,7 +228,7 @@ impl Gateways {
     fn addresses(&self) -> RemoteGateways {
         let known = self.known.borrow();
         let all = known.iter().map(|(name, known)| (name.clone(), known.gossip()));
-        all.filter(|(_, urls)| !urls.is_empty()).collect()
+        all.filter(|(_, gateway)| !gateway.urls.is_empty()).collect()
     }
 
     /// The configured and discovered addresses of each known cluster, for monitoring.
@@ -244,7 +258,7 @@ impl Gateways {
         let mut known = self.known.borrow_mut();
         let Some(remote) = known.get_mut(name) else { return };
         for found in remote.discovered.iter_mut().filter(|found| found.url == *url) {
-            if let UrlSource::Gossip { failures } = &mut found.source {
+            if let UrlSource::Gossip { failures, .. } = &mut found.source {
                 *failures = failures.saturating_add(1);
             }
         }
@@ -397,9 +411,10 @@ impl Control {
                 // it can connect to them too.
                 let id = &self.info().server_id;
                 let mut bytes = Vec::new();
-                for (other, urls) in self.gateways.addresses() {
+                for (other, RemoteGateway { urls, servers }) in self.gateways.addresses() {
                     if other != name {
-                        RouteInfo::gateway_gossip(id, &other, urls).encode(&mut bytes);
+                        let gossip = RouteInfo::gateway_gossip(id, &other, urls);
+                        RouteInfo { ringmesh_servers: servers, ..gossip }.encode(&mut bytes);
                     }
                 }
                 let send = RouteCommand::Send { token: conn.token, bytes };
@@ -424,8 +439,9 @@ impl Control {
     }
 
     /// Handles the URLs of a cluster that a member of this cluster has gossiped.
-    pub(super) fn on_gateway_gossip(self: &Rc<Self>, name: String, urls: Vec<String>) {
-        self.on_gateway_urls(&GatewayUrls { name, urls, servers: Vec::new(), is_complete: false });
+    pub(super) fn on_gateway_gossip(self: &Rc<Self>, name: String, gateway: RemoteGateway) {
+        let RemoteGateway { urls, servers } = gateway;
+        self.on_gateway_urls(&GatewayUrls { name, urls, servers, is_complete: false });
     }
 
     /// Handles all or some URLs of a cluster, and connects to it if it is new.

@@ -168,6 +168,26 @@ fn a_discovered_url_leads_only_to_the_servers_that_were_advertised() {
     greet(&discovered, &INFO.replace("NX", "NY")).await_text("CONNECT");
 }
 
+#[test]
+fn a_gossiped_url_leads_to_the_gossiped_servers_after_a_failed_dial() {
+    let [configured, gossiped] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let _site = site_beside(Kind::DEFAULT, &configured);
+    let at = gossiped.local_addr().unwrap();
+    let gossip = format!(r#""gateway_cmd":1,"gateway_urls":["{at}"],"ringmesh_servers":["NY"]"#);
+    let mut peer = accept(&configured);
+    peer.send(format!("INFO {{\"server_id\":\"NX\",\"gateway\":\"X\",{gossip}}}\r\n"));
+    peer.drain();
+    drop(peer);
+    let greet = |listener: &TcpListener, id: &str| {
+        let mut peer = Client::new(listener.accept().unwrap().0);
+        peer.send(format!("INFO {}\r\n", INFO.replace("NX", id)));
+        peer
+    };
+    assert_eq!(greet(&gossiped, "NZ").read_to_end(), "");
+    greet(&configured, "NX").await_text("CONNECT");
+    greet(&gossiped, "NY").await_text("CONNECT");
+}
+
 fn reply_subject_gets_a_gateway_prefix(kind: Kind) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let site = site_beside(kind, &listener);

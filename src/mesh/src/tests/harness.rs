@@ -88,7 +88,9 @@ pub(super) fn summary(action: &Action) -> String {
         Action::Dial { address, .. } => format!("dial {address}"),
         Action::CheckPassword { .. } => "check".to_owned(),
         Action::JetStreamPeers(peers) => format!("{peers:?}"),
-        Action::Gateway { name, urls } => format!("gateway {name} at {urls:?}"),
+        Action::Gateway { name, gateway } => {
+            format!("gateway {name} at {:?} of {:?}", gateway.urls, gateway.servers)
+        }
         Action::Send { bytes, .. } => {
             let text = std::str::from_utf8(bytes).unwrap();
             let (verb, rest) = text.split_once(' ').unwrap();

@@ -14,7 +14,10 @@ use ringmesh_transport::Mode;
 
 use super::harness::*;
 use crate::accounts::PEER_PINNED_MAX;
-use crate::{Action, ClientUrls, Event, Lane, MeshOptions, RemoteGateways, RouteAuth, RouteUrl};
+use crate::{
+    Action, ClientUrls, Event, Lane, MeshOptions, RemoteGateway, RemoteGateways, RouteAuth,
+    RouteUrl,
+};
 
 #[test]
 fn pool_index_matches_nats_server() {
@@ -725,9 +728,15 @@ fn gateways_are_gossiped() {
     let urls = vec!["10.0.0.9:7222".to_owned()];
     let gateway = "B".to_owned();
     let gateway_urls = urls.clone();
-    let announced = RouteInfo { gateway, gateway_urls, gateway_cmd: 1, ..info("GWNX") };
-    assert_eq!(summaries(&harness.info(conn, &announced)), ["gateway B at [\"10.0.0.9:7222\"]"]);
-    let known: RemoteGateways = [("B".to_owned(), urls)].into();
+    let servers = vec!["NB".to_owned()];
+    let ringmesh_servers = servers.clone();
+    let announced =
+        RouteInfo { gateway, gateway_urls, ringmesh_servers, gateway_cmd: 1, ..info("GWNX") };
+    assert_eq!(
+        summaries(&harness.info(conn, &announced)),
+        [r#"gateway B at ["10.0.0.9:7222"] of ["NB"]"#]
+    );
+    let known: RemoteGateways = [("B".to_owned(), RemoteGateway { urls, servers })].into();
     assert_eq!(summaries(&harness.handle(Event::Gateways(known.clone()))).len(), 1);
     assert!(harness.handle(Event::Gateways(known)).is_empty(), "it is already known");
     let (conn, _) = harness.accept(2);
