@@ -74,7 +74,14 @@ impl Mesh {
         let mut listed = BTreeSet::new();
         for (entry, ids) in entries() {
             for id in ids.iter().filter(|id| is_member(id)) {
-                listed.insert(id);
+                // A member that can only dial out may list itself by its private address, while the
+                // others list its public address. Its own entry then explains none of theirs.
+                let is_listed = |(reporter, entries): (&String, &RouteEntries)| {
+                    reporter != id && entries.contains_key(entry)
+                };
+                if !listed.contains(id) && self.reports().any(is_listed) {
+                    listed.insert(id);
+                }
                 if !is_loopback(entry) {
                     accounted.insert(entry.as_str());
                 }

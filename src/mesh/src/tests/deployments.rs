@@ -339,6 +339,13 @@ fn servers_on_one_host_are_told_apart_by_their_ports() {
 }
 
 #[test]
+fn a_member_that_cannot_be_dialled_may_list_itself_under_another_entry() {
+    let own = &["127.0.0.1:6001", "127.0.0.1:6002", "127.0.0.1:6003"][..];
+    let public = &[own[0], own[1], "127.0.1.1:6003"][..];
+    assert_eq!(count_absent(&[(own[0], public), (own[1], public), (own[2], own)], &[]), [0; 3]);
+}
+
+#[test]
 fn a_listed_server_that_has_not_started_is_always_awaited() {
     run_with_a_missing_server(0);
 }
