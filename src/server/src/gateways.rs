@@ -8,13 +8,13 @@
 //! connection to a Ringmesh server does not close at the first fault, because it can resume on a
 //! new socket. If the link stays silent, the task looks for another server of the cluster.
 //!
-//! A Ringmesh cluster advertises the ids of its servers with their URLs. Beyond `connect_retries`,
-//! no other server is accepted at a discovered IP address, because addresses change hands.
+//! Addresses change hands, so [`KnownServers`] decides which server may answer at a discovered IP
+//! address.
 //!
 //! The module also tells JetStream which remote clusters are connected. A server with an empty
 //! store must not found a new JetStream cluster while an absent cluster may have the streams.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -29,7 +29,7 @@ use ringmesh_config::{GatewayOptions, Options, RouteUrl, TlsOptions};
 use ringmesh_conn::gateway::{
     GatewayEvent, GatewayRules, GatewayUrls, RemoteCluster, StreamHost, open_clusters,
 };
-use ringmesh_conn::peer::{ExpectedServer, OutboundTls};
+use ringmesh_conn::peer::{ExpectedServer, KnownServers, OutboundTls};
 use ringmesh_conn::route::RouteCommand;
 use ringmesh_mesh::{Event, RemoteGateway, RemoteGateways};
 use ringmesh_proto::gateway_handshake::JetStreamRole;
@@ -79,6 +79,8 @@ struct Remote {
     configured: Vec<RouteUrl>,
     /// URLs discovered by gossip.
     discovered: Vec<DiscoveredUrl>,
+    /// The servers that the cluster itself has named.
+    servers: KnownServers,
     reports: mpsc::UnboundedSender<GatewayEvent>,
     outbound: Outbound,
     /// The last report. It outlasts the connection, or an outage of one JetStream would send its
@@ -90,48 +92,19 @@ struct Remote {
 struct DiscoveredUrl {
     url: RouteUrl,
     source: UrlSource,
+    /// How often the URL has been dialled since its source named it.
+    dials: u32,
 }
 
-/// Who has named a discovered URL, and how old that information is.
+/// Who has named a discovered URL.
+#[derive(PartialEq, Eq)]
 enum UrlSource {
     /// The cluster itself.
-    Cluster {
-        /// The servers that the cluster has advertised with its URLs.
-        servers: ExpectedServer,
-        /// The rounds of dials that have ended since. A round ends when all URLs have failed, or
-        /// when its connection closes.
-        rounds: u32,
-    },
-    /// A third party.
-    Gossip {
-        /// The servers that the third party has named with the URL. nats-server names none.
-        servers: Arc<[String]>,
-        /// The dials of the URL that have failed since.
-        failures: u32,
-    },
-}
-
-impl UrlSource {
-    /// Which server may answer at an IP address from this source.
-    fn expected(&self, connect_retries: u32) -> ExpectedServer {
-        match self {
-            // The first round ends with the loss of the connection, and the second is not yet a
-            // retry.
-            Self::Cluster { rounds, .. }
-                if connect_retries > 0 && rounds.saturating_sub(1) <= connect_retries =>
-            {
-                ExpectedServer::Any
-            }
-            Self::Cluster { servers, .. } => servers.clone(),
-            Self::Gossip { failures, .. } if *failures <= connect_retries => ExpectedServer::Any,
-            Self::Gossip { servers, .. } => ExpectedServer::OneOf(Arc::clone(servers)),
-        }
-    }
-}
-
-/// Admits no server.
-fn nobody() -> ExpectedServer {
-    ExpectedServer::OneOf(Arc::from(Vec::<String>::new()))
+    Cluster,
+    /// The cluster itself, but we have lost it or failed to reach it since.
+    LostCluster,
+    /// A third party, with the servers that it knows there. nats-server names none.
+    Gossip(KnownServers),
 }
 
 /// The state of the outbound connection to a cluster.
@@ -153,31 +126,38 @@ impl Remote {
     /// The addresses to gossip. Others would take a discovered URL for current, so it is left out
     /// unless the cluster itself has advertised it, and has not been lost since.
     ///
-    /// The servers' ids go with the addresses. Gossip is not repeated, so without the ids a member
+    /// The servers' ids go with the addresses. Gossip is not periodic, so without the ids a member
     /// whose first dial fails could never use the address again.
     fn gossip(&self) -> RemoteGateway {
-        let mut urls: Vec<_> = self.configured.iter().map(RouteUrl::address).collect();
-        let mut ids: &[String] = &[];
-        for found in &self.discovered {
-            if let UrlSource::Cluster { servers, rounds: 0 } = &found.source {
-                urls.push(found.url.address());
-                // All of these URLs are from one advertisement, and so have the same servers.
-                if let ExpectedServer::OneOf(advertised) = servers {
-                    ids = advertised;
-                }
-            }
-        }
-        RemoteGateway { urls, servers: ids.to_vec() }
+        let current = || self.discovered.iter().filter(|found| found.source == UrlSource::Cluster);
+        let urls = self.configured.iter().chain(current().map(|found| &found.url));
+        let servers = if current().next().is_some() { self.servers.ids() } else { &[] };
+        RemoteGateway { urls: urls.map(RouteUrl::address).collect(), servers: servers.to_vec() }
     }
 
-    /// Which server may answer a dial of `url`.
-    fn expected_at(&self, url: &RouteUrl, connect_retries: u32) -> ExpectedServer {
+    /// Records a dial of `url`, and returns which server may answer it.
+    fn begin_dial(&mut self, url: &RouteUrl, connect_retries: u32) -> ExpectedServer {
         if self.configured.contains(url) || has_host_name(url) {
             return ExpectedServer::Any;
         }
         // The cluster may have withdrawn the URL since this round of dials began.
-        let found = self.discovered.iter().find(|found| found.url == *url);
-        found.map_or_else(nobody, |found| found.source.expected(connect_retries))
+        let Some(found) = self.discovered.iter_mut().find(|found| found.url == *url) else {
+            return ExpectedServer::OneOf(Arc::default());
+        };
+        let mut servers = self.servers.clone();
+        if let UrlSource::Gossip(gossiped) = &found.source {
+            servers.update(gossiped.clone());
+        }
+        let expected = servers.expected(found.dials, connect_retries);
+        found.dials = found.dials.saturating_add(1);
+        expected
+    }
+
+    /// Takes back the count of the last dial of `url`.
+    fn discount_dial(&mut self, url: &RouteUrl) {
+        for found in self.discovered.iter_mut().filter(|found| found.url == *url) {
+            found.dials = found.dials.saturating_sub(1);
+        }
     }
 
     /// Adds discovered URLs, or replaces them if the list is complete. Returns whether the URLs or
@@ -187,8 +167,8 @@ impl Remote {
         let gossip_before = self.gossip();
         if found.is_complete {
             self.discovered.clear();
+            self.servers.update(found.servers.clone());
         }
-        let servers = ExpectedServer::advertised(found.servers.clone());
         for address in &found.urls {
             // Discovered URLs inherit the configured credentials.
             let url = match self.configured.first() {
@@ -196,27 +176,29 @@ impl Remote {
                 None => RouteUrl::of_address(address),
             };
             let Some(url) = url else { continue };
-            let source = if found.is_complete {
-                UrlSource::Cluster { servers: servers.clone(), rounds: 0 }
+            let named = if found.is_complete {
+                DiscoveredUrl { url, source: UrlSource::Cluster, dials: 0 }
             } else {
                 // While the cluster is connected, nothing is dialled. The gossip may be days old at
                 // the first dial, so that dial already counts as a retry.
-                let is_connected = matches!(self.outbound, Outbound::Registered { .. });
-                UrlSource::Gossip {
-                    servers: found.servers.as_slice().into(),
-                    failures: u32::from(is_connected),
-                }
+                let dials = u32::from(matches!(self.outbound, Outbound::Registered { .. }));
+                DiscoveredUrl { url, source: UrlSource::Gossip(found.servers.clone()), dials }
             };
-            // New gossip replaces older gossip, but not what the cluster itself has said.
-            if let Some(known) = self.discovered.iter_mut().find(|known| known.url == url) {
-                if matches!(known.source, UrlSource::Gossip { .. }) {
-                    known.source = source;
+            if let Some(known) = self.discovered.iter_mut().find(|known| known.url == named.url) {
+                let is_newer = match known.source {
+                    UrlSource::Cluster => false,
+                    // Only a server that has not lost the cluster gossips ids.
+                    UrlSource::LostCluster => !found.servers.ids().is_empty(),
+                    UrlSource::Gossip(_) => true,
+                };
+                if is_newer {
+                    *known = named;
                 }
                 continue;
             }
-            let is_new = self.urls().all(|known| known.address() != url.address());
+            let is_new = self.urls().all(|known| known.address() != named.url.address());
             if is_new && self.discovered.len() < URLS_MAX {
-                self.discovered.push(DiscoveredUrl { url, source });
+                self.discovered.push(named);
             }
         }
         self.urls().ne(urls_before.iter()) || self.gossip() != gossip_before
@@ -242,26 +224,20 @@ impl Gateways {
         self.known.borrow().get(name).into_iter().flat_map(Remote::urls).cloned().collect()
     }
 
-    /// Records the end of a round of dials.
+    /// Records the end of a round of dials: all URLs have failed, or the connection has closed.
     fn on_round_ended(&self, name: &str) {
-        let mut known = self.known.borrow_mut();
-        let Some(remote) = known.get_mut(name) else { return };
-        for found in &mut remote.discovered {
-            if let UrlSource::Cluster { rounds, .. } = &mut found.source {
-                *rounds = rounds.saturating_add(1);
+        for found in &mut self.of_dialler(name).discovered {
+            if found.source == UrlSource::Cluster {
+                found.source = UrlSource::LostCluster;
             }
         }
     }
 
-    /// Records that a dial of `url` has failed.
-    fn on_dial_failed(&self, name: &str, url: &RouteUrl) {
-        let mut known = self.known.borrow_mut();
-        let Some(remote) = known.get_mut(name) else { return };
-        for found in remote.discovered.iter_mut().filter(|found| found.url == *url) {
-            if let UrlSource::Gossip { failures, .. } = &mut found.source {
-                *failures = failures.saturating_add(1);
-            }
-        }
+    /// The cluster of a running [`Dialler`].
+    fn of_dialler(&self, name: &str) -> RefMut<'_, Remote> {
+        RefMut::map(self.known.borrow_mut(), |known| {
+            known.get_mut(name).expect("only its dialler removes a cluster, and then it ends")
+        })
     }
 
     /// Whether another implicit gateway may be added.
@@ -306,6 +282,7 @@ impl Control {
         let mut known = Remote {
             configured,
             discovered: Vec::new(),
+            servers: KnownServers::default(),
             reports,
             outbound: Outbound::Closed,
             stream_host: None,
@@ -441,6 +418,7 @@ impl Control {
     /// Handles the URLs of a cluster that a member of this cluster has gossiped.
     pub(super) fn on_gateway_gossip(self: &Rc<Self>, name: String, gateway: RemoteGateway) {
         let RemoteGateway { urls, servers } = gateway;
+        let servers = KnownServers::Partial(servers.into());
         self.on_gateway_urls(&GatewayUrls { name, urls, servers, is_complete: false });
     }
 
@@ -506,7 +484,7 @@ impl Control {
         RemoteCluster {
             name: name.to_owned(),
             url: url.address(),
-            expected: self.gateways.known.borrow()[name].expected_at(url, retries),
+            expected: self.gateways.of_dialler(name).begin_dial(url, retries),
             is_configured,
             connect: RouteConnect {
                 user,
@@ -615,15 +593,16 @@ impl Dialler {
                 Some(GatewayEvent::OutboundClosed {
                     reason: CloseReason::UnexpectedServer,
                     ..
-                }) => "the cluster has not advertised the server at this address".to_owned(),
+                }) => "the server there is not known as a member of that cluster".to_owned(),
                 Some(GatewayEvent::OutboundClosed { reason, .. }) => {
-                    self.tls_names.on_closed(url, &urls, reason);
+                    if self.tls_names.on_closed(url, &urls, reason) {
+                        self.control.gateways.of_dialler(&self.name).discount_dial(url);
+                    }
                     self.closed_url = Some(url.address());
                     return true;
                 }
                 _ => return true,
             };
-            self.control.gateways.on_dial_failed(&self.name, url);
             if is_reported {
                 tracing::error!("Error connecting to {what}: {error}");
             } else {

@@ -5,8 +5,8 @@
 //! waits and tries the next URL. For a Unix socket or a proxy, the task connects by itself, and
 //! hands the connection to the shard.
 //!
-//! A hub advertises the URLs of its cluster, and each list replaces the previous list. A Ringmesh
-//! hub also says which servers listen there, and no other server is accepted at an IP address.
+//! A hub advertises the URLs of its cluster, and each list replaces the previous list.
+//! [`KnownServers`] decides which server may answer at such a URL.
 //!
 //! A connection to a Ringmesh hub has a resumable session. If the link stays silent, the task tries
 //! the other URLs meanwhile.
@@ -28,8 +28,8 @@ use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ShardId;
 use ringmesh_base::report::ReportRequest;
 use ringmesh_config::{LeafProxy, LeafRemote, Options, RemoteCredentials, RouteUrl};
-use ringmesh_conn::leaf::{Hub, HubEvent};
-use ringmesh_conn::peer::{ExpectedServer, OutboundTls};
+use ringmesh_conn::leaf::{Hub, HubEvent, HubUrls};
+use ringmesh_conn::peer::{ExpectedServer, KnownServers, OutboundTls};
 use ringmesh_monitor::Source as _;
 use ringmesh_proto::hub_handshake::HubConnect;
 use ringmesh_proto::leaf_handshake::ExtensionRequest;
@@ -50,6 +50,8 @@ use super::tls_names::TlsNames;
 const JITTER_MAX: Duration = Duration::from_secs(1);
 /// Maximum URLs per remote, including discovered ones. Any one of them suffices to reach the hub.
 const URLS_MAX: usize = 128;
+/// Unlike routes and gateways, a remote has no option `connect_retries`.
+const CONNECT_RETRIES: u32 = 0;
 
 /// The connection tasks of the configured remotes.
 #[derive(Default)]
@@ -121,7 +123,8 @@ impl Task {
             has_logged_hint: false,
             dials: 0,
             urls,
-            servers: ExpectedServer::Any,
+            servers: KnownServers::default(),
+            discovered_dials: BTreeMap::new(),
             tls_names: TlsNames::default(),
             random,
             events,
@@ -145,7 +148,9 @@ struct Dialler {
     /// The configured and discovered URLs, rotated after each attempt.
     urls: Vec<RouteUrl>,
     /// The servers that listened at the discovered URLs when the hub advertised them.
-    servers: ExpectedServer,
+    servers: KnownServers,
+    /// How often each of those addresses has been dialled since.
+    discovered_dials: BTreeMap<String, u32>,
     tls_names: TlsNames,
     random: fastrand::Rng,
     events: mpsc::UnboundedReceiver<HubEvent>,
@@ -182,8 +187,20 @@ impl Dialler {
         self.remote.reconnect.min(JITTER_MAX).mul_f64(self.random.f64())
     }
 
+    /// Records a dial of `url`, and returns which server may answer it.
+    fn begin_dial(&mut self, url: &RouteUrl) -> ExpectedServer {
+        if self.remote.urls.contains(url) || has_host_name(url) {
+            return ExpectedServer::Any;
+        }
+        let dials = self.discovered_dials.entry(url.address()).or_default();
+        let expected = self.servers.expected(*dials, CONNECT_RETRIES);
+        *dials = dials.saturating_add(1);
+        expected
+    }
+
     /// Has the shard connect to `url`. `resumes` is the link that is silent, if any.
     async fn dial(&mut self, url: &RouteUrl, resumes: Option<Token>) -> Result<Arc<Hub>, String> {
+        let expected = self.begin_dial(url);
         let is_direct = !url.is_unix() && self.remote.proxy.is_none();
         let address = if is_direct { Some(resolve(url, &mut self.random).await?) } else { None };
         let shown = address
@@ -192,7 +209,7 @@ impl Dialler {
         let at = url.address();
         tracing::debug!("Trying to connect as leafnode to remote server on {at:?}{shown}");
         Lookups::load_missing(&self.control, &self.remote.account).await;
-        let hub = Arc::new(self.hub(url)?);
+        let hub = Arc::new(self.hub(url, expected)?);
         self.dials += 1;
         let command = match address {
             Some(address) => {
@@ -223,8 +240,8 @@ impl Dialler {
                 }
             };
             match event {
-                HubEvent::Failover { event, urls, servers } => {
-                    self.learn(url, &urls, servers);
+                HubEvent::Failover { event, advertised } => {
+                    self.learn(url, advertised);
                     failover.on_event(event);
                 }
                 // The handshake is complete. `shares_domain` says that the hub has bound us to its
@@ -250,15 +267,19 @@ impl Dialler {
                 // Only a discovered URL expects certain servers, so the configured URLs remain.
                 HubEvent::Ended { reason: CloseReason::UnexpectedServer, .. } => {
                     tracing::info!(
-                        "Forgetting the discovered leafnode URL {at:?}: its server has restarted, \
-                         or another server has taken the address"
+                        "Forgetting the discovered leafnode URL {at:?}: the server there is not \
+                         known as a member of the hub's cluster"
                     );
                     self.urls.retain(|other| other != url);
                     return Ok(Duration::ZERO);
                 }
-                HubEvent::Ended { reason, reconnect_delay, urls, servers } => {
-                    self.tls_names.on_closed(url, &self.urls, reason);
-                    self.learn(url, &urls, servers);
+                HubEvent::Ended { reason, reconnect_delay, advertised } => {
+                    if self.tls_names.on_closed(url, &self.urls, reason)
+                        && let Some(dials) = self.discovered_dials.get_mut(&at)
+                    {
+                        *dials = dials.saturating_sub(1);
+                    }
+                    self.learn(url, advertised);
                     // If another hub has answered during the fault, dial that hub next.
                     let is_found = |other: &RouteUrl| Some(&*other.address()) == failover.found();
                     if let Some(position) = self.urls.iter().position(is_found) {
@@ -361,7 +382,7 @@ impl Dialler {
     }
 
     /// The parameters of an outbound connection, including its CONNECT.
-    fn hub(&self, url: &RouteUrl) -> Result<Hub, String> {
+    fn hub(&self, url: &RouteUrl, expected: ExpectedServer) -> Result<Hub, String> {
         let options = self.control.options();
         let derived = self.control.derived();
         let info = self.control.info();
@@ -383,11 +404,7 @@ impl Dialler {
         Ok(Hub {
             index: self.index,
             url: url.address(),
-            expected: if self.remote.urls.contains(url) || has_host_name(url) {
-                ExpectedServer::Any
-            } else {
-                self.servers.clone()
-            },
+            expected,
             account: account
                 .ok_or_else(|| format!("there is no account {}", self.remote.account))?,
             connect: HubConnect {
@@ -448,18 +465,20 @@ impl Dialler {
         }
     }
 
-    /// Replaces the discovered URLs, which inherit the credentials of `from`. `discovered` is empty
-    /// if the connection has ended before the hub advertised any.
-    fn learn(&mut self, from: &RouteUrl, discovered: &[String], servers: ExpectedServer) {
+    /// Replaces the discovered URLs, which inherit the credentials of `from`.
+    fn learn(&mut self, from: &RouteUrl, advertised: Option<HubUrls>) {
+        // The connection may have ended before the hub advertised any.
+        let Some(HubUrls { urls: discovered, servers }) = advertised else { return };
         // The credentials of a Unix socket's URL were not meant to cross a network.
-        if self.remote.ignores_discovered || from.is_unix() || discovered.is_empty() {
+        if self.remote.ignores_discovered || from.is_unix() {
             return;
         }
         let discovered: Vec<_> = discovered.iter().filter_map(|address| from.at(address)).collect();
         let is_current =
             |url: &RouteUrl| discovered.iter().any(|new| new.address() == url.address());
         self.urls.retain(|url| self.remote.urls.contains(url) || is_current(url));
-        self.servers = servers;
+        self.servers.update(servers);
+        self.discovered_dials.clear();
         for url in discovered {
             let is_known = self.urls.iter().any(|derived| derived.address() == url.address());
             if !is_known && self.urls.len() < URLS_MAX {

@@ -31,11 +31,19 @@ impl TlsNames {
         named.unwrap_or(url).host.clone()
     }
 
-    /// Handles the end of a connection to `url`.
-    pub(super) fn on_closed(&mut self, url: &RouteUrl, urls: &[RouteUrl], reason: CloseReason) {
-        if reason == CloseReason::TlsHandshakeFailure && !self.literal.remove(&url.address()) {
-            self.literal.retain(|address| urls.iter().any(|known| known.address() == *address));
-            self.literal.insert(url.address());
+    /// Handles the end of a connection to `url`. Returns whether the next attempt verifies the
+    /// address instead. The two attempts then count as one dial, or else a server whose certificate
+    /// lists only its address could never be introduced by a first dial.
+    pub(super) fn on_closed(
+        &mut self,
+        url: &RouteUrl,
+        urls: &[RouteUrl],
+        reason: CloseReason,
+    ) -> bool {
+        if reason != CloseReason::TlsHandshakeFailure || self.literal.remove(&url.address()) {
+            return false;
         }
+        self.literal.retain(|address| urls.iter().any(|known| known.address() == *address));
+        self.literal.insert(url.address())
     }
 }

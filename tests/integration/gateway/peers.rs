@@ -168,6 +168,25 @@ fn a_discovered_url_leads_only_to_the_servers_that_were_advertised() {
     greet(&discovered, &INFO.replace("NX", "NY")).await_text("CONNECT");
 }
 
+/// A nats-server advertises its cluster's URLs, but no ids.
+#[test]
+fn a_url_without_ids_introduces_a_server_only_at_its_first_dial() {
+    let [configured, discovered] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let _site = site_beside(Kind::DEFAULT, &configured);
+    let urls = format!(r#","gateway_urls":["{}"]}}"#, discovered.local_addr().unwrap());
+    let greet = |listener: &TcpListener, id: &str, end: &str| {
+        let mut peer = Client::new(listener.accept().unwrap().0);
+        peer.send(format!("INFO {}\r\n", INFO.replace("NX", id).replace('}', end)));
+        peer
+    };
+    greet(&configured, "NX", &urls).await_text("PING\r\n");
+    greet(&discovered, "NY", "}").await_text("PING\r\n");
+    greet(&configured, "NX", "}").await_text("PING\r\n");
+    assert_eq!(greet(&discovered, "NZ", &urls).read_to_end(), "", "a stranger");
+    greet(&configured, "NX", "}").await_text("PING\r\n");
+    greet(&discovered, "NX", "}").await_text("CONNECT");
+}
+
 #[test]
 fn a_gossiped_url_leads_to_the_gossiped_servers_after_a_failed_dial() {
     let [configured, gossiped] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());

@@ -93,6 +93,39 @@ fn a_discovered_url_gets_credentials_only_while_its_server_is_advertised() {
     assert!(discovered.accept().is_err());
 }
 
+/// A nats-server advertises its cluster's URLs, but no ids.
+#[test]
+fn a_url_without_ids_introduces_a_hub_only_at_its_first_dial() {
+    let [configured, discovered] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let [first, second] = [&configured, &discovered].map(|listener| listener.local_addr().unwrap());
+    let _leaf = Broker::new(&format!(
+        "leafnodes {{ reconnect: \"10ms\", remotes: [{{url: \"nats://u:secret@{first}\", \
+         first_info_timeout: \"1m\"}}] }}"
+    ));
+    let greet = |listener: &TcpListener, id: &str| {
+        let mut hub = Client::new(listener.accept().unwrap().0);
+        let info = serde_json::json!({
+            "server_id": id, "client_id": 1, "info_on_connect": true,
+            "leafnode_urls": [second.to_string()],
+        });
+        hub.send(format!("INFO {info}\r\n"));
+        hub
+    };
+    let fail_both = || {
+        for listener in [&discovered, &configured] {
+            drop(listener.accept().unwrap());
+        }
+    };
+    greet(&configured, "NX").await_text("secret");
+    greet(&discovered, "NY").await_text("secret");
+    greet(&configured, "NX").await_text("secret");
+    fail_both();
+    greet(&discovered, "NY").await_text("secret");
+    greet(&configured, "NX").await_text("secret");
+    fail_both();
+    assert_eq!(greet(&discovered, "NZ").read_to_end(), "", "a stranger");
+}
+
 #[test]
 fn a_discovered_host_name_leads_to_a_hub_that_has_restarted() {
     let [configured, discovered] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());

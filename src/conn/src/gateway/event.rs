@@ -10,6 +10,8 @@ use ringmesh_proto::gateway_handshake::GOSSIP;
 use ringmesh_proto::route_info::RouteInfo;
 use ringmesh_routing::mailbox::Inbound;
 
+use crate::peer::KnownServers;
+
 /// The maximum number of URLs accepted from one INFO. Any one of them suffices to reach the
 /// cluster.
 const URLS_MAX: usize = 64;
@@ -78,8 +80,8 @@ pub struct GatewayUrls {
     pub name: String,
     /// The addresses of its gateway listeners.
     pub urls: Vec<String>,
-    /// The ids of the servers that listen there; empty if the peer has not said.
-    pub servers: Vec<String>,
+    /// The servers that listen there.
+    pub servers: KnownServers,
     /// The list is complete: it comes from a member of that cluster, not from gossip.
     pub is_complete: bool,
 }
@@ -87,7 +89,7 @@ pub struct GatewayUrls {
 impl GatewayUrls {
     /// The bytes that this event counts for in the control plane's queue.
     pub fn size(&self) -> usize {
-        self.urls.iter().chain(&self.servers).map(String::len).sum::<usize>() + TEXT_MAX
+        self.urls.iter().chain(self.servers.ids()).map(String::len).sum::<usize>() + TEXT_MAX
     }
 
     /// The usable URLs of an INFO, if it has any.
@@ -96,10 +98,16 @@ impl GatewayUrls {
             gateway: name,
             gateway_urls: mut urls,
             gateway_cmd,
-            ringmesh_servers: servers,
+            server_id,
+            ringmesh_servers,
             ..
         } = info;
         let is_complete = gateway_cmd != GOSSIP;
+        let servers = if is_complete {
+            KnownServers::advertised(&server_id, ringmesh_servers)
+        } else {
+            KnownServers::Partial(ringmesh_servers.into())
+        };
         urls.retain(|url| is_usable(url));
         urls.truncate(URLS_MAX);
         (is_usable(&name) && !urls.is_empty()).then_some(Self { name, urls, servers, is_complete })

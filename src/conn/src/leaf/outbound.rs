@@ -40,7 +40,7 @@ use super::permissions::{
 };
 use super::registry::lock;
 use super::view::View;
-use crate::peer::ExpectedServer;
+use crate::peer::KnownServers;
 use crate::{Disconnect, HandshakeProgress, Session};
 
 /// What a hub's `-ERR` means. The protocol has no codes, so the text decides.
@@ -95,10 +95,8 @@ pub enum HubEvent {
     Failover {
         /// What has happened.
         event: crate::peer::FailoverEvent,
-        /// The leaf node URLs that the hub advertised.
-        urls: Vec<String>,
-        /// The servers that listen at those URLs.
-        servers: ExpectedServer,
+        /// `None` if the hub has advertised no URLs.
+        advertised: Option<HubUrls>,
     },
     /// The connection closed.
     Ended {
@@ -106,11 +104,18 @@ pub enum HubEvent {
         reason: CloseReason,
         /// Overrides the configured reconnect delay.
         reconnect_delay: Option<Duration>,
-        /// The leaf node URLs that the hub advertised.
-        urls: Vec<String>,
-        /// The servers that listen at those URLs.
-        servers: ExpectedServer,
+        /// `None` if the hub has advertised no URLs.
+        advertised: Option<HubUrls>,
     },
+}
+
+/// Where a hub's cluster accepts leaf nodes, as the hub last advertised it.
+#[derive(Clone, Debug)]
+pub struct HubUrls {
+    /// The addresses, as `host:port`; at least one.
+    pub urls: Vec<String>,
+    /// The servers that listen there.
+    pub servers: KnownServers,
 }
 
 /// The timeout for the hub's response to CONNECT.
@@ -136,9 +141,7 @@ pub struct Outbound {
     request: Option<Request>,
     /// The hub's server id; empty until the handshake is complete.
     hub_id: String,
-    urls: Vec<String>,
-    /// The servers that listen at `urls`.
-    servers: ExpectedServer,
+    advertised: Option<HubUrls>,
 }
 
 enum Phase {
@@ -181,8 +184,7 @@ impl Outbound {
             request: None,
             hub_id: String::new(),
             reconnect_delay: None,
-            urls: Vec::new(),
-            servers: ExpectedServer::Any,
+            advertised: None,
         }
     }
 
@@ -207,10 +209,7 @@ impl Outbound {
 
     /// The index of the remote, and the message that tells the control plane of `event`.
     pub fn report(&self, event: crate::peer::FailoverEvent) -> (usize, HubEvent) {
-        (
-            self.hub.index,
-            HubEvent::Failover { event, urls: self.urls.clone(), servers: self.servers.clone() },
-        )
+        (self.hub.index, HubEvent::Failover { event, advertised: self.advertised.clone() })
     }
 
     pub(super) fn index(&self) -> usize {
@@ -347,8 +346,10 @@ impl Outbound {
         // precedes TLS, which an attacker could have forged.
         let requires_tls = self.hub.tls.is_required || (info.tls_required && !is_websocket);
         if !urls.is_empty() && (self.has_tls || !requires_tls) {
-            self.urls = urls.iter().take(URLS_MAX).cloned().collect();
-            self.servers = ExpectedServer::advertised(info.ringmesh_servers.clone());
+            self.advertised = Some(HubUrls {
+                urls: urls.iter().take(URLS_MAX).cloned().collect(),
+                servers: KnownServers::advertised(&info.server_id, info.ringmesh_servers.clone()),
+            });
         }
     }
 
@@ -535,8 +536,8 @@ impl Outbound {
 
     /// The index of the remote, and the event that tells the control plane how to reconnect.
     pub(super) fn on_closed(self, reason: CloseReason) -> (usize, HubEvent) {
-        let Self { hub, reconnect_delay, urls, servers, .. } = self;
-        (hub.index, HubEvent::Ended { reason, reconnect_delay, urls, servers })
+        let Self { hub, reconnect_delay, advertised, .. } = self;
+        (hub.index, HubEvent::Ended { reason, reconnect_delay, advertised })
     }
 }
 

@@ -21,7 +21,7 @@ pub use interest::{
     InterestSource, InterestTables, LOOP_PREFIX, SYNC_BATCH_SIZE, SyncBatch, SyncCursor,
     accounts_to_reserve, weight_of,
 };
-pub use options::{ExpectedServer, OutboundTls};
+pub use options::{ExpectedServer, KnownServers, OutboundTls};
 
 /// The hash of a cluster name or server id in a gateway reply prefix.
 pub fn name_hash(name: &str) -> String {

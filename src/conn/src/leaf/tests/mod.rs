@@ -307,7 +307,8 @@ impl Endpoint {
     fn finish(&mut self) -> (Option<u64>, Vec<String>) {
         let reason = CloseReason::ClientClosed;
         match self.leafs.on_closing(self.conn, &self.session, &self.server.registry, reason) {
-            Some((4, HubEvent::Ended { reconnect_delay, urls, .. })) => {
+            Some((4, HubEvent::Ended { reconnect_delay, advertised, .. })) => {
+                let urls = advertised.map_or_else(Vec::new, |advertised| advertised.urls);
                 (reconnect_delay.map(|delay| delay.as_secs()), urls)
             }
             other => panic!("unexpected event {other:?}"),
