@@ -21,7 +21,7 @@ pub type RemoteGateways = BTreeMap<String, RemoteGateway>;
 pub struct RemoteGateway {
     /// The cluster's gateway addresses, as `host:port`.
     pub urls: Vec<String>,
-    /// The ids of the servers that listen there; empty if the cluster has not advertised them.
+    /// The ids of servers that listen there; empty unless the sender is in touch with the cluster.
     pub servers: Vec<String>,
 }
 
@@ -38,7 +38,7 @@ impl Mesh {
         }
     }
 
-    /// Sends all known gateways to a new peer.
+    /// Sends all known gateways to a peer.
     pub(super) fn gossip_gateways(&self, conn: ConnId, step: &mut Step<'_>) {
         for (name, gateway) in &self.gateways {
             self.gossip_gateway(conn, name, gateway, step);

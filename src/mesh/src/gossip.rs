@@ -83,15 +83,16 @@ impl Mesh {
         }
     }
 
-    /// Announces again to the peer `id` the servers that have joined since a lost route to that
-    /// peer was last known to work. The first announcements may have been written to that dead
-    /// route.
+    /// Announces again to the peer `id` the gateways, and the servers that have joined since a lost
+    /// route to that peer was last known to work. The first announcements may have been written to
+    /// that dead route.
     pub(super) fn resend_gossip(&mut self, id: &str, step: &mut Step<'_>) {
         let Some(remote) = self.remotes.get(id) else { return };
         let (Some(via), Some((since, _))) = (remote.first_pooled(), remote.unconfirmed_gossip)
         else {
             return;
         };
+        self.gossip_gateways(via, step);
         for (other, remote) in &self.remotes {
             if other != id && remote.joined > since {
                 step.gossip(via, &remote.info, GOSSIP_DISABLED);

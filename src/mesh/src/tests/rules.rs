@@ -746,6 +746,17 @@ fn gateways_are_gossiped() {
 }
 
 #[test]
+fn gateways_are_gossiped_again_when_their_route_is_lost() {
+    let mut harness = Harness::new(options());
+    let lost = harness.joined(1, &info("NX"));
+    harness.joined(1, &RouteInfo { route_pool_idx: 1, ..info("NX") });
+    let gateway = RemoteGateway { urls: vec!["10.0.0.9:7222".to_owned()], servers: Vec::new() };
+    harness.handle(Event::Gateways([("B".to_owned(), gateway)].into()));
+    let out = summaries(&harness.handle(RouteEvent::Closed { conn: lost, reason: R::ReadError }));
+    assert!(out.contains(&format!("INFO GW{US}")), "{out:?}");
+}
+
+#[test]
 fn adopting_a_cluster_name_closes_other_routes() {
     let mut harness = Harness::new(MeshOptions { cluster: None, ..options() });
     let name = harness.mesh.cluster_name().to_owned();
