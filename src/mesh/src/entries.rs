@@ -66,10 +66,7 @@ impl Mesh {
     pub(super) fn census(&self) -> Census<'_> {
         let own_id = &self.options.server_id;
         let is_member = |id: &str| id == own_id || self.remotes.contains_key(id);
-        let entries = || {
-            let all = self.reports().flat_map(|(_, entries)| entries);
-            all.filter(|(entry, _)| *entry != UNREACHABLE)
-        };
+        let entries = || self.reports().flat_map(|(_, entries)| &entries.servers);
         let mut accounted = BTreeSet::new();
         let mut listed = BTreeSet::new();
         for (entry, ids) in entries() {
@@ -77,7 +74,7 @@ impl Mesh {
                 // A member that can only dial out may list itself by its private address, while the
                 // others list its public address. Its own entry then explains none of theirs.
                 let is_listed = |(reporter, entries): (&String, &RouteEntries)| {
-                    reporter != id && entries.contains_key(entry)
+                    reporter != id && entries.servers.contains_key(entry)
                 };
                 if !listed.contains(id) && self.reports().any(is_listed) {
                     listed.insert(id);
@@ -104,10 +101,15 @@ impl Mesh {
             && self.remotes.values().all(|remote| remote.entries.is_some());
         let is_unreachable = |id: &&String| {
             let mut others = self.reports().filter(|(reporter, _)| reporter != id);
-            others.all(|(_, entries)| entries.get(UNREACHABLE).is_some_and(|ids| ids.contains(*id)))
+            others.all(|(_, entries)| entries.unreachable.contains(*id))
         };
         let has_stand_ins = is_match && unlisted.iter().all(is_unreachable);
-        let own = self.entries.current.iter().filter(|(_, ids)| ids.iter().any(|id| is_member(id)));
+        let own = self
+            .entries
+            .current
+            .servers
+            .iter()
+            .filter(|(_, ids)| ids.iter().any(|id| is_member(id)));
         accounted.extend(own.map(|(entry, _)| entry.as_str()));
         Census {
             accounted,
@@ -129,7 +131,8 @@ impl Mesh {
         let mut probes = BTreeSet::new();
         let mut unreachable = BTreeSet::new();
         // Usually every entry has led to a server, and the census is not worth building.
-        let is_open = self.reports().any(|(_, entries)| entries.values().any(BTreeSet::is_empty));
+        let is_open =
+            self.reports().any(|(_, entries)| entries.servers.values().any(BTreeSet::is_empty));
         let candidates = if is_open { self.census().candidates } else { Vec::new() };
         for (id, remote) in candidates.into_iter().filter_map(|id| self.remotes.get_key_value(id)) {
             // The state of the link is known once the peer has accepted our credentials.
@@ -182,12 +185,9 @@ impl Mesh {
 
     /// Brings this server's entries up to date, and sends them to the peers that lack them.
     pub(super) fn update_entries(&mut self, step: &mut Step<'_>) {
-        let current = self.own_entries();
+        let current = RouteEntries { servers: self.own_entries(), unreachable: BTreeSet::new() };
         let before = std::mem::replace(&mut self.entries.current, current);
-        let unreachable = self.probe(step.now);
-        if !unreachable.is_empty() {
-            self.entries.current.insert(UNREACHABLE.to_owned(), unreachable);
-        }
+        self.entries.current.unreachable = self.probe(step.now);
         if self.entries.current != before {
             self.remotes.values_mut().for_each(|remote| remote.has_our_entries = false);
         }
@@ -212,7 +212,7 @@ impl Mesh {
         }
     }
 
-    fn own_entries(&self) -> RouteEntries {
+    fn own_entries(&self) -> BTreeMap<String, BTreeSet<String>> {
         let own_id = &self.options.server_id;
         let (host, port) = self.options.advertised();
         let advertised = Endpoint::new(host, port);
@@ -257,10 +257,6 @@ impl Remote {
 fn is_loopback(entry: &str) -> bool {
     Endpoint::parse(entry).is_some_and(|entry| entry.is_loopback())
 }
-
-/// The key under which a server reports, among its entries, the peers that its probes have missed.
-/// It has no port, so no entry has this key.
-const UNREACHABLE: &str = "unreachable";
 
 /// How long changes are collected. When 40 servers start together, each reaches 39 entries within a
 /// moment, and would otherwise send 39 lists to every peer.

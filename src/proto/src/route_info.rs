@@ -162,9 +162,15 @@ pub struct RouteInfo {
     pub ringmesh: Option<Ringmesh>,
 }
 
-/// The `host:port` of each URL in a server's `routes`, with the ids of the servers to which it has
-/// led. The key `unreachable` has the ids of the peers that the server has dialled in vain.
-pub type RouteEntries = BTreeMap<String, BTreeSet<String>>;
+/// What a server has found by dialling its `routes`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RouteEntries {
+    /// The `host:port` of each URL, with the ids of the servers to which it has led.
+    pub servers: BTreeMap<String, BTreeSet<String>>,
+    /// The ids of the peers to which no URL has led, and which the server has dialled in vain.
+    pub unreachable: BTreeSet<String>,
+}
 
 /// Ringmesh's extension of the route INFO.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
