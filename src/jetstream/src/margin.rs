@@ -8,20 +8,27 @@
 //! Three limits keep those writes from using up the margin. Stream and consumer definitions may
 //! grow by 64 KiB in all, and an account pauses whenever it has 128 KiB of uncommitted changes.
 //! Once unacknowledged messages have taken their part of the margin, the disk is *tight*, and each
-//! consumer keeps to the default `max_ack_pending`, or to the pending messages that it has by then.
-//! A lower limit would stop a worker that acknowledges in batches, and with it the draining.
+//! consumer keeps to a [`PendingLimit`].
 
 use std::cell::Cell;
+use std::rc::Rc;
 
 use ringmesh_storage::Health;
 
 use super::error::{ApiError, STORAGE_MAX};
+use super::ledger::replicas;
 use super::stream::log::MessageLog;
 
 /// How much the definitions of a shard may grow while its disk is full, in bytes.
 const GROWTH_BYTES_MAX: usize = 64 << 10;
 /// On a full disk, an account pauses once it has this many bytes of uncommitted changes.
 const UNCOMMITTED_BYTES_MAX: usize = 128 << 10;
+/// On a tight disk, a consumer may grow to this many pending messages, which is the default
+/// `max_ack_pending`.
+const CONSUMER_PENDING_MAX: usize = 1000;
+/// No consumer grows once those of its shard have this many. Their stored form takes about 160 kB,
+/// so two copies and a rewrite fit into the 512 KiB that a shard has left when the disk gets tight.
+const SHARD_PENDING_MAX: usize = 16_000;
 
 /// What has been taken from the margin of a shard's disk.
 #[derive(Debug, Default)]
@@ -32,6 +39,60 @@ pub(crate) struct Margin {
     /// See [`Store::is_tight`](ringmesh_storage::Store::is_tight).
     pub(crate) is_tight: bool,
     growth_bytes: Cell<usize>,
+    /// The sum of [`PendingLimit::counted`] over the shard's consumers.
+    pending: Rc<Cell<usize>>,
+}
+
+/// Limits the pending messages of a consumer while its disk is tight.
+///
+/// A consumer with 20,000 jobs in progress may go on replacing them, because its state does not
+/// grow that way. An idle consumer may grow to 1,000, or else a worker that acknowledges in batches
+/// could not drain the disk. But workers often stop acknowledging when a disk is full, and 500 of
+/// them would take the space that a deletion needs. So the shard's consumers also share a limit.
+///
+/// A message that reaches `max_deliver` stays in the consumer's state, so it keeps its place.
+#[derive(Debug)]
+pub(crate) struct PendingLimit {
+    /// What the consumer had when the disk became tight.
+    before: Unacked,
+    /// The stream's replicas. Each of them also stores the consumers of the others' leaders.
+    replicas: usize,
+    /// The consumer's part of `of_shard`.
+    counted: usize,
+    of_shard: Rc<Cell<usize>>,
+}
+
+/// The numbers of a consumer's unacknowledged messages.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Unacked {
+    pub(crate) pending: usize,
+    pub(crate) exhausted: usize,
+}
+
+impl PendingLimit {
+    /// Records what the consumer has now.
+    pub(crate) fn count(&mut self, now: Unacked) {
+        let counted = self.held(now).min(CONSUMER_PENDING_MAX) * self.replicas;
+        self.of_shard.set(self.of_shard.get() + counted - self.counted);
+        self.counted = counted;
+    }
+
+    /// Whether the consumer may have another pending message.
+    pub(crate) fn has_room(&self, now: Unacked) -> bool {
+        let held = self.held(now);
+        held < self.before.pending.max(1)
+            || (held < CONSUMER_PENDING_MAX && self.of_shard.get() < SHARD_PENDING_MAX)
+    }
+
+    const fn held(&self, now: Unacked) -> usize {
+        now.pending + now.exhausted.saturating_sub(self.before.exhausted)
+    }
+}
+
+impl Drop for PendingLimit {
+    fn drop(&mut self) {
+        self.of_shard.set(self.of_shard.get() - self.counted);
+    }
 }
 
 impl Margin {
@@ -45,6 +106,18 @@ impl Margin {
     pub(crate) fn is_tight_for(&self, log: &MessageLog) -> bool {
         (self.is_tight || (log.commits.is_full && log.config.num_replicas > 1))
             && log.messages.is_durable()
+    }
+
+    /// The limit for a consumer of `log` that has just found its disk tight.
+    pub(crate) fn limit_pending(&self, log: &MessageLog, now: Unacked) -> PendingLimit {
+        let mut limit = PendingLimit {
+            before: now,
+            replicas: replicas(&log.config).max(1),
+            counted: 0,
+            of_shard: Rc::clone(&self.pending),
+        };
+        limit.count(now);
+        limit
     }
 
     /// Whether an account that has `uncommitted_bytes` must wait before it makes another change.

@@ -127,7 +127,9 @@ impl Consumer {
         if has_failed && self.persistence.is_some() {
             self.state.cancel_redeliveries();
         }
-        self.state.set_disk_tight(self.persistence.is_some() && core.margin.is_tight_for(log));
+        if self.persistence.is_some() {
+            self.state.follow_margin(&core.margin, log);
+        }
         let mut acked = Vec::new();
         // `is_leaving` means that another replica is about to take over, and should deliver
         // instead.

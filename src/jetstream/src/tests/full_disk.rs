@@ -54,8 +54,8 @@ fn consumers_grow_only_a_little_on_a_full_disk() {
     server.call("CONSUMER.CREATE.S.B", &request);
 }
 
-#[test]
-fn consumers_keep_to_the_default_max_ack_pending_while_the_disk_is_tight() {
+/// A server with 1,600 small messages, and little left of its margin.
+fn tight_server() -> Server {
     let mut server = Server::new(&json!({}));
     for _ in 0..16 {
         for _ in 0..100 {
@@ -66,6 +66,44 @@ fn consumers_keep_to_the_default_max_ack_pending_while_the_disk_is_tight() {
     let mut server = fill(server);
     server.process.ring.disk().set_free_space(Some(400 << 10));
     run(&mut server, 500);
+    server
+}
+
+#[test]
+fn workers_that_never_acknowledge_leave_the_space_for_a_purge() {
+    let mut server = tight_server();
+    let mut delivered = 0;
+    for number in 0..40 {
+        let config = json!({"deliver_subject": "in.push", "ack_policy": "explicit"});
+        server.consumer(&format!("W{number}"), &config);
+        run(&mut server, 100);
+        delivered += server.take_deliveries("in.push").len();
+    }
+    assert_eq!(delivered, 16 * 1000 + 24, "the later consumers get one message each");
+    server.call("CONSUMER.DELETE.S.W0", &Value::Null);
+    run(&mut server, 2000);
+    assert_eq!(server.take_deliveries("in.push").len(), 1000 - 24, "they share what W0 had");
+    purge_and_recover(&mut server);
+}
+
+#[test]
+fn exhausted_messages_keep_their_places_while_the_disk_is_tight() {
+    let mut server = tight_server();
+    let config = json!({
+        "deliver_subject": "in.push", "ack_policy": "explicit",
+        "max_deliver": 1, "ack_wait": 100_000_000,
+    });
+    server.consumer("D", &config);
+    run(&mut server, 2000);
+    assert_eq!(server.take_deliveries("in.push").len(), 1000);
+    server.process.ring.disk().set_free_space(None);
+    run(&mut server, 2000);
+    assert!(server.take_deliveries("in.push").len() >= 600);
+}
+
+#[test]
+fn consumers_keep_to_the_default_max_ack_pending_while_the_disk_is_tight() {
+    let mut server = tight_server();
     let config = json!({"deliver_subject": "in.push", "ack_policy": "all", "max_ack_pending": -1});
     server.consumer("D", &config);
     run(&mut server, 500);

@@ -38,14 +38,16 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::checkpoint::Progress;
 use self::dense_map::{DenseMap, DenseSet};
 use super::SequencePair;
-use super::config::{AckPolicy, ConsumerConfig, MAX_ACK_PENDING};
+use super::config::{AckPolicy, ConsumerConfig};
 use super::cursor::Cursor;
 use super::dead_letter::{DeadLetters, Failure};
 use super::keys::Keys;
 use super::options::Options;
 use super::start_list::StartList;
 use crate::json::Stamp;
+use crate::margin::{Margin, PendingLimit, Unacked};
 use crate::quotas::{Permit, Resource, STORED_COPIES};
+use crate::stream::log::MessageLog;
 use crate::time::{past_time_at, span, unix_nanos};
 
 /// How many of a consumer's messages one step of a task handles. It is above the default of
@@ -89,9 +91,8 @@ pub(crate) struct AckState {
     dirty: Option<Vec<u64>>,
     /// Charges the memory of the unacknowledged messages to the account.
     permit: Permit,
-    /// The most pending messages while the state is stored on a disk that is
-    /// [tight](crate::margin::Margin::is_tight_for).
-    tight_disk_limit: Option<usize>,
+    /// Set while the state is stored on a disk that is [tight](Margin::is_tight_for).
+    tight_disk_limit: Option<PendingLimit>,
 }
 
 /// The part of a consumer's configuration that governs its [`AckState`].
@@ -419,6 +420,14 @@ impl AckState {
     fn charge(&mut self) {
         let counts = self.deliveries.len() * DELIVERY_COUNT_BYTES;
         self.permit.resize(self.pending.len() * PENDING_BYTES + counts);
+        let unacked = self.unacked_counts();
+        if let Some(limit) = &mut self.tight_disk_limit {
+            limit.count(unacked);
+        }
+    }
+
+    const fn unacked_counts(&self) -> Unacked {
+        Unacked { pending: self.pending.len(), exhausted: self.exhausted.len() }
     }
 
     /// Removes a message from the start list. Returns whether it was there.
@@ -748,19 +757,21 @@ impl AckState {
 
     /// Whether another pending message would take disk space that removals need.
     pub(super) fn lacks_disk_space(&self) -> bool {
-        self.tight_disk_limit.is_some_and(|limit| self.pending.len() >= limit)
+        self.tight_disk_limit.as_ref().is_some_and(|limit| !limit.has_room(self.unacked_counts()))
     }
 
     pub(super) const fn is_disk_tight(&self) -> bool {
         self.tight_disk_limit.is_some()
     }
 
-    /// A consumer with 20,000 jobs in progress when the disk becomes tight may go on replacing
-    /// them, because its state does not grow that way.
-    pub(super) fn set_disk_tight(&mut self, is_tight: bool) {
-        let default = usize::try_from(MAX_ACK_PENDING).expect("the default is positive");
-        let limit = self.tight_disk_limit.unwrap_or_else(|| self.pending.len().max(default));
-        self.tight_disk_limit = is_tight.then_some(limit);
+    /// Begins or ends the limit on pending messages, according to the disks of `log`.
+    pub(super) fn follow_margin(&mut self, margin: &Margin, log: &MessageLog) {
+        if margin.is_tight_for(log) {
+            let unacked = self.unacked_counts();
+            self.tight_disk_limit.get_or_insert_with(|| margin.limit_pending(log, unacked));
+        } else {
+            self.tight_disk_limit = None;
+        }
     }
 
     pub(super) fn is_at_max_ack_pending(&self) -> bool {
