@@ -46,7 +46,9 @@ const SMALL_BLOCK_BYTES: u64 = 2 * PAGE as u64;
 /// Without a backlog, a new file is at most a quarter of what has been written since the last
 /// renewal.
 ///
-/// The files that are ready when a burst ends were prepared in vain, so they should be small.
+/// The files that are ready when a burst ends were prepared in vain, so they should be small. But a
+/// file takes about eight writes besides its zeros, so a lone publisher of 200 kB outruns small
+/// files. Once the WAL has waited for a file, a new file may be as large as all that was written.
 const BURST_DIVISOR: u64 = 4;
 /// The size of a direct write of zeros. It keeps up with a lone publisher of the largest messages
 /// that give the WAL no backlog.
@@ -104,6 +106,8 @@ pub(super) struct Files {
     syncs_blocks: bool,
     /// Whether the last file was filled with small blocks, and each of them was synced.
     pub(super) has_small_blocks: bool,
+    /// Whether the WAL has waited for a file since the last renewal, although it had no backlog.
+    has_waited: bool,
     rotated_at: Time,
     /// The bytes of the files that were filled since the last renewal.
     filled_bytes: u64,
@@ -248,6 +252,7 @@ impl Files {
             has_backlog: Arc::default(),
             syncs_blocks: options.sync_interval.is_none(),
             has_small_blocks: false,
+            has_waited: false,
             rotated_at: Time::ZERO,
             filled_bytes: 0,
             retry_at: None,
@@ -293,6 +298,7 @@ impl Files {
                 (self.retry_at.is_some() && !self.ready.is_empty() && blocks > 0).then_some(0)
             })
         else {
+            self.has_waited |= !self.is_renewing() && !self.has_backlog.load(Ordering::Relaxed);
             return false;
         };
         let now = self.io.now();
@@ -306,7 +312,8 @@ impl Files {
             self.has_small_blocks = self.syncs_blocks && block_bytes < SMALL_BLOCK_BYTES;
             self.filled_bytes += filled;
             let size = if is_fast { self.size * 4 } else { self.size / 2 };
-            let limit = if had_backlog { size } else { self.filled_bytes / BURST_DIVISOR };
+            let divisor = if self.has_waited { 1 } else { BURST_DIVISOR };
+            let limit = if had_backlog { size } else { self.filled_bytes / divisor };
             self.size = size.min(limit).clamp(self.size_min, self.size_max);
             self.needs_zeros = self.syncs_blocks && !had_backlog;
         }
@@ -323,6 +330,7 @@ impl Files {
         self.needs_zeros = self.syncs_blocks;
         self.has_backlog.store(false, Ordering::Relaxed);
         self.filled_bytes = 0;
+        self.has_waited = false;
         let pool = std::mem::take(&mut self.pool);
         self.remove(pool);
     }
