@@ -209,6 +209,9 @@ impl Groups {
         let previous = mem::replace(&mut self.shard.health, health);
         if health != previous {
             self.shard.links.set_condition(health, self.shard.is_leaving);
+            for group in mem::take(&mut self.shard.held_receivers) {
+                self.activate(group);
+            }
             // The disk has become full, stalled or failed, or has recovered from that. Its state
             // decides whether a leader hands over to another replica, so hibernating leaders must
             // notice too.

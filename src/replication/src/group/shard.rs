@@ -44,6 +44,8 @@ pub(super) struct Shard {
     pub(super) repairs: Meter,
     /// Leaders that hold entries back until a link or a follower's disk has caught up.
     pub(super) throttled: BTreeSet<GroupId>,
+    /// Followers that hold chunks back until this shard's disk has caught up.
+    pub(super) held_receivers: BTreeSet<GroupId>,
     /// Groups that wait for `snapshots` or `catchup` to fall below its limit.
     pub(super) queued_snapshots: BTreeSet<GroupId>,
 }
@@ -69,6 +71,7 @@ impl Shard {
             snapshots: Meter::default(),
             repairs: Meter::default(),
             throttled: BTreeSet::new(),
+            held_receivers: BTreeSet::new(),
             queued_snapshots: BTreeSet::new(),
         }
     }

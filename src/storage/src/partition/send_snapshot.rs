@@ -49,6 +49,8 @@ pub struct SnapshotSender {
     /// The committed table and the last key that was sent, until the whole table has been sent.
     table: Option<(TableCopy, Option<Key>)>,
     spans: VecDeque<Span>,
+    /// See [`SnapshotSender::limit_to_removals`].
+    has_only_removals: bool,
     has_ended: bool,
     /// Records that are not in a block yet.
     encoded: Vec<u8>,
@@ -124,6 +126,7 @@ impl Partition {
             losses: state.losses(),
             table: request.is_snapshot.then(|| (state.table.copy_committed(&state.signals), None)),
             spans: plan(&request, mark.last_seq),
+            has_only_removals: false,
             has_ended: false,
             encoded,
             previous,
@@ -163,6 +166,16 @@ impl SnapshotSender {
     /// The data that replication has attached to the partition, as of [`index`](Self::index).
     pub fn annotation(&self) -> Annotation {
         self.header.annotation.clone()
+    }
+
+    /// Leaves out the table and all messages, for a receiver whose disk is full. The receiver drops
+    /// the messages that have been removed here, but does not complete the snapshot. Call this
+    /// before the first `poll`.
+    pub fn limit_to_removals(&mut self) {
+        assert!(self.header.is_snapshot && self.chunk_number == 0, "a snapshot that has not begun");
+        self.table = None;
+        self.spans.retain(|span| !span.with_messages);
+        self.has_only_removals = true;
     }
 
     /// The next chunk, of about `max_bytes` at most; a larger message spans chunks. A chunk is
@@ -225,7 +238,9 @@ impl SnapshotSender {
                     self.spans.pop_front();
                 }
             } else {
-                self.push(&Record::End(state.removals_index()));
+                if !self.has_only_removals {
+                    self.push(&Record::End(state.removals_index()));
+                }
                 self.has_ended = true;
                 break;
             }

@@ -586,6 +586,21 @@ impl Consensus {
         }
     }
 
+    /// Offers a snapshot to a follower that could catch up from the log.
+    ///
+    /// Departure: edits the progress, as the library does when a follower asks for a snapshot.
+    /// Safety argument: a leader may offer its applied state at any time.
+    pub(super) fn offer_snapshot(&mut self, id: u64) {
+        let applied = self.log().applied();
+        let progress = self.node.raft.mut_prs().get_mut(id).expect("the follower is a member");
+        progress.become_probe();
+        progress.pending_request_snapshot = applied;
+        self.send_entries(id);
+        // If the library has made no offer, a request that stayed would block all appends.
+        let progress = self.node.raft.mut_prs().get_mut(id).expect("the follower is a member");
+        progress.pending_request_snapshot = 0;
+    }
+
     /// Raises a leader's commit index to an index that a follower in its term knows to be
     /// committed. Otherwise a new leader could be stuck: the follower accepts no snapshot below
     /// that index, and if the quorum needs this follower, the leader cannot commit anything until

@@ -54,6 +54,12 @@ pub(super) struct Leadership {
     was_full: bool,
     /// The number of members, including the leader, that have acknowledged an entry in this term.
     heard: usize,
+    /// [`Replica::removed_count`] at the last tick.
+    removed_count: u64,
+    /// A follower that has the log up to this index has all removals up to the last tick.
+    removals_index: u64,
+    /// The followers that [missed removals](Replica::misses_removals) at the last check.
+    missing_removals: Vec<u64>,
 }
 
 /// A leadership transfer in progress. The leader lets its pending writes commit and stops serving,
@@ -181,6 +187,42 @@ impl Replica {
         }
     }
 
+    /// Whether a follower's snapshots have only removals, because its disk is full and the group
+    /// can commit without it.
+    ///
+    /// Such a follower gets no entries. Without those snapshots it would never learn of a purge,
+    /// and its disk would stay full for ever.
+    pub(super) fn takes_only_removals(&self, follower: &Member, shard: &Shard) -> bool {
+        let peer = self.peer(follower, shard);
+        peer.health == DiskHealth::Full
+            && !peer.is_down
+            && !self.is_watched
+            && self
+                .membership
+                .has_quorum(|member| member != follower && self.can_acknowledge(member, shard))
+    }
+
+    /// Whether a member takes entries now.
+    pub(super) fn can_acknowledge(&self, member: &Member, shard: &Shard) -> bool {
+        let is_paused =
+            self.progress(member).is_none_or(|progress| progress.flow == Flow::Snapshot);
+        member.replica.0 == self.id() || !(is_paused || self.is_absent(member, shard))
+    }
+
+    /// How many sequences have no message any more. This grows with each removal.
+    pub(super) fn removed_count(&self) -> u64 {
+        let totals = self.partition.totals();
+        totals.last_seq.saturating_sub(totals.messages)
+    }
+
+    /// Whether a follower with a full disk gets no entries, and may lack some with removals.
+    fn misses_removals(&self, member: &Member, shard: &Shard) -> bool {
+        let index = self.consensus.log().applied().min(self.leadership.removals_index);
+        self.is_absent(member, shard)
+            && self.takes_only_removals(member, shard)
+            && self.progress(member).is_some_and(|progress| progress.matched < index)
+    }
+
     fn has_unstalled_quorum(&self, shard: &Shard) -> bool {
         self.membership.has_quorum(|member| {
             let peer = self.peer(member, shard);
@@ -243,7 +285,12 @@ impl Replica {
         let commit = self.committed();
         let last_index = self.last_index();
         let reaches_quorum = self.reaches_quorum(shard);
+        let removed_count = self.removed_count();
         let state = &mut self.leadership;
+        if std::mem::replace(&mut state.removed_count, removed_count) != removed_count {
+            // The changes of this turn are not in the log yet.
+            state.removals_index = last_index + 1;
+        }
         state.ticks = state.ticks.wrapping_add(1);
         state.idle_ticks = state.idle_ticks.saturating_add(1);
         state.isolated_ticks = if reaches_quorum { 0 } else { state.isolated_ticks + 1 };
@@ -292,6 +339,22 @@ impl Replica {
             for id in offered.map(|member| member.replica.0).collect::<Vec<_>>() {
                 self.consensus.end_snapshot(id, false);
             }
+            self.offer_removals(shard);
+        }
+    }
+
+    /// Offers a snapshot to the followers that have missed removals since the last check. A replica
+    /// with a partial snapshot is of no use for a recovery, so a disk that is full only for a moment
+    /// gets no offer, and neither does a follower that lacks only messages.
+    fn offer_removals(&mut self, shard: &Shard) {
+        let missing = self.others().filter(|member| {
+            self.misses_removals(member, shard)
+                && self.outgoing.iter().all(|transfer| transfer.to != **member)
+        });
+        let missing: Vec<_> = missing.map(|member| member.replica.0).collect();
+        let before = std::mem::replace(&mut self.leadership.missing_removals, missing.clone());
+        for id in missing.into_iter().filter(|id| before.contains(id)) {
+            self.consensus.offer_snapshot(id);
         }
     }
 
@@ -302,7 +365,7 @@ impl Replica {
         let needs_nothing = |member: &Member| {
             let progress = self.progress(member);
             progress.is_some_and(|progress| progress.matched == last && progress.committed == last)
-                || self.is_absent(member, shard)
+                || (self.is_absent(member, shard) && !self.misses_removals(member, shard))
         };
         self.applied == last
             && self.leadership.leader_transfer.is_none()

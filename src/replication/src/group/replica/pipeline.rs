@@ -386,7 +386,7 @@ impl Replica {
         // after the transfer, so the higher limit stays until the cache has drained.
         let total = shard.cache.total();
         let limit = shard.limits.cache_bytes;
-        let is_raised = self.outgoing.iter().any(|transfer| !transfer.is_repair)
+        let is_raised = self.outgoing.iter().any(super::Outgoing::is_whole_snapshot)
             || (self.leadership.is_cache_raised && total > limit);
         self.leadership.is_cache_raised = is_raised;
         let limit = if is_raised { limit * SNAPSHOT_CACHE_FACTOR } else { limit };

@@ -31,7 +31,7 @@ use crate::group::history;
 use crate::group::membership::Membership;
 use crate::group::shard::Shard;
 use crate::group::wire::{Body, INDEX_MAX, Source, Transfer};
-use crate::group::{Event, Failure, Member};
+use crate::group::{DiskHealth, Event, Failure, Member};
 
 pub(super) struct Incoming {
     from: Member,
@@ -43,6 +43,8 @@ pub(super) struct Incoming {
     installed_chunks: u64,
     ticks: u32,
     silent_ticks: u32,
+    /// The disk has had space at some time during the transfer.
+    had_space: bool,
 }
 
 enum Stage {
@@ -59,7 +61,17 @@ enum Stage {
 impl Incoming {
     const fn new(from: Member, id: u64, is_repair: bool, stage: Stage) -> Self {
         let chunks = VecDeque::new();
-        Self { from, id, is_repair, stage, chunks, installed_chunks: 0, ticks: 0, silent_ticks: 0 }
+        Self {
+            from,
+            id,
+            is_repair,
+            stage,
+            chunks,
+            installed_chunks: 0,
+            ticks: 0,
+            silent_ticks: 0,
+            had_space: false,
+        }
     }
 }
 
@@ -170,6 +182,7 @@ impl Replica {
             .incoming
             .as_ref()
             .is_some_and(|incoming| matches!(incoming.stage, Stage::Receiving(_)))
+            && self.has_room_for_chunks(shard)
         {
             self.install_chunks(shard);
         }
@@ -179,6 +192,23 @@ impl Replica {
         {
             self.finish_snapshot(shard);
         }
+    }
+
+    /// Whether chunks may be installed now. Up to 4 MiB of them are in flight when the disk fills,
+    /// which is more than the margin that removals need. So the transfer then starts over, and the
+    /// sender, which now knows of the full disk, decides what to send.
+    fn has_room_for_chunks(&mut self, shard: &mut Shard) -> bool {
+        let health = self.health(shard);
+        let incoming = self.incoming.as_mut().expect("the caller has checked the stage");
+        if health == DiskHealth::Full && incoming.had_space {
+            incoming.stage = Stage::Failed;
+            return false;
+        }
+        incoming.had_space |= health != DiskHealth::Full;
+        if health == DiskHealth::Congested {
+            shard.held_receivers.insert(self.group());
+        }
+        health != DiskHealth::Congested
     }
 
     fn request_snapshot(&mut self, shard: &mut Shard) {

@@ -12,6 +12,9 @@
 //! The sender never repeats a chunk. After any problem the transfer is dropped, and the receiver
 //! sends a new request for what it still lacks.
 //!
+//! A follower with a full disk gets only the removals, which never complete its snapshot. If more
+//! messages are removed, the sender drops the transfer after 5 s, and the follower asks again.
+//!
 //! A `Charge` is a share of one of the shard's limits, and dropping it gives the share back.
 
 use std::collections::VecDeque;
@@ -21,7 +24,6 @@ use ringmesh_storage::{SendProgress, SnapshotSender};
 
 use super::Replica;
 use crate::group::Member;
-use crate::group::consensus::Flow;
 use crate::group::frame::Priority;
 use crate::group::history::{self, Position};
 use crate::group::meter::Charge;
@@ -35,6 +37,9 @@ pub(super) struct Outgoing {
     pub(super) is_repair: bool,
     /// The lowest log index that the receiver accepts for the snapshot.
     index_min: u64,
+    /// Set if the snapshot was started for a follower that [takes only
+    /// removals](Replica::takes_only_removals): [`Replica::removed_count`] at that time.
+    removals: Option<u64>,
     stage: Stage,
     sent_chunks: u64,
     /// The sizes of the chunks in flight.
@@ -49,6 +54,13 @@ enum Stage {
     Queued { request: Bytes },
     Running { sender: Box<SnapshotSender>, snapshot_hash: u64, _slot: Charge },
     Sent,
+}
+
+impl Outgoing {
+    /// Whether the receiver will continue with the log after this transfer.
+    pub(super) const fn is_whole_snapshot(&self) -> bool {
+        !self.is_repair && self.removals.is_none()
+    }
 }
 
 impl Replica {
@@ -95,6 +107,7 @@ impl Replica {
                     id,
                     is_repair,
                     index_min,
+                    removals: None,
                     stage,
                     sent_chunks: 0,
                     window,
@@ -185,14 +198,10 @@ impl Replica {
     fn unblock_snapshots(&mut self, shard: &mut Shard) {
         // The ticks for which entries have waited without any commit. A wait of one tick is normal.
         let stalled_ticks = self.leadership.stalled_ticks;
-        if stalled_ticks < 2 || self.outgoing.iter().all(|transfer| transfer.is_repair) {
+        if stalled_ticks < 2 || !self.outgoing.iter().any(Outgoing::is_whole_snapshot) {
             return;
         }
-        let can_acknowledge = |member: &Member| {
-            let is_paused =
-                self.progress(member).is_none_or(|progress| progress.flow == Flow::Snapshot);
-            member.replica.0 == self.id() || !(is_paused || self.is_absent(member, shard))
-        };
+        let can_acknowledge = |member: &Member| self.can_acknowledge(member, shard);
         let is_blocked =
             stalled_ticks >= STALLED_TICKS || !self.membership.has_quorum(can_acknowledge);
         // `speculative` is set while the partition has changes that have not committed.
@@ -225,7 +234,7 @@ impl Replica {
                 // that it asks another replica.
                 return None;
             }
-            if self.applied < index_min || self.is_absent(&outgoing.to, shard) {
+            if self.applied < index_min || !self.suits_receiver(outgoing, shard) {
                 return Some(());
             }
             let slot = match outgoing.is_repair {
@@ -238,9 +247,13 @@ impl Replica {
                     return Some(());
                 }
             };
-            let sender = self.partition.send_snapshot(request).ok()?;
+            let mut sender = self.partition.send_snapshot(request).ok()?;
             let mut snapshot_hash = history::UNKNOWN;
             if !outgoing.is_repair {
+                if self.takes_only_removals(&outgoing.to, shard) {
+                    outgoing.removals = Some(self.removed_count());
+                    sender.limit_to_removals();
+                }
                 snapshot_hash = self.consensus.hash(sender.index())?;
                 self.consensus.begin_snapshot(outgoing.to.replica.0, sender.index());
             }
@@ -250,11 +263,22 @@ impl Replica {
         self.send_chunks(outgoing, shard)
     }
 
+    /// Whether the state of the receiver's link and disk lets a transfer start or go on.
+    fn suits_receiver(&self, outgoing: &Outgoing, shard: &Shard) -> bool {
+        if !outgoing.is_repair && self.takes_only_removals(&outgoing.to, shard) {
+            outgoing.removals.is_some() || matches!(outgoing.stage, Stage::Queued { .. })
+        } else {
+            outgoing.removals.is_none() && !self.is_absent(&outgoing.to, shard)
+        }
+    }
+
     fn send_chunks(&self, outgoing: &mut Outgoing, shard: &mut Shard) -> Option<()> {
+        if !self.suits_receiver(outgoing, shard) {
+            return Some(());
+        }
         while let Stage::Running { sender, snapshot_hash, .. } = &mut outgoing.stage
             && outgoing.window.len() < WINDOW_CHUNKS
             && shard.budget > 0
-            && !self.is_absent(&outgoing.to, shard)
         {
             // Even beyond the shard's limit, each transfer may have one chunk in flight. With
             // nothing in flight, it would get no acknowledgement that resumes it.
@@ -291,7 +315,14 @@ impl Replica {
         for mut transfer in std::mem::take(&mut self.outgoing) {
             transfer.silent_ticks += 1;
             transfer.ticks = transfer.ticks.saturating_add(1);
-            if transfer.silent_ticks < SILENT_TICKS && !self.is_absent(&transfer.to, shard) {
+            let is_outdated = transfer.removals.is_some_and(|count| count != self.removed_count())
+                && matches!(transfer.stage, Stage::Sent)
+                && transfer.window.is_empty()
+                && transfer.ticks >= REMOVALS_TICKS;
+            if transfer.silent_ticks < SILENT_TICKS
+                && !is_outdated
+                && self.suits_receiver(&transfer, shard)
+            {
                 self.outgoing.push(transfer);
             }
         }
@@ -302,6 +333,8 @@ impl Replica {
 pub(super) const WINDOW_CHUNKS: usize = 16;
 /// A transfer is dropped after 5 s without an ack. The receiver probes every 500 ms.
 const SILENT_TICKS: u32 = 100;
+/// A follower with a full disk gets new removals every 5 s.
+const REMOVALS_TICKS: u32 = 100;
 /// A replica refuses a repair if it has not caught up with the requester after 500 ms.
 const BEHIND_TICKS: u32 = 10;
 /// After 5 s without a commit, we assume that the quorum needs the snapshot's receiver, even if

@@ -201,6 +201,34 @@ fn full_disks_still_elect_a_leader_and_commit() {
 }
 
 #[test]
+fn a_follower_with_a_full_disk_gets_removals_but_no_messages() {
+    let mut cluster = cluster(0, 1, true, false);
+    cluster.messages_max = 15;
+    (0..10).for_each(|_| _ = commit(&mut cluster, 0, 100));
+    cluster.converge(0);
+    let before = cluster.partition(2, 0).totals();
+    assert!(before.messages > 0);
+    cluster.servers[2].health = Some(DiskHealth::Full);
+    cluster.run(500);
+    (0..2).for_each(|_| _ = commit(&mut cluster, 0, 100));
+    cluster.run(6000);
+    assert!(cluster.partition(2, 0).is_consistent(), "nothing has been removed");
+    // The second round of removals comes when the follower already has a partial snapshot.
+    for rounds in [6, 40] {
+        let messages = cluster.partition(2, 0).totals().messages;
+        (0..rounds).for_each(|_| _ = commit(&mut cluster, 0, 100));
+        cluster.run_until(|cluster| cluster.partition(2, 0).totals().messages < messages);
+    }
+    cluster.run_until(|cluster| cluster.partition(2, 0).totals().messages == 0);
+    assert_eq!(cluster.partition(2, 0).totals().last_seq, before.last_seq);
+    // A quorum that needs the follower completes its snapshot.
+    cluster.crash(0, false);
+    cluster.run_until(|cluster| cluster.serving(0) == [1]);
+    commit(&mut cluster, 0, 100);
+    assert!(!cluster.partition(2, 0).has_partial_snapshot());
+}
+
+#[test]
 fn a_leader_reports_when_its_quorum_needs_a_full_disk() {
     let mut cluster = cluster(0, 1, true, false);
     let full = Some(DiskHealth::Full);
