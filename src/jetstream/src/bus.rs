@@ -82,6 +82,11 @@ pub trait MessageBus {
     ) -> bool {
         false
     }
+    /// Whether a pull or an acknowledgement on `subject` also reaches someone other than the stream
+    /// of this shard, such as a stream of the same name in an exporting account.
+    fn has_other_responder(&mut self, _account: AccountId, _subject: &[u8]) -> bool {
+        false
+    }
     /// Visits the account and subject of each subscription that was added since the last call.
     fn take_new_interest(&mut self, _visit: &mut dyn FnMut(AccountId, &[u8])) {}
     /// A counter that changes whenever the account's subscriptions do.

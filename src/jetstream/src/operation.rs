@@ -230,6 +230,11 @@ impl GatedBus<'_> {
         self.bus.has_get_responder(account, subject, except.id())
     }
 
+    /// See [`MessageBus::has_other_responder`].
+    pub(crate) fn has_other_responder(&mut self, account: AccountId, subject: &[u8]) -> bool {
+        self.bus.has_other_responder(account, subject)
+    }
+
     /// See [`MessageBus::has_interest`].
     pub(crate) fn has_interest(
         &mut self,

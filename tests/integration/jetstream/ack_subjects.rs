@@ -11,6 +11,8 @@ on_each_kind! {
     an_allow_rule_applies_to_the_format_as_written
     an_acknowledgement_reaches_only_the_stream_of_its_domain
     an_importer_acknowledges_and_mirrors_under_exports_of_the_new_format
+    a_stream_of_the_same_name_behind_a_leaf_node_does_not_answer
+    an_importers_stream_of_the_same_name_does_not_answer
 }
 
 const JETSTREAM: &str = "jetstream { store_dir: {dir} }";
@@ -148,6 +150,58 @@ fn an_acknowledgement_reaches_only_the_stream_of_its_domain(kind: Kind) {
     let mirror = json!({"name": "S", "external": {"api": "$JS.hub.API"}});
     below.js_ok("STREAM.CREATE.M", json!({"name": "M", "mirror": mirror}));
     overflow_the_window(&mut above, &mut below, 2);
+}
+
+/// Creates a stream `S` that lacks the consumer `C`.
+fn create_namesake(client: &mut Client) {
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S", "subjects": ["local"]}));
+    let config = json!({"durable_name": "D", "ack_policy": "explicit"});
+    client.js_ok("CONSUMER.CREATE.S.D", json!({"stream_name": "S", "config": config}));
+}
+
+/// Sends a request, and asserts that `S` of `client` does not answer it with a status.
+fn assert_no_status(client: &mut Client, subject: &str) {
+    client.subscribe("answers");
+    client.publish_with_reply(subject, "answers", "");
+    assert_eq!(client.message().status(), None, "{subject}");
+    // The stream handles its requests in order, so its status would precede this status.
+    client.publish_with_reply("$JS.API.CONSUMER.MSG.NEXT.S.D", "answers", r#"{"no_wait":true}"#);
+    assert_eq!(client.message().status(), Some(404), "{subject}");
+}
+
+fn a_stream_of_the_same_name_behind_a_leaf_node_does_not_answer(kind: Kind) {
+    let site = |name: &str, leafnodes: &str| {
+        let jetstream = format!("jetstream {{ store_dir: {{dir}}, domain: {name} }}");
+        let config = format!("server_name: {name}\n{jetstream}\nleafnodes {{ {leafnodes} }}");
+        Broker::with_config(kind, &config)
+    };
+    let hub = site("hub", "listen: {leaf}");
+    let url = format!("nats-leaf://{}", hub.address(Listener::Leaf));
+    let leaf = site("edge", &format!("remotes: [{{ url: {url:?} }}]"));
+    let (mut above, mut below) = (hub.client(), leaf.client());
+    fill(&mut above, "S", 1, 1);
+    create_namesake(&mut below);
+    let ack = pull(&mut below, "$JS.hub.API");
+    await_interest(&mut above, &mut below);
+    await_interest(&mut below, &mut above);
+    assert_no_status(&mut below, &ack);
+    assert!(below.request("$JS.API.CONSUMER.MSG.NEXT.S.C", "").is_no_responders());
+}
+
+fn an_importers_stream_of_the_same_name_does_not_answer(kind: Kind) {
+    let accounts = r#"accounts {
+        A { jetstream: enabled, users: [{user: a, password: p}], exports: [
+          {service: "$JS.API.CONSUMER.MSG.NEXT.S.C", response_type: stream}
+        ] }
+        B { jetstream: enabled, users: [{user: b, password: p}], imports: [
+          {service: {account: A, subject: "$JS.API.CONSUMER.MSG.NEXT.S.C"}}
+        ] }
+    }"#;
+    let broker = Broker::with_config(kind, &format!("{JETSTREAM}\n{accounts}"));
+    let (mut exporter, mut importer) = (broker.login("a", "p"), broker.login("b", "p"));
+    fill(&mut exporter, "S", 1, 1);
+    create_namesake(&mut importer);
+    assert_no_status(&mut importer, "$JS.API.CONSUMER.MSG.NEXT.S.C");
 }
 
 fn an_importer_acknowledges_and_mirrors_under_exports_of_the_new_format(kind: Kind) {

@@ -176,6 +176,10 @@ pub(crate) fn confirmation(ack: &Delivered, redelivered_up_to: Option<u64>) -> C
 
 /// Answers a request or an acknowledgement that no consumer takes with "no responders". The
 /// stream's wildcard has matched it, so the client's own server cannot tell that.
+///
+/// Stream names are unique only within an account and a domain. If a hub and its leaf node both
+/// have a stream `ORDERS`, both get its acknowledgements. A status from the wrong stream could
+/// overtake the confirmation, so a stream answers only if it is the sole recipient.
 pub(crate) fn send_no_responders(
     core: &mut Core,
     bus: &mut GatedBus<'_>,
@@ -183,6 +187,9 @@ pub(crate) fn send_no_responders(
     message: &Delivered,
 ) {
     let Some(reply) = &message.reply else { return };
+    if bus.has_other_responder(account, &message.subject) {
+        return;
+    }
     let line = format!("Nats-Subject: {}\r\n", String::from_utf8_lossy(&message.subject));
     core.send_status_when_committed(bus, Destination::response(account, reply), "503", &line);
 }

@@ -349,6 +349,10 @@ impl MessageBus for Intercept<'_> {
         self.bus.has_get_responder(account, subject, except)
     }
 
+    fn has_other_responder(&mut self, account: AccountId, subject: &[u8]) -> bool {
+        self.bus.has_other_responder(account, subject)
+    }
+
     fn take_new_interest(&mut self, visit: &mut dyn FnMut(AccountId, &[u8])) {
         self.bus.take_new_interest(visit);
     }

@@ -609,6 +609,14 @@ impl Router {
         !matches.plain.is_empty() || !matches.queues.is_empty()
     }
 
+    /// Like [`has_interest`](Self::has_interest), without this shard's plain internal subscriptions.
+    pub fn has_external_interest(&mut self, account: AccountId, subject: &[u8]) -> bool {
+        let matches = self.sublists[account].matches(subject);
+        let mut owners =
+            matches.plain.iter().map(|member| self.subscriptions[member.id.index()].owner);
+        !matches.queues.is_empty() || owners.any(|owner| !matches!(owner, Owner::Internal(_)))
+    }
+
     /// Like [`has_interest`](Self::has_interest), optionally restricted to a queue group.
     pub fn has_interest_in(
         &mut self,

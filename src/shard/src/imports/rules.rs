@@ -77,7 +77,7 @@ impl<'a> ImportRules<'a> {
     }
 
     /// Whether a subject matches one of an account's service imports.
-    pub(super) fn imports_service(self, account: AccountId, subject: &[u8]) -> bool {
+    pub(crate) fn imports_service(self, account: AccountId, subject: &[u8]) -> bool {
         let mut services = self.options.accounts.get(account).services.iter();
         services.any(|service| subject::matches(service.local().as_bytes(), subject))
     }

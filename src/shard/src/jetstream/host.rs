@@ -632,6 +632,14 @@ impl MessageBus for JetStreamDriver<'_> {
         self.routing.router.has_get_responder(&self.conns.links, account, subject, except)
     }
 
+    fn has_other_responder(&mut self, account: AccountId, subject: &[u8]) -> bool {
+        // Interest in the API proves nothing. A hub subscribes to `$JS.API.>`, but a leaf node with
+        // its own JetStream sends it no such request.
+        ImportRules::of(&self.cx.options).imports_service(account, subject)
+            || (subject.starts_with(b"$JS.ACK.")
+                && self.routing.router.has_external_interest(account, subject))
+    }
+
     fn take_new_interest(&mut self, visit: &mut dyn FnMut(AccountId, &[u8])) {
         self.routing.router.take_new_interest(visit);
     }
