@@ -28,7 +28,7 @@ use ringmesh_ring::file::Disk;
 
 use crate::error::{Error, Result};
 use crate::frame::{Codec, FILE_HEADER, FileKind};
-use crate::io::{Fs, Io, Throttle};
+use crate::io::{Fs, Io, IoBound};
 use crate::manifest::{Manifest, ShardState};
 use crate::wal::{self, Location, Log, Recovered, RecoveredLog, Wal};
 use crate::{Options, PartitionId, conversion, segments};
@@ -50,7 +50,7 @@ pub struct Directory {
     pub(crate) damage: Vec<Error>,
     pub(crate) stalled_stores: crate::store::StalledStores,
     /// The bound on the background I/O of all shards.
-    pub(crate) throttle: Throttle,
+    pub(crate) io_bound: IoBound,
     pub(crate) state_bytes: crate::store::StateBytes,
 }
 
@@ -116,7 +116,7 @@ impl Directory {
             layout,
             damage: Vec::new(),
             stalled_stores: Arc::default(),
-            throttle: Throttle::default(),
+            io_bound: IoBound::default(),
             state_bytes: Arc::default(),
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::throttle::{IN_FLIGHT_BYTES_MAX, OPERATION_BYTES};
+use super::bound::{IN_FLIGHT_BYTES_MAX, OPERATION_BYTES};
 
 /// The end of each range, by its start. Ranges neither overlap nor touch.
 #[derive(Debug, Default)]

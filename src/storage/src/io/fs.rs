@@ -3,7 +3,7 @@
 //! All writes of jobs pass through [`File::write`], which keeps them from piling up ahead of the
 //! WAL. Left alone, the kernel would collect them in the page cache, and an fsync would hand tens
 //! of megabytes to the disk at once. A file is instead *written back* in steps, within the bound of
-//! the [`Throttle`]: consecutive writes as soon as they fill a step, and the rest before the fsync.
+//! the [`IoBound`]: consecutive writes as soon as they fill a step, and the rest before the fsync.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -13,8 +13,8 @@ use std::time::Duration;
 use ringmesh_ring::file::{Access, Disk, Preallocation, WriteBack};
 use ringmesh_ring::{Errno, FileOp, FileOutcome, OwnedFile};
 
+use super::bound::{IN_FLIGHT_BYTES_MAX, IoBound, Permit, Priority};
 use super::dirty::DirtyRanges;
-use super::throttle::{IN_FLIGHT_BYTES_MAX, Permit, Priority, Throttle};
 use crate::error::{Error, Result};
 
 /// The pause between attempts while the system is short of memory or descriptors. With
@@ -39,7 +39,7 @@ pub(crate) struct File(Arc<Handle>);
 #[derive(Debug)]
 struct Shared {
     disk: Arc<dyn Disk>,
-    throttle: Throttle,
+    io_bound: IoBound,
     /// Files that a worker thread is to close. Closing an unlinked file frees its blocks, which is
     /// too slow for the shard. If this is `None`, files are closed at once.
     closing: Mutex<Option<Vec<OwnedFile>>>,
@@ -59,12 +59,12 @@ struct Handle {
 
 impl Fs {
     pub(crate) fn new(disk: Arc<dyn Disk>) -> Self {
-        Self::with_throttle(disk, Throttle::default())
+        Self::with_io_bound(disk, IoBound::default())
     }
 
     /// A disk whose background I/O counts towards the bound of a running store.
-    pub(crate) fn with_throttle(disk: Arc<dyn Disk>, throttle: Throttle) -> Self {
-        let shared = Arc::new(Shared { disk, throttle, closing: Mutex::new(None) });
+    pub(crate) fn with_io_bound(disk: Arc<dyn Disk>, io_bound: IoBound) -> Self {
+        let shared = Arc::new(Shared { disk, io_bound, closing: Mutex::new(None) });
         Self { shared, waits_for_descriptors: false, priority: Priority::Normal }
     }
 
@@ -170,8 +170,8 @@ impl Fs {
         &self.shared.disk
     }
 
-    pub(crate) fn throttle(&self) -> &Throttle {
-        &self.shared.throttle
+    pub(crate) fn io_bound(&self) -> &IoBound {
+        &self.shared.io_bound
     }
 
     pub(super) fn opened(
@@ -246,9 +246,9 @@ impl File {
         })
     }
 
-    /// Like [`read_into`](Self::read_into), within the bound of the [`Throttle`]. Neither the shard
+    /// Like [`read_into`](Self::read_into), within the [`IoBound`]. Neither the shard
     /// nor a job of `Queue::Short` may call this, because clients would wait behind it.
-    pub(crate) fn read_throttled(&self, at: u64, bytes: &mut [u8]) -> Result<usize> {
+    pub(crate) fn read_bounded(&self, at: u64, bytes: &mut [u8]) -> Result<usize> {
         let _permit = self.acquire(bytes.len());
         self.read_into(at, bytes)
     }
@@ -302,7 +302,7 @@ impl File {
     /// `fdatasync`. Never retry it after an error: the kernel may have dropped the dirty pages, so
     /// a second call would succeed without them.
     pub(crate) fn sync(&self) -> Result<()> {
-        while self.0.fs.throttle().is_in_force() && self.write_back_step(0..u64::MAX)? {}
+        while self.0.fs.io_bound().is_in_force() && self.write_back_step(0..u64::MAX)? {}
         *self.dirty() = DirtyRanges::default();
         let outcome = self.0.fs.disk().run(FileOp::Flush { file: self.id() });
         let error = self.0.write_error.get().copied().or_else(|| outcome.error());
@@ -313,11 +313,11 @@ impl File {
     /// was any.
     fn write_back_step(&self, starts: Range<u64>) -> Result<bool> {
         let Some(step) = self.dirty().take_step(starts) else { return Ok(false) };
-        let throttle = self.0.fs.throttle();
+        let io_bound = self.0.fs.io_bound();
         let _permit = self.acquire(step.cost);
         // Without the bound we still start the write-back. Otherwise a publisher that arrives later
         // could find the fsync of all these pages ahead of it.
-        let until = if throttle.is_in_force() { WriteBack::Completed } else { WriteBack::Started };
+        let until = if io_bound.is_in_force() { WriteBack::Completed } else { WriteBack::Started };
         match self.0.fs.disk().write_back(self.id(), step.range, until) {
             Ok(()) => Ok(true),
             Err(errno) => Err(Error::fsync(self.path(), *self.0.write_error.get_or_init(|| errno))),
@@ -325,7 +325,7 @@ impl File {
     }
 
     fn acquire(&self, bytes: usize) -> Option<Permit<'_>> {
-        self.0.fs.throttle().acquire(self.0.fs.priority, bytes)
+        self.0.fs.io_bound().acquire(self.0.fs.priority, bytes)
     }
 
     fn dirty(&self) -> MutexGuard<'_, DirtyRanges> {

@@ -6,9 +6,9 @@
 //! When an operation completes, the partition that started it becomes ready, and the store polls
 //! it.
 
+mod bound;
 mod dirty;
 mod fs;
-mod throttle;
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -20,8 +20,8 @@ use ringmesh_ring::file::{Disk, Job};
 use ringmesh_ring::{FileOp, FileOutcome, Op, Time, Token};
 use slab::Slab;
 
+pub(crate) use self::bound::{Claim, IN_FLIGHT_BYTES_MAX, IoBound, Priority, Waiver};
 pub(crate) use self::fs::{File, Fs};
-pub(crate) use self::throttle::{Claim, IN_FLIGHT_BYTES_MAX, Priority, Throttle, Waiver};
 use crate::PartitionId;
 use crate::error::{Error, Result};
 
@@ -71,12 +71,12 @@ struct InFlight {
 
 impl Io {
     pub(crate) fn new(disk: Arc<dyn Disk>) -> Self {
-        Self::with_throttle(disk, Throttle::default())
+        Self::with_io_bound(disk, IoBound::default())
     }
 
-    /// The access of a shard that shares its disk, and `throttle`, with other shards.
-    pub(crate) fn with_throttle(disk: Arc<dyn Disk>, throttle: Throttle) -> Self {
-        let fs = Fs::with_throttle(disk, throttle);
+    /// The access of a shard that shares its disk, and `io_bound`, with other shards.
+    pub(crate) fn with_io_bound(disk: Arc<dyn Disk>, io_bound: IoBound) -> Self {
+        let fs = Fs::with_io_bound(disk, io_bound);
         // Closing an unlinked file is too slow for the shard. With this list in place, dropped
         // files collect in it, and `take_ops` queues their closing.
         *fs.closing() = Some(Vec::new());

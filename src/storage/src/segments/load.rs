@@ -237,10 +237,10 @@ impl SegmentList {
         let request = request.clone();
         self.io.spawn(Queue::Short, move |fs| match request.read_ahead_end() {
             // We try only the last byte, because a miss makes the kernel read what was asked for.
-            Some(end) if fs.throttle().is_in_force() && !reader.is_in_memory(end - 1)? => {
+            Some(end) if fs.io_bound().is_in_force() && !reader.is_in_memory(end - 1)? => {
                 Ok(Response::Deferred(reader.with_pace(Pace::Background)))
             }
-            Some(_) if is_long && !fs.throttle().is_in_force() => {
+            Some(_) if is_long && !fs.io_bound().is_in_force() => {
                 request.run(&reader.with_pace(Pace::Sequential))
             }
             Some(_) | None => request.run(&reader),

@@ -17,7 +17,7 @@ use std::time::Duration;
 use ringmesh_ring::Time;
 
 use crate::PartitionId;
-use crate::io::{Claim, IN_FLIGHT_BYTES_MAX, Throttle};
+use crate::io::{Claim, IN_FLIGHT_BYTES_MAX, IoBound};
 
 /// How long a publisher or a consumer is remembered.
 const CLIENT_PERIOD: Duration = Duration::from_secs(60);
@@ -73,7 +73,7 @@ impl Publishers {
         }
     }
 
-    pub(super) fn end_turn(&mut self, now: Time, throttle: &Throttle) {
+    pub(super) fn end_turn(&mut self, now: Time, io_bound: &IoBound) {
         for (id, activity) in self.noted.drain(..) {
             let has = |bulk| self.bulk.get(&(id, bulk)).is_some_and(|until| *until > now);
             match activity {
@@ -102,7 +102,7 @@ impl Publishers {
         if self.clients.is_empty() {
             self.claim = None;
         } else if self.claim.is_none() {
-            self.claim = Some(throttle.claim());
+            self.claim = Some(io_bound.claim());
         }
     }
 
@@ -119,14 +119,14 @@ mod tests {
 
     #[test]
     fn only_recent_clients_that_do_not_wait_for_their_own_data_bound_background_work() {
-        let throttle = Throttle::default();
+        let io_bound = IoBound::default();
         let mut publishers = Publishers::default();
         let mut is_bounded_after = |millis, noted: &[(u64, Activity)]| {
             for (id, activity) in noted {
                 publishers.note(PartitionId(*id), *activity);
             }
-            publishers.end_turn(Time::ZERO + Duration::from_millis(millis), &throttle);
-            throttle.is_in_force()
+            publishers.end_turn(Time::ZERO + Duration::from_millis(millis), &io_bound);
+            io_bound.is_in_force()
         };
         assert!(is_bounded_after(0, &[(1, Publish), (1, Consume)]));
         assert!(!is_bounded_after(10, &[(1, Upload)]), "an upload that is alone");

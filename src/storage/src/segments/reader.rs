@@ -161,7 +161,7 @@ impl Reader {
         if let Some(file) = self.files.open(self.partition, self.file, is_sequential)? {
             match self.pace {
                 Pace::Immediate | Pace::Sequential => file.read_into(offset, &mut bytes)?,
-                Pace::Background => file.read_throttled(offset, &mut bytes)?,
+                Pace::Background => file.read_bounded(offset, &mut bytes)?,
             };
         }
         for (at, queued) in &self.queued {

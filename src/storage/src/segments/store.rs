@@ -156,7 +156,7 @@ impl SegmentStore {
     /// checkpoints.
     pub(crate) fn end_turn(&mut self) {
         let io = &self.shared.io;
-        self.shared.publishers.borrow_mut().end_turn(io.now(), io.fs().throttle());
+        self.shared.publishers.borrow_mut().end_turn(io.now(), io.fs().io_bound());
         self.shared.deadline.set(None);
         self.scrubber.poll(&self.shared, &self.partitions);
         // Many partitions with small write buffers add up. Once they take half as much memory as

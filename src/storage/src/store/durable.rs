@@ -63,7 +63,7 @@ impl Durable {
         now: Time,
         signals: &Signals,
     ) -> Result<Self> {
-        let io = Io::with_throttle(directory.disk.clone(), directory.throttle.clone());
+        let io = Io::with_io_bound(directory.disk.clone(), directory.io_bound.clone());
         let path = directory.shard_directory(shard);
         io.set_now(now);
         let codec = &directory.codec;
@@ -178,7 +178,7 @@ impl Durable {
             && (self.backlog_bytes() >= 2 * self.space.checkpoint_bytes()
                 || self.subjects.is_nearly_congested());
         if is_late != self.waiver.is_some() {
-            self.waiver = is_late.then(|| self.io.fs().throttle().waive());
+            self.waiver = is_late.then(|| self.io.fs().io_bound().waive());
         }
     }
 
@@ -250,7 +250,7 @@ impl Durable {
 /// Recovers a shard. If the WAL is damaged, the entries that could be saved are moved to a new WAL.
 /// The same happens if the WAL is unencrypted and the store now has a key.
 fn recover(directory: &Directory, shard: usize) -> Result<(Manifest, Recovered, Vec<Error>)> {
-    let fs = Fs::with_throttle(directory.disk.clone(), directory.throttle.clone());
+    let fs = Fs::with_io_bound(directory.disk.clone(), directory.io_bound.clone());
     let path = directory.shard_directory(shard);
     let (mut manifest, mut recovered) = directory.recover(&fs, &path)?;
     let mut damage = directory.damage.clone();

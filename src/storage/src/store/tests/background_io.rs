@@ -218,7 +218,7 @@ fn a_backlog_is_written_without_zeros_and_once_if_it_is_unreplicated() {
 }
 
 fn is_bounded(server: &Server) -> bool {
-    server.stores[0].durable.as_ref().unwrap().io.fs().throttle().is_in_force()
+    server.stores[0].durable.as_ref().unwrap().io.fs().io_bound().is_in_force()
 }
 
 /// Runs a server of one shard, except for the jobs whose queue `is_stuck`. Returns those jobs.

@@ -23,15 +23,15 @@ pub(super) const OPERATION_BYTES: usize = 32 << 10;
 
 /// A handle to the bound of one store.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Throttle(Arc<Shared>);
+pub(crate) struct IoBound(Arc<Shared>);
 
 /// Keeps the bound in force until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Claim(Throttle);
+pub(crate) struct Claim(IoBound);
 
 /// Lifts the bound until it is dropped, whatever the claims.
 #[derive(Debug)]
-pub(crate) struct Waiver(Throttle);
+pub(crate) struct Waiver(IoBound);
 
 /// Which steps a step waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +76,7 @@ struct Line {
     served_ticket: u64,
 }
 
-impl Throttle {
+impl IoBound {
     pub(crate) fn claim(&self) -> Claim {
         self.0.claims.fetch_add(1, Ordering::Relaxed);
         Claim(self.clone())
@@ -178,16 +178,16 @@ mod tests {
 
     #[test]
     fn threads_share_the_bound() {
-        let throttle = Throttle::default();
-        let _claim = throttle.claim();
+        let io_bound = IoBound::default();
+        let _claim = io_bound.claim();
         let in_flight = AtomicUsize::new(0);
         thread::scope(|scope| {
             for eighths in 1..=8 {
                 let bytes = IN_FLIGHT_BYTES_MAX * eighths / 8;
-                let (throttle, in_flight) = (&throttle, &in_flight);
+                let (io_bound, in_flight) = (&io_bound, &in_flight);
                 scope.spawn(move || {
                     for _ in 0..20 {
-                        let _permit = throttle.acquire(Priority::Normal, bytes);
+                        let _permit = io_bound.acquire(Priority::Normal, bytes);
                         let others = in_flight.fetch_add(bytes, Ordering::SeqCst);
                         assert!(others + bytes <= IN_FLIGHT_BYTES_MAX);
                         thread::yield_now();
@@ -198,34 +198,34 @@ mod tests {
         });
     }
 
-    fn has_room(throttle: &Throttle, priority: Priority, bytes: usize) -> bool {
-        throttle.admits(&throttle.0.lock(), priority, bytes)
+    fn has_room(io_bound: &IoBound, priority: Priority, bytes: usize) -> bool {
+        io_bound.admits(&io_bound.0.lock(), priority, bytes)
     }
 
     #[test]
     fn the_bound_needs_a_claim_and_no_waiver() {
-        let throttle = Throttle::default();
-        let claim = throttle.claim();
-        let _oversized = throttle.acquire(Priority::Normal, 2 * IN_FLIGHT_BYTES_MAX);
-        let waiver = throttle.waive();
-        assert!(has_room(&throttle, Priority::Normal, IN_FLIGHT_BYTES_MAX));
+        let io_bound = IoBound::default();
+        let claim = io_bound.claim();
+        let _oversized = io_bound.acquire(Priority::Normal, 2 * IN_FLIGHT_BYTES_MAX);
+        let waiver = io_bound.waive();
+        assert!(has_room(&io_bound, Priority::Normal, IN_FLIGHT_BYTES_MAX));
         drop(waiver);
-        assert!(!has_room(&throttle, Priority::Normal, IN_FLIGHT_BYTES_MAX));
+        assert!(!has_room(&io_bound, Priority::Normal, IN_FLIGHT_BYTES_MAX));
         drop(claim);
-        assert!(has_room(&throttle, Priority::Normal, IN_FLIGHT_BYTES_MAX));
+        assert!(has_room(&io_bound, Priority::Normal, IN_FLIGHT_BYTES_MAX));
     }
 
     #[test]
     fn the_steps_of_wal_files_wait_only_for_each_other() {
-        let throttle = Throttle::default();
-        let _claim = throttle.claim();
-        let running = throttle.acquire(Priority::Normal, IN_FLIGHT_BYTES_MAX);
+        let io_bound = IoBound::default();
+        let _claim = io_bound.claim();
+        let running = io_bound.acquire(Priority::Normal, IN_FLIGHT_BYTES_MAX);
         // Another thread waits for its turn.
-        throttle.0.lock().normal.next_ticket += 1;
-        let _zeros = [(); 2].map(|()| throttle.acquire(Priority::Wal, IN_FLIGHT_BYTES_MAX / 2));
+        io_bound.0.lock().normal.next_ticket += 1;
+        let _zeros = [(); 2].map(|()| io_bound.acquire(Priority::Wal, IN_FLIGHT_BYTES_MAX / 2));
         drop(running);
         for priority in [Priority::Normal, Priority::Wal] {
-            assert!(!has_room(&throttle, priority, IN_FLIGHT_BYTES_MAX / 2));
+            assert!(!has_room(&io_bound, priority, IN_FLIGHT_BYTES_MAX / 2));
         }
     }
 }
