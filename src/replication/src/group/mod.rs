@@ -11,6 +11,7 @@
 //! The host may change a group's partition only while its leader serves. See also `docs/raft.md`.
 
 mod consensus;
+mod disk_room;
 mod frame;
 mod hard_state;
 mod history;
@@ -209,8 +210,8 @@ impl Groups {
         let previous = mem::replace(&mut self.shard.health, health);
         if health != previous {
             self.shard.links.set_condition(health, self.shard.is_leaving);
-            for group in mem::take(&mut self.shard.held_receivers) {
-                self.activate(group);
+            if health == DiskHealth::Full {
+                self.shard.disk_room.on_full();
             }
             // The disk has become full, stalled or failed, or has recovered from that. Its state
             // decides whether a leader hands over to another replica, so hibernating leaders must
@@ -219,6 +220,13 @@ impl Groups {
                 self.wake_leaders();
             }
         }
+    }
+
+    /// Limits what followers accept in the next turn to the free space of `store`. Call this after
+    /// the store's `end_turn`. If a follower has dropped entries that did not fit, the store becomes
+    /// full.
+    pub fn update_disk_room(&mut self, store: &mut ringmesh_storage::Store) {
+        self.shard.disk_room.renew(store, self.shard.durable_backlog.total());
     }
 
     /// Reports a server's shard count. Optional: frames carry it, and unknown servers are probed.

@@ -7,6 +7,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use ringmesh_ring::Time;
 
+use super::disk_room::DiskRoom;
 use super::links::Links;
 use super::meter::Meter;
 use super::timeouts::Timeouts;
@@ -26,6 +27,7 @@ pub(super) struct Shard {
     pub(super) rng: fastrand::Rng,
     pub(super) logger: slog::Logger,
     pub(super) health: DiskHealth,
+    pub(super) disk_room: DiskRoom,
     /// The server is shutting down.
     pub(super) is_leaving: bool,
     /// The bytes that the current poll may still apply, install from a snapshot, or send in a
@@ -33,8 +35,10 @@ pub(super) struct Shard {
     pub(super) budget: u64,
     /// Bytes of Raft log entries that are applied, but still in memory.
     pub(super) cache: Meter,
-    /// Bytes of Raft log entries that are not applied yet.
-    pub(super) backlog: Meter,
+    /// Bytes of Raft log entries that are not applied yet, in the groups that are stored on disk.
+    pub(super) durable_backlog: Meter,
+    /// The same for the groups in memory.
+    pub(super) volatile_backlog: Meter,
     /// Bytes of unacknowledged chunks.
     pub(super) catchup: Meter,
     /// The number of snapshots that are being sent.
@@ -44,8 +48,6 @@ pub(super) struct Shard {
     pub(super) repairs: Meter,
     /// Leaders that hold entries back until a link or a follower's disk has caught up.
     pub(super) throttled: BTreeSet<GroupId>,
-    /// Followers that hold chunks back until this shard's disk has caught up.
-    pub(super) held_receivers: BTreeSet<GroupId>,
     /// Groups that wait for `snapshots` or `catchup` to fall below its limit.
     pub(super) queued_snapshots: BTreeSet<GroupId>,
 }
@@ -63,17 +65,23 @@ impl Shard {
             rng: fastrand::Rng::with_seed(config.seed),
             logger: slog::Logger::root(slog::Discard, slog::o!()),
             health: DiskHealth::Ok,
+            disk_room: DiskRoom::unlimited(),
             is_leaving: false,
             budget: 0,
             cache: Meter::default(),
-            backlog: Meter::default(),
+            durable_backlog: Meter::default(),
+            volatile_backlog: Meter::default(),
             catchup: Meter::default(),
             snapshots: Meter::default(),
             repairs: Meter::default(),
             throttled: BTreeSet::new(),
-            held_receivers: BTreeSet::new(),
             queued_snapshots: BTreeSet::new(),
         }
+    }
+
+    /// Bytes of Raft log entries that are not applied yet.
+    pub(super) fn backlog_bytes(&self) -> u64 {
+        self.durable_backlog.total() + self.volatile_backlog.total()
     }
 
     pub(super) fn can_start_snapshot(&self) -> bool {

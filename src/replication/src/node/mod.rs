@@ -132,6 +132,7 @@ impl Node {
         self.shard.groups.end_turn(now);
         self.react();
         self.shard.store.end_turn(now);
+        self.shard.groups.update_disk_room(&mut self.shard.store);
         self.take_store_events();
     }
 

@@ -269,6 +269,9 @@ impl SnapshotReceiver {
             }
             Record::Effect(Effect::Append(message)) if message.seq <= seq_max => {
                 state.messages.append(&message);
+                if let Some(durable) = state.messages.as_durable() {
+                    durable.segments.count_unlogged(&message);
+                }
             }
             Record::Effect(Effect::Put(key, value)) if is_snapshot => {
                 self.table.values.set(key, Some(value.to_vec().into()));

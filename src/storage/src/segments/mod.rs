@@ -145,6 +145,13 @@ impl Segments {
         state.shared.publishers.borrow_mut().note(state.id, activity);
     }
 
+    /// Records that an appended message has not passed through the WAL. The store would otherwise
+    /// not notice that a snapshot is filling its disk.
+    pub(crate) fn count_unlogged(&self, message: &Message<'_>) {
+        let bytes = (message.subject.len() + message.body.len()) as u64;
+        self.0.borrow().shared.unlogged_bytes.update(|total| total + bytes);
+    }
+
     /// Notes that a consumer waits for the WAL to record a delivery or an acknowledgement.
     pub(crate) fn on_consumer_waiting(&self) {
         let state = self.0.borrow();

@@ -60,6 +60,8 @@ pub(super) struct Shared {
     pub(super) loading_bytes: Cell<u64>,
     /// See [`SegmentStore::checkpoint_debt`].
     pub(super) checkpoint_debt: Cell<u64>,
+    /// See [`SegmentStore::unlogged_bytes`].
+    pub(super) unlogged_bytes: Cell<u64>,
     /// Whether a large log entry may point to its messages in a segment, instead of copying them
     /// into the WAL.
     pub(super) allows_direct_writes: Cell<bool>,
@@ -96,6 +98,7 @@ impl SegmentStore {
             queued_bytes: Cell::new(0),
             loading_bytes: Cell::new(0),
             checkpoint_debt: Cell::new(0),
+            unlogged_bytes: Cell::new(0),
             allows_direct_writes: Cell::new(false),
             free_bytes: Cell::new(u64::MAX),
             is_disk_full: Cell::new(false),
@@ -204,6 +207,11 @@ impl SegmentStore {
     /// until the next checkpoint.
     pub(crate) fn checkpoint_debt(&self) -> u64 {
         self.shared.checkpoint_debt.get()
+    }
+
+    /// The total bytes of the messages that snapshots have installed.
+    pub(crate) fn unlogged_bytes(&self) -> u64 {
+        self.shared.unlogged_bytes.get()
     }
 
     pub(crate) fn allow_direct_writes(&self, is_allowed: bool) {

@@ -281,6 +281,21 @@ impl Store {
         self.durable.as_ref().map_or(u64::MAX, |durable| durable.space.free_for_messages() / 2)
     }
 
+    /// An estimate of the bytes that may still be appended before the disk is full.
+    #[must_use]
+    pub fn available_bytes(&self) -> u64 {
+        self.durable.as_ref().map_or(u64::MAX, |durable| durable.available_bytes())
+    }
+
+    /// Makes the store report [`Health::Full`] until `bytes` are
+    /// [available](Self::available_bytes), but for that reason no longer than 10 s. The caller has
+    /// turned down a write that did not fit, and needs the writer to learn why.
+    pub fn await_room(&mut self, bytes: u64) {
+        if let Some(durable) = &mut self.durable {
+            durable.space.await_room(bytes);
+        }
+    }
+
     /// The damage that recovery found in the WAL. Each partition that it may affect reports
     /// [`Partition::is_damaged`], even after further restarts.
     #[must_use]

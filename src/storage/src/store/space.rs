@@ -32,6 +32,9 @@ use crate::wal::RETRY_INTERVAL;
 
 /// The maximum age of the free space measurement while the store is written to.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the store stays full for a write that did not fit. The writer may never come back, and
+/// on a tiny disk the write may never fit.
+const AWAIT_ROOM_PERIOD: Duration = Duration::from_secs(10);
 
 /// The bytes of state in the manifests of all stores of a directory. The stores share the disk, so
 /// a shard without state must leave room for the state of the others.
@@ -53,14 +56,18 @@ pub(super) struct Space {
     measured: u64,
     /// `measured`, without the space that belongs to the reserve.
     pub(super) free: u64,
-    /// The total bytes that had been appended to the WAL when the last probe began.
+    /// The total bytes that had been appended when the probe of `measured` began. While a later
+    /// probe runs, the estimate must go on subtracting what was appended since.
     appended: u64,
     probed_at: Time,
-    probe: Option<Task<Probe>>,
+    /// The running probe, with the value that `appended` takes when it ends.
+    probe: Option<(Task<Probe>, u64)>,
     /// The reserve file exists.
     has_reserve: bool,
     /// A write failed for lack of space since the last probe began.
     is_exhausted: bool,
+    /// The bytes of a write that did not fit, and until when the store stays full for it.
+    awaited: Option<(u64, Time)>,
     pub(super) is_full: bool,
 }
 
@@ -105,6 +112,7 @@ impl Space {
             probed_at: Time::ZERO,
             probe: None,
             is_exhausted: false,
+            awaited: None,
             is_full: false,
         };
         space.set_state_bytes(state_bytes);
@@ -149,7 +157,7 @@ impl Space {
     /// An estimate of the bytes that may still be appended. Each byte is written twice: to the WAL
     /// and to a segment.
     ///
-    /// `appended` is the total that has been appended to the WAL so far, and `unflushed` bytes are
+    /// `appended` is the total that has been appended so far, and `unflushed` bytes are
     /// still to be written.
     pub(super) const fn available(&self, appended: u64, unflushed: u64) -> u64 {
         (self.free.saturating_sub(self.margin() + unflushed) / 2)
@@ -161,9 +169,18 @@ impl Space {
         self.is_exhausted = true;
     }
 
+    /// See [`Store::await_room`](crate::Store::await_room).
+    pub(super) fn await_room(&mut self, bytes: u64) {
+        self.awaited = Some((bytes, self.io.now() + AWAIT_ROOM_PERIOD));
+        self.is_full = true;
+    }
+
     /// Measures the free space again when that is due. `unflushed` bytes are still to be written.
     pub(super) fn poll(&mut self, appended: u64, unflushed: u64) {
-        if let Some(result) = self.probe.as_ref().and_then(Task::take) {
+        if let Some((task, appended_at_start)) = &self.probe
+            && let Some(result) = task.take()
+        {
+            self.appended = *appended_at_start;
             self.probe = None;
             match result {
                 Ok(probe) => {
@@ -179,7 +196,9 @@ impl Space {
             let needed = unflushed + if self.is_full { self.reserve.bytes } else { 0 };
             // With no bytes available, the store must count as full. Otherwise writers would pause,
             // and without writes there would be no further probe to release them.
-            self.is_full = self.is_exhausted || self.available(self.appended, needed) == 0;
+            let available = self.available(self.appended, needed);
+            self.awaited.take_if(|(bytes, until)| *bytes <= available || *until <= self.io.now());
+            self.is_full = self.is_exhausted || self.awaited.is_some() || available == 0;
         }
         let written = appended - self.appended;
         let age = self.io.now().since(self.probed_at);
@@ -202,13 +221,12 @@ impl Space {
     }
 
     fn start_probe(&mut self, appended: u64, unflushed: u64) {
-        self.appended = appended;
         self.probed_at = self.io.now();
         let reserve = self.reserve.clone();
         let has_reserve = self.has_reserve;
         let is_exhausted = std::mem::take(&mut self.is_exhausted);
         let needed = self.margin() + unflushed + 2 * reserve.bytes;
-        self.probe = Some(self.io.spawn(Queue::Allocation, move |fs| {
+        let task = self.io.spawn(Queue::Allocation, move |fs| {
             if is_exhausted {
                 fs.remove(&reserve.path())?;
             }
@@ -224,7 +242,8 @@ impl Space {
             // free even if it is still missing, so that appends do not take its space.
             let has_reserve = measured >= needed && reserve.create(fs)?;
             Ok(Probe { measured, withheld: reserve.bytes, has_reserve })
-        }));
+        });
+        self.probe = Some((task, appended));
     }
 
     const fn margin(&self) -> u64 {

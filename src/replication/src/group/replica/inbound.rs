@@ -159,12 +159,30 @@ impl Replica {
             }
             // Until the snapshot is installed, we can neither append entries nor campaign.
             _ if self.needs_snapshot() => {}
-            Kind::Snapshot => self.handle_snapshot_offer(&message)?,
+            Kind::Snapshot => self.handle_snapshot_offer(&message, shard)?,
             Kind::TimeoutNow => self.election.on_timeout_now(),
             _ if is_append && !message.entries.is_empty() && self.is_overloaded(shard) => {}
+            _ if is_append && !self.admit_to_disk(&message, shard) => {}
             _ => self.consensus.step(message)?,
         }
         Ok(())
+    }
+
+    /// Whether the disk has room for the entries by which an append would extend the log.
+    fn admit_to_disk(&mut self, append: &Message, shard: &mut Shard) -> bool {
+        let last_index = self.last_index();
+        let new = append.entries.iter().filter(|entry| entry.index > last_index);
+        let bytes = new.map(|entry| entry.data.len() as u64).sum();
+        // Raft rejects an append that leaves a gap.
+        append.index > last_index
+            || !self.is_kept_from_margin()
+            || shard.disk_room.admit(bytes, shard.health, &mut self.appends)
+    }
+
+    /// Whether the shard's [`DiskRoom`](crate::group::disk_room::DiskRoom) applies. The metadata
+    /// group may always use the margin, because it commits the deletions of streams.
+    pub(super) fn is_kept_from_margin(&self) -> bool {
+        self.partition.is_durable() && !self.is_watched
     }
 
     /// Whether to drop incoming entries to limit memory. The leader sends them again later. A
@@ -173,7 +191,7 @@ impl Replica {
     fn is_overloaded(&self, shard: &Shard) -> bool {
         let is_behind = self.applied < self.committed() || !self.writes.is_empty();
         self.health(shard) == DiskHealth::Failed
-            || (is_behind && shard.backlog.total() > shard.limits.backlog_bytes)
+            || (is_behind && shard.backlog_bytes() > shard.limits.backlog_bytes)
     }
 }
 

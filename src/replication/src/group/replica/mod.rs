@@ -34,6 +34,7 @@ use bytes::Bytes;
 use ringmesh_storage::{Entry, LogMark, Partition, PartitionId};
 
 use super::consensus::{Consensus, Log, RaftRole};
+use super::disk_room::Pipeline;
 use super::frame::Priority;
 use super::hard_state::HardState;
 use super::history;
@@ -88,6 +89,7 @@ pub(super) struct Replica {
     outgoing: Vec<Outgoing>,
     /// The snapshot that this replica is receiving.
     incoming: Option<Box<Incoming>>,
+    appends: Pipeline,
     repair: Option<Box<Repair>>,
     /// Senders that are not in our membership. We remember where they are, so that we can respond.
     guests: Vec<Member>,
@@ -134,6 +136,7 @@ impl Replica {
             leadership: Leadership::default(),
             outgoing: Vec::new(),
             incoming: None,
+            appends: Pipeline::default(),
             repair: None,
             guests: Vec::new(),
             is_hibernating: false,
@@ -458,6 +461,8 @@ fn current_membership(hard: &HardState, partition: &Partition) -> Result<Members
 /// Opens the Raft log. A volatile partition has no WAL, so its log starts empty, and takes
 /// `volatile_hash` as the hash of the entries that the partition has already applied.
 fn open_log(partition: &Partition, volatile_hash: u64, shard: &Shard) -> Result<Log, Failure> {
-    Log::open(partition, volatile_hash, shard.cache.charge(0), shard.backlog.charge(0))
+    let backlog =
+        if partition.is_durable() { &shard.durable_backlog } else { &shard.volatile_backlog };
+    Log::open(partition, volatile_hash, shard.cache.charge(0), backlog.charge(0))
         .ok_or(Failure::LogLost)
 }

@@ -26,12 +26,13 @@ use ringmesh_storage::{InstallProgress, LogMark, SnapshotReceiver};
 use super::send_snapshot::WINDOW_CHUNKS;
 use super::{Replica, open_log};
 use crate::group::consensus::Message;
+use crate::group::disk_room::Pipeline;
 use crate::group::frame::Priority;
 use crate::group::history;
 use crate::group::membership::Membership;
 use crate::group::shard::Shard;
 use crate::group::wire::{Body, INDEX_MAX, Source, Transfer};
-use crate::group::{DiskHealth, Event, Failure, Member};
+use crate::group::{Event, Failure, Member};
 
 pub(super) struct Incoming {
     from: Member,
@@ -43,8 +44,7 @@ pub(super) struct Incoming {
     installed_chunks: u64,
     ticks: u32,
     silent_ticks: u32,
-    /// The disk has had space at some time during the transfer.
-    had_space: bool,
+    pipeline: Pipeline,
 }
 
 enum Stage {
@@ -59,7 +59,8 @@ enum Stage {
 }
 
 impl Incoming {
-    const fn new(from: Member, id: u64, is_repair: bool, stage: Stage) -> Self {
+    const fn new(from: Member, id: u64, is_repair: bool, stage: Stage, shard: &Shard) -> Self {
+        let pipeline = shard.disk_room.new_pipeline();
         let chunks = VecDeque::new();
         Self {
             from,
@@ -70,7 +71,7 @@ impl Incoming {
             installed_chunks: 0,
             ticks: 0,
             silent_ticks: 0,
-            had_space: false,
+            pipeline,
         }
     }
 }
@@ -89,13 +90,17 @@ impl Replica {
             .is_some_and(|incoming| matches!(incoming.stage, Stage::Installing(_)))
     }
 
-    pub(super) fn handle_snapshot_offer(&mut self, offer: &Message) -> Result<(), Failure> {
+    pub(super) fn handle_snapshot_offer(
+        &mut self,
+        offer: &Message,
+        shard: &Shard,
+    ) -> Result<(), Failure> {
         // The offer is declined, and answered, if the log already has the snapshot's last entry.
         if !self.consensus.decline_snapshot(offer)?
             && let Some(leader) = self.leader()
         {
             self.raise_snapshot_index(offer.index);
-            self.incoming = Some(Box::new(Incoming::new(leader, 0, false, Stage::Offered)));
+            self.incoming = Some(Box::new(Incoming::new(leader, 0, false, Stage::Offered, shard)));
         }
         Ok(())
     }
@@ -182,7 +187,6 @@ impl Replica {
             .incoming
             .as_ref()
             .is_some_and(|incoming| matches!(incoming.stage, Stage::Receiving(_)))
-            && self.has_room_for_chunks(shard)
         {
             self.install_chunks(shard);
         }
@@ -192,23 +196,6 @@ impl Replica {
         {
             self.finish_snapshot(shard);
         }
-    }
-
-    /// Whether chunks may be installed now. Up to 4 MiB of them are in flight when the disk fills,
-    /// which is more than the margin that removals need. So the transfer then starts over, and the
-    /// sender, which now knows of the full disk, decides what to send.
-    fn has_room_for_chunks(&mut self, shard: &mut Shard) -> bool {
-        let health = self.health(shard);
-        let incoming = self.incoming.as_mut().expect("the caller has checked the stage");
-        if health == DiskHealth::Full && incoming.had_space {
-            incoming.stage = Stage::Failed;
-            return false;
-        }
-        incoming.had_space |= health != DiskHealth::Full;
-        if health == DiskHealth::Congested {
-            shard.held_receivers.insert(self.group());
-        }
-        health != DiskHealth::Congested
     }
 
     fn request_snapshot(&mut self, shard: &mut Shard) {
@@ -252,6 +239,7 @@ impl Replica {
             id,
             is_repair,
             Stage::Receiving(Box::new(receiver)),
+            shard,
         )));
     }
 
@@ -265,6 +253,14 @@ impl Replica {
             && shard.budget > 0
             && !is_complete
         {
+            let bytes = chunk.len() as u64;
+            if self.is_kept_from_margin()
+                && !shard.disk_room.admit(bytes, shard.health, &mut incoming.pipeline)
+            {
+                // The sender of the next transfer will know of the full disk.
+                incoming.stage = Stage::Failed;
+                break;
+            }
             if !incoming.is_repair {
                 self.record_source(source);
                 snapshot_hash = source.snapshot_hash;

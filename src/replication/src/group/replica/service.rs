@@ -80,7 +80,7 @@ impl Replica {
     pub(in crate::group) fn is_congested(&self, shard: &Shard) -> bool {
         let bytes = self.partition.uncommitted_bytes();
         let limit = shard.limits.backlog_bytes;
-        bytes > limit / 4 || (bytes > 0 && shard.backlog.total() > limit)
+        bytes > limit / 4 || (bytes > 0 && shard.backlog_bytes() > limit)
     }
 
     /// Requests confirmation that this replica still leads, and returns the request's number. A

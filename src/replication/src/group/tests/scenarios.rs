@@ -229,6 +229,41 @@ fn a_follower_with_a_full_disk_gets_removals_but_no_messages() {
 }
 
 #[test]
+fn entries_in_flight_leave_the_margin_of_a_followers_disk() {
+    let mut cluster = cluster(0, 1, true, false);
+    cluster.crash(2, false);
+    cluster.servers[2].drive.disk.set_free_space(Some(4 << 20));
+    cluster.boot(2);
+    commit(&mut cluster, 0, 10);
+    cluster.converge(0);
+    cluster.run(2000);
+    (0..12).for_each(|_| cluster.write(0, 500_000));
+    cluster.run(3000);
+    let store = &cluster.process(2).store;
+    assert_eq!(store.health(), ringmesh_storage::Health::Full);
+    assert!(!store.is_tight());
+    assert!(cluster.partition(2, 0).totals().messages < 5);
+    cluster.servers[2].drive.disk.set_free_space(None);
+    cluster.converge(0);
+}
+
+#[test]
+fn a_snapshot_leaves_the_margin_of_a_followers_disk() {
+    let mut cluster = cluster(0, 1, true, false);
+    cluster.crash(2, false);
+    (0..12).for_each(|_| _ = commit(&mut cluster, 0, 500_000));
+    // The leader forgets its log when it has been idle.
+    cluster.run(20_000);
+    cluster.servers[2].drive.disk.set_free_space(Some(4 << 20));
+    cluster.boot(2);
+    cluster.run(3000);
+    assert!(cluster.partition(2, 0).has_partial_snapshot());
+    assert!(!cluster.process(2).store.is_tight());
+    cluster.servers[2].drive.disk.set_free_space(None);
+    cluster.converge(0);
+}
+
+#[test]
 fn a_leader_reports_when_its_quorum_needs_a_full_disk() {
     let mut cluster = cluster(0, 1, true, false);
     let full = Some(DiskHealth::Full);

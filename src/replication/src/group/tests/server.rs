@@ -131,6 +131,7 @@ impl Server {
         let mut ops = Vec::new();
         let mut frames = Vec::new();
         process.store.end_turn(now);
+        process.groups.update_disk_room(&mut process.store);
         process.store.take_ops(now, &mut ops);
         for (token, op) in ops {
             self.drive.submit(now, 0, token, op);
