@@ -223,8 +223,8 @@ impl Groups {
     }
 
     /// Limits what followers accept in the next turn to the free space of `store`. Call this after
-    /// the store's `end_turn`. If a follower has dropped entries that did not fit, the store becomes
-    /// full.
+    /// the store's `end_turn`. If a follower has dropped entries that did not fit, the store
+    /// becomes full.
     pub fn update_disk_room(&mut self, store: &mut ringmesh_storage::Store) {
         self.shard.disk_room.renew(store, self.shard.durable_backlog.total());
     }

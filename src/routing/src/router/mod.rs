@@ -609,7 +609,7 @@ impl Router {
         !matches.plain.is_empty() || !matches.queues.is_empty()
     }
 
-    /// Like [`has_interest`](Self::has_interest), without this shard's plain internal subscriptions.
+    /// Like [`has_interest`](Self::has_interest), but plain internal subscriptions do not count.
     pub fn has_external_interest(&mut self, account: AccountId, subject: &[u8]) -> bool {
         let matches = self.sublists[account].matches(subject);
         let mut owners =

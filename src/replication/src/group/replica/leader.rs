@@ -344,8 +344,8 @@ impl Replica {
     }
 
     /// Offers a snapshot to the followers that have missed removals since the last check. A replica
-    /// with a partial snapshot is of no use for a recovery, so a disk that is full only for a moment
-    /// gets no offer. Neither does a follower that lacks only messages, if this term shows that.
+    /// with a partial snapshot is of no use for a recovery, so a disk that is full only for a
+    /// moment gets no offer. Neither does a follower that is known to lack only messages.
     fn offer_removals(&mut self, shard: &Shard) {
         let missing = self.others().filter(|member| {
             self.misses_removals(member, shard)
