@@ -1,7 +1,7 @@
 //! Decides whether a shard has publishers or consumers that background I/O could delay.
 //!
 //! While it has, the shard holds a [`Claim`], which bounds the background I/O of the whole store.
-//! A partition has publishers for a minute after each message that it stores. The claim must
+//! A partition has publishers for 10 s after each message that it stores. The claim must
 //! outlast the pauses of a slow publisher, because a claim that begins with a publish finds the
 //! disk's queue already full. A partition's consumers count in the same way whenever they wait for
 //! the WAL to record a delivery or an acknowledgement.
@@ -20,7 +20,7 @@ use crate::PartitionId;
 use crate::io::{Claim, IN_FLIGHT_BYTES_MAX, IoBound};
 
 /// How long a publisher or a consumer is remembered.
-const CLIENT_PERIOD: Duration = Duration::from_secs(60);
+const CLIENT_PERIOD: Duration = Duration::from_secs(10);
 /// How long an upload or a replay is remembered.
 const BULK_PERIOD: Duration = Duration::from_secs(1);
 /// The backlog above which a partition has an upload.
@@ -132,8 +132,8 @@ mod tests {
         assert!(!is_bounded_after(10, &[(1, Upload)]), "an upload that is alone");
         assert!(!is_bounded_after(20, &[(1, Publish), (1, Consume)]), "the upload's next batch");
         assert!(is_bounded_after(30, &[(2, Publish), (1, Upload)]), "a second stream");
-        assert!(is_bounded_after(60_029, &[]));
-        assert!(!is_bounded_after(60_030, &[]));
+        assert!(is_bounded_after(10_029, &[]));
+        assert!(!is_bounded_after(10_030, &[]));
         assert!(is_bounded_after(70_000, &[(1, Consume)]), "the upload has ended");
         assert!(!is_bounded_after(70_010, &[(1, Replay), (1, Consume)]), "a replay that is alone");
         assert!(is_bounded_after(70_020, &[(1, Publish), (1, Replay)]), "its stream's publisher");
