@@ -26,8 +26,8 @@ const UNCOMMITTED_BYTES_MAX: usize = 128 << 10;
 /// On a tight disk, a consumer may grow to this many pending messages, which is the default
 /// `max_ack_pending`.
 const CONSUMER_PENDING_MAX: usize = 1000;
-/// No consumer grows once those of its shard have this many. Their stored form takes about 160 kB,
-/// so two copies and a rewrite fit into the 512 KiB that a shard has left when the disk gets tight.
+/// No consumer grows once those of its shard have grown by this many. They are stored in about
+/// 160 kB, so two copies and a rewrite fit into the 512 KiB that a tight disk has left per shard.
 const SHARD_PENDING_MAX: usize = 16_000;
 
 /// What has been taken from the margin of a shard's disk.
@@ -72,7 +72,9 @@ pub(crate) struct Unacked {
 impl PendingLimit {
     /// Records what the consumer has now.
     pub(crate) fn count(&mut self, now: Unacked) {
-        let counted = self.held(now).min(CONSUMER_PENDING_MAX) * self.replicas;
+        // The margin already allows for what the consumer had before.
+        let growth = self.held(now).min(CONSUMER_PENDING_MAX).saturating_sub(self.before.pending);
+        let counted = growth * self.replicas;
         self.of_shard.set(self.of_shard.get() + counted - self.counted);
         self.counted = counted;
     }
@@ -110,14 +112,12 @@ impl Margin {
 
     /// The limit for a consumer of `log` that has just found its disk tight.
     pub(crate) fn limit_pending(&self, log: &MessageLog, now: Unacked) -> PendingLimit {
-        let mut limit = PendingLimit {
+        PendingLimit {
             before: now,
             replicas: replicas(&log.config).max(1),
             counted: 0,
             of_shard: Rc::clone(&self.pending),
-        };
-        limit.count(now);
-        limit
+        }
     }
 
     /// Whether an account that has `uncommitted_bytes` must wait before it makes another change.
@@ -139,5 +139,25 @@ impl Margin {
             self.growth_bytes.set(growth);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_that_were_pending_before_leave_the_shared_limit_to_idle_consumers() {
+        let of_shard = Rc::new(Cell::new(0));
+        let unacked = |pending| Unacked { pending, exhausted: 0 };
+        let limit = |pending| {
+            let of_shard = Rc::clone(&of_shard);
+            let mut limit =
+                PendingLimit { before: unacked(pending), replicas: 3, counted: 0, of_shard };
+            limit.count(unacked(pending));
+            limit
+        };
+        let _busy = [1000; 20].map(limit);
+        assert!(limit(0).has_room(unacked(100)));
     }
 }
