@@ -131,7 +131,11 @@ impl Remote {
     fn gossip(&self) -> RemoteGateway {
         let current = || self.discovered.iter().filter(|found| found.source == UrlSource::Cluster);
         let urls = self.configured.iter().chain(current().map(|found| &found.url));
-        let servers = if current().next().is_some() { self.servers.ids() } else { &[] };
+        // If all of a cluster's URLs are configured, none is discovered. A member that lacks that
+        // configuration needs the ids all the same.
+        let is_in_touch =
+            matches!(self.outbound, Outbound::Registered { .. }) || current().next().is_some();
+        let servers = if is_in_touch { self.servers.ids() } else { &[] };
         RemoteGateway { urls: urls.map(RouteUrl::address).collect(), servers: servers.to_vec() }
     }
 
@@ -377,6 +381,7 @@ impl Control {
             }
             GatewayEvent::OutboundRegistered { name, is_member } => {
                 self.set_outbound(&name, Outbound::Registered { is_member });
+                self.gossip_gateways();
             }
             GatewayEvent::StreamHost { name, host } => self.set_stream_host(&name, host),
             GatewayEvent::OutboundClosed { ref name, .. } => {

@@ -168,6 +168,23 @@ fn a_discovered_url_leads_only_to_the_servers_that_were_advertised() {
     greet(&discovered, &INFO.replace("NX", "NY")).await_text("CONNECT");
 }
 
+#[test]
+fn configured_urls_are_gossiped_with_ids_while_their_cluster_is_connected() {
+    let configured = TcpListener::bind("127.0.0.1:0").unwrap();
+    let site = site_beside(Kind::DEFAULT, &configured);
+    let at = configured.local_addr().unwrap();
+    let members = format!(r#","gateway_urls":["{at}"],"ringmesh_servers":["NX"]}}"#);
+    let mut peer = Client::new(configured.accept().unwrap().0);
+    peer.send(format!("INFO {}\r\n", INFO.replace('}', &members)));
+    peer.await_text("PING\r\n");
+    peer.send("PONG\r\n");
+    let other = TcpListener::bind("127.0.0.1:0").unwrap();
+    let other = other.local_addr().unwrap().to_string();
+    let has_ids = || join_as(&site, "Y", &other).1.contains(r#""ringmesh_servers":["NX"]"#);
+    let gossiped = ringmesh_test_support::poll(|| has_ids().then_some(()));
+    assert!(gossiped.is_some(), "{}", site.broker.log());
+}
+
 /// A nats-server advertises its cluster's URLs, but no ids.
 #[test]
 fn a_url_without_ids_introduces_a_server_only_at_its_first_dial() {
