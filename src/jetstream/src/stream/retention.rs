@@ -280,7 +280,11 @@ impl<'a> Reaper<'a> {
             "NATS/1.0\r\nNats-Marker-Reason: MaxAge\r\nNats-TTL: {seconds}s\r\nNats-Rollup: sub\r\n\r\n"
         );
         let bytes = message_size(log.config.storage, subject.len(), headers.len(), headers.len());
-        // If the storage limits leave no room for the marker, the subject goes without one.
+        // If the disk or the storage limits leave no room for the marker, the subject goes without
+        // one. The markers of 10,000 expired keys would take the whole margin of a full disk.
+        if core.margin.is_tight_for(log) {
+            return;
+        }
         let Ok(mut admission) = log.admit(core, Demand { bytes, ids: 0 }) else {
             return;
         };

@@ -54,6 +54,21 @@ fn consumers_grow_only_a_little_on_a_full_disk() {
     server.call("CONSUMER.CREATE.S.B", &request);
 }
 
+#[test]
+fn expiry_stores_no_delete_markers_on_a_tight_disk() {
+    let config = json!({"max_age": 1000 * SECOND, "subject_delete_marker_ttl": 1000 * SECOND});
+    let mut server = Server::new(&config);
+    server.publish(["s.old"]);
+    server.advance(900 * SECOND);
+    let mut server = fill(server);
+    server.process.ring.disk().set_free_space(Some(400 << 10));
+    run(&mut server, 500);
+    let before = server.seqs();
+    server.sim.advance(Duration::from_secs(100));
+    run(&mut server, 1000);
+    assert_eq!(server.seqs(), before[1..]);
+}
+
 /// A server with 1,600 small messages, and little left of its margin.
 fn tight_server() -> Server {
     let mut server = Server::new(&json!({}));
