@@ -1,76 +1,82 @@
-//! Keeps the entries and snapshots that followers accept out of the margin of their disk.
+//! Keeps followers from using the space that their disk needs for removals.
 //!
 //! A leader stops sending when it learns that a follower's disk is full, but by then it may have
-//! tens of megabytes in flight. The store's margin, which a deletion needs, may be only 1 MiB. So a
-//! follower drops an append or a chunk that does not fit, and has its store report the disk as
-//! full. Whatever is in flight behind it leaves a gap, and is rejected. The leader then knows of
-//! the full disk, and sends more only if the group could not commit removals otherwise.
+//! tens of megabytes in flight. And if the quorum later needs that follower, the follower may lack
+//! gigabytes. The store's margin, which a purge needs, may be only 1 MiB. So each follower decides
+//! for itself:
+//!
+//! - It refuses messages that do not fit, and has its store report the disk as full.
+//! - On a full disk, it accepts messages only until the disk would become tight. That lets a
+//!   follower that lacks a few messages stay in the quorum.
+//! - It accepts entries without messages even then, because they hold the removals and the
+//!   consumers' progress. It takes them no faster than checkpoints recycle the WAL.
 
-use ringmesh_storage::Store;
+use ringmesh_storage::{Entry, Growth, Health, Partition, Store};
 
-use super::DiskHealth;
+use super::consensus::KIND_CHANGES;
 
 /// What the followers of a shard may still accept in this turn.
 pub(super) struct DiskRoom {
+    /// The room for anything.
     bytes: u64,
-    /// The largest append or chunk that did not fit in this turn.
-    dropped_bytes: Option<u64>,
-    /// How often the disk has become full.
-    fills: u64,
-}
-
-/// A leader's appends to one follower, or the chunks of one transfer.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Pipeline {
-    /// The value of [`DiskRoom::fills`] that the sender is known to have taken into account.
-    known_fills: u64,
+    /// Further room for changes other than messages.
+    margin_bytes: u64,
+    /// The largest entry, message or table growth that did not fit in this turn.
+    refused_bytes: Option<u64>,
 }
 
 impl DiskRoom {
     pub(super) const fn unlimited() -> Self {
-        Self { bytes: u64::MAX, dropped_bytes: None, fills: 0 }
+        Self { bytes: u64::MAX, margin_bytes: 0, refused_bytes: None }
     }
 
-    pub(super) const fn on_full(&mut self) {
-        self.fills += 1;
-    }
-
-    /// A pipeline that begins with a request of ours, which tells the sender the disk's health.
-    pub(super) const fn new_pipeline(&self) -> Pipeline {
-        Pipeline { known_fills: self.fills }
-    }
-
-    /// Whether a follower may accept the next `bytes` of a pipeline.
-    ///
-    /// The disk may also have been filled by someone else. So the first data after that is always
-    /// dropped, even if it is the purge that the leader has sent on purpose. That purge is repeated
-    /// after a heartbeat.
-    pub(super) fn admit(
-        &mut self,
-        bytes: u64,
-        health: DiskHealth,
-        pipeline: &mut Pipeline,
-    ) -> bool {
-        if bytes == 0 {
-            true
-        } else if health == DiskHealth::Full {
-            std::mem::replace(&mut pipeline.known_fills, self.fills) == self.fills
-        } else if bytes > self.bytes {
-            self.dropped_bytes = self.dropped_bytes.max(Some(bytes));
-            false
-        } else {
-            self.bytes -= bytes;
-            true
+    /// Takes room for a part of a snapshot or repair. Returns false if it does not fit.
+    pub(super) fn admit_growth(&mut self, growth: Growth) -> bool {
+        match growth {
+            Growth::Table(bytes) if bytes <= self.margin_bytes => {
+                self.margin_bytes -= bytes;
+                true
+            }
+            Growth::Table(bytes) | Growth::Message(bytes) => self.admit(bytes),
         }
     }
 
-    /// Reports what was dropped to the store, and starts the next turn. `unapplied_bytes` of
+    /// Takes room for an entry. Returns false if it does not fit.
+    pub(super) fn admit_entry(&mut self, entry: &Entry) -> bool {
+        let bytes = entry.data.len() as u64;
+        // The entry may exceed `margin_bytes`, or a purge that lists 100,000 messages could never
+        // commit.
+        if bytes > self.bytes && self.margin_bytes > 0 && !has_messages(entry) {
+            self.margin_bytes = self.margin_bytes.saturating_sub(bytes);
+            return true;
+        }
+        self.admit(bytes)
+    }
+
+    fn admit(&mut self, bytes: u64) -> bool {
+        let fits = bytes <= self.bytes;
+        if fits {
+            self.bytes -= bytes;
+        } else {
+            self.refused_bytes = self.refused_bytes.max(Some(bytes));
+        }
+        fits
+    }
+
+    /// Reports what was refused to the store, and starts the next turn. `unapplied_bytes` of
     /// entries are in the WAL, and have yet to take their space in segments.
     pub(super) fn renew(&mut self, store: &mut Store, unapplied_bytes: u64) {
-        if let Some(bytes) = self.dropped_bytes.take() {
+        let is_full = store.health() == Health::Full;
+        if let Some(bytes) = self.refused_bytes.take() {
             store.await_room(bytes);
         }
-        // The available bytes allow for two copies of each byte.
-        self.bytes = store.available_bytes().saturating_sub(unapplied_bytes / 2);
+        let bytes = if is_full { store.spare_bytes() } else { store.available_bytes() };
+        // The store's estimates allow for two copies of each byte.
+        self.bytes = bytes.saturating_sub(unapplied_bytes / 2);
+        self.margin_bytes = store.bytes_until_pause();
     }
+}
+
+pub(super) fn has_messages(entry: &Entry) -> bool {
+    entry.kind == KIND_CHANGES && Partition::has_messages(&entry.data)
 }

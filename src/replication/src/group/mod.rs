@@ -210,9 +210,6 @@ impl Groups {
         let previous = mem::replace(&mut self.shard.health, health);
         if health != previous {
             self.shard.links.set_condition(health, self.shard.is_leaving);
-            if health == DiskHealth::Full {
-                self.shard.disk_room.on_full();
-            }
             // The disk has become full, stalled or failed, or has recovered from that. Its state
             // decides whether a leader hands over to another replica, so hibernating leaders must
             // notice too.
@@ -223,7 +220,7 @@ impl Groups {
     }
 
     /// Limits what followers accept in the next turn to the free space of `store`. Call this after
-    /// the store's `end_turn`. If a follower has dropped entries that did not fit, the store
+    /// the store's `end_turn`. If a follower has refused entries that did not fit, the store
     /// becomes full.
     pub fn update_disk_room(&mut self, store: &mut ringmesh_storage::Store) {
         self.shard.disk_room.renew(store, self.shard.durable_backlog.total());

@@ -77,7 +77,7 @@ pub(super) enum Transfer {
     /// The sender has sent this many chunks. This message is queued behind them, so the receiver
     /// notices even if the last chunks were lost.
     Sent { chunks: u64 },
-    /// The sender has no such transfer.
+    /// The sender has no such transfer, or the receiver has no room for the rest.
     Abort,
     /// The receiver has installed everything.
     Done,

@@ -46,7 +46,7 @@ pub(crate) use self::checkpoint::segments_state;
 pub(crate) use self::direct::resolve_entry;
 use self::messages::Messages;
 pub use self::pin::Pin;
-pub use self::receive_snapshot::{InstallProgress, SnapshotReceiver};
+pub use self::receive_snapshot::{Growth, InstallProgress, SnapshotReceiver};
 pub use self::send_snapshot::{SendProgress, SnapshotSender};
 use self::signals::Items;
 pub(crate) use self::signals::Signals;

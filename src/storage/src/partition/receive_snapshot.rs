@@ -54,6 +54,15 @@ pub struct SnapshotReceiver {
     table: TableCopy,
 }
 
+/// Bytes that a transfer is about to add to the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Growth {
+    /// One message.
+    Message(u64),
+    /// The amount by which the snapshot's table is larger than the partition's.
+    Table(u64),
+}
+
 /// The progress of [`SnapshotReceiver::apply`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InstallProgress {
@@ -63,6 +72,8 @@ pub enum InstallProgress {
     More,
     /// The partition waits for the disk. Call again with the same chunk when it is ready.
     Pending,
+    /// The transfer has ended, because the caller has not admitted some [`Growth`].
+    Refused,
     /// The transfer is complete.
     ///
     /// After a snapshot, `applied()` and `annotation()` return the snapshot's index and annotation
@@ -164,6 +175,20 @@ impl SnapshotReceiver {
         chunk: &Bytes,
         budget: &mut u64,
     ) -> Result<InstallProgress, InvalidEntry> {
+        self.apply_if(chunk, budget, &mut |_| true)
+    }
+
+    /// Like [`apply`](Self::apply), but asks `admit` before the partition grows. Removals need no
+    /// admission.
+    ///
+    /// # Errors
+    /// As for [`apply`](Self::apply).
+    pub fn apply_if(
+        &mut self,
+        chunk: &Bytes,
+        budget: &mut u64,
+        admit: &mut dyn FnMut(Growth) -> bool,
+    ) -> Result<InstallProgress, InvalidEntry> {
         let partition = self.partition.clone();
         let state = &mut *partition.state_mut();
         // Cancel a repair if we have found more corruption since its request. Suppose that the
@@ -177,9 +202,9 @@ impl SnapshotReceiver {
         if state.is_reopening() {
             return Ok(InstallProgress::Pending);
         }
-        let result = self.consume(state, chunk, budget);
+        let result = self.consume(state, chunk, budget, admit);
         state.messages.mark_changed();
-        if matches!(result, Err(_) | Ok(InstallProgress::Complete)) {
+        if matches!(result, Err(_) | Ok(InstallProgress::Complete | InstallProgress::Refused)) {
             self.generation = None;
         }
         result
@@ -190,6 +215,7 @@ impl SnapshotReceiver {
         state: &mut PartitionData,
         chunk: &[u8],
         budget: &mut u64,
+        admit: &mut dyn FnMut(Growth) -> bool,
     ) -> Result<InstallProgress, InvalidEntry> {
         let mut chunk = Reader(chunk);
         if chunk.varint()? != self.chunk_number {
@@ -200,7 +226,7 @@ impl SnapshotReceiver {
             buffer.extend_from_slice(chunk.0);
         }
         let mut restored = Vec::new();
-        let progress = self.install_all(state, &buffer, &mut restored, budget)?;
+        let progress = self.install_all(state, &buffer, &mut restored, budget, admit)?;
         state.restore(restored);
         if progress == InstallProgress::Chunk {
             buffer.drain(..self.offset);
@@ -220,6 +246,7 @@ impl SnapshotReceiver {
         buffer: &'a [u8],
         restored: &mut Vec<Message<'a>>,
         budget: &mut u64,
+        admit: &mut dyn FnMut(Growth) -> bool,
     ) -> Result<InstallProgress, InvalidEntry> {
         loop {
             let mut input = Reader(&buffer[self.offset..]);
@@ -228,12 +255,27 @@ impl SnapshotReceiver {
                 Err(ParseError::Truncated) => return Ok(InstallProgress::Chunk),
                 Err(error) => return Err(error.into()),
             };
+            let end = buffer.len() - input.0.len();
+            let bytes = (end - self.offset) as u64;
+            let is_admitted = match record {
+                Record::Effect(Effect::Append(_)) => admit(Growth::Message(bytes)),
+                // The table reaches the disk only once it has replaced the partition's table.
+                Record::End(_) => {
+                    let growth = self.table.values.bytes().saturating_sub(state.table.bytes());
+                    admit(Growth::Table(growth as u64))
+                }
+                Record::Header(_) | Record::Effect(_) | Record::Absent { .. } | Record::Lost(_) => {
+                    true
+                }
+            };
+            if !is_admitted {
+                return Ok(InstallProgress::Refused);
+            }
             match self.install(state, record, restored, budget)? {
                 InstallProgress::Chunk => {}
                 other => return Ok(other),
             }
-            let end = buffer.len() - input.0.len();
-            *budget = budget.saturating_sub(EFFECT_COST + (end - self.offset) as u64);
+            *budget = budget.saturating_sub(EFFECT_COST + bytes);
             self.offset = end;
             if *budget == 0 && !input.0.is_empty() {
                 return Ok(InstallProgress::More);

@@ -113,6 +113,15 @@ impl Partition {
         self.state_mut().apply(index, data, budget)
     }
 
+    /// Whether the data of a replicated entry appends a message. False if it is malformed, which
+    /// [`apply`](Self::apply) reports.
+    pub fn has_messages(data: &[u8]) -> bool {
+        let Some((&VERSION, effects)) = data.split_first() else { return false };
+        let (mut input, mut previous) = (Reader(effects), Previous::default());
+        std::iter::from_fn(|| Effect::parse(&mut input, &mut previous).ok())
+            .any(|effect| matches!(effect, Effect::Append(_)))
+    }
+
     /// Whether the state is between two indexes: an entry is partly applied, or a rollback waits
     /// for a checkpoint that is being written.
     pub fn is_applying(&self) -> bool {

@@ -51,6 +51,11 @@ impl Table {
         self.values.get(key)
     }
 
+    /// The size of all keys and values.
+    pub(super) const fn bytes(&self) -> usize {
+        self.values.bytes()
+    }
+
     pub(super) fn for_each(&self, prefix: &[u8], visit: &mut dyn FnMut(&[u8], &[u8])) {
         let entries = self.values.iter_from(Bound::Included(prefix));
         for (key, value) in entries.take_while(|(key, _)| key.starts_with(prefix)) {

@@ -226,6 +226,10 @@ impl Durable {
         self.space.available(self.appended_bytes(), self.unflushed_bytes())
     }
 
+    pub(super) fn spare_bytes(&self) -> u64 {
+        self.space.spare(self.appended_bytes(), self.unflushed_bytes())
+    }
+
     /// The total bytes that log entries and snapshots have added.
     fn appended_bytes(&self) -> u64 {
         self.wal.appended_bytes() + self.segments.unlogged_bytes()

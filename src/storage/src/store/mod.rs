@@ -263,6 +263,12 @@ impl Store {
             .is_some_and(|durable| durable.failure.is_none() && durable.is_using_up_margin())
     }
 
+    /// The bytes of entries that a full disk takes before it [must pause](Self::must_pause).
+    #[must_use]
+    pub fn bytes_until_pause(&self) -> u64 {
+        self.durable.as_ref().map_or(u64::MAX, |durable| durable.bytes_until_pause())
+    }
+
     /// Whether the disk is so full that the partitions' tables must not grow much more. They may
     /// still change. A checkpoint would otherwise lack the space for the removals that empty the
     /// disk.
@@ -285,6 +291,13 @@ impl Store {
     #[must_use]
     pub fn available_bytes(&self) -> u64 {
         self.durable.as_ref().map_or(u64::MAX, |durable| durable.available_bytes())
+    }
+
+    /// An estimate of the bytes that this shard may still append to a full disk before it is
+    /// [tight](Self::is_tight).
+    #[must_use]
+    pub fn spare_bytes(&self) -> u64 {
+        self.durable.as_ref().map_or(u64::MAX, |durable| durable.spare_bytes())
     }
 
     /// Makes the store report [`Health::Full`] until `bytes` are

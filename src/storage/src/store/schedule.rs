@@ -182,8 +182,13 @@ impl Durable {
     /// the WAL used that space up, no checkpoint could ever finish, and the WAL could never be
     /// recycled.
     pub(super) fn is_using_up_margin(&self) -> bool {
+        self.is_full() && self.bytes_until_pause() == 0
+    }
+
+    /// How much the WAL may still grow on a full disk before the next checkpoint starts.
+    pub(super) fn bytes_until_pause(&self) -> u64 {
         let growth = self.wal.sealed_bytes() - self.schedule.began.sealed_bytes;
-        self.is_full() && growth >= self.options.reserve_bytes / MARGIN_FRACTION
+        (self.options.reserve_bytes / MARGIN_FRACTION).saturating_sub(growth)
     }
 
     /// Requests a checkpoint. If the WAL's files are large, it first moves to small files, so that

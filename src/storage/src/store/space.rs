@@ -144,7 +144,7 @@ impl Space {
 
     /// Whether the margin's part for the growth of the state is gone.
     pub(super) const fn is_tight(&self) -> bool {
-        self.is_full && self.measured < (self.fixed_margin() + 3 * self.state_bytes) / 2
+        self.is_full && self.measured < self.tight_bytes()
     }
 
     /// The WAL growth that starts a checkpoint. A small disk lowers it to a twelfth of the shard's
@@ -162,6 +162,13 @@ impl Space {
     pub(super) const fn available(&self, appended: u64, unflushed: u64) -> u64 {
         (self.free.saturating_sub(self.margin() + unflushed) / 2)
             .saturating_sub(appended - self.appended)
+    }
+
+    /// Like [`available`](Self::available), but until the disk is tight. Each shard gets only its
+    /// share, because it does not see what the other shards have yet to write.
+    pub(super) const fn spare(&self, appended: u64, unflushed: u64) -> u64 {
+        let share = self.free.saturating_sub(self.tight_bytes()) / self.shards;
+        (share.saturating_sub(unflushed) / 2).saturating_sub(appended - self.appended)
     }
 
     pub(super) const fn on_disk_full(&mut self) {
@@ -248,6 +255,10 @@ impl Space {
 
     const fn margin(&self) -> u64 {
         self.fixed_margin() + 2 * self.state_bytes
+    }
+
+    const fn tight_bytes(&self) -> u64 {
+        (self.fixed_margin() + 3 * self.state_bytes) / 2
     }
 
     const fn fixed_margin(&self) -> u64 {

@@ -70,6 +70,7 @@ impl Group {
             }
             Ok(InstallProgress::Complete) if transfer.is_snapshot => self.on_snapshot(&transfer),
             Ok(InstallProgress::Complete) => count_if(true, "repair"),
+            Ok(InstallProgress::Refused) => unreachable!("this receiver takes all messages"),
             Err(error) => assert_eq!(error.0, "the transfer was cancelled"),
         }
         Ok(())

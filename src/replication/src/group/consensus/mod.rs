@@ -276,8 +276,15 @@ impl Consensus {
     }
 
     /// Handles a vote or pre-vote request. Returns whether it was granted.
-    pub(super) fn step_vote_request(&mut self, request: Message) -> bool {
+    pub(super) fn step_vote_request(&mut self, mut request: Message) -> bool {
         assert!(matches!(request.kind, Kind::Vote | Kind::PreVote), "{:?}", request.kind);
+        let is_transfer = request.kind == Kind::Vote && request.context == 1;
+        if is_transfer
+            && request.log_term == self.term()
+            && self.may_abandon_entries_after(request.index)
+        {
+            request.index = self.last_index();
+        }
         // The library appends its response to `msgs`, so the response will be at this index.
         let sent = self.node.raft.msgs.len();
         self.step(request).is_ok()
@@ -557,6 +564,27 @@ impl Consensus {
             term => self.node.raft.raft_log.find_conflict_by_term(response.reject_hint, term).0,
         };
         response.index <= matched || common < matched
+    }
+
+    /// Asks a voter to campaign at once, although it lacks some of this leader's entries.
+    ///
+    /// Departure: the library first sends a successor the whole log. Safety argument: any voter may
+    /// campaign at any time, and it wins only if it has all committed entries.
+    pub(super) fn request_campaign(&mut self, id: u64) {
+        assert!(self.is_leader() && id != self.node.raft.id, "a leader asks one of its followers");
+        self.node.raft.send_timeout_now(id);
+    }
+
+    /// Whether this replica leads, and would vote for a follower whose log ends at `index`.
+    ///
+    /// Departure: the library votes only for a log that is as long as its own. With two replicas, a
+    /// follower that has no room for the leader's last entries could then never replace them.
+    /// Safety argument: the follower has an entry of this term, so all that it lacks is from this
+    /// term too. While this replica leads, nobody else can have committed those entries with its
+    /// help, and its own commit index shows that it has not. The vote ends its term. So it votes as
+    /// if it had sent those entries but not yet written them, which Raft allows a leader.
+    pub(super) fn may_abandon_entries_after(&self, index: u64) -> bool {
+        self.is_leader() && index >= self.committed() && self.has_entry(index, self.term())
     }
 
     /// Ends the probing of members that have acknowledged the whole log. The library ends a probe

@@ -329,10 +329,13 @@ impl Replica {
     fn can_campaign(&self, shard: &Shard) -> bool {
         let is_fit = match self.health(shard) {
             DiskHealth::Ok | DiskHealth::Congested => true,
-            // A replica with a full disk campaigns only if no other replica has won by now. The
-            // group needs some leader to commit the removals that free space.
+            // A replica with a full disk campaigns only if no other replica has won by now, or if
+            // the leader asks it to. The group needs some leader to commit the removals that free
+            // space.
             DiskHealth::Full => {
-                self.is_sole_voter() || self.election.leaderless_ticks >= PREFERENCE_TICKS
+                self.is_sole_voter()
+                    || self.election.has_timeout_now
+                    || self.election.leaderless_ticks >= PREFERENCE_TICKS
             }
             // A replica with a stalled disk is the last resort, in case all disks are that slow.
             DiskHealth::Stalled => {

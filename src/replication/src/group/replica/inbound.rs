@@ -76,7 +76,12 @@ impl Replica {
                 Transfer::Request { .. } | Transfer::Ack { .. } | Transfer::Done => {
                     self.handle_receiver_message(from, term, (id, message), payload, shard);
                 }
-                Transfer::Chunk { .. } | Transfer::Sent { .. } | Transfer::Abort => {
+                Transfer::Chunk { .. } | Transfer::Sent { .. } => {
+                    self.handle_sender_message(&from, (id, message), payload);
+                }
+                // Either side can abort a transfer.
+                Transfer::Abort => {
+                    self.cancel_outgoing(&from, id);
                     self.handle_sender_message(&from, (id, message), payload);
                 }
             },
@@ -159,24 +164,34 @@ impl Replica {
             }
             // Until the snapshot is installed, we can neither append entries nor campaign.
             _ if self.needs_snapshot() => {}
-            Kind::Snapshot => self.handle_snapshot_offer(&message, shard)?,
+            Kind::Snapshot => self.handle_snapshot_offer(&message)?,
             Kind::TimeoutNow => self.election.on_timeout_now(),
             _ if is_append && !message.entries.is_empty() && self.is_overloaded(shard) => {}
-            _ if is_append && !self.admit_to_disk(&message, shard) => {}
+            Kind::Append => {
+                self.trim_to_disk_room(&mut message, shard);
+                self.consensus.step(message)?;
+            }
             _ => self.consensus.step(message)?,
         }
         Ok(())
     }
 
-    /// Whether the disk has room for the entries by which an append would extend the log.
-    fn admit_to_disk(&mut self, append: &Message, shard: &mut Shard) -> bool {
+    /// Cuts an append off at the first entry that the disk has no room for. Even an append that has
+    /// lost all its entries is acknowledged, so the leader learns where this log ends.
+    fn trim_to_disk_room(&self, append: &mut Message, shard: &mut Shard) {
         let last_index = self.last_index();
-        let new = append.entries.iter().filter(|entry| entry.index > last_index);
-        let bytes = new.map(|entry| entry.data.len() as u64).sum();
         // Raft rejects an append that leaves a gap.
-        append.index > last_index
-            || !self.is_kept_from_margin()
-            || shard.disk_room.admit(bytes, shard.health, &mut self.appends)
+        if append.index > last_index || !self.is_kept_from_margin() {
+            return;
+        }
+        let refused = append.entries.iter().position(|entry| {
+            let is_known =
+                entry.index <= last_index && self.consensus.has_entry(entry.index, entry.term);
+            !is_known && !shard.disk_room.admit_entry(entry)
+        });
+        if let Some(at) = refused {
+            append.entries.truncate(at);
+        }
     }
 
     /// Whether the shard's [`DiskRoom`](crate::group::disk_room::DiskRoom) applies. The metadata

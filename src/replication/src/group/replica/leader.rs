@@ -10,6 +10,9 @@
 //! - **Leadership transfer.** A leader is *unfit* if its server is shutting down, its disk is full,
 //!   failed or too slow, or it is being removed from the group. It then picks a successor, lets its
 //!   pending writes commit, stops serving, and asks the successor to campaign.
+//! - **Entries that do not fit.** If the quorum's disks have no room for the leader's uncommitted
+//!   messages, no later purge could commit either. The leader then lets a follower without those
+//!   messages take over, which discards them. Their publishers have had no acknowledgement.
 //!
 //! The *library* is the Raft implementation behind `consensus`.
 //!
@@ -23,6 +26,7 @@ use super::Replica;
 use crate::group::consensus::{
     CATCHUP_WINDOW_MESSAGES, Flow, KIND_CHANGES, Kind, Message, Progress,
 };
+use crate::group::disk_room::has_messages;
 use crate::group::shard::Shard;
 use crate::group::wire::Body;
 use crate::group::{DiskHealth, Event, Member, ReplicaId};
@@ -177,9 +181,9 @@ impl Replica {
         let peer = self.peer(member, shard);
         match peer.health {
             DiskHealth::Ok | DiskHealth::Congested => peer.is_down,
-            // A full disk has a reserve left. Only the metadata group (`is_watched`) may use it,
+            // A full disk has its margin left. Only the metadata group (`is_watched`) may use it,
             // and a group that cannot commit without this follower (`is_full`), so that messages
-            // can still be removed.
+            // can still be removed. The follower refuses any messages that do not fit.
             DiskHealth::Full => peer.is_down || !(self.is_watched || self.is_full(shard)),
             // A stalled disk may be merely slow. Using it is better than having no quorum.
             DiskHealth::Stalled => peer.is_down || self.has_unstalled_quorum(shard),
@@ -204,8 +208,12 @@ impl Replica {
 
     /// Whether a member takes entries now.
     pub(super) fn can_acknowledge(&self, member: &Member, shard: &Shard) -> bool {
-        let is_paused =
-            self.progress(member).is_none_or(|progress| progress.flow == Flow::Snapshot);
+        let is_paused = self.progress(member).is_none_or(|progress| match progress.flow {
+            Flow::Replicate => false,
+            // A full follower that refuses the next entry is probed for as long as it does so.
+            Flow::Probe => self.peer(member, shard).health == DiskHealth::Full,
+            Flow::Snapshot => true,
+        });
         member.replica.0 == self.id() || !(is_paused || self.is_absent(member, shard))
     }
 
@@ -215,10 +223,10 @@ impl Replica {
         totals.last_seq.saturating_sub(totals.messages)
     }
 
-    /// Whether a follower with a full disk gets no entries, and may lack some with removals.
+    /// Whether a follower with a full disk takes no entries, and may lack some with removals.
     fn misses_removals(&self, member: &Member, shard: &Shard) -> bool {
         let index = self.consensus.log().applied().min(self.leadership.removals_index);
-        self.is_absent(member, shard)
+        !self.can_acknowledge(member, shard)
             && self.takes_only_removals(member, shard)
             && self.progress(member).is_some_and(|progress| progress.matched < index)
     }
@@ -230,7 +238,7 @@ impl Replica {
         })
     }
 
-    /// Whether entries can commit only by using the reserve of a full disk.
+    /// Whether entries can commit only by using the margin of a full disk.
     pub(in crate::group) fn is_full(&self, shard: &Shard) -> bool {
         let is_full = |member: &Member| self.peer(member, shard).health == DiskHealth::Full;
         let has_space = |member: &Member| {
@@ -313,6 +321,44 @@ impl Replica {
         self.observe_role(shard);
         if self.is_leader() {
             self.remind_followers(shard);
+            self.yield_to_full_followers(shard);
+        }
+    }
+
+    /// Asks a follower with a full disk to take over, if no quorum has room for our messages.
+    fn yield_to_full_followers(&mut self, shard: &Shard) {
+        let stalled_ticks = self.leadership.stalled_ticks;
+        if stalled_ticks == 0 || !stalled_ticks.is_multiple_of(YIELD_TICKS) {
+            return;
+        }
+        // The end of a full follower's log, if the next entry has messages. An entry from before a
+        // restart is not cached, and may have some.
+        let stuck_at = |member: &Member| {
+            let peer = self.peer(member, shard);
+            let end = self.progress(member)?.matched;
+            let is_stuck = member.replica.0 != self.id()
+                && peer.health == DiskHealth::Full
+                && !peer.is_down
+                && end < self.last_index()
+                && self.consensus.log().cached(end + 1).is_none_or(has_messages);
+            is_stuck.then_some(end)
+        };
+        let candidates = self.membership.voters().filter(|member| {
+            self.progress(member).is_some_and(|progress| progress.flow != Flow::Snapshot)
+        });
+        let best =
+            candidates.filter_map(|member| Some((stuck_at(member)?, member.replica.0))).max();
+        let Some((end, id)) = best.filter(|(end, _)| *end >= self.committed()) else { return };
+        let would_vote = |member: &Member| {
+            if member.replica.0 == self.id() {
+                self.consensus.may_abandon_entries_after(end)
+            } else {
+                let has_less = |progress: Progress| progress.matched <= end;
+                !self.peer(member, shard).is_down && self.progress(member).is_some_and(has_less)
+            }
+        };
+        if self.membership.has_quorum(would_vote) {
+            self.consensus.request_campaign(id);
         }
     }
 
@@ -400,8 +446,10 @@ impl Replica {
     /// The voter to hand over to: `wanted`, or else the best.
     fn successor(&self, wanted: Option<ReplicaId>, shard: &Shard) -> Option<u64> {
         // If our own problem is a full disk, a successor with a full disk is no improvement. If we
-        // are shutting down or have any other problem, even such a successor is better.
-        let must_leave = shard.is_leaving || self.health(shard) != DiskHealth::Full;
+        // are shutting down or have any other problem, even such a successor is better. A repair is
+        // such a problem, because a full disk may have no room for it.
+        let must_leave =
+            shard.is_leaving || self.repair.is_some() || self.health(shard) != DiskHealth::Full;
         let is_eligible = |member: &&Member| {
             let peer = self.peer(member, shard);
             self.membership.remains_voter(member.replica.0)
@@ -465,6 +513,9 @@ const WINDOW_MESSAGES: usize = 256;
 const IDLE_TICKS: u32 = 20;
 /// A leadership transfer is aborted after 2 s. An automatic transfer is tried again 2 s later.
 const LEADER_TRANSFER_TICKS: u32 = 40;
+/// A leader yields to a full follower after each 2 s without a commit. A disk that is full only
+/// until its next checkpoint has room again by then.
+const YIELD_TICKS: u32 = 40;
 /// An unanswered snapshot offer is repeated every 2 s.
 const OFFER_TICKS: u32 = 40;
 /// A probe of this size is repeated at most once in [`PROBE_TICKS`].

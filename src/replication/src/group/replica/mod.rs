@@ -34,7 +34,6 @@ use bytes::Bytes;
 use ringmesh_storage::{Entry, LogMark, Partition, PartitionId};
 
 use super::consensus::{Consensus, Log, RaftRole};
-use super::disk_room::Pipeline;
 use super::frame::Priority;
 use super::hard_state::HardState;
 use super::history;
@@ -89,7 +88,6 @@ pub(super) struct Replica {
     outgoing: Vec<Outgoing>,
     /// The snapshot that this replica is receiving.
     incoming: Option<Box<Incoming>>,
-    appends: Pipeline,
     repair: Option<Box<Repair>>,
     /// Senders that are not in our membership. We remember where they are, so that we can respond.
     guests: Vec<Member>,
@@ -136,7 +134,6 @@ impl Replica {
             leadership: Leadership::default(),
             outgoing: Vec::new(),
             incoming: None,
-            appends: Pipeline::default(),
             repair: None,
             guests: Vec::new(),
             is_hibernating: false,

@@ -23,16 +23,15 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use ringmesh_storage::{InstallProgress, LogMark, SnapshotReceiver};
 
-use super::send_snapshot::WINDOW_CHUNKS;
+use super::send_snapshot::{REMOVALS_TICKS, WINDOW_CHUNKS};
 use super::{Replica, open_log};
 use crate::group::consensus::Message;
-use crate::group::disk_room::Pipeline;
 use crate::group::frame::Priority;
 use crate::group::history;
 use crate::group::membership::Membership;
 use crate::group::shard::Shard;
 use crate::group::wire::{Body, INDEX_MAX, Source, Transfer};
-use crate::group::{Event, Failure, Member};
+use crate::group::{DiskHealth, Event, Failure, Member};
 
 pub(super) struct Incoming {
     from: Member,
@@ -44,7 +43,6 @@ pub(super) struct Incoming {
     installed_chunks: u64,
     ticks: u32,
     silent_ticks: u32,
-    pipeline: Pipeline,
 }
 
 enum Stage {
@@ -56,23 +54,15 @@ enum Stage {
     Installing(LogMark),
     /// The transfer starts over at the next tick.
     Failed,
+    /// The disk had no room for the rest. The transfer starts over when it has room again,
+    /// or when the leader may have new removals.
+    Refused,
 }
 
 impl Incoming {
-    const fn new(from: Member, id: u64, is_repair: bool, stage: Stage, shard: &Shard) -> Self {
-        let pipeline = shard.disk_room.new_pipeline();
+    const fn new(from: Member, id: u64, is_repair: bool, stage: Stage) -> Self {
         let chunks = VecDeque::new();
-        Self {
-            from,
-            id,
-            is_repair,
-            stage,
-            chunks,
-            installed_chunks: 0,
-            ticks: 0,
-            silent_ticks: 0,
-            pipeline,
-        }
+        Self { from, id, is_repair, stage, chunks, installed_chunks: 0, ticks: 0, silent_ticks: 0 }
     }
 }
 
@@ -90,17 +80,13 @@ impl Replica {
             .is_some_and(|incoming| matches!(incoming.stage, Stage::Installing(_)))
     }
 
-    pub(super) fn handle_snapshot_offer(
-        &mut self,
-        offer: &Message,
-        shard: &Shard,
-    ) -> Result<(), Failure> {
+    pub(super) fn handle_snapshot_offer(&mut self, offer: &Message) -> Result<(), Failure> {
         // The offer is declined, and answered, if the log already has the snapshot's last entry.
         if !self.consensus.decline_snapshot(offer)?
             && let Some(leader) = self.leader()
         {
             self.raise_snapshot_index(offer.index);
-            self.incoming = Some(Box::new(Incoming::new(leader, 0, false, Stage::Offered, shard)));
+            self.incoming = Some(Box::new(Incoming::new(leader, 0, false, Stage::Offered)));
         }
         Ok(())
     }
@@ -239,7 +225,6 @@ impl Replica {
             id,
             is_repair,
             Stage::Receiving(Box::new(receiver)),
-            shard,
         )));
     }
 
@@ -253,20 +238,14 @@ impl Replica {
             && shard.budget > 0
             && !is_complete
         {
-            let bytes = chunk.len() as u64;
-            if self.is_kept_from_margin()
-                && !shard.disk_room.admit(bytes, shard.health, &mut incoming.pipeline)
-            {
-                // The sender of the next transfer will know of the full disk.
-                incoming.stage = Stage::Failed;
-                break;
-            }
             if !incoming.is_repair {
                 self.record_source(source);
                 snapshot_hash = source.snapshot_hash;
                 receiver.set_hash(snapshot_hash);
             }
-            match receiver.apply(chunk, &mut shard.budget) {
+            let may_use_margin = !self.is_kept_from_margin();
+            let admit = &mut |growth| may_use_margin || shard.disk_room.admit_growth(growth);
+            match receiver.apply_if(chunk, &mut shard.budget, admit) {
                 Ok(InstallProgress::Chunk) => {
                     incoming.chunks.pop_front();
                     incoming.installed_chunks += 1;
@@ -274,6 +253,11 @@ impl Replica {
                 Ok(InstallProgress::More) => shard.budget = 0,
                 Ok(InstallProgress::Pending) => break,
                 Ok(InstallProgress::Complete) => is_complete = true,
+                Ok(InstallProgress::Refused) => {
+                    incoming.stage = Stage::Refused;
+                    incoming.chunks.clear();
+                    self.send(&incoming.from, Body::Transfer(incoming.id, Transfer::Abort), shard);
+                }
                 Err(error) => {
                     tracing::warn!(
                         "Raft group {:016x} restarts a transfer: {error}",
@@ -360,6 +344,11 @@ impl Replica {
                 self.incoming.take_if(|incoming| incoming.ticks.is_multiple_of(PROBE_TICKS));
             }
             Stage::Failed => incoming.stage = Stage::Offered,
+            Stage::Refused => {
+                if shard.health != DiskHealth::Full || incoming.silent_ticks >= REMOVALS_TICKS {
+                    incoming.stage = Stage::Failed;
+                }
+            }
             Stage::Receiving(_) if incoming.is_repair && is_silent => self.incoming = None,
             Stage::Receiving(_) | Stage::Installing(_) => {
                 if incoming.ticks.is_multiple_of(PROBE_TICKS) {

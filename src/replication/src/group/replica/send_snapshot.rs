@@ -148,6 +148,11 @@ impl Replica {
         }
     }
 
+    /// Drops a transfer that its receiver has given up, so that other groups can use its slot.
+    pub(super) fn cancel_outgoing(&mut self, to: &Member, id: u64) {
+        self.outgoing.retain(|transfer| transfer.to != *to || transfer.id != id);
+    }
+
     fn queue_transfer(&mut self, transfer: Outgoing) {
         if !transfer.is_repair {
             self.wake();
@@ -334,7 +339,7 @@ pub(super) const WINDOW_CHUNKS: usize = 16;
 /// A transfer is dropped after 5 s without an ack. The receiver probes every 500 ms.
 const SILENT_TICKS: u32 = 100;
 /// A follower with a full disk gets new removals every 5 s.
-const REMOVALS_TICKS: u32 = 100;
+pub(super) const REMOVALS_TICKS: u32 = 100;
 /// A replica refuses a repair if it has not caught up with the requester after 500 ms.
 const BEHIND_TICKS: u32 = 10;
 /// After 5 s without a commit, we assume that the quorum needs the snapshot's receiver, even if

@@ -73,6 +73,52 @@ fn an_invalid_entry_stops_the_replica() {
     assert!(events.contains(&Event::Failed(id(0), Failure::InvalidEntry)));
 }
 
+/// Passes a message from server 1 to server 0, and returns what server 0 then sends to server 1.
+fn responses_of_leader(cluster: &mut Cluster, term: u64, message: &Message) -> Vec<Message> {
+    let frame = frame(2, 1, term, Body::Raft(RaftBody::new(message)), Bytes::new());
+    let now = cluster.now;
+    let groups = &mut cluster.process(0).groups;
+    groups.handle_frame(now, frame.into());
+    groups.end_turn(now);
+    let (mut frames, mut messages) = (Vec::new(), Vec::new());
+    groups.take_frames(&mut frames);
+    for (_, frame) in frames.into_iter().filter(|(to, _)| to.node == node(1)) {
+        let mut frame = Bytes::from(frame.to_vec());
+        Header::parse(&mut frame).unwrap();
+        Reassembly::default().parse(frame, &mut messages);
+    }
+    let parse = |mut bytes| {
+        let Body::Raft(body) = Envelope::parse(&mut bytes)?.body else { return None };
+        body.into_message(bytes)
+    };
+    messages.into_iter().filter_map(parse).collect()
+}
+
+#[test]
+fn a_leader_votes_for_a_shorter_log_only_if_it_has_all_committed_entries() {
+    for (missing, is_granted) in [(0, true), (1, false)] {
+        let mut cluster = cluster(0, 1, false, false);
+        // The leader keeps its log for the follower that is cut off.
+        cluster.isolate(2);
+        (0..2).for_each(|_| _ = commit(&mut cluster, 0, 10));
+        cluster.isolate(0);
+        cluster.write(0, 10);
+        cluster.run(10);
+        let status = cluster.status(0, 0).unwrap();
+        assert!(status.commit < status.last_index);
+        let request = Message {
+            kind: Kind::Vote,
+            index: status.commit - missing,
+            log_term: status.term,
+            context: 1,
+            ..Message::default()
+        };
+        let responses = responses_of_leader(&mut cluster, status.term + 1, &request);
+        let vote = responses.iter().find(|message| message.kind == Kind::VoteResponse).unwrap();
+        assert_eq!(!vote.reject, is_granted, "{missing} committed entries are missing");
+    }
+}
+
 #[test]
 fn a_stale_rejection_does_not_send_a_follower_what_it_has_acknowledged() {
     let mut cluster = cluster(0, 1, true, false);
@@ -96,22 +142,8 @@ fn a_stale_rejection_does_not_send_a_follower_what_it_has_acknowledged() {
             log_term: term,
             ..Message::default()
         };
-        let frame = frame(2, 1, term, Body::Raft(RaftBody::new(&message)), Bytes::new());
-        let now = cluster.now;
-        let groups = &mut cluster.process(0).groups;
-        groups.handle_frame(now, frame.into());
-        groups.end_turn(now);
-        let (mut frames, mut messages) = (Vec::new(), Vec::new());
-        groups.take_frames(&mut frames);
-        for (_, frame) in frames.into_iter().filter(|(to, _)| to.node == node(1)) {
-            let mut frame = Bytes::from(frame.to_vec());
-            Header::parse(&mut frame).unwrap();
-            Reassembly::default().parse(frame, &mut messages);
-        }
-        let appends = messages.into_iter().filter_map(|mut bytes| {
-            let Body::Raft(body) = Envelope::parse(&mut bytes)?.body else { return None };
-            body.into_message(bytes).filter(|message| message.kind == Kind::Append)
-        });
+        let responses = responses_of_leader(&mut cluster, term, &message).into_iter();
+        let appends = responses.filter(|message| message.kind == Kind::Append);
         appends.map(|append| append.index).collect::<Vec<_>>()
     };
     // The follower has missed one append, and rejects the next. The leader begins to probe.

@@ -231,9 +231,7 @@ fn a_follower_with_a_full_disk_gets_removals_but_no_messages() {
 #[test]
 fn entries_in_flight_leave_the_margin_of_a_followers_disk() {
     let mut cluster = cluster(0, 1, true, false);
-    cluster.crash(2, false);
-    cluster.servers[2].drive.disk.set_free_space(Some(4 << 20));
-    cluster.boot(2);
+    restart_on_small_disk(&mut cluster, 2);
     commit(&mut cluster, 0, 10);
     cluster.converge(0);
     cluster.run(2000);
@@ -254,13 +252,109 @@ fn a_snapshot_leaves_the_margin_of_a_followers_disk() {
     (0..12).for_each(|_| _ = commit(&mut cluster, 0, 500_000));
     // The leader forgets its log when it has been idle.
     cluster.run(20_000);
-    cluster.servers[2].drive.disk.set_free_space(Some(4 << 20));
-    cluster.boot(2);
+    restart_on_small_disk(&mut cluster, 2);
     cluster.run(3000);
     assert!(cluster.partition(2, 0).has_partial_snapshot());
     assert!(!cluster.process(2).store.is_tight());
     cluster.servers[2].drive.disk.set_free_space(None);
     cluster.converge(0);
+}
+
+/// Restarts a server on a disk with 4 MiB free.
+fn restart_on_small_disk(cluster: &mut Cluster, server: usize) {
+    cluster.crash(server, false);
+    cluster.servers[server].drive.disk.set_free_space(Some(4 << 20));
+    cluster.boot(server);
+}
+
+/// Has the serving replica remove all messages, which the model does not follow.
+fn purge(cluster: &mut Cluster) {
+    let leader = cluster.serving(0)[0];
+    let partition = cluster.partition(leader, 0).clone();
+    for seq in 1..=partition.totals().last_seq {
+        partition.remove(seq);
+    }
+    cluster.process(leader).groups.on_dirty(partition.id());
+}
+
+fn is_empty_everywhere(cluster: &Cluster) -> bool {
+    (0..cluster.servers.len()).all(|server| cluster.partition(server, 0).totals().messages == 0)
+}
+
+#[test]
+fn a_full_follower_keeps_its_margin_when_the_quorum_needs_it() {
+    // After an idle time the leader has forgotten its log, and sends a snapshot.
+    for idle_millis in [0, 20_000] {
+        let mut cluster = cluster(0, 1, true, false);
+        cluster.crash(2, false);
+        (0..12).for_each(|_| _ = commit(&mut cluster, 0, 500_000));
+        cluster.run(idle_millis);
+        restart_on_small_disk(&mut cluster, 2);
+        cluster.run(1000);
+        cluster.crash(1, false);
+        cluster.run(20_000);
+        assert!(!cluster.process(2).store.is_tight(), "after {idle_millis} ms");
+        cluster.boot(1);
+        cluster.run(5000);
+        purge(&mut cluster);
+        cluster.run_until(is_empty_everywhere);
+        cluster.run_until(|cluster| cluster.status(2, 0).unwrap().current);
+    }
+}
+
+#[test]
+fn uncommitted_messages_that_fit_on_no_quorum_do_not_block_a_purge() {
+    for (replicas, small) in [(2, 1..2), (3, 1..3), (4, 2..4), (5, 2..5)] {
+        let mut cluster = Cluster::new(0, replicas, false);
+        cluster.create(&Vec::from_iter(0..replicas), true);
+        assert_eq!(cluster.converge(0), 0);
+        for follower in small.clone() {
+            restart_on_small_disk(&mut cluster, follower);
+            cluster.run(1000);
+        }
+        cluster.converge(0);
+        commit(&mut cluster, 0, 10);
+        cluster.run(2000);
+        for _ in 0..12 {
+            cluster.write(0, 500_000);
+            cluster.turn(0);
+        }
+        cluster.run(10_000);
+        for follower in small {
+            assert!(!cluster.process(follower).store.is_tight(), "of {replicas} replicas");
+        }
+        assert_eq!(cluster.serving(0).len(), 1, "of {replicas} replicas");
+        purge(&mut cluster);
+        cluster.run_until(is_empty_everywhere);
+    }
+}
+
+#[test]
+fn a_follower_that_refuses_entries_gets_the_removals_that_other_full_disks_commit() {
+    let mut cluster = cluster(0, 1, true, false);
+    restart_on_small_disk(&mut cluster, 2);
+    cluster.converge(0);
+    (0..12).for_each(|_| _ = commit(&mut cluster, 0, 500_000));
+    cluster.servers[1].health = Some(DiskHealth::Full);
+    cluster.run(500);
+    purge(&mut cluster);
+    cluster.run_until(is_empty_everywhere);
+}
+
+#[test]
+fn followers_on_tight_disks_accept_removals() {
+    let mut cluster = cluster(0, 1, true, false);
+    (0..4).for_each(|_| _ = commit(&mut cluster, 0, 100_000));
+    cluster.run(20_000);
+    for follower in [1, 2] {
+        cluster.servers[follower].drive.disk.set_free_space(Some(400 << 10));
+    }
+    // A store measures its disk after a write.
+    commit(&mut cluster, 0, 10);
+    cluster.run(2000);
+    assert!([1, 2].iter().all(|follower| cluster.process(*follower).store.is_tight()));
+    purge(&mut cluster);
+    cluster.run_until(is_empty_everywhere);
 }
 
 #[test]
