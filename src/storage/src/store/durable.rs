@@ -15,7 +15,7 @@ use super::checkpointer::Checkpointer;
 use super::erasure::Erasures;
 use super::rotation::Rotation;
 use super::schedule::Schedule;
-use super::space::Space;
+use super::space::{Space, Writes};
 use super::watchdog::Watchdog;
 use super::{Health, Member, Members};
 use crate::error::{Error, Result};
@@ -141,7 +141,7 @@ impl Durable {
         self.handle_errors();
         self.subjects.poll();
         if self.failure.is_none() {
-            self.space.poll(self.appended_bytes(), self.unflushed_bytes());
+            self.space.poll(self.writes());
             self.wal.limit_file_size(self.wal_file_bytes_limit());
             // A direct write puts messages straight into a segment, and later log entries wait for
             // it. If it were stuck on a full disk, it would hold up the removals that free space.
@@ -223,20 +223,14 @@ impl Durable {
     }
 
     pub(super) fn available_bytes(&self) -> u64 {
-        self.space.available(self.appended_bytes(), self.unflushed_bytes())
+        self.space.available(self.writes())
     }
 
-    pub(super) fn spare_bytes(&self) -> u64 {
-        self.space.spare(self.appended_bytes(), self.unflushed_bytes())
-    }
-
-    /// The total bytes that log entries and snapshots have added.
-    fn appended_bytes(&self) -> u64 {
-        self.wal.appended_bytes() + self.segments.unlogged_bytes()
-    }
-
-    fn unflushed_bytes(&self) -> u64 {
-        self.wal.queued_bytes() + self.segments.unflushed_bytes()
+    pub(super) fn writes(&self) -> Writes {
+        Writes {
+            appended: self.wal.appended_bytes() + self.segments.unlogged_bytes(),
+            unflushed: self.wal.queued_bytes() + self.segments.unflushed_bytes(),
+        }
     }
 
     pub(super) fn handle_errors(&mut self) {

@@ -280,11 +280,13 @@ impl Store {
     /// The size of the largest message that fits on the disk. The caller must reject a larger one,
     /// which would stall the WAL.
     ///
-    /// This is half of the free space, because a message may be written both to the WAL and to its
-    /// partition's own files.
+    /// This is half of the estimated free space, because a message may be written both to the WAL
+    /// and to its partition's own files.
     #[must_use]
     pub fn message_bytes_max(&self) -> u64 {
-        self.durable.as_ref().map_or(u64::MAX, |durable| durable.space.free_for_messages() / 2)
+        self.durable
+            .as_ref()
+            .map_or(u64::MAX, |durable| durable.space.message_bytes_max(durable.writes()))
     }
 
     /// An estimate of the bytes that may still be appended before the disk is full.
@@ -297,7 +299,7 @@ impl Store {
     /// [tight](Self::is_tight).
     #[must_use]
     pub fn spare_bytes(&self) -> u64 {
-        self.durable.as_ref().map_or(u64::MAX, |durable| durable.spare_bytes())
+        self.durable.as_ref().map_or(u64::MAX, |durable| durable.space.spare(durable.writes()))
     }
 
     /// Makes the store report [`Health::Full`] until `bytes` are

@@ -56,12 +56,12 @@ pub(super) struct Space {
     measured: u64,
     /// `measured`, without the space that belongs to the reserve.
     pub(super) free: u64,
-    /// The total bytes that had been appended when the probe of `measured` began. While a later
-    /// probe runs, the estimate must go on subtracting what was appended since.
-    appended: u64,
+    /// The writes when the probe of `measured` began. While a later probe runs, the estimate must
+    /// go on subtracting what was appended since.
+    probed: Writes,
     probed_at: Time,
-    /// The running probe, with the value that `appended` takes when it ends.
-    probe: Option<(Task<Probe>, u64)>,
+    /// The running probe, with the value that `probed` takes when it ends.
+    probe: Option<(Task<Probe>, Writes)>,
     /// The reserve file exists.
     has_reserve: bool,
     /// A write failed for lack of space since the last probe began.
@@ -69,6 +69,15 @@ pub(super) struct Space {
     /// The bytes of a write that did not fit, and until when the store stays full for it.
     awaited: Option<(u64, Time)>,
     pub(super) is_full: bool,
+}
+
+/// What a store has written at some moment.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Writes {
+    /// The total bytes that log entries and snapshots have added so far.
+    pub(super) appended: u64,
+    /// The bytes that are still in memory.
+    pub(super) unflushed: u64,
 }
 
 struct Probe {
@@ -108,7 +117,7 @@ impl Space {
             state_bytes: 0,
             measured: free,
             free,
-            appended: 0,
+            probed: Writes::default(),
             probed_at: Time::ZERO,
             probe: None,
             is_exhausted: false,
@@ -117,7 +126,7 @@ impl Space {
         };
         space.set_state_bytes(state_bytes);
         space.state_bytes = space.shared_state_bytes.load(Ordering::Relaxed);
-        space.is_full = space.available(0, 0) == 0;
+        space.is_full = space.available(Writes::default()) == 0;
         Ok(space)
     }
 
@@ -133,7 +142,7 @@ impl Space {
     }
 
     /// The free bytes without the margin's part for the state.
-    pub(super) const fn free_for_messages(&self) -> u64 {
+    const fn free_for_messages(&self) -> u64 {
         self.free.saturating_sub(2 * self.state_bytes)
     }
 
@@ -154,21 +163,30 @@ impl Space {
             .clamp(self.checkpoint_bytes_min, self.checkpoint_bytes_max)
     }
 
-    /// An estimate of the bytes that may still be appended. Each byte is written twice: to the WAL
-    /// and to a segment.
-    ///
-    /// `appended` is the total that has been appended so far, and `unflushed` bytes are
-    /// still to be written.
-    pub(super) const fn available(&self, appended: u64, unflushed: u64) -> u64 {
-        (self.free.saturating_sub(self.margin() + unflushed) / 2)
-            .saturating_sub(appended - self.appended)
+    /// An estimate of the bytes that may still be appended before only the margin is left.
+    pub(super) fn available(&self, writes: Writes) -> u64 {
+        self.appendable(self.free.saturating_sub(self.margin()), writes)
     }
 
     /// Like [`available`](Self::available), but until the disk is tight. Each shard gets only its
     /// share, because it does not see what the other shards have yet to write.
-    pub(super) const fn spare(&self, appended: u64, unflushed: u64) -> u64 {
-        let share = self.free.saturating_sub(self.tight_bytes()) / self.shards;
-        (share.saturating_sub(unflushed) / 2).saturating_sub(appended - self.appended)
+    pub(super) fn spare(&self, writes: Writes) -> u64 {
+        self.appendable(self.free.saturating_sub(self.tight_bytes()) / self.shards, writes)
+    }
+
+    /// See [`Store::message_bytes_max`](crate::Store::message_bytes_max).
+    pub(super) fn message_bytes_max(&self, writes: Writes) -> u64 {
+        self.appendable(self.free_for_messages(), writes)
+    }
+
+    /// How much can still be appended to `bytes` that were free at the last probe. Each byte is
+    /// written twice: to the WAL and to a segment.
+    ///
+    /// The probe did not see what was unflushed when it began. If 6 MB have been flushed since, they
+    /// are in neither figure of `writes`, and must still be subtracted.
+    fn appendable(&self, bytes: u64, writes: Writes) -> u64 {
+        let unflushed = writes.unflushed.max(self.probed.unflushed);
+        (bytes.saturating_sub(unflushed) / 2).saturating_sub(writes.appended - self.probed.appended)
     }
 
     pub(super) const fn on_disk_full(&mut self) {
@@ -182,12 +200,12 @@ impl Space {
         self.is_full = true;
     }
 
-    /// Measures the free space again when that is due. `unflushed` bytes are still to be written.
-    pub(super) fn poll(&mut self, appended: u64, unflushed: u64) {
-        if let Some((task, appended_at_start)) = &self.probe
+    /// Measures the free space again when that is due.
+    pub(super) fn poll(&mut self, writes: Writes) {
+        if let Some((task, writes_at_start)) = &self.probe
             && let Some(result) = task.take()
         {
-            self.appended = *appended_at_start;
+            self.probed = *writes_at_start;
             self.probe = None;
             match result {
                 Ok(probe) => {
@@ -200,26 +218,26 @@ impl Space {
             self.state_bytes = self.shared_state_bytes.load(Ordering::Relaxed);
             // A full store needs some extra space before it accepts writes again, so that its state
             // does not flap.
-            let needed = unflushed + if self.is_full { self.reserve.bytes } else { 0 };
-            // With no bytes available, the store must count as full. Otherwise writers would pause,
-            // and without writes there would be no further probe to release them.
-            let available = self.available(self.appended, needed);
+            let needed = writes.unflushed + if self.is_full { self.reserve.bytes } else { 0 };
+            let available = self.free.saturating_sub(self.margin() + needed) / 2;
             self.awaited.take_if(|(bytes, until)| *bytes <= available || *until <= self.io.now());
             self.is_full = self.is_exhausted || self.awaited.is_some() || available == 0;
         }
-        let written = appended - self.appended;
+        let written = writes.appended - self.probed.appended;
         let age = self.io.now().since(self.probed_at);
         // Probe at once after a failed write, because the probe deletes the reserve. A full store
-        // probes regularly to notice freed space. Otherwise we probe only after writes: after a
-        // second, or sooner if this shard has used an eighth of its share of the space, because the
-        // estimate does not see what other shards write.
+        // probes regularly to notice freed space. If the estimate is used up, writers wait for a
+        // probe to release them or to find the disk full. Otherwise we probe only after writes:
+        // after a second, or sooner if this shard has used an eighth of its share of the space,
+        // because the estimate does not see what other shards write.
         let is_due = (self.is_exhausted && self.has_reserve)
             || (self.is_full && age >= RETRY_INTERVAL)
+            || (!self.is_full && self.available(writes) == 0)
             || (written > 0
                 && (age >= PROBE_INTERVAL
                     || written >= self.free.saturating_sub(self.margin()) / (8 * self.shards)));
         if is_due && self.probe.is_none() {
-            self.start_probe(appended, unflushed);
+            self.start_probe(writes);
         }
     }
 
@@ -227,12 +245,12 @@ impl Space {
         (self.is_full && self.probe.is_none()).then(|| self.probed_at + RETRY_INTERVAL)
     }
 
-    fn start_probe(&mut self, appended: u64, unflushed: u64) {
+    fn start_probe(&mut self, writes: Writes) {
         self.probed_at = self.io.now();
         let reserve = self.reserve.clone();
         let has_reserve = self.has_reserve;
         let is_exhausted = std::mem::take(&mut self.is_exhausted);
-        let needed = self.margin() + unflushed + 2 * reserve.bytes;
+        let needed = self.margin() + writes.unflushed + 2 * reserve.bytes;
         let task = self.io.spawn(Queue::Allocation, move |fs| {
             if is_exhausted {
                 fs.remove(&reserve.path())?;
@@ -250,7 +268,7 @@ impl Space {
             let has_reserve = measured >= needed && reserve.create(fs)?;
             Ok(Probe { measured, withheld: reserve.bytes, has_reserve })
         });
-        self.probe = Some((task, appended));
+        self.probe = Some((task, writes));
     }
 
     const fn margin(&self) -> u64 {
