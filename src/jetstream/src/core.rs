@@ -119,6 +119,8 @@ pub(crate) struct Core {
     pub(crate) shortages: Shortages,
     /// The largest message that fits on that disk, in bytes.
     pub(crate) message_bytes_max: u64,
+    /// The bytes of messages that this turn may still store on that disk.
+    pub(crate) available_bytes: u64,
     /// Some output waits for changes that are proposed to Raft only at the end of a turn, so the
     /// event loop must not sleep yet.
     pub(crate) needs_turn: bool,
@@ -227,6 +229,7 @@ impl Core {
             margin: Margin::default(),
             shortages: Shortages::default(),
             message_bytes_max: u64::MAX,
+            available_bytes: u64::MAX,
             needs_turn: false,
             read_barrier: 1,
             ready_readers: VecDeque::new(),

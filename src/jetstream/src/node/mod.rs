@@ -421,6 +421,7 @@ impl JetStream {
         ctx.streams.core.margin.must_pause = ctx.node.store().must_pause();
         ctx.streams.core.margin.is_tight = ctx.node.store().is_tight();
         ctx.streams.core.message_bytes_max = ctx.node.store().message_bytes_max();
+        ctx.streams.core.available_bytes = ctx.node.store().available_bytes();
         self.handlers.dispatch(ctx, bus);
         ctx.alerts.set_health(&health);
         alerts::poll(ctx, bus);

@@ -89,6 +89,7 @@ impl Contents<'_> {
             body.len() - 2,
         );
         admission.spend(core, self.log, size);
+        self.log.take_disk_space(core, size);
         self.log.commits.stored_messages += 1;
         self.log.commits.stored_bytes += size;
         seq

@@ -122,6 +122,21 @@ impl MessageLog {
         matches!(core.health, Health::Congested) && self.messages.is_durable()
     }
 
+    /// Counts a stored message against the space that the disk had when the turn began.
+    ///
+    /// The store reports its health only between turns. One turn can store megabytes, which would
+    /// take the whole margin of a disk that had 100 kB available. So once that space is gone, the
+    /// remaining publishes wait for the next report.
+    pub(crate) fn take_disk_space(&self, core: &mut Core, bytes: u64) {
+        if self.messages.is_durable() {
+            core.message_bytes_max = core.message_bytes_max.saturating_sub(bytes);
+            core.available_bytes = core.available_bytes.saturating_sub(bytes);
+            if core.available_bytes == 0 && core.health == Health::Ok {
+                core.health = Health::Congested;
+            }
+        }
+    }
+
     /// Whether the storage engine has dropped corrupt messages that the stream still counts. Every
     /// ordinary removal also lowers `charged_bytes`.
     pub(crate) fn has_new_losses(&self) -> bool {

@@ -55,6 +55,19 @@ fn consumers_grow_only_a_little_on_a_full_disk() {
 }
 
 #[test]
+fn the_publishes_of_one_turn_leave_the_margin() {
+    let server = Server::new(&json!({}));
+    server.process.ring.disk().set_free_space(Some(4 << 20));
+    let mut server = server.restart();
+    run(&mut server, 100);
+    (0..100).for_each(|_| server.process.send("s.a", &"x".repeat(50_000)));
+    run(&mut server, 3000);
+    assert!(!server.process.store.is_tight());
+    assert!((20..100).contains(&server.seqs().len()), "{}", server.seqs().len());
+    purge_and_recover(&mut server);
+}
+
+#[test]
 fn expiry_stores_no_delete_markers_on_a_tight_disk() {
     let config = json!({"max_age": 1000 * SECOND, "subject_delete_marker_ttl": 1000 * SECOND});
     let mut server = Server::new(&config);

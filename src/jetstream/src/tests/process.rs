@@ -240,6 +240,8 @@ impl Process {
         self.jetstream.begin_turn(self.ring.clocks());
         self.jetstream.core.margin.must_pause = self.store.must_pause();
         self.jetstream.core.margin.is_tight = self.store.is_tight();
+        self.jetstream.core.message_bytes_max = self.store.message_bytes_max();
+        self.jetstream.core.available_bytes = self.store.available_bytes();
         self.jetstream.set_health(self.store.health(), &mut self.bus);
         let mut ready: Vec<_> = self.store.take_ready().into_iter().collect();
         if self.jetstream.core.options.is_replicated {
