@@ -51,7 +51,7 @@ pub struct Directory {
     pub(crate) stalled_stores: crate::store::StalledStores,
     /// The bound on the background I/O of all shards.
     pub(crate) io_bound: IoBound,
-    pub(crate) state_bytes: crate::store::StateBytes,
+    pub(crate) space: Arc<crate::store::SharedSpace>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -117,7 +117,7 @@ impl Directory {
             damage: Vec::new(),
             stalled_stores: Arc::default(),
             io_bound: IoBound::default(),
-            state_bytes: Arc::default(),
+            space: Arc::default(),
         }
     }
 

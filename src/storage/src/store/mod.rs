@@ -24,7 +24,7 @@ use std::time::Duration;
 use ringmesh_ring::{FileOutcome, Op, RegisteredPool, Time, Token};
 
 use self::durable::Durable;
-pub(crate) use self::space::StateBytes;
+pub(crate) use self::space::SharedSpace;
 pub(crate) use self::watchdog::StalledStores;
 use crate::checkpoint::Participant;
 use crate::error::{Error, Result};

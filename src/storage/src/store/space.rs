@@ -15,7 +15,7 @@
 //! - another half by which the state may grow. Once that is gone, the disk is *tight*.
 //!
 //! Asking the file system is a blocking call, so a worker thread *probes* the free space now and
-//! then. Between probes, the store subtracts what it has appended.
+//! then. Between probes, the store subtracts what all shards have appended.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,9 +36,17 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// on a tiny disk the write may never fit.
 const AWAIT_ROOM_PERIOD: Duration = Duration::from_secs(10);
 
-/// The bytes of state in the manifests of all stores of a directory. The stores share the disk, so
-/// a shard without state must leave room for the state of the others.
-pub(crate) type StateBytes = Arc<AtomicU64>;
+/// Sums over all stores of a directory, which share the disk. A shard without state must leave room
+/// for the state of the others, and an idle shard must know that they have filled the disk.
+#[derive(Debug, Default)]
+pub(crate) struct SharedSpace {
+    /// The bytes of state in the manifests.
+    state_bytes: AtomicU64,
+    /// The sum of [`Writes::appended`].
+    appended: AtomicU64,
+    /// The sum of [`Writes::unflushed`].
+    unflushed: AtomicU64,
+}
 
 pub(super) struct Space {
     io: Io,
@@ -47,18 +55,21 @@ pub(super) struct Space {
     /// The bounds of [`Self::checkpoint_bytes`].
     checkpoint_bytes_min: u64,
     checkpoint_bytes_max: u64,
-    shared_state_bytes: StateBytes,
-    /// This store's part of `shared_state_bytes`.
+    shared: Arc<SharedSpace>,
+    /// This store's parts of the sums in `shared`.
     own_state_bytes: u64,
-    /// `shared_state_bytes` at the last probe. The margin must change only together with `is_full`.
+    own_writes: Writes,
+    /// The shared state at the last probe. The margin must change only together with `is_full`.
     state_bytes: u64,
     /// The free bytes at the last probe.
     measured: u64,
     /// `measured`, without the space that belongs to the reserve.
     pub(super) free: u64,
-    /// The writes when the probe of `measured` began. While a later probe runs, the estimate must
-    /// go on subtracting what was appended since.
+    /// The writes of all stores when the probe of `measured` began. While a later probe runs, the
+    /// estimate must go on subtracting what was appended since.
     probed: Writes,
+    /// Whether this store has appended anything since the last probe began.
+    has_appended: bool,
     probed_at: Time,
     /// The running probe, with the value that `probed` takes when it ends.
     probe: Option<(Task<Probe>, Writes)>,
@@ -71,7 +82,7 @@ pub(super) struct Space {
     pub(super) is_full: bool,
 }
 
-/// What a store has written at some moment.
+/// What one store, or all stores together, have written at some moment.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Writes {
     /// The total bytes that log entries and snapshots have added so far.
@@ -112,12 +123,14 @@ impl Space {
             shards: directory.shards() as u64,
             checkpoint_bytes_min: (2 * options.wal_file_bytes_min).min(options.checkpoint_bytes),
             checkpoint_bytes_max: options.checkpoint_bytes,
-            shared_state_bytes: directory.state_bytes.clone(),
+            shared: directory.space.clone(),
             own_state_bytes: 0,
+            own_writes: Writes::default(),
             state_bytes: 0,
             measured: free,
             free,
             probed: Writes::default(),
+            has_appended: false,
             probed_at: Time::ZERO,
             probe: None,
             is_exhausted: false,
@@ -125,15 +138,30 @@ impl Space {
             is_full: false,
         };
         space.set_state_bytes(state_bytes);
-        space.state_bytes = space.shared_state_bytes.load(Ordering::Relaxed);
+        space.state_bytes = space.shared.state_bytes.load(Ordering::Relaxed);
+        space.probed = space.total(Writes::default());
         space.is_full = space.available(Writes::default()) == 0;
         Ok(space)
     }
 
     /// Records the size of this store's state. The margin follows at the next probe.
     pub(super) fn set_state_bytes(&mut self, bytes: u64) {
-        let before = std::mem::replace(&mut self.own_state_bytes, bytes);
-        self.shared_state_bytes.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
+        update_sum(&self.shared.state_bytes, &mut self.own_state_bytes, bytes);
+    }
+
+    fn publish(&mut self, own: Writes) {
+        self.has_appended |= own.appended > self.own_writes.appended;
+        update_sum(&self.shared.appended, &mut self.own_writes.appended, own.appended);
+        update_sum(&self.shared.unflushed, &mut self.own_writes.unflushed, own.unflushed);
+    }
+
+    /// The writes of all stores. Those of the others are as of the end of their last turns.
+    fn total(&self, own: Writes) -> Writes {
+        let others = |sum: &AtomicU64, part: u64| sum.load(Ordering::Relaxed) - part;
+        Writes {
+            appended: others(&self.shared.appended, self.own_writes.appended) + own.appended,
+            unflushed: others(&self.shared.unflushed, self.own_writes.unflushed) + own.unflushed,
+        }
     }
 
     /// The bytes that the WAL needs to go on, if neither the disk nor the reserve has them.
@@ -164,27 +192,27 @@ impl Space {
     }
 
     /// An estimate of the bytes that may still be appended before only the margin is left.
-    pub(super) fn available(&self, writes: Writes) -> u64 {
-        self.appendable(self.free.saturating_sub(self.margin()), writes)
+    pub(super) fn available(&self, own: Writes) -> u64 {
+        self.appendable(self.free.saturating_sub(self.margin()), own)
     }
 
-    /// Like [`available`](Self::available), but until the disk is tight. Each shard gets only its
-    /// share, because it does not see what the other shards have yet to write.
-    pub(super) fn spare(&self, writes: Writes) -> u64 {
-        self.appendable(self.free.saturating_sub(self.tight_bytes()) / self.shards, writes)
+    /// This shard's share of what may be appended before the disk is tight.
+    pub(super) fn spare(&self, own: Writes) -> u64 {
+        self.appendable(self.free.saturating_sub(self.tight_bytes()), own) / self.shards
     }
 
     /// See [`Store::message_bytes_max`](crate::Store::message_bytes_max).
-    pub(super) fn message_bytes_max(&self, writes: Writes) -> u64 {
-        self.appendable(self.free_for_messages(), writes)
+    pub(super) fn message_bytes_max(&self, own: Writes) -> u64 {
+        self.appendable(self.free_for_messages(), own)
     }
 
     /// How much can still be appended to `bytes` that were free at the last probe. Each byte is
     /// written twice: to the WAL and to a segment.
     ///
     /// The probe did not see what was unflushed when it began. If 6 MB have been flushed since, they
-    /// are in neither figure of `writes`, and must still be subtracted.
-    fn appendable(&self, bytes: u64, writes: Writes) -> u64 {
+    /// are neither unflushed nor newly appended, and must still be subtracted.
+    fn appendable(&self, bytes: u64, own: Writes) -> u64 {
+        let writes = self.total(own);
         let unflushed = writes.unflushed.max(self.probed.unflushed);
         (bytes.saturating_sub(unflushed) / 2).saturating_sub(writes.appended - self.probed.appended)
     }
@@ -201,7 +229,9 @@ impl Space {
     }
 
     /// Measures the free space again when that is due.
-    pub(super) fn poll(&mut self, writes: Writes) {
+    pub(super) fn poll(&mut self, own: Writes) {
+        self.publish(own);
+        let writes = self.total(own);
         if let Some((task, writes_at_start)) = &self.probe
             && let Some(result) = task.take()
         {
@@ -215,7 +245,7 @@ impl Space {
                 }
                 Err(error) => self.io.report(error),
             }
-            self.state_bytes = self.shared_state_bytes.load(Ordering::Relaxed);
+            self.state_bytes = self.shared.state_bytes.load(Ordering::Relaxed);
             // A full store needs some extra space before it accepts writes again, so that its state
             // does not flap.
             let needed = writes.unflushed + if self.is_full { self.reserve.bytes } else { 0 };
@@ -227,15 +257,13 @@ impl Space {
         let age = self.io.now().since(self.probed_at);
         // Probe at once after a failed write, because the probe deletes the reserve. A full store
         // probes regularly to notice freed space. If the estimate is used up, writers wait for a
-        // probe to release them or to find the disk full. Otherwise we probe only after writes:
-        // after a second, or sooner if this shard has used an eighth of its share of the space,
-        // because the estimate does not see what other shards write.
+        // probe to release them or to find the disk full. Otherwise we probe only after writes: a
+        // second after our own, or as soon as all shards together have used an eighth of the space.
         let is_due = (self.is_exhausted && self.has_reserve)
             || (self.is_full && age >= RETRY_INTERVAL)
-            || (!self.is_full && self.available(writes) == 0)
-            || (written > 0
-                && (age >= PROBE_INTERVAL
-                    || written >= self.free.saturating_sub(self.margin()) / (8 * self.shards)));
+            || (!self.is_full && self.available(own) == 0)
+            || (self.has_appended && age >= PROBE_INTERVAL)
+            || written > self.free.saturating_sub(self.margin()) / 8;
         if is_due && self.probe.is_none() {
             self.start_probe(writes);
         }
@@ -247,6 +275,7 @@ impl Space {
 
     fn start_probe(&mut self, writes: Writes) {
         self.probed_at = self.io.now();
+        self.has_appended = false;
         let reserve = self.reserve.clone();
         let has_reserve = self.has_reserve;
         let is_exhausted = std::mem::take(&mut self.is_exhausted);
@@ -287,6 +316,15 @@ impl Space {
 impl Drop for Space {
     fn drop(&mut self) {
         self.set_state_bytes(0);
+        self.publish(Writes { unflushed: 0, ..self.own_writes });
+    }
+}
+
+/// Changes one store's `part` of a `sum` to `value`.
+fn update_sum(sum: &AtomicU64, part: &mut u64, value: u64) {
+    // Every turn calls this, and a write would take the cache line away from the other shards.
+    if value != *part {
+        sum.fetch_add(value.wrapping_sub(std::mem::replace(part, value)), Ordering::Relaxed);
     }
 }
 

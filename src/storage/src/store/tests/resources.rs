@@ -350,3 +350,20 @@ fn a_lookup_that_cannot_start_is_retried_after_a_pause() {
     server.wait(Duration::from_secs(1));
     assert_eq!(partition.subject(b"s").unwrap().map(|state| state.count), Some(1));
 }
+
+#[test]
+fn an_idle_shard_counts_what_the_others_have_written() {
+    let mut server = Server::with(Options::new("/store".into(), 1), 2);
+    server.disk.set_free_space(Some(16 << 20));
+    server.restart();
+    server.run();
+    let partition = server.create(A);
+    let before = server.store(B).available_bytes();
+    for _ in 0..40 {
+        append(&partition, &[0; 100_000]);
+        propose(&partition);
+        let now = server.now;
+        server.store(A).run_blocking(now);
+    }
+    assert!(server.store(B).available_bytes() + 4_000_000 <= before, "{before}");
+}
