@@ -421,7 +421,9 @@ impl JetStream {
         ctx.streams.core.margin.must_pause = ctx.node.store().must_pause();
         ctx.streams.core.margin.is_tight = ctx.node.store().is_tight();
         ctx.streams.core.message_bytes_max = ctx.node.store().message_bytes_max();
-        ctx.streams.core.available_bytes = ctx.node.store().available_bytes();
+        // All shards may be in the middle of a turn.
+        let shards = u64::from(self.shared.shards);
+        ctx.streams.core.available_bytes = ctx.node.store().available_bytes() / shards;
         self.handlers.dispatch(ctx, bus);
         ctx.alerts.set_health(&health);
         alerts::poll(ctx, bus);
@@ -550,6 +552,9 @@ impl JetStream {
         handlers.dispatch(ctx, bus);
         ctx.node.end_turn(ctx.now);
         self.needs_turn = handlers.dispatch(ctx, bus);
+        // Publishes may wait for a probe of the disk that has just ended, with no I/O to follow.
+        self.needs_turn |= ctx.streams.core.health == Health::Congested
+            && ctx.node.store().health() != Health::Congested;
         ctx.with_streams(bus, |streams, bus| streams.after_commits(bus));
         handlers.replicas.poll(ctx, bus);
         ctx.streams.core.ledger.publish();

@@ -282,7 +282,9 @@ impl<'a> Reaper<'a> {
         let bytes = message_size(log.config.storage, subject.len(), headers.len(), headers.len());
         // If the disk or the storage limits leave no room for the marker, the subject goes without
         // one. The markers of 10,000 expired keys would take the whole margin of a full disk.
-        if core.margin.is_tight_for(log) {
+        if core.margin.is_tight_for(log)
+            || (log.messages.is_durable() && bytes > core.message_bytes_max)
+        {
             return;
         }
         let Ok(mut admission) = log.admit(core, Demand { bytes, ids: 0 }) else {
