@@ -328,7 +328,8 @@ impl Replica {
     /// Asks a follower with a full disk to take over, if no quorum has room for our messages.
     fn yield_to_full_followers(&mut self, shard: &Shard) {
         let stalled_ticks = self.leadership.stalled_ticks;
-        if stalled_ticks == 0 || !stalled_ticks.is_multiple_of(YIELD_TICKS) {
+        if stalled_ticks == 0 || !stalled_ticks.is_multiple_of(YIELD_TICKS) || !self.is_full(shard)
+        {
             return;
         }
         // The end of a full follower's log, if the next entry has messages. An entry from before a
