@@ -410,7 +410,6 @@ on_each_kind! {
     the_service_judges_a_certificate_that_maps_to_no_user
     unresponsive_callout_service_does_not_delay_other_clients
     client_is_disconnected_when_its_jwt_expires
-    a_reload_asks_the_service_again_on_the_open_connection
     a_reload_closes_the_clients_whose_credentials_it_does_not_repeat
 }
 
@@ -515,7 +514,16 @@ impl ManualService {
 
 const TOKEN_CONNECT: &str = r#"CONNECT {"verbose":false,"auth_token":"secret"}"#;
 
-fn a_reload_asks_the_service_again_on_the_open_connection(kind: Kind) {
+/// nats-server cannot run this scenario: it ends a reload only once the service has responded, so
+/// a second reload never overlaps the first reload's request.
+#[test]
+fn a_reload_asks_the_service_again_on_the_open_connection() {
+    for kind in [Kind::DEFAULT, Kind::SHARDED] {
+        reload_twice_during_one_request(kind);
+    }
+}
+
+fn reload_twice_during_one_request(kind: Kind) {
     let config = Keys::PLAINTEXT.config(60, "");
     let server = Broker::with_config(kind, &config);
     let mut service = ManualService::start(&server);
