@@ -203,14 +203,19 @@ impl Space {
 
     /// See [`Store::message_bytes_max`](crate::Store::message_bytes_max).
     pub(super) fn message_bytes_max(&self, own: Writes) -> u64 {
+        // An idle shard's estimate runs out while the others write and delete on a large disk.
+        // Publishes then wait for the next probe, but a delete marker cannot, and would be lost.
+        if !self.is_full && self.available(own) == 0 {
+            return self.free_for_messages() / 2;
+        }
         self.appendable(self.free_for_messages(), own)
     }
 
     /// How much can still be appended to `bytes` that were free at the last probe. Each byte is
     /// written twice: to the WAL and to a segment.
     ///
-    /// The probe did not see what was unflushed when it began. If 6 MB have been flushed since, they
-    /// are neither unflushed nor newly appended, and must still be subtracted.
+    /// The probe did not see what was unflushed when it began. If 6 MB have been flushed since,
+    /// they are neither unflushed nor newly appended, and must still be subtracted.
     fn appendable(&self, bytes: u64, own: Writes) -> u64 {
         let writes = self.total(own);
         let unflushed = writes.unflushed.max(self.probed.unflushed);

@@ -366,4 +366,12 @@ fn an_idle_shard_counts_what_the_others_have_written() {
         server.store(A).run_blocking(now);
     }
     assert!(server.store(B).available_bytes() + 4_000_000 <= before, "{before}");
+
+    // The estimate runs out, but only a probe can tell whether the disk is full.
+    append(&partition, &vec![0; 4_000_000]);
+    propose(&partition);
+    let now = server.now;
+    server.store(A).end_turn(now);
+    assert_eq!(server.store(B).health(), Health::Congested);
+    assert!(server.store(B).message_bytes_max() > 1_000_000);
 }
