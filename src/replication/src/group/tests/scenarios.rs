@@ -268,9 +268,16 @@ fn restart_on_small_disk(cluster: &mut Cluster, server: usize) {
 }
 
 /// Has the serving replica remove all messages, which the model does not follow.
+///
+/// A purge would hide the loss of an acknowledged message, so the replicas are first compared with
+/// the model.
 fn purge(cluster: &mut Cluster) {
     let leader = cluster.serving(0)[0];
     let partition = cluster.partition(leader, 0).clone();
+    cluster.check(0);
+    let model = &cluster.groups[0].model;
+    assert!(model.depth(&partition) >= model.acknowledged, "an acknowledged message is lost");
+    assert!(model.check_messages(&partition));
     for seq in 1..=partition.totals().last_seq {
         partition.remove(seq);
     }
