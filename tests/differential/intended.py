@@ -74,6 +74,23 @@ INTENDED = (
         ),
     ),
     Intended(
+        "The `lag` of a source counts a message once, even if several of its filters match",
+        r"/sources/\w+/lag$",
+        lambda _, it: (
+            it.ours == 0
+            and len(it.context["config"]["sources"][0].get("subject_transforms", ())) > 1
+        ),
+    ),
+    Intended(
+        "A mirror with a malformed filter gets error 10151, even if its other filters overlap",
+        r"^create_stream/error/",
+        lambda _, it: (
+            (it.reference, it.ours) == (10152, 10151)
+            or it.reference == "mirror subject filters can not overlap"
+            and it.ours.startswith("mirror transform source: invalid subject")
+        ),
+    ),
+    Intended(
         "A stream that has never had a message keeps `first_seq` 0",
         r"/state/first_seq$",
         lambda _, it: (it.reference, it.ours) == (1, 0),
@@ -140,6 +157,16 @@ DIVERGENT = (
         ),
     ),
     Intended(
+        "the `consumer_seq` of the `ack_floor` also passes the redeliveries of that message",
+        r"^consumers/\w+/ack_floor/consumer_seq$",
+        lambda steps, it: (
+            is_less(it.reference, it.ours)
+            and it.ours <= it.context["delivered"]["consumer_seq"] - it.context["num_ack_pending"]
+            and "-NAK" in acks_of(steps, it.context["name"])
+            and ends_with_purge(steps)
+        ),
+    ),
+    Intended(
         "A purge updates `num_pending` and `num_ack_pending` at once",
         r"^consumers/\w+/num_(ack_)?pending$",
         lambda steps, it: is_less(it.ours, it.reference) and ends_with_purge(steps),
@@ -199,6 +226,15 @@ DIVERGENT = (
         ),
     ),
     Intended(
+        "the work queue then rejects valid consumers because of it",
+        r"^create_consumer/error$",
+        lambda _, it: (
+            isinstance(it.reference, dict)
+            and it.reference["err_code"] in (10099, 10100)
+            and it.before["state"]["consumer_count"] > it.context["accepted_consumers"]
+        ),
+    ),
+    Intended(
         "A work queue also rejects an update that makes the filters of two consumers overlap",
         r"^update_consumer/error$",
         lambda _, it: isinstance(it.ours, dict) and it.ours["err_code"] == 10100,
@@ -215,8 +251,9 @@ DIVERGENT = (
     ),
 )
 
-# Sessions skip a purge while a redelivery is queued.
+# Sessions skip a purge or a restart while a redelivery is queued.
 PURGED_REDELIVERIES = "keeps the redeliveries of the remaining messages"
+FORGOTTEN_NAKS = "A NAK survives a restart"
 GATEWAY_WILDCARDS = "A wildcard subscription in another cluster does not bind a push consumer"
 
 
@@ -318,6 +355,6 @@ def is_divergent(steps, difference):
 def undocumented(further):
     """The quotations, of this module and of the `further` entries, that no document contains."""
     text = " ".join(word for document in DOCUMENTS for word in document.read_text().split())
-    quotations = [PURGED_REDELIVERIES, GATEWAY_WILDCARDS]
+    quotations = [PURGED_REDELIVERIES, FORGOTTEN_NAKS, GATEWAY_WILDCARDS]
     quotations += (entry.quotation for entry in INTENDED + DIVERGENT + further)
     return [quotation for quotation in quotations if quotation not in text]

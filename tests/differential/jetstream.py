@@ -90,6 +90,14 @@ class JetStream:
             raise Skipped
         return self.consumers[name]
 
+    def describe(self, stream):
+        """What the program has made of a stream, whatever the server reports about it."""
+        consumers = [each.stream for each in self.consumers.values()]
+        return {
+            "config": stream.config,
+            "accepted_consumers": consumers.count(stream.config["name"]),
+        }
+
     # Streams
 
     def create_stream(self, client, config, domain="hub"):
@@ -122,6 +130,11 @@ class JetStream:
         """See `intended.PURGED_REDELIVERIES`."""
         consumers = (each for each in self.consumers.values() if each.stream == stream)
         if intended.is_purge(operation, headers) and any(each.naked for each in consumers):
+            raise Skipped
+
+    def avoid_forgotten_naks(self):
+        """See `intended.FORGOTTEN_NAKS`."""
+        if any(consumer.naked for consumer in self.consumers.values()):
             raise Skipped
 
     def expect_event(self, accounts):

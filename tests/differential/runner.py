@@ -117,7 +117,7 @@ class Runner:
                 outcome.steps.pop()
                 continue
             stream = sessions[0].jetstream.streams.get(step.arguments.get("stream"))
-            context = {"config": stream.config} if stream else None
+            context = stream and sessions[0].jetstream.describe(stream)
             before, busy_with = stream and stream.info, None
             outcome.results[step.number, step.action] = responses
             differences = self.compare(step.action, *responses, context)

@@ -183,6 +183,7 @@ class Session:
         self.propagate_everything()
 
     def restart(self, server):
+        self.jetstream.avoid_forgotten_naks()
         names = [name for name in self.network.clients if self.network.server(name) == server]
         for name in names:
             self.network.disconnect(name)
