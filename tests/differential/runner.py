@@ -120,20 +120,22 @@ class Runner:
             context = stream and sessions[0].jetstream.describe(stream)
             before, busy_with = stream and stream.info, None
             outcome.results[step.number, step.action] = responses
-            differences = self.compare(step.action, *responses, context)
-            if not differences:
+            compared = step.action, *responses, context
+            if not self.compare(*compared):
                 states, busy_with = self.converge(sessions, lag_seconds)
                 outcome.results[step.number, ""] = states
-                differences = self.compare("", *states)
+                compared = "", *states
+            # This includes the tolerated differences. An `ack_floor` can differ for a harmless
+            # reason, or because nats-server has moved it too far, and will ignore the next ack.
             if any(
                 is_divergent(outcome.steps, replace(difference, before=before))
-                for difference in differences
+                for difference in diff(*compared)
             ):
                 outcome.has_diverged = True
                 return
             if busy_with:
                 raise Inconclusive(f"the reference is still busy with {busy_with}")
-            if differences:
+            if differences := self.compare(*compared):
                 outcome.differences = differences
                 return
 
