@@ -34,6 +34,9 @@ fn the_writes_that_a_rolled_back_majority_lacks_are_reported_and_kept() {
 
         cluster.partition(&[1]);
         cluster.kill(0);
+        // The frames in flight must arrive while server 0 is down. A heartbeat of server 1 would
+        // show the restarted server that it has lost entries, and it would form no majority.
+        cluster.run_for(Duration::from_millis(10));
         cluster.servers[0].drive = copy;
         let next_value = cluster.model.next_value;
         cluster.model = Model::default();
