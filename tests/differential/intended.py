@@ -1,5 +1,6 @@
 """The differences that are not failures. Each quotes its entry in one of the `DOCUMENTS`."""
 
+import itertools
 import pathlib
 import re
 from collections.abc import Callable
@@ -76,10 +77,7 @@ INTENDED = (
     Intended(
         "The `lag` of a source counts a message once, even if several of its filters match",
         r"/sources/\w+/lag$",
-        lambda _, it: (
-            it.ours == 0
-            and len(it.context["config"]["sources"][0].get("subject_transforms", ())) > 1
-        ),
+        lambda _, it: it.ours == 0 and has_overlapping_filters(it.context["config"]["sources"][0]),
     ),
     Intended(
         "A mirror with a malformed filter gets error 10151, even if its other filters overlap",
@@ -87,7 +85,7 @@ INTENDED = (
         lambda _, it: (
             (it.reference, it.ours) == (10152, 10151)
             or it.reference == "mirror subject filters can not overlap"
-            and it.ours.startswith("mirror transform source: invalid subject")
+            and re.match(r"mirror transform source: invalid subject .*\.\.", it.ours)
         ),
     ),
     Intended(
@@ -164,6 +162,7 @@ DIVERGENT = (
             and it.ours <= it.context["delivered"]["consumer_seq"] - it.context["num_ack_pending"]
             and "-NAK" in acks_of(steps, it.context["name"])
             and ends_with_purge(steps)
+            and steps[-1].arguments.get("stream") == it.context["stream_name"]
         ),
     ),
     Intended(
@@ -228,10 +227,11 @@ DIVERGENT = (
     Intended(
         "the work queue then rejects valid consumers because of it",
         r"^create_consumer/error$",
-        lambda _, it: (
+        lambda steps, it: (
             isinstance(it.reference, dict)
             and it.reference["err_code"] in (10099, 10100)
-            and it.before["state"]["consumer_count"] > it.context["accepted_consumers"]
+            and it.before["state"]["consumer_count"] > len(it.context["consumers"])
+            and is_disjoint(steps[-1].arguments["config"], it.context["consumers"])
         ),
     ),
     Intended(
@@ -328,6 +328,31 @@ def changes_filter(steps, consumer):
         for update in updates
         for name in update["changes"]
     )
+
+
+def has_overlapping_filters(source):
+    filters = [rule["src"] for rule in source.get("subject_transforms", ())]
+    return any(overlap(*pair) for pair in itertools.combinations(filters, 2))
+
+
+def is_disjoint(consumer, others):
+    """Whether the filters of a consumer's configuration overlap those of no other."""
+
+    def filters(config):
+        return config.get("filter_subjects") or [config.get("filter_subject") or ">"]
+
+    taken = [each for other in others for each in filters(other)]
+    return not any(overlap(*pair) for pair in itertools.product(filters(consumer), taken))
+
+
+def overlap(left, right):
+    """Whether some subject matches both filters."""
+    for tokens in zip(left.split("."), right.split(".")):
+        if ">" in tokens:
+            return True
+        if "*" not in tokens and tokens[0] != tokens[1]:
+            return False
+    return left.count(".") == right.count(".")
 
 
 def is_less(left, right):

@@ -91,12 +91,10 @@ class JetStream:
         return self.consumers[name]
 
     def describe(self, stream):
-        """What the program has made of a stream, whatever the server reports about it."""
-        consumers = [each.stream for each in self.consumers.values()]
-        return {
-            "config": stream.config,
-            "accepted_consumers": consumers.count(stream.config["name"]),
-        }
+        """The configurations of a stream, and of the consumers that it has accepted."""
+        name = stream.config["name"]
+        consumers = [each.config for each in self.consumers.values() if each.stream == name]
+        return {"config": stream.config, "consumers": consumers}
 
     # Streams
 
@@ -134,7 +132,7 @@ class JetStream:
 
     def avoid_forgotten_naks(self):
         """See `intended.FORGOTTEN_NAKS`."""
-        if any(consumer.naked for consumer in self.consumers.values()):
+        if any(each.naked and each.info.get("num_ack_pending") for each in self.consumers.values()):
             raise Skipped
 
     def expect_event(self, accounts):

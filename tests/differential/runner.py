@@ -108,6 +108,7 @@ class Runner:
         return outcome
 
     def run_steps(self, sessions, program, outcome, lag_seconds):
+        seen = set()
         for step in [START, *program, FINISH]:
             if len(self.plan.servers) > 1 and causes_election(step):
                 lag_seconds = max(lag_seconds, 15)  # elections and reconnects depend on timers
@@ -125,11 +126,13 @@ class Runner:
                 states, busy_with = self.converge(sessions, lag_seconds)
                 outcome.results[step.number, ""] = states
                 compared = "", *states
-            # This includes the tolerated differences. An `ack_floor` can differ for a harmless
-            # reason, or because nats-server has moved it too far, and will ignore the next ack.
+            # A tolerated difference counts too, in the step that causes it. Otherwise it could hide
+            # that nats-server has moved an `ack_floor` too far, and the next ack would differ.
+            new = [each for each in diff(*compared) if str(each) not in seen]
+            seen.update(map(str, new))
             if any(
                 is_divergent(outcome.steps, replace(difference, before=before))
-                for difference in diff(*compared)
+                for difference in new
             ):
                 outcome.has_diverged = True
                 return
