@@ -92,7 +92,9 @@ fn compressed_fan_out_is_ordered_and_exactly_once() {
 #[ignore = "slow"]
 fn queue_delivery_is_ordered_and_exactly_once() {
     on_each_layout(3, |layout| {
-        let cluster = Plan::new(layout).start();
+        // The members read only when all is published. On a busy machine that takes more than the
+        // default of 10 s, after which a server would close them as slow consumers.
+        let cluster = Plan::new(layout).top("write_deadline: \"10m\"").start();
         let mut all = cluster.clients();
         all.extend(cluster.clients());
         for member in &mut all[3..] {
