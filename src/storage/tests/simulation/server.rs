@@ -41,7 +41,9 @@ impl Server {
             submitted: Vec::new(),
             finished: Vec::new(),
             ready: BTreeSet::new(),
-            now: Time::ZERO,
+            // A real clock starts long after the origin. At the origin, a new store would not probe
+            // the disk at its first write, and could fill the disk before it has a reserve.
+            now: Time::ZERO + Duration::from_secs(100_000_000),
             random: Rng::with_seed(seed),
         }
     }
