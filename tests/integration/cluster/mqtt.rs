@@ -3,7 +3,7 @@
 use ringmesh_test_support::layout::{Layout, on_each};
 use ringmesh_test_support::mqtt::{Client, Options, dial};
 use ringmesh_test_support::{Cluster, Plan};
-use ringmesh_test_support::{Kind, poll, scaled};
+use ringmesh_test_support::{Kind, eventually, poll, scaled};
 
 /// Connects once JetStream is available.
 #[track_caller]
@@ -37,6 +37,14 @@ fn sessions_move_between_servers() {
         assert!(!was_there);
         subscriber.subscribe("a/#", 1);
         subscriber.disconnect();
+        // Until the session's consumers learn that the subscriber has left, they deliver to its old
+        // server. The next connection would then get the message as a redelivery, with DUP set.
+        let mut observer = cluster.client(1);
+        eventually("the session's consumers are unbound", || {
+            let list = observer.js_ok("CONSUMER.LIST.$MQTT_msgs", "");
+            let consumers = list["consumers"].as_array().unwrap();
+            !consumers.is_empty() && consumers.iter().all(|info| info["push_bound"] != true)
+        });
         let (mut publisher, _) = connect(&cluster, 1, "p");
         publisher.publish("a/b", "while away", (1, 1));
         publisher.expect("PUBACK 1");
