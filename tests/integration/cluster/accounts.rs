@@ -6,7 +6,6 @@ use ringmesh_test_support::client::await_interest_all;
 use ringmesh_test_support::layout::{layouts, on_each};
 use ringmesh_test_support::{Client, Cluster, Layout, Plan, await_interest, on_each_layout};
 use ringmesh_test_support::{Kind, poll};
-use serde_json::json;
 
 /// These accounts hash to different routes for pool sizes 3 and 5.
 const ACCOUNTS: [&str; 4] = ["A", "C", "ACC1", "D"];
@@ -102,9 +101,12 @@ fn pinned_account_gets_a_dedicated_route() {
     });
 }
 
+#[cfg(feature = "jetstream")]
 #[test]
 #[ignore = "slow"]
 fn route_permissions_apply_to_single_consumers() {
+    use serde_json::json;
+
     let pull = |name| format!("$JS.API.CONSUMER.MSG.NEXT.S.{name}");
     let allow = format!("allow: [{:?}, \"$JS.ACK.S.open.>\", \"_INBOX.>\"]", pull("open"));
     let deny = format!("deny: [{:?}]", pull("secret"));
