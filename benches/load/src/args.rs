@@ -347,6 +347,12 @@ pub(crate) struct WorkloadArgs {
     #[arg(short = 'n', long, value_parser = count, requires = "in_flight",
           conflicts_with_all = ["rate", "duration", "burst"])]
     pub(crate) count: Option<u64>,
+    /// `spin`, or `sleep` to leave the core to other work. Operations then start only every 1 to
+    /// 2 ms, so `sleep` is for low rates. It needs --in-flight, which keeps that delay out of the
+    /// latency
+    #[arg(long, value_enum, default_value_t = Wait::Spin, requires_if("sleep", "in_flight"),
+          conflicts_with_all = ["count", "burst"], hide_possible_values = true)]
+    pub(crate) wait: Wait,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }
@@ -671,6 +677,8 @@ mod tests {
         check_refused("storm --burst 5", "--rate");
         check_refused("js-publish --count 5", "--in-flight");
         check_refused("js-publish --count 5 --in-flight 1 --rate 1", "cannot be used with");
+        check_refused("js-publish --wait sleep", "--in-flight");
+        check_refused("js-publish --count 5 --in-flight 1 --wait sleep", "cannot be used with");
         check_refused("kv --gets 101", "0..=100");
         check_refused("plot a.hgrm", "--output");
         check_refused("plot -o x.svg", "HGRM");

@@ -10,6 +10,7 @@
 mod connection;
 mod ledger;
 
+use crate::args::Wait;
 use crate::client::{Client, PONG};
 use crate::error::Fault;
 use crate::latency::Latencies;
@@ -21,6 +22,7 @@ use connection::Connection;
 use ledger::{CountsFrom, Ledger};
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::time::Duration;
 
 /// The most connections of one role. Two roles fit the kernel's largest completion queue.
 pub(crate) const CONNECTIONS_MAX: u32 = 16_000;
@@ -32,6 +34,8 @@ const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
 /// An estimate of an operation's size without its payload.
 const OVERHEAD_BYTES: usize = 128;
 const READ_BYTES: usize = 16 << 10;
+/// The resolution of tokio's timers.
+const TICK: Duration = Duration::from_millis(1);
 
 /// Operations, numbered from 0, and their responses. Connections are identified by index.
 pub(crate) trait Workload {
@@ -79,6 +83,9 @@ pub(crate) struct Schedule {
     pub(crate) plan: Plan,
     /// The most incomplete operations of a closed loop.
     pub(crate) in_flight: Option<u64>,
+    /// Only a closed loop may sleep. An open loop counts from the due time, and would add the
+    /// timer's lateness to every latency.
+    pub(crate) wait: Wait,
     pub(crate) lost_after_ns: u64,
     pub(crate) payload_bytes: usize,
 }
@@ -165,15 +172,18 @@ struct Run {
 }
 
 impl Run {
-    /// Starts operations when they are due. It spins, because tokio's timers have a resolution of a
-    /// millisecond, which would be added to the latencies.
+    /// Starts operations when they are due. While this task sleeps, a response still wakes the
+    /// receiving task at once, so [`TICK`] is not added to its latency.
     async fn pace(&self, schedule: Schedule, progress: &Progress) -> Result<(), Fault> {
         let fitting = IN_FLIGHT_BYTES_MAX / (schedule.payload_bytes + OVERHEAD_BYTES);
         let requested = schedule.in_flight.and_then(|count| usize::try_from(count).ok());
         let in_flight_max = requested.map_or(fitting, |count| count.min(fitting));
         while !self.ledger.borrow().is_complete() {
             self.start_due(in_flight_max);
-            poll_ring().await?;
+            match schedule.wait {
+                Wait::Spin => poll_ring().await?,
+                Wait::Sleep => tokio::time::sleep(TICK).await,
+            }
             self.fault.take().map_or(Ok(()), Err)?;
             let ledger = self.ledger.borrow();
             ledger.check_overdue(sys::now_ns(), schedule.lost_after_ns)?;

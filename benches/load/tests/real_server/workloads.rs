@@ -57,6 +57,7 @@ fn closed_loops_and_backlogs_complete() {
     let Some((server, _directory)) = start("") else { return };
     for line in [
         "js-publish -k 1 -n 300 --in-flight 50",
+        "js-publish -k 1 -r 3k -d 100ms --in-flight 50 --wait sleep",
         "kv -k 1 --keys 4100 -r 3k -d 100ms --burst 100 --in-flight 10",
         "js-backlog -n 150 --batch 40 --passes 2",
     ] {

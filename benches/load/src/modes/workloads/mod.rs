@@ -41,7 +41,7 @@ fn sweep<W: Workload + 'static>(
 ) -> Result<Report, Fault> {
     let Description { mode, mut load, connections, cpu_key } = description;
     if let Some(count) = args.in_flight {
-        load = format!("{load}, {} in flight", show(count as f64));
+        load = format!("{load}, {} in flight, {}", show(count as f64), args.wait.describe());
     }
     let bench = Bench::new(&args.target, &args.output.print)?;
     let mut report = bench.report(mode, &publisher(&bench.server, &args.payload)?, load);
@@ -61,6 +61,7 @@ fn sweep<W: Workload + 'static>(
         let schedule = Schedule {
             plan,
             in_flight: args.in_flight,
+            wait: args.wait,
             lost_after_ns: bench.lost_after_ns,
             payload_bytes: args.payload.size as usize,
         };
