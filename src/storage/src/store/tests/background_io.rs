@@ -59,8 +59,9 @@ impl Seen {
 
     fn clean(&mut self, file: File, range: Range<u64>) {
         if let Some(dirty) = self.paths.get(&file).and_then(|path| self.dirty.get_mut(path)) {
-            let count = dirty.extract_if(pages(range), |_| true).count();
-            self.burst_pages_max = self.burst_pages_max.max(count);
+            let (cleaned, before) = (pages(range), dirty.len());
+            dirty.retain(|page| !cleaned.contains(page));
+            self.burst_pages_max = self.burst_pages_max.max(before - dirty.len());
         }
     }
 }
