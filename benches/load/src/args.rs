@@ -351,7 +351,7 @@ pub(crate) struct WorkloadArgs {
     /// 2 ms, so `sleep` is for low rates. It needs --in-flight, which keeps that delay out of the
     /// latency
     #[arg(long, value_enum, default_value_t = Wait::Spin, requires_if("sleep", "in_flight"),
-          conflicts_with_all = ["count", "burst"], hide_possible_values = true)]
+          hide_possible_values = true)]
     pub(crate) wait: Wait,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
@@ -678,7 +678,6 @@ mod tests {
         check_refused("js-publish --count 5", "--in-flight");
         check_refused("js-publish --count 5 --in-flight 1 --rate 1", "cannot be used with");
         check_refused("js-publish --wait sleep", "--in-flight");
-        check_refused("js-publish --count 5 --in-flight 1 --wait sleep", "cannot be used with");
         check_refused("kv --gets 101", "0..=100");
         check_refused("plot a.hgrm", "--output");
         check_refused("plot -o x.svg", "HGRM");

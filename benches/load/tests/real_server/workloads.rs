@@ -56,12 +56,30 @@ fn jetstream_workloads_complete_and_delete_their_streams() {
 fn closed_loops_and_backlogs_complete() {
     let Some((server, _directory)) = start("") else { return };
     for line in [
-        "js-publish -k 1 -n 300 --in-flight 50",
+        "js-publish -k 1 -n 300 --in-flight 50 --wait spin",
         "js-publish -k 1 -r 3k -d 100ms --in-flight 50 --wait sleep",
         "kv -k 1 --keys 4100 -r 3k -d 100ms --burst 100 --in-flight 10",
         "js-backlog -n 150 --batch 40 --passes 2",
     ] {
         check(&runs(&server, &words(line))[0], &[("completed", 300.0)]);
+    }
+}
+
+#[test]
+fn a_sleeping_closed_loop_starts_operations_once_per_tick() {
+    let Some((server, _directory)) = start("") else { return };
+    let found = runs(&server, &words("connections -k 2 -r 100k -d 3ms --in-flight 1 --wait sleep"));
+    check(&found[0], &[("completed", 300.0)]);
+    // A sleep of at least 1 ms follows each operation, so the bound holds on any machine.
+    let rate = found[0]["figures"]["completed_per_s"].as_f64().unwrap();
+    assert!(rate <= 1000.0, "{rate} operations per second");
+}
+
+#[test]
+fn a_sleeping_closed_loop_refuses_full_speed() {
+    for option in ["--count", "--burst"] {
+        let line = format!("js-publish --in-flight 1 --wait sleep {option} 5");
+        check_fails(&words(&line), 2, "--wait sleep cannot be used with");
     }
 }
 

@@ -11,7 +11,7 @@ pub(crate) mod service;
 
 use super::paced::Plan;
 use super::{Bench, Meter, body, pause_after_set_up, publisher};
-use crate::args::WorkloadArgs;
+use crate::args::{Wait, WorkloadArgs};
 use crate::client::{Client, Traffic};
 use crate::error::Fault;
 use crate::report::{Report, Run, show};
@@ -39,6 +39,10 @@ fn sweep<W: Workload + 'static>(
     description: Description,
     set_up: impl Fn(&Bench) -> Result<(W, Vec<Client>), Fault>,
 ) -> Result<Report, Fault> {
+    if args.wait == Wait::Sleep && (args.count.is_some() || args.burst > 1) {
+        let why = "--wait sleep cannot be used with --count or --burst, which send at full speed";
+        return Err(Fault::Usage(why.into()));
+    }
     let Description { mode, mut load, connections, cpu_key } = description;
     if let Some(count) = args.in_flight {
         load = format!("{load}, {} in flight, {}", show(count as f64), args.wait.describe());
