@@ -50,7 +50,7 @@ pub(crate) enum Ingress {
 }
 
 /// The position of a throttled publisher's last message.
-struct Throttle {
+struct ThrottledPublisher {
     account: AccountId,
     /// The value that the queue's `served` reaches when that message is dequeued.
     position: u64,
@@ -104,7 +104,7 @@ pub(crate) struct Inbox {
     len: usize,
     replication: VecDeque<Delivered>,
     rejected: Vec<Delivered>,
-    throttled: BTreeMap<PublisherId, Throttle>,
+    throttled: BTreeMap<PublisherId, ThrottledPublisher>,
     /// The streams' backlogs as of JetStream's last run, by the subscription id of the stream.
     backlogs: BTreeMap<InternalId, StreamBacklog>,
 }
@@ -285,7 +285,7 @@ impl Inbox {
             // publisher's last message, so count them all.
             Some((stream, backlog.served + (backlog.messages + queue.messages.len()) as u64))
         });
-        self.throttled.insert(publisher, Throttle { account, position, stream }).is_none()
+        self.throttled.insert(publisher, ThrottledPublisher { account, position, stream }).is_none()
     }
 
     /// Removes and returns the throttled publishers that may continue.
@@ -295,16 +295,16 @@ impl Inbox {
             return released;
         }
         let low_water = self.high_water().halved();
-        self.throttled.retain(|publisher, throttle| {
-            let queue = &self.queues[throttle.account.index()];
+        self.throttled.retain(|publisher, throttled| {
+            let queue = &self.queues[throttled.account.index()];
             // Release a publisher once its own last message has been served, even if the queue is
             // still long. Routes are never throttled and can keep the queue above the low-water
             // mark, which would starve local clients. But once a quarter of the headroom is in use,
             // keep the publisher waiting, or its next messages could use up the rest and be
             // rejected.
             let bytes_max = self.limits.bytes.saturating_add(HEADROOM / 4);
-            let is_served = queue.served >= throttle.position && queue.bytes < bytes_max;
-            let waits_for_stream = throttle.stream.is_some_and(|(stream, position)| {
+            let is_served = queue.served >= throttled.position && queue.bytes < bytes_max;
+            let waits_for_stream = throttled.stream.is_some_and(|(stream, position)| {
                 self.backlogs.get(&stream.subscription).is_some_and(|backlog| {
                     let is_served = backlog.served >= position && backlog.bytes < bytes_max;
                     let is_exempt = stream.has_reply && backlog.is_stuck;
