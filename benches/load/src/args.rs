@@ -348,8 +348,8 @@ pub(crate) struct WorkloadArgs {
           conflicts_with_all = ["rate", "duration", "burst"])]
     pub(crate) count: Option<u64>,
     /// `spin`, or `sleep` to leave the core to other work. Operations then start only every 1 to
-    /// 2 ms, so `sleep` is for low rates. It needs --in-flight, which keeps that delay out of the
-    /// latency
+    /// 2 ms, so `sleep` is for low rates, without --count or --burst. It needs --in-flight, which
+    /// keeps that delay out of the latency
     #[arg(long, value_enum, default_value_t = Wait::Spin, requires_if("sleep", "in_flight"),
           hide_possible_values = true)]
     pub(crate) wait: Wait,

@@ -76,7 +76,7 @@ fn a_sleeping_closed_loop_starts_operations_once_per_tick() {
 }
 
 #[test]
-fn a_sleeping_closed_loop_refuses_full_speed() {
+fn a_sleeping_closed_loop_refuses_counts_and_bursts() {
     for option in ["--count", "--burst"] {
         let line = format!("js-publish --in-flight 1 --wait sleep {option} 5");
         check_fails(&words(&line), 2, "--wait sleep cannot be used with");

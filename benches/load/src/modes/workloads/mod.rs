@@ -40,7 +40,8 @@ fn sweep<W: Workload + 'static>(
     set_up: impl Fn(&Bench) -> Result<(W, Vec<Client>), Fault>,
 ) -> Result<Report, Fault> {
     if args.wait == Wait::Sleep && (args.count.is_some() || args.burst > 1) {
-        let why = "--wait sleep cannot be used with --count or --burst, which send at full speed";
+        let why =
+            "--wait sleep cannot be used with --count or --burst; it is for low, steady rates";
         return Err(Fault::Usage(why.into()));
     }
     let Description { mode, mut load, connections, cpu_key } = description;
