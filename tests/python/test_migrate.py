@@ -1077,6 +1077,25 @@ class Migrate(Fixture):
         broker = await self.serve(COMMAND, "new", account)
         await asyncio.gather(attempt("THERE", peer, broker), attempt("BACK", broker, peer))
 
+    @unittest.skipUnless(SERVERS > 1, "only a cluster has followers")
+    async def test_the_followers_of_a_nats_server_cluster_have_the_messages(self):
+        """Under load, a few restores in a hundred leave a follower empty for five seconds."""
+        old = await self.serve(COMMAND, "old")
+        new = await self.serve(PEER, "new")
+        names = [f"S{number}" for number in range(40)]
+        for name in names:
+            await eventually(
+                lambda n=name: asyncio.wait_for(create(old.client, n, num_replicas=SERVERS), 5)
+            )
+            body = {"stream_name": name, "config": {"durable_name": "c", "ack_policy": "explicit"}}
+            await ask(old.client, f"CONSUMER.CREATE.{name}.c", body)
+            await self.publish(old.client, f"{name}.a")
+
+        await self.tool(CUTOVER, old, new)
+        for name in names:
+            info = await ask(new.client, f"CONSUMER.INFO.{name}.c")
+            self.assertEqual(info["num_pending"], 1, info)
+
     async def test_unusual_streams_and_consumers(self):
         old = await self.serve(PEER, "old")
         new = await self.serve(COMMAND, "new")

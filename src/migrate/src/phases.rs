@@ -29,7 +29,9 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::api::{POLL_INTERVAL, RESPONSE_TIMEOUT, STORE_FAILED, STREAM_NOT_FOUND, Topology};
+use crate::api::{
+    POLL_INTERVAL, RESPONSE_TIMEOUT, STORE_FAILED, STREAM_NOT_FOUND, System, Topology,
+};
 use crate::error::{Error, Kind, Result};
 use crate::info::{Config, ConsumerInfo};
 use crate::plan::{Method, Move};
@@ -40,9 +42,8 @@ use crate::{Migration, consumers, dry_run, live, quiet, report, sources, staging
 pub(crate) const PARALLEL: usize = 6;
 /// Attempts to copy a stream, and rounds of catching up.
 const ATTEMPTS: usize = 3;
-/// How long after a restore it is safe to delete a restored consumer. After five seconds, a
-/// nats-server 2.15 cluster recreates each restored consumer that it does not find, even a deleted
-/// one. Two more seconds allow for a late timer.
+/// A nats-server 2.15 cluster repeats parts of a restore after five seconds. Two more seconds allow
+/// for a late timer.
 const RESTORE_CHECK: Duration = Duration::from_secs(7);
 
 pub(crate) async fn run(migration: &Migration) -> Result<()> {
@@ -210,8 +211,9 @@ async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
     }
     let links = stream::iter(moves).map(|step| await_links(migration, step));
     links.buffer_unordered(PARALLEL).try_collect::<()>().await?;
+    await_restores(destination, copied_at).await;
     for step in moves {
-        remove_replaced_consumers(migration, step, copied_at).await?;
+        remove_replaced_consumers(migration, step).await?;
     }
     // Opening the copies and removing consumers could have removed messages, so the copies are
     // verified again last.
@@ -222,33 +224,37 @@ async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
     migration.report.check_consent()
 }
 
+/// Waits until a nats-server cluster has finished the restores that it had confirmed by
+/// `copied_at`. Its API shows neither of the two things that it may still do:
+///
+/// - It recreates each restored consumer that it does not find, even a consumer that we deleted.
+/// - A follower asks for the messages again. The leader tells its followers to catch up before it
+///   subscribes to their requests, so a quick follower gets no response. That follower is reported
+///   as current, but an application whose consumer it serves would find the stream empty.
+async fn await_restores(destination: &System, copied_at: Instant) {
+    let is_standalone = matches!(destination.topology(), Some(Topology::Standalone));
+    if destination.is_nats_server() && !is_standalone {
+        sleep_until(copied_at + RESTORE_CHECK).await;
+    }
+}
+
 /// Removes the restored consumers of mirrors and sources, if the mirrors and sources at the
 /// destination have created their own. The consumer names depend on the account and the domain,
 /// which may differ there, and an unused consumer would keep every message of an interest stream
 /// forever.
-///
-/// Every restore has ended by `copied_at`.
-async fn remove_replaced_consumers(
-    migration: &Migration,
-    step: &Move,
-    copied_at: Instant,
-) -> Result<()> {
+async fn remove_replaced_consumers(migration: &Migration, step: &Move) -> Result<()> {
     let (destination, name) = (&migration.destination, step.name());
     if !step.origin.consumers.iter().any(ConsumerInfo::is_sourcing) {
         return Ok(());
     }
     let all = destination.consumers(name).await?;
     let (unused, created) = consumers::find_unclaimed(&step.origin.consumers, &all);
-    let is_standalone = matches!(destination.topology(), Some(Topology::Standalone));
     // A killed run may have deleted some replaced consumers already.
     let deleted = consumers::find_deleted(&step.origin.consumers, &all).count();
     for consumer in &unused {
         // Delete only if there are as many new consumers as restored consumers to replace. With
         // fewer, a mirror or source may still come to use this consumer.
         if deleted + unused.len() == created.len() {
-            if destination.is_nats_server() && !is_standalone {
-                sleep_until(copied_at + RESTORE_CHECK).await;
-            }
             destination.delete_consumer(name, consumer).await?;
         } else {
             let text = format!(
