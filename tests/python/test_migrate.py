@@ -1096,6 +1096,15 @@ class Migrate(Fixture):
             info = await ask(new.client, f"CONSUMER.INFO.{name}.c")
             self.assertEqual(info["num_pending"], 1, info)
 
+    @unittest.skipUnless(SERVERS > 1, "only a cluster has followers")
+    async def test_a_replica_without_the_message_ids_is_noted(self):
+        old = await self.serve(COMMAND, "old")
+        new = await self.serve(PEER, "new")
+        config = {"num_replicas": SERVERS, "duplicate_window": HOUR}
+        await eventually(lambda: asyncio.wait_for(create(old.client, "LOG", **config), 5))
+        await self.publish(old.client, "LOG.a")
+        self.assertIn("note: LOG: one replica recognizes", await self.tool(CUTOVER, old, new))
+
     async def test_unusual_streams_and_consumers(self):
         old = await self.serve(PEER, "old")
         new = await self.serve(COMMAND, "new")

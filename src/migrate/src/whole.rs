@@ -190,8 +190,10 @@ pub(crate) async fn transfer(
     if is_elected {
         elect_leader(destination, name).await?;
     }
-    if lacks_ids && !(is_elected && followers_have_ids) && !step.target.has("mirror") {
-        let text = "nats-server recognizes its recent message ids only after a restart";
+    if lacks_ids && !step.target.has("mirror") {
+        // The server that received the restore may become the leader again.
+        let who = if is_elected && followers_have_ids { "one replica" } else { "nats-server" };
+        let text = format!("{who} recognizes its recent message ids only after a restart");
         migration.report.note(name, text);
     }
     Ok(state.last_seq)
