@@ -28,6 +28,7 @@ fn account_limits_are_enforced(kind: Kind) {
     let mut client = broker.login("a", "p");
     let second = broker.connect(Listener::Client).handshake(&credentials("a", "p"));
     assert_eq!(second.err().as_deref(), Some(TOO_MANY));
+    broker.await_log(" - maximum account active connections exceeded");
 
     client.subscribe("one");
     client.publish("one", "fits");

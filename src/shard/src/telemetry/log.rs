@@ -31,6 +31,7 @@ use crate::owners::{Connections, Context};
 #[derive(Default)]
 pub(super) struct LogThrottle {
     max_connections: Throttle,
+    max_account_connections: Throttle,
     max_subscriptions: Throttle,
     overflows: BTreeMap<Bound, Throttle>,
 }
@@ -52,8 +53,14 @@ const OVERFLOW_EVERY: Duration = Duration::from_secs(10);
 impl LogThrottle {
     /// Whether to log a close for this reason now.
     pub(super) fn admits_close(&mut self, reason: CloseReason, now: Time) -> bool {
-        reason != CloseReason::MaxConnectionsExceeded
-            || self.max_connections.admit(now, MAX_CONNECTIONS_EVERY)
+        let throttle = if reason == CloseReason::MaxConnectionsExceeded {
+            &mut self.max_connections
+        } else if reason == CloseReason::MaxAccountConnectionsExceeded {
+            &mut self.max_account_connections
+        } else {
+            return true;
+        };
+        throttle.admit(now, MAX_CONNECTIONS_EVERY)
     }
 
     /// Whether to log now that a client has reached its subscription limit.
@@ -183,6 +190,7 @@ impl<'a> Log<'a> {
         } else if reason.is_authentication_failure() {
             self.error(slot, format_args!("authentication error{}", Who(metadata)));
         } else if is_full
+            || reason == CloseReason::MaxAccountConnectionsExceeded
             || reason == CloseReason::BadClientProtocolVersion
             || reason == CloseReason::NoRespondersRequiresHeaders
         {
@@ -271,10 +279,11 @@ mod tests {
             [(0, true, true), (999, false, false), (1000, true, false), (2000, true, true)]
         {
             let now = Time::ZERO + Duration::from_millis(millis);
-            assert_eq!(
-                throttle.admits_close(CloseReason::MaxConnectionsExceeded, now),
-                connections
-            );
+            for reason in
+                [CloseReason::MaxConnectionsExceeded, CloseReason::MaxAccountConnectionsExceeded]
+            {
+                assert_eq!(throttle.admits_close(reason, now), connections);
+            }
             assert_eq!(throttle.admits_subscription_limit(now), subscriptions);
             assert!(throttle.admits_close(CloseReason::AuthenticationFailure, now));
         }
