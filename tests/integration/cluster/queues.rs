@@ -1,7 +1,7 @@
 //! Queue groups span the cluster.
 
 use ringmesh_test_support::client::{await_interest_all, encode_pub};
-use ringmesh_test_support::{Client, Plan, await_interest, on_each_layout};
+use ringmesh_test_support::{Client, Plan, on_each_layout};
 
 /// Each client's queue delivery count, once all messages have arrived.
 fn counts(clients: &mut [Client]) -> Vec<usize> {
@@ -126,10 +126,12 @@ fn message_for_a_departed_member_is_redirected() {
             leaver.flush();
             200 + leaver.take_all().len()
         });
-        await_interest(publisher, stayer);
-        await_interest(leaver, stayer);
-        let stayed = stayer.take_all().len();
-        assert_eq!(taken + stayed, MESSAGES, "{taken} and {stayed}");
+        // A redirected message takes two routes, and a barrier on either route alone may arrive
+        // first. So wait for the messages themselves, and use barriers only to find duplicates.
+        for _ in taken..MESSAGES {
+            stayer.message();
+        }
+        assert_eq!(counts(&mut clients), [0, 0, 0]);
         assert!(taken < MESSAGES / 2 + 1000, "the member left too late for this test: {taken}");
     });
 }
