@@ -86,7 +86,11 @@ pub(super) enum Transfer {
 /// The state that a chunk was read from.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Source {
-    /// The state is no newer than this index.
+    /// The state is no newer than this committed index.
+    ///
+    /// A repair names the sender's removals index. A snapshot must not: its receiver returns the
+    /// index in its next request, and the leader then commits its own log up to there. A deposed
+    /// leader may have its removals index from a repair by a replica of a later term.
     pub(super) commit: u64,
     /// The history that the state belongs to.
     pub(super) position: Option<Position>,

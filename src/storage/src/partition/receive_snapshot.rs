@@ -95,7 +95,7 @@ impl Partition {
     }
 
     /// Starts to receive up to 1,024 lost ranges from sequence `from` on, if there are any. Entries
-    /// may be applied meanwhile.
+    /// may be applied meanwhile. Each chunk needs [`SnapshotReceiver::expect_removals`].
     pub fn begin_repair(&self, from: u64) -> Option<SnapshotReceiver> {
         Some(SnapshotReceiver::new(self, false, from))
             .filter(|receiving| !receiving.request.lost.is_empty())
@@ -109,12 +109,23 @@ impl Partition {
 
     /// Whether the state is exactly the state at one log index. This is false while a snapshot is
     /// partly installed. A transfer can also include removals from later entries, and then it stays
-    /// false until those entries are applied.
+    /// false until those entries are applied, or [given up](Self::expect_no_removals_after).
     pub fn is_consistent(&self) -> bool {
         let state = self.state();
         state.partial_snapshot.is_none()
             && !state.is_reopening()
             && state.history.applied >= state.consistent_from
+    }
+
+    /// Declares that the entries after `index` are gone for good, as when a group continues from
+    /// this replica's log alone. If a transfer has brought in removals from such entries, the
+    /// messages stay removed, and the state counts as [consistent](Self::is_consistent) at `index`.
+    ///
+    /// Only the next checkpoint persists this. Call it again after a restart from an earlier
+    /// checkpoint.
+    pub fn expect_no_removals_after(&self, index: u64) {
+        let state = &mut *self.state_mut();
+        state.consistent_from = state.consistent_from.min(index);
     }
 }
 
@@ -163,6 +174,18 @@ impl SnapshotReceiver {
     /// when the snapshot replaces its entries.
     pub const fn set_hash(&mut self, hash: u64) {
         self.hash = hash;
+    }
+
+    /// Records that the next chunk may reflect the removals of the entries up to `index`. Call this
+    /// before each chunk of a repair, with the sender's [`Partition::removals_index`], which must
+    /// be sent beside the chunk.
+    ///
+    /// Only the last chunk contains that index. Suppose that we are at index 8, an earlier chunk
+    /// reports a message as absent that entry 20 has removed, and the sender then dies. We would
+    /// count as [consistent](Partition::is_consistent) in a state that never existed.
+    pub fn expect_removals(&self, index: u64) {
+        let state = &mut *self.partition.state_mut();
+        state.consistent_from = state.consistent_from.max(index);
     }
 
     /// Installs the next chunk of one transfer, charging `budget` like [`Partition::apply`].

@@ -51,7 +51,8 @@ pub struct SnapshotSender {
     spans: VecDeque<Span>,
     /// See [`SnapshotSender::limit_to_removals`].
     has_only_removals: bool,
-    has_ended: bool,
+    /// Whether all records but [`Record::End`] have been encoded.
+    has_read_all: bool,
     /// Records that are not in a block yet.
     encoded: Vec<u8>,
     /// The sequence and time of the last encoded message, relative to which the next is encoded.
@@ -127,13 +128,24 @@ impl Partition {
             table: request.is_snapshot.then(|| (state.table.copy_committed(&state.signals), None)),
             spans: plan(&request, mark.last_seq),
             has_only_removals: false,
-            has_ended: false,
+            has_read_all: false,
             encoded,
             previous,
             body: Vec::new(),
             blocks: VecDeque::new(),
             chunk_number: 0,
         })
+    }
+
+    /// The *removals index*: a committed log index at or after every committed entry whose removals
+    /// the state reflects.
+    pub fn removals_index(&self) -> u64 {
+        let state = self.state();
+        // The state can also hold removals from entries that are not fully applied. A snapshot or
+        // repair that we received may have brought in removals up to the index `consistent_from`,
+        // and `cursor` is our position in an entry that is partly applied.
+        let partly_applied = state.cursor.map_or(0, |cursor| cursor.index);
+        state.history.committed.index.max(state.consistent_from).max(partly_applied)
     }
 }
 
@@ -190,7 +202,7 @@ impl SnapshotSender {
         let committed = state.committed().change_id;
         // Encode another block only if no block is ready to be sent.
         let is_waiting = self.blocks.front().is_none_or(|(change_id, _)| *change_id > committed);
-        if is_waiting && !self.has_ended && self.blocks.len() < WAITING_MAX {
+        if is_waiting && !self.has_read_all && self.blocks.len() < WAITING_MAX {
             let is_pending = self.fill(&state, max_bytes).is_err();
             // The partition has dropped corrupt messages since the snapshot began.
             if self.header.is_snapshot && self.losses != state.losses() {
@@ -217,7 +229,12 @@ impl SnapshotSender {
         if block.is_empty() {
             self.blocks.pop_front();
         }
-        if self.has_ended && self.blocks.is_empty() {
+        if self.has_read_all && self.blocks.is_empty() {
+            // We name the index only now that the removals have committed. The next leader may drop
+            // an uncommitted entry, and on an idle stream the receiver would wait for it forever.
+            if !self.has_only_removals {
+                Record::End(partition.removals_index()).encode(&mut self.previous, &mut chunk);
+            }
             self.generation = None;
             return SendProgress::Last(chunk.into());
         }
@@ -238,10 +255,7 @@ impl SnapshotSender {
                     self.spans.pop_front();
                 }
             } else {
-                if !self.has_only_removals {
-                    self.push(&Record::End(state.removals_index()));
-                }
-                self.has_ended = true;
+                self.has_read_all = true;
                 break;
             }
         }
@@ -312,22 +326,5 @@ impl SnapshotSender {
 
     fn push(&mut self, record: &Record<'_>) {
         record.encode(&mut self.previous, &mut self.encoded);
-    }
-}
-
-impl PartitionData {
-    /// The last log index whose removals the sender may have seen in the live state.
-    fn removals_index(&self) -> u64 {
-        // An uncommitted removal may be in any applied entry, or in the entry that the leader is
-        // still collecting in `changes`.
-        let index = if self.removal_change_id <= self.committed().change_id {
-            self.history.committed.index
-        } else {
-            self.history.applied + u64::from(!self.changes.is_empty())
-        };
-        // The state can also hold removals from entries that are not fully applied. A snapshot or
-        // repair that we received may have brought in removals up to the index `consistent_from`,
-        // and `cursor` is our position in an entry that is partly applied.
-        index.max(self.consistent_from).max(self.cursor.map_or(0, |cursor| cursor.index))
     }
 }

@@ -104,6 +104,26 @@ fn an_interrupted_snapshot_resumes_and_large_messages_span_chunks() {
 }
 
 #[test]
+fn a_snapshot_does_not_make_its_receiver_wait_for_an_entry_that_may_never_commit() {
+    let [leader, follower] = [(); 2].map(|()| replicated());
+    (0..10).for_each(|_| append(&leader, b""));
+    leader.take_changes(1);
+    leader.commit(1);
+    leader.remove(3);
+    let removal = leader.take_changes(2).unwrap();
+    append(&leader, b"never committed");
+    leader.take_changes(3);
+    let mut receiving = follower.begin_snapshot();
+    let mut sending = leader.send_snapshot(&receiving.request()).unwrap();
+    assert_eq!(sending.poll(1000), SendProgress::Pending);
+    leader.commit(2);
+    assert_eq!(install(&mut receiving, &chunks(&mut sending, 1000)), Ok(InstallProgress::Complete));
+    assert!(!follower.is_consistent());
+    follower.apply(2, &removal, &mut { u64::MAX }).unwrap();
+    assert!(follower.is_consistent());
+}
+
+#[test]
 fn a_repeated_snapshot_skips_runs_of_messages_and_finds_the_gaps() {
     let leader = Partition::volatile(PartitionId(1));
     let follower = replicated();

@@ -95,11 +95,11 @@ pub(super) enum Record<'a> {
     },
     /// A range that the receiver lacks and the sender has lost.
     Lost(Lost),
-    /// The last record, with a Raft log index.
+    /// The last record, with the sender's [removals index](super::Partition::removals_index).
     ///
     /// The sender keeps running during the transfer. If the header has index 100, and entry 105
-    /// removes a message before it is sent, the transfer lacks that message. This index, then at
-    /// least 105, is the last entry whose removals the transfer may reflect.
+    /// removes a message before it is sent, the transfer lacks that message. This index is then at
+    /// least 105.
     End(u64),
 }
 

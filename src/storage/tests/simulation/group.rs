@@ -66,8 +66,6 @@ pub(crate) struct Replica {
     /// The replica must not append entries until the snapshot of this mark is durable.
     pub(crate) snapshot_mark: LogMark,
     pub(crate) may_lose: bool,
-    /// The commit index at the last chunk of a repair, which may have included those removals.
-    pub(crate) repaired_at: usize,
     /// The end of its log at the last start.
     recovered_index: u64,
 }
@@ -358,14 +356,7 @@ impl Group {
         assert_eq!((annotation.index, annotation.term), (entry.index, entry.term));
         assert_eq!(partition.committed_seq(), committed.last_seq);
         let leader = if self.is_serving(at) { self.leader.as_ref() } else { None };
-        // The partition learns how far ahead it is only at the end of a repair.
-        let is_repairing = index(partition.committed()) < self.replicas[at].repaired_at
-            && self
-                .transfer
-                .as_ref()
-                .is_some_and(|transfer| transfer.to == at && !transfer.is_snapshot);
-        let ahead =
-            (!partition.is_consistent() || is_repairing).then(|| &self.log[self.commit].model);
+        let ahead = (!partition.is_consistent()).then(|| &self.log[self.commit].model);
         let tolerance = Tolerance { ahead, may_lose: self.replicas[at].may_lose };
         let mut check = Check { server, partition: &partition, random: &mut self.random };
         check.run(leader.map_or(committed, |leader| &leader.model), tolerance)

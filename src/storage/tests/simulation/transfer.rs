@@ -50,7 +50,13 @@ impl Group {
         let chunk = match transfer.chunk.take() {
             Some(chunk) => chunk,
             None => match transfer.sending.poll(transfer.chunk_bytes) {
-                SendProgress::Chunk(chunk) | SendProgress::Last(chunk) => chunk,
+                SendProgress::Chunk(chunk) | SendProgress::Last(chunk) => {
+                    if !transfer.is_snapshot {
+                        let sender = self.partition(1 - transfer.to);
+                        transfer.receiving.expect_removals(sender.removals_index());
+                    }
+                    chunk
+                }
                 SendProgress::Aborted => return Ok(()),
                 SendProgress::Pending => {
                     self.transfer = Some(transfer);
@@ -59,9 +65,6 @@ impl Group {
             },
         };
         let result = transfer.receiving.apply(&chunk, &mut self.random.u64(..20_000));
-        if !transfer.is_snapshot {
-            self.replicas[transfer.to].repaired_at = self.commit;
-        }
         servers.iter().try_for_each(Server::check_power)?;
         match result {
             Ok(InstallProgress::Chunk) => self.transfer = Some(transfer),

@@ -110,6 +110,11 @@ impl Replica {
     ) -> Result<Self, Failure> {
         let (hard, is_new) = recover(config, &partition)?;
         let membership = current_membership(&hard, &partition)?;
+        // The partition's checkpoint may be from before `force`, and still expect the old epoch's
+        // entries. A founder passes the test only at index 0, where it has nothing to remove.
+        if hard.membership.is_valid() && partition.applied() <= hard.membership.index {
+            partition.expect_no_removals_after(hard.membership.index);
+        }
         let log = open_log(&partition, history::UNKNOWN, shard)?;
         let consensus = Consensus::start(&hard, &membership, log, shard)?;
         let mut replica = Self {
@@ -183,6 +188,9 @@ impl Replica {
         // The new membership has the last index of the log, so the replica skips all membership
         // entries that are still to be applied.
         self.membership = Membership::of_voters(self.last_index(), &[member]);
+        // Suppose that our log ends at 100, and a transfer has brought in removals up to entry
+        // 5,000. We would not be current until the new epoch had written 4,900 entries.
+        self.partition.expect_no_removals_after(self.last_index());
         let identity = Identity { replica, epoch, ..self.hard.identity };
         self.hard = HardState {
             term: self.consensus.term() + 1,

@@ -238,7 +238,9 @@ impl Replica {
             && shard.budget > 0
             && !is_complete
         {
-            if !incoming.is_repair {
+            if incoming.is_repair {
+                receiver.expect_removals(source.commit);
+            } else {
                 self.record_source(source);
                 snapshot_hash = source.snapshot_hash;
                 receiver.set_hash(snapshot_hash);

@@ -305,9 +305,14 @@ impl Replica {
             // the receiver has is small, but takes as much work to produce.
             shard.budget = shard.budget.saturating_sub(bytes_max.max(1));
             outgoing.window.push_back(shard.catchup.charge(chunk.len() as u64));
-            // Tell the receiver how new the chunk's data can be. A snapshot that we received
-            // ourselves may have left data from beyond our commit index.
-            let commit = self.committed().max(self.hard.snapshot_index_min);
+            // Tell the receiver how new the chunk's data can be.
+            let commit = if outgoing.is_repair {
+                self.partition.removals_index()
+            } else {
+                // A snapshot that we received ourselves may have left data from beyond our commit
+                // index.
+                self.committed().max(self.hard.snapshot_index_min)
+            };
             let source = Source { commit, position: self.committed_position(), snapshot_hash };
             let message = Transfer::Chunk { number: outgoing.sent_chunks, source };
             self.send_bulk(&outgoing.to, (outgoing.id, message), chunk, shard);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::cluster::{Cluster, node};
+use super::cluster::{Cluster, id, node};
 use super::model::body;
 use super::scenarios::{ALL, cluster, commit, count};
 use crate::group::{DiskHealth, Event};
@@ -147,6 +147,54 @@ fn a_peer_that_lacked_a_range_is_tried_again() {
     cluster.network.cut(node(2), node(0));
     cluster.boot(2);
     cluster.run_until(|cluster| cluster.partition(0, 0).lost().is_empty());
+}
+
+/// A group in which server 2 has begun a repair from server 1, and is now isolated. The repair has
+/// reported message 1 as absent, but server 2 lacks the entry that has removed it.
+fn cluster_with_an_interrupted_repair() -> Cluster {
+    let mut cluster = cluster(0, 1, true, true);
+    (0..20).for_each(|_| _ = commit(&mut cluster, 0, 4000));
+    cluster.run(5000);
+    cluster.network.cut(node(0), node(2));
+    (0..10).for_each(|_| _ = commit(&mut cluster, 0, 10));
+    cluster.run(1000);
+    cluster.network.bytes_per_second = 20_000;
+    damage_segments(&cluster, 2, 0);
+    for seq in 1..=20 {
+        ringmesh_storage::blocking(|| cluster.partition(2, 0).read_body(seq, &mut Vec::new()));
+    }
+    let first_lost = |cluster: &Cluster| cluster.partition(2, 0).lost()[0].first;
+    assert_eq!(first_lost(&cluster), 1);
+    cluster.process(2);
+    cluster.run_until(|cluster| first_lost(cluster) > 1);
+    cluster.isolate(2);
+    cluster.run(5000);
+    cluster.crash(2, true);
+    cluster.boot(2);
+    cluster.run(1000);
+    assert!(first_lost(&cluster) > 1, "a checkpoint has kept what the repair brought");
+    cluster
+}
+
+#[test]
+fn an_interrupted_repair_leaves_a_replica_inconsistent_until_it_catches_up() {
+    let mut cluster = cluster_with_an_interrupted_repair();
+    assert!(!cluster.partition(2, 0).is_consistent());
+    cluster.network.heal();
+    cluster.converge(0);
+    assert!(cluster.partition(2, 0).is_consistent());
+}
+
+#[test]
+fn a_forced_survivor_does_not_wait_for_the_entries_whose_removals_a_repair_has_brought() {
+    let mut cluster = cluster_with_an_interrupted_repair();
+    let is_current = |cluster: &Cluster| cluster.status(2, 0).unwrap().current;
+    let replica = cluster.groups[0].members[&2].replica;
+    cluster.process(2).groups.force(id(0), replica, 1);
+    cluster.run_until(is_current);
+    cluster.crash(2, true);
+    cluster.boot(2);
+    cluster.run_until(is_current);
 }
 
 /// A group whose leader, server 0, has lost a range in which server 1 has missed removals. Server 1
