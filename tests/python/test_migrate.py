@@ -89,6 +89,11 @@ async def ask(client, api, body=None):
     return await eventually(lambda: asyncio.wait_for(call(client, api, body), 3))
 
 
+async def ensure_stream(client, name, **config):
+    """Creates a stream. Like `ask`, it repeats the request while a cluster elects a leader."""
+    await eventually(lambda: asyncio.wait_for(create(client, name, **config), 5))
+
+
 async def bucket(client):
     return await client.jetstream(timeout=LIMIT).object_store("files")
 
@@ -242,11 +247,7 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
     async def fill(self, server):
         client = server.client
         for name, config in STREAMS.items():
-            await eventually(
-                lambda n=name, c=config: asyncio.wait_for(
-                    create(client, n, num_replicas=SERVERS, **c), 5
-                )
-            )
+            await ensure_stream(client, name, num_replicas=SERVERS, **config)
         await eventually(lambda: client.jetstream().create_object_store("files", replicas=SERVERS))
         for name, (stream, _, settings) in WORKERS.items():
             config = {"durable_name": name, "ack_policy": "explicit", "ack_wait": HOUR, **settings}
@@ -460,11 +461,7 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
                 self.assertEqual(await fetch(side.client, stream, name, 1), [], (stream, name))
 
         for name, config in streams.items():
-            await eventually(
-                lambda n=name, c=config: asyncio.wait_for(
-                    create(old.client, n, num_replicas=SERVERS, **c), 5
-                )
-            )
+            await ensure_stream(old.client, name, num_replicas=SERVERS, **config)
         await asyncio.gather(*[postpone(*pair) for pair in itertools.product(streams, consumers)])
         is_reported = old.command != PEER or SERVERS == 1
         await self.tool(COPY, old, new)
@@ -482,9 +479,7 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
 
     async def catch_up_in_batches(self, old, new):
         count = 3000
-        await eventually(
-            lambda: asyncio.wait_for(create(old.client, "LOG", num_replicas=SERVERS), 5)
-        )
+        await ensure_stream(old.client, "LOG", num_replicas=SERVERS)
         await self.publish(old.client, "LOG.a")
         await self.tool(COPY, old, new)
         for number in range(count):
@@ -522,7 +517,7 @@ class FromOlder(Fixture):
     @unittest.skipUnless(SERVERS > 1, "it waits for longer than a restore does")
     async def test_an_origin_that_stalls_does_not_end_a_restore(self):
         old, new = self.old, self.new
-        await eventually(lambda: asyncio.wait_for(create(old.client, "LOG"), 5))
+        await ensure_stream(old.client, "LOG")
         await self.publish(old.client, "LOG.a")
         # Each request that goes unanswered doubles the wait for the next, from one second.
         await old.client.subscribe("ignored")
@@ -535,7 +530,7 @@ class FromOlder(Fixture):
     async def test_only_the_cutover_takes_a_snapshot(self):
         """During one, nats-server 2.10 keeps the jobs that workers acknowledge."""
         old, new = self.old, self.new
-        await eventually(lambda: asyncio.wait_for(create(old.client, "LOG"), 5))
+        await ensure_stream(old.client, "LOG")
         config = {"durable_name": "worker", "ack_policy": "explicit", "ack_wait": HOUR}
         await ask(
             old.client, "CONSUMER.CREATE.LOG.worker", {"stream_name": "LOG", "config": config}
@@ -551,9 +546,7 @@ class FromOlder(Fixture):
 
     async def test_the_dry_run_names_what_the_origin_does_not_report(self):
         old, new = self.old, self.new
-        await eventually(
-            lambda: asyncio.wait_for(create(old.client, "MEMORY", storage="memory"), 5)
-        )
+        await ensure_stream(old.client, "MEMORY", storage="memory")
         await create(
             old.client, "FAR", sources=[{"name": "FEED", "external": {"api": "$JS.far.API"}}]
         )
@@ -591,9 +584,7 @@ class Migrate(Fixture):
 
     async def test_catching_up_without_permission_for_flow_control(self):
         old, new = await self.serve(PEER, "old"), await self.serve(COMMAND, "new")
-        await eventually(
-            lambda: asyncio.wait_for(create(old.client, "LOG", num_replicas=SERVERS), 5)
-        )
+        await ensure_stream(old.client, "LOG", num_replicas=SERVERS)
         await self.publish(old.client, "LOG.a")
         await self.tool(COPY, old, new)
         # More than a consumer delivers before it needs a response.
@@ -610,11 +601,7 @@ class Migrate(Fixture):
         new = await self.serve(COMMAND, "new")
         names = ["limits", "workqueue", "interest"]
         for name in names:
-            await eventually(
-                lambda n=name: asyncio.wait_for(
-                    create(old.client, n, num_replicas=SERVERS, retention=n), 5
-                )
-            )
+            await ensure_stream(old.client, name, num_replicas=SERVERS, retention=name)
             config = {
                 "durable_name": "worker",
                 "ack_policy": "explicit",
@@ -704,9 +691,7 @@ class Migrate(Fixture):
         # The cutover alone restores a backup. After a live copy, it sets `max_age` by an update.
         for name, lines in ("whole", [CUTOVER]), ("live", [COPY, CUTOVER]):
             old, new = await self.serve(PEER, f"old{name}"), await self.serve(COMMAND, f"new{name}")
-            await eventually(
-                lambda: asyncio.wait_for(create(old.client, "IN", allow_msg_ttl=True), 5)
-            )
+            await ensure_stream(old.client, "IN", allow_msg_ttl=True)
             await create(old.client, "ALL", sources=[{"name": "IN"}], max_age=SECOND // 10)
             await old.client.request("IN.a", b"", LIMIT, headers={"Nats-TTL": "never"})
 
@@ -725,7 +710,7 @@ class Migrate(Fixture):
 
     async def test_the_dry_run_tries_the_permissions_of_the_cutover(self):
         old = await self.serve(PEER, "old")
-        await eventually(lambda: asyncio.wait_for(create(old.client, "LOG"), 5))
+        await ensure_stream(old.client, "LOG")
         config = {"durable_name": "worker", "ack_policy": "explicit", "ack_wait": HOUR}
         await ask(
             old.client, "CONSUMER.CREATE.LOG.worker", {"stream_name": "LOG", "config": config}
@@ -751,9 +736,7 @@ class Migrate(Fixture):
     @unittest.skipUnless(KILLS, "the tool waits long for a copy to become right")
     async def test_other_pending_messages_are_refused(self):
         async def attempt(name, old, new):
-            await eventually(
-                lambda: asyncio.wait_for(create(old.client, name, num_replicas=SERVERS), 5)
-            )
+            await ensure_stream(old.client, name, num_replicas=SERVERS)
             config = {"durable_name": "worker", "ack_policy": "explicit", "ack_wait": HOUR}
             await ask(
                 old.client,
@@ -783,11 +766,7 @@ class Migrate(Fixture):
             ("EVENTS", {"retention": "interest"}),
             ("ALL", {"sources": [{"name": "EVENTS"}]}),
         ]:
-            await eventually(
-                lambda n=name, c=config: asyncio.wait_for(
-                    create(old.client, n, num_replicas=SERVERS, **c), 5
-                )
-            )
+            await ensure_stream(old.client, name, num_replicas=SERVERS, **config)
 
         async def has_one_consumer(side):
             names = (await ask(side.client, "CONSUMER.NAMES.EVENTS"))["consumers"]
@@ -809,11 +788,7 @@ class Migrate(Fixture):
         workers = {"inherits": {}, "explicit": {"num_replicas": SERVERS}}
         sources = [{"name": name} for name in upstreams]
         for name, config in [*upstreams.items(), ("ALL", {"sources": sources})]:
-            await eventually(
-                lambda n=name, c=config: asyncio.wait_for(
-                    create(old.client, n, num_replicas=SERVERS, **c), 5
-                )
-            )
+            await ensure_stream(old.client, name, num_replicas=SERVERS, **config)
         for name, (worker, config) in itertools.product(upstreams, workers.items()):
             config = {"durable_name": worker, "ack_policy": "explicit", "ack_wait": HOUR, **config}
             await ask(
@@ -874,11 +849,7 @@ class Migrate(Fixture):
         streams |= {name: {"sources": [{"name": "FIRST"}], "first_seq": 1} for name in whole}
         streams["ALL"] = {"sources": [{"name": name} for name in live + whole]}
         for name, config in streams.items():
-            await eventually(
-                lambda n=name, c=config: asyncio.wait_for(
-                    create(old.client, n, num_replicas=SERVERS, **c), 5
-                )
-            )
+            await ensure_stream(old.client, name, num_replicas=SERVERS, **config)
         for name in live + whole:
             config = {"durable_name": "worker", "ack_policy": "explicit"}
             await ask(
@@ -908,7 +879,7 @@ class Migrate(Fixture):
     async def test_a_live_copy_that_was_killed_before_its_first_byte(self):
         old = await self.serve(COMMAND, "new")
         new = await self.serve(PEER, "old")
-        await eventually(lambda: asyncio.wait_for(create(old.client, "LOG"), 5))
+        await ensure_stream(old.client, "LOG")
         await self.publish(old.client, "LOG.a")
         requests = await new.client.subscribe("$JS.API.STREAM.RESTORE.LOG")
         await new.client.flush()
@@ -928,7 +899,7 @@ class Migrate(Fixture):
         old = await self.serve(PEER, "old")
         new = await self.serve(COMMAND, "new")
         config = {"num_replicas": SERVERS, "retention": "workqueue"}
-        await eventually(lambda: asyncio.wait_for(create(old.client, "JOBS", **config), 5))
+        await ensure_stream(old.client, "JOBS", **config)
         for _ in range(10):
             await self.publish(old.client, "JOBS.a")
         # The jobs come first. If the fifth were a second late, nats-server would remove four itself.
@@ -953,7 +924,7 @@ class Migrate(Fixture):
         new = await self.serve(COMMAND, "new", "same")
         config = {"num_replicas": SERVERS, "retention": "workqueue"}
         for name in ["EARLY", "JOBS"]:
-            await eventually(lambda n=name: asyncio.wait_for(create(old.client, n, **config), 5))
+            await ensure_stream(old.client, name, **config)
         sources = [{"name": "EARLY"}, {"name": "JOBS"}]
         await create(old.client, "FULL", sources=sources, max_msgs=4, discard="new", **config)
         # The source EARLY needs a bookmark, for which the copy of FULL gets room.
@@ -984,9 +955,7 @@ class Migrate(Fixture):
         old = await self.serve(PEER, "old")
         new = await self.serve(COMMAND, "new")
         config = {"num_replicas": SERVERS, "discard": "new"}
-        await eventually(
-            lambda: asyncio.wait_for(create(old.client, "JOBS", retention="workqueue", **config), 5)
-        )
+        await ensure_stream(old.client, "JOBS", retention="workqueue", **config)
         for _ in range(10):
             await self.publish(old.client, "JOBS.a")
         await create(old.client, "SLOW", sources=[{"name": "JOBS"}], max_msgs=2, **config)
@@ -1008,9 +977,7 @@ class Migrate(Fixture):
         old = await self.serve(COMMAND, "new")
         new = await self.serve(PEER, "old")
         config = {"num_replicas": SERVERS}
-        await eventually(
-            lambda: asyncio.wait_for(create(old.client, "JOBS", retention="workqueue", **config), 5)
-        )
+        await ensure_stream(old.client, "JOBS", retention="workqueue", **config)
         for _ in range(4):
             await self.publish(old.client, "JOBS.a")
         await create(old.client, "LATE", sources=[{"name": "JOBS", "opt_start_seq": 3}], **config)
@@ -1026,9 +993,7 @@ class Migrate(Fixture):
         old = await self.serve(COMMAND, "new")
         new = await self.serve(PEER, "old")
         config = {"num_replicas": SERVERS}
-        await eventually(
-            lambda: asyncio.wait_for(create(old.client, "JOBS", retention="workqueue", **config), 5)
-        )
+        await ensure_stream(old.client, "JOBS", retention="workqueue", **config)
         await create(
             old.client,
             "FULL",
@@ -1049,7 +1014,7 @@ class Migrate(Fixture):
         async def attempt(name, old, new):
             full = f"{name}_FULL"
             config = {"num_replicas": SERVERS, "retention": "workqueue"}
-            await eventually(lambda: asyncio.wait_for(create(old.client, name, **config), 5))
+            await ensure_stream(old.client, name, **config)
             await create(
                 old.client, full, sources=[{"name": name}], max_msgs=4, discard="new", **config
             )
@@ -1084,9 +1049,7 @@ class Migrate(Fixture):
         new = await self.serve(PEER, "new")
         names = [f"S{number}" for number in range(40)]
         for name in names:
-            await eventually(
-                lambda n=name: asyncio.wait_for(create(old.client, n, num_replicas=SERVERS), 5)
-            )
+            await ensure_stream(old.client, name, num_replicas=SERVERS)
             body = {"stream_name": name, "config": {"durable_name": "c", "ack_policy": "explicit"}}
             await ask(old.client, f"CONSUMER.CREATE.{name}.c", body)
             await self.publish(old.client, f"{name}.a")
@@ -1101,7 +1064,7 @@ class Migrate(Fixture):
         old = await self.serve(COMMAND, "old")
         new = await self.serve(PEER, "new")
         config = {"num_replicas": SERVERS, "duplicate_window": HOUR}
-        await eventually(lambda: asyncio.wait_for(create(old.client, "LOG", **config), 5))
+        await ensure_stream(old.client, "LOG", **config)
         await self.publish(old.client, "LOG.a")
         self.assertIn("note: LOG: one replica recognizes", await self.tool(CUTOVER, old, new))
 
@@ -1137,11 +1100,7 @@ class Migrate(Fixture):
             "poison": ("POISON", {"max_deliver": 1}),
         }
         for name, config in streams.items():
-            await eventually(
-                lambda n=name, c=config: asyncio.wait_for(
-                    create(client, n, num_replicas=SERVERS, **c), 5
-                )
-            )
+            await ensure_stream(client, name, num_replicas=SERVERS, **config)
         for name, (stream, settings) in consumers.items():
             config = {"durable_name": name, "ack_policy": "explicit", "ack_wait": HOUR, **settings}
             await ask(
