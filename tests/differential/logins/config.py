@@ -156,7 +156,7 @@ class Config:
         if kind == "url":
             return {"resolver": f"URL(http://{self.deployment.account_server.address}/)"}
         block = {"type": kind, "dir": str(self.directory)}
-        block["timeout"] = f"{self.deployment.patience_seconds}s"
+        block["timeout"] = f"{self.deployment.response_timeout}s"
         if kind == "cache":
             block["ttl"] = "1h"
         elif self.deployment.synchronizes:

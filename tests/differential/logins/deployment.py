@@ -23,8 +23,8 @@ LINKS = {
 
 
 class Deployment:
-    def __init__(self, binary, reference, plan, patience_seconds):
-        self.plan, self.registry, self.patience_seconds = plan, Registry(plan), patience_seconds
+    def __init__(self, binary, reference, plan, response_timeout):
+        self.plan, self.registry, self.response_timeout = plan, Registry(plan), response_timeout
         self.home = pathlib.Path(tempfile.mkdtemp(prefix="differential-", dir=store_root()))
         self.servers = {
             name: Server(

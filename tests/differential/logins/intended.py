@@ -44,7 +44,7 @@ class Case:
         reference, ours = (session.deployment for session in self.sessions)
         server = self.login.server
         binary = reference.servers[server].binary
-        deployment = Deployment(binary, binary, self.plan, reference.patience_seconds)
+        deployment = Deployment(binary, binary, self.plan, reference.response_timeout)
         vars(deployment.registry).update(copy.deepcopy(vars(self.registry)))
         deployment.configs[server].first_files = ours.account_files(server)
         with contextlib.closing(Session(deployment)) as session:

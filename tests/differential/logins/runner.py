@@ -10,9 +10,9 @@ from .deployment import Deployment
 from .intended import Case, explain
 from .session import Session
 
-# How long to wait for what may rightly never happen, such as a response to a lookup. Too short a
+# Seconds to wait for what may rightly never happen, such as a response to a lookup. Too short a
 # time costs only a confirmation run.
-PATIENCE_SECONDS = {"search": 2, "confirm": 12, "shrink": 1}
+RESPONSE_TIMEOUTS = {"search": 2, "confirm": 12, "shrink": 1}
 
 
 class Runner(runner.Runner):
@@ -21,7 +21,7 @@ class Runner(runner.Runner):
         with contextlib.ExitStack() as cleanup:
             for binary in self.binaries:
                 deployment = Deployment(
-                    binary, self.binaries[0], self.plan, PATIENCE_SECONDS[purpose]
+                    binary, self.binaries[0], self.plan, RESPONSE_TIMEOUTS[purpose]
                 )
                 sessions.append(cleanup.enter_context(contextlib.closing(Session(deployment))))
             try:
@@ -44,7 +44,7 @@ class Runner(runner.Runner):
         expected, actual = outcome.results[step.number, step.action] = {}, {}
         explanations = {}
         # An event can take effect after the server has confirmed it. A login's result is final.
-        for _ in attempts(0 if is_login else sessions[0].deployment.patience_seconds):
+        for _ in attempts(0 if is_login else sessions[0].deployment.response_timeout):
             observed = both(sessions, lambda session: session.observe(unsettled))
             expected |= observed[0]
             actual |= observed[1]

@@ -79,7 +79,7 @@ class Session:
                 break
             # The login took so long that the JWT may have expired before the server saw it.
             self.dismiss(name)
-        seconds = expires + 1 - time.time() + self.deployment.patience_seconds
+        seconds = expires + 1 - time.time() + self.deployment.response_timeout
         self.visitors[name].peer.wait(lambda: False, seconds)
 
     def change_user(self, user, **changes):
@@ -111,7 +111,7 @@ class Session:
         self.push(server, account, revocations=earlier | {revoked: self.registry.tick()})
 
     def expire_account(self, server, account):
-        expires = int(time.time()) + 1 + self.deployment.patience_seconds
+        expires = int(time.time()) + 1 + self.deployment.response_timeout
         self.push(server, account, expires=expires)
         # nats-server counts in whole seconds, so its timer fires up to a second after `exp`.
         time.sleep(max(expires + 1.1 - time.time(), 0))
@@ -199,7 +199,7 @@ class Session:
         self.cross_link()
         if self.deployment.synchronizes:
             # If they never agree, the next probes and logins show what that means for users.
-            any(self.do_resolvers_agree() for _ in attempts(2 * self.deployment.patience_seconds))
+            any(self.do_resolvers_agree() for _ in attempts(2 * self.deployment.response_timeout))
             self.cross_link()
 
     def cross_link(self):
@@ -254,7 +254,7 @@ class Session:
             for message in messages.values():
                 sender.publish(*message)
         has_ended = lambda: messages[TOPICS[-1]] in receiver.received
-        if not receiver.wait(has_ended, self.deployment.patience_seconds):
+        if not receiver.wait(has_ended, self.deployment.response_timeout):
             sender.flush()  # the server may have closed it meanwhile
         return [topic for topic, message in messages.items() if message in receiver.received]
 
