@@ -111,6 +111,7 @@ impl Durable {
             return;
         }
         self.segments.insert(&messages);
+        self.log.on_restored();
         // Inserting reads the stored messages around the new messages, and may find more
         // corruption. The range that is then dropped can include new messages, so we check which
         // remain. The index must also drop that range before we add the messages, or it would drop

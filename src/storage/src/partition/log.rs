@@ -150,6 +150,20 @@ impl Partition {
         self.clear_damage();
     }
 
+    /// Whether the messages that repairs have restored would survive a crash. They are not in the
+    /// WAL, so they need a checkpoint. `take_ready` names the partition when that checkpoint ends.
+    pub fn is_repair_durable(&self) -> bool {
+        !self.is_durable() || self.log().is_repair_durable()
+    }
+
+    /// Requests a checkpoint if [repaired messages need it](Self::is_repair_durable). Otherwise
+    /// they would wait for the periodic checkpoint, by default for up to a minute.
+    pub fn request_repair_checkpoint(&self) {
+        if self.is_durable() {
+            self.log().request_repair_checkpoint();
+        }
+    }
+
     fn log(&self) -> Ref<'_, Log> {
         Ref::map(self.state(), |state| &state.messages.durable().log)
     }

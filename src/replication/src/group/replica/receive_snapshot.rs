@@ -162,6 +162,11 @@ impl Replica {
         if !self.needs_snapshot() {
             self.update_repair(shard);
         }
+        // A repair may have been interrupted, and the sender may be gone with the only other copy.
+        // A checkpoint for each chunk would keep the whole shard busy during a long repair.
+        if !self.is_receiving() {
+            self.partition.request_repair_checkpoint();
+        }
         let is_offered =
             self.incoming.as_ref().is_some_and(|incoming| matches!(incoming.stage, Stage::Offered));
         if is_offered || (self.incoming.is_none() && self.needs_snapshot()) {
@@ -169,11 +174,7 @@ impl Replica {
         } else if self.incoming.is_none() && self.repair.is_some() {
             self.request_repair(shard);
         }
-        if self
-            .incoming
-            .as_ref()
-            .is_some_and(|incoming| matches!(incoming.stage, Stage::Receiving(_)))
-        {
+        if self.is_receiving() {
             self.install_chunks(shard);
         }
         if let Some(Stage::Installing(mark)) =
@@ -182,6 +183,10 @@ impl Replica {
         {
             self.finish_snapshot(shard);
         }
+    }
+
+    fn is_receiving(&self) -> bool {
+        self.incoming.as_ref().is_some_and(|incoming| matches!(incoming.stage, Stage::Receiving(_)))
     }
 
     fn request_snapshot(&mut self, shard: &mut Shard) {

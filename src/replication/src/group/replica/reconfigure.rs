@@ -111,6 +111,12 @@ impl Replica {
     }
 
     fn propose_membership(&mut self, next: &Membership, shard: &mut Shard) {
+        // Until our repaired messages are durable, a member that `next` removes may have their only
+        // copy on disk. Other steps go on, so that a stream can still move off a full disk.
+        let keeps_all = self.others().all(|member| next.members().any(|kept| kept == member));
+        if !keeps_all && !self.partition.is_repair_durable() {
+            return;
+        }
         if self.partition.has_changes() {
             self.propose(shard);
         }

@@ -161,6 +161,7 @@ impl Replica {
     /// Ends one repair transfer. If it has brought any messages, the same page is requested again.
     /// Otherwise the peer's cursor moves to the next page.
     pub(super) fn finish_repair(&mut self, peer: &Member, shard: &mut Shard) {
+        self.partition.request_repair_checkpoint();
         let remaining = self.unrepaired_ranges();
         match &mut self.repair {
             Some(repair) if repair.requested == remaining => {

@@ -104,10 +104,51 @@ fn a_change_that_follows_the_discovery_of_corruption_does_not_commit() {
 fn a_scale_down_waits_for_the_repair_of_the_leader() {
     let mut cluster = cluster_with_damage();
     cluster.network.bytes_per_second = 20_000;
-    (1..=20).for_each(|seq| _ = can_read(&cluster, seq));
+    let lost: Vec<u64> = (1..=20).filter(|seq| !can_read(&cluster, *seq)).collect();
+    assert!(!lost.is_empty());
     cluster.assign(0, &[0], &[]);
     cluster.run_until(|cluster| cluster.groups[0].is_stable);
     assert_eq!(cluster.partition(0, 0).lost(), []);
+    cluster.crash(0, true);
+    cluster.boot(0);
+    assert!(lost.iter().all(|seq| can_read(&cluster, *seq)), "the repair is durable");
+}
+
+#[test]
+fn a_leader_removes_no_member_before_its_repair_is_durable() {
+    let mut cluster = cluster_with_damage();
+    // Removing learners takes only one entry, which would be ahead of the checkpoint.
+    cluster.assign(0, &[0], &[1, 2]);
+    cluster.run_until(|cluster| cluster.groups[0].is_stable);
+    assert!(!is_intact(&cluster));
+    let last_index = cluster.partition(0, 0).last_index();
+    cluster.assign(0, &[0], &[]);
+    cluster.run_until(|cluster| cluster.partition(0, 0).last_index() > last_index);
+    assert!(can_read(&cluster, 1) && cluster.partition(0, 0).is_repair_durable());
+}
+
+#[test]
+fn repaired_messages_do_not_wait_for_the_periodic_checkpoint() {
+    for is_interrupted in [false, true] {
+        let mut cluster = cluster_with_damage();
+        let readable = |cluster: &Cluster| (1..=20).filter(|seq| can_read(cluster, *seq)).count();
+        let before = readable(&cluster);
+        cluster.network.bytes_per_second = 1_000_000;
+        cluster.process(0);
+        let awaited = if is_interrupted { before + 1 } else { 20 };
+        cluster.run_until(|cluster| readable(cluster) >= awaited);
+        cluster.isolate(0);
+        for peer in [1, 2] {
+            cluster.crash(peer, true);
+            cluster.disconnect(peer);
+        }
+        cluster.run(300);
+        let repaired = readable(&cluster);
+        assert_eq!(repaired < 20, is_interrupted);
+        cluster.crash(0, true);
+        cluster.boot(0);
+        assert_eq!(readable(&cluster), repaired);
+    }
 }
 
 #[test]

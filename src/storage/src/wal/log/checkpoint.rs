@@ -5,15 +5,16 @@
 //! and is durable in the log, the store publishes the capture by writing it to the manifest.
 //! Recovery then no longer needs the WAL records of the entries up to that index.
 //!
-//! Three operations wait for a publication:
+//! Four operations wait for a publication:
 //!
 //! - A *reset* empties the log, because a snapshot has replaced the partition's state. The snapshot
 //!   is not in the WAL, so it becomes durable with its checkpoint. Until then, later writes stay in
 //!   memory, and recovery would still use the old log.
 //! - An erasure must destroy the copies of a message in the WAL. The WAL files can be deleted only
 //!   when a checkpoint covers their entries. A scrub then deletes them.
-//! - A *repair* clears the flag that says that the log has lost records. The flag must not be
-//!   cleared on disk before the repaired state is there.
+//! - *Clearing* the damage resets the flag that says that the log has lost records. The flag must
+//!   stay set on disk until the state that makes up for those records is there.
+//! - A repair restores corrupt messages from another replica. They are not in the WAL either.
 
 use serde::{Deserialize, Serialize};
 
@@ -85,6 +86,17 @@ pub(super) struct Erasure {
     scrubbed: u64,
 }
 
+/// Batches of repaired messages are numbered. Each field has the number of the last batch that has
+/// reached that stage.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Repairs {
+    restored: u64,
+    /// A checkpoint has been requested. One that runs anyway also captures later batches.
+    requested: u64,
+    captured: u64,
+    published: u64,
+}
+
 /// The methods that the partition calls.
 impl Log {
     /// The index of the last published checkpoint.
@@ -153,6 +165,25 @@ impl Log {
         ErasureCounts { requested, completed: scrubbed }
     }
 
+    /// Records that the partition has restored a batch of repaired messages.
+    pub(crate) fn on_restored(&self) {
+        self.0.state.borrow_mut().repairs.restored += 1;
+    }
+
+    /// Requests checkpoints until one has published the messages that have been repaired so far.
+    pub(crate) fn request_repair_checkpoint(&self) {
+        let Repairs { restored, requested, published, .. } = self.0.state.borrow().repairs;
+        if restored > requested.max(published) {
+            self.0.state.borrow_mut().repairs.requested = restored;
+            self.request_checkpoint();
+        }
+    }
+
+    pub(crate) fn is_repair_durable(&self) -> bool {
+        let Repairs { restored, published, .. } = self.0.state.borrow().repairs;
+        published == restored
+    }
+
     /// Whether entries or hard states that were durable may be lost. It survives restarts.
     pub(crate) fn is_damaged(&self) -> bool {
         self.0.state.borrow().is_damaged()
@@ -175,7 +206,7 @@ impl Log {
     pub(crate) fn clear_damage(&self) {
         let mut state = self.0.state.borrow_mut();
         if state.is_damaged() {
-            state.repair = Repair::Requested;
+            state.clearing = Clearing::Requested;
             drop(state);
             self.request_checkpoint();
         }
@@ -184,7 +215,7 @@ impl Log {
 
 /// The progress of clearing the damage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Repair {
+pub(super) enum Clearing {
     #[default]
     None,
     Requested,
@@ -202,10 +233,12 @@ impl Log {
         state.is_changed && state.capture == CaptureState::None
     }
 
-    /// Whether a reset or a repair is waiting for a checkpoint.
+    /// Whether a reset, the clearing of damage or a repair is waiting for a checkpoint.
     pub(crate) fn is_urgent(&self) -> bool {
         let state = self.0.state.borrow();
-        state.reset.is_some() || state.repair != Repair::None
+        state.reset.is_some()
+            || state.clearing != Clearing::None
+            || state.repairs.published < state.repairs.requested
     }
 
     /// Whether an erasure waits for a checkpoint.
@@ -219,8 +252,9 @@ impl Log {
         state.capture = CaptureState::Held;
         state.is_changed = false;
         state.erasure.captured = state.erasure.requested;
-        if state.repair == Repair::Requested {
-            state.repair = Repair::Captured;
+        state.repairs.captured = state.repairs.restored;
+        if state.clearing == Clearing::Requested {
+            state.clearing = Clearing::Captured;
         }
     }
 
@@ -271,7 +305,7 @@ impl Log {
             next.term = state.term(index).expect("`can_publish` holds");
             next.hash = state.hash(index).expect("`can_publish` holds");
             state.capture = CaptureState::Writing { reset };
-            if state.repair == Repair::Captured {
+            if state.clearing == Clearing::Captured {
                 next.is_damaged = false;
                 next.sequences_at_risk = 0;
                 next.last_seen = (0, 0);
@@ -301,6 +335,7 @@ impl Log {
         let Some(published) = published else { return state.abandon_capture() };
         state.capture = CaptureState::None;
         state.erasure.published = state.erasure.captured;
+        state.repairs.published = state.repairs.captured;
         let durable = &mut state.durable;
         durable.index = published.index;
         durable.term = published.term;
@@ -310,7 +345,7 @@ impl Log {
         durable.sequences_at_risk = published.sequences_at_risk;
         durable.last_seen = published.last_seen;
         if !published.is_damaged {
-            state.repair = Repair::None;
+            state.clearing = Clearing::None;
         }
         if let Some(mark) = reset {
             // The snapshot is durable. The old log's records are no longer needed, and the writes
@@ -371,7 +406,7 @@ impl LogTail {
     }
 
     fn is_damaged(&self) -> bool {
-        self.durable.is_damaged && self.repair == Repair::None
+        self.durable.is_damaged && self.clearing == Clearing::None
     }
 
     /// The first record that recovery needs with a checkpoint at `index`.
@@ -387,8 +422,8 @@ impl LogTail {
         self.capture = CaptureState::None;
         self.is_changed = true;
         self.erasure.captured = self.erasure.published;
-        if self.repair == Repair::Captured {
-            self.repair = Repair::Requested;
+        if self.clearing == Clearing::Captured {
+            self.clearing = Clearing::Requested;
         }
     }
 }

@@ -26,7 +26,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 pub(crate) use self::checkpoint::LogState;
-use self::checkpoint::{CaptureState, Erasure, Repair, Reset};
+use self::checkpoint::{CaptureState, Clearing, Erasure, Repairs, Reset};
 use self::entries::Read;
 pub(super) use self::entries::{Cached, Slot};
 use super::block::{Kind, PART_HEADER_MAX};
@@ -83,7 +83,9 @@ struct LogTail {
     /// The progress of destroying the WAL's copies of securely erased messages.
     erasure: Erasure,
     /// The progress of clearing the flag that says that this log has lost records.
-    repair: Repair,
+    clearing: Clearing,
+    /// The progress of making repaired messages durable.
+    repairs: Repairs,
     /// The partition has changed since its last capture.
     is_changed: bool,
     /// The manifest's [`LogState`] is out of date.
