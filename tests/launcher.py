@@ -1,5 +1,6 @@
 """Server processes for the Python tests and for `scripts/`. Works with Ringmesh and nats-server."""
 
+import functools
 import http.client
 import json
 import os
@@ -144,6 +145,17 @@ def build_release(package):
     command = ["cargo", "build", "--release", "--package", package, "--target-dir", target]
     subprocess.run(command, cwd=ROOT, check=True)
     return str(target / "release" / package)
+
+
+@functools.cache
+def is_at_least(nats_server, release):
+    """Whether a test may expect of this executable what nats-server does since `release`."""
+    banner = subprocess.check_output([nats_server, "-v"], text=True)
+    return parse_release(banner) >= parse_release(release)
+
+
+def parse_release(text):
+    return tuple(map(int, re.search(r"(\d+)\.(\d+)\.(\d+)", text).groups()))
 
 
 def tool(name):

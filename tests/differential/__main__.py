@@ -109,7 +109,12 @@ def parse_arguments():
         metavar="PATH",
         help="the server under test (default: a build with the quick profile)",
     )
-    add("--reference", metavar="PATH", help="the oracle (default: nats-server)")
+    add(
+        "--reference",
+        default=os.environ.get("NATS_SERVER_BIN"),
+        metavar="PATH",
+        help="the oracle (default: $NATS_SERVER_BIN, or the nats-server of scripts/tools)",
+    )
     add(
         "--topology", action="append", choices=TOPOLOGIES, help="skip the seeds of other topologies"
     )
@@ -200,6 +205,7 @@ def run_seed(runner, seed, options):
 def print_report(seed, verdict, outcome, options):
     steps = without_frame(outcome.steps)
     replay = ["scripts/differential", "--ours", options.ours, "--seeds", str(seed)]
+    replay += ["--reference", options.reference]
     replay += ["--logins"] if options.suite == LOGINS else []
     replay += ["--steps", ",".join(str(step.number) for step in steps)]
     replay += [word for pattern in options.ignore for word in ("--ignore", pattern)]

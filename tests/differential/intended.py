@@ -6,6 +6,8 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
+import launcher
+
 HERE = pathlib.Path(__file__).resolve().parent
 DOCUMENTS = [HERE / "../../docs/differences.md", HERE / "README.md"]
 
@@ -15,6 +17,7 @@ class Intended:
     quotation: str
     path: str  # a regular expression for `Difference.path`
     applies: Callable = lambda plan, difference: True
+    since: str = None  # see `in_force`
 
 
 INTENDED = (
@@ -363,17 +366,29 @@ def is_count(value):
     return isinstance(value, int)
 
 
-def is_intended(plan, difference):
+def in_force(entries, reference):
+    """The entries that excuse a difference from the executable `reference`.
+
+    An entry's `since` is the release from which nats-server does what Ringmesh does.
+    """
+    return [
+        entry
+        for entry in entries
+        if not (entry.since and launcher.is_at_least(reference, entry.since))
+    ]
+
+
+def is_intended(reference, plan, difference):
     return any(
         re.search(entry.path, difference.path) and entry.applies(plan, difference)
-        for entry in INTENDED
+        for entry in in_force(INTENDED, reference)
     )
 
 
-def is_divergent(steps, difference):
+def is_divergent(reference, steps, difference):
     return any(
         re.search(entry.path, difference.path) and entry.applies(steps, difference)
-        for entry in DIVERGENT
+        for entry in in_force(DIVERGENT, reference)
     )
 
 

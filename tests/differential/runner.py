@@ -131,7 +131,7 @@ class Runner:
             new = [each for each in diff(*compared) if str(each) not in seen]
             seen.update(map(str, new))
             if any(
-                is_divergent(outcome.steps, replace(difference, before=before))
+                is_divergent(self.binaries[0], outcome.steps, replace(difference, before=before))
                 for difference in new
             ):
                 outcome.has_diverged = True
@@ -163,7 +163,7 @@ class Runner:
         return [
             difference
             for difference in diff(path, reference, ours, context)
-            if not is_intended(self.plan, difference)
+            if not is_intended(self.binaries[0], self.plan, difference)
             and not any(re.search(pattern, difference.path) for pattern in self.ignored)
         ]
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from ..credentials import parse_jwt
+from ..intended import in_force
 from .deployment import Deployment
 from .registry import BEARER_SCOPE_ACCOUNT, account_key
 from .session import Session
@@ -124,6 +125,7 @@ class Case:
 class Intended:
     quotation: str
     applies: Callable  # takes a `Case`
+    since: str = None  # see `in_force`
 
 
 INTENDED = (
@@ -263,9 +265,9 @@ INTENDED = (
 )
 
 
-def explain(case):
+def explain(reference, case):
     """A line for the summary if the difference is intended, or else None."""
-    entry = next((entry for entry in INTENDED if entry.applies(case)), None)
+    entry = next((entry for entry in in_force(INTENDED, reference) if entry.applies(case)), None)
     if not entry:
         return None
     if not case.allows_more_than(case.reference):

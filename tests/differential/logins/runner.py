@@ -51,7 +51,7 @@ class Runner(runner.Runner):
             differing = [name for name in unsettled if expected[name] != actual[name]]
             for name in differing:
                 case = Case(sessions, outcome.steps, name, expected[name], actual[name])
-                explanations[name] = explain(case)
+                explanations[name] = explain(self.binaries[0], case)
             unsettled = [name for name in differing if not explanations[name]]
             if not unsettled:
                 break

@@ -8,6 +8,13 @@ use crate::{Kind, is_full, scaled};
 #[derive(Clone, PartialEq, Eq)]
 pub struct Layout(pub Vec<Kind>);
 
+impl Layout {
+    /// Whether [`Kind::is_at_least`] holds for every node.
+    pub fn is_at_least(&self, release: &str) -> bool {
+        self.0.iter().all(|kind| kind.is_at_least(release))
+    }
+}
+
 impl fmt::Display for Layout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names: Vec<_> = self.0.iter().map(ToString::to_string).collect();

@@ -3,8 +3,9 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::sync::LazyLock;
 
-use crate::{nats_server, run};
+use crate::{nats_server, root, run};
 
 /// Whether `RINGMESH_TEST_FULL` is set, as by `scripts/test --full`.
 pub fn is_full() -> bool {
@@ -60,6 +61,19 @@ impl Kind {
         scaled(Self::DEFAULT, Self::SHARDED)
     }
 
+    /// Whether a test may expect what nats-server does since `release`, such as `"2.15.4"`.
+    ///
+    /// Ringmesh follows the newest release, so a test may always expect that of Ringmesh. The
+    /// nats-server that the tests install can be older.
+    pub fn is_at_least(self, release: &str) -> bool {
+        static REFERENCE: LazyLock<[u32; 3]> = LazyLock::new(|| {
+            let banner = String::from_utf8(Kind::NatsServer.run(&["-v"], root()).stdout).unwrap();
+            parse_release(banner.trim().trim_start_matches("nats-server: v"))
+        });
+        let release = parse_release(release);
+        self != Self::NatsServer || *REFERENCE >= release
+    }
+
     /// The executable. `RINGMESH_BIN` overrides the one that Cargo built with the test.
     pub fn binary(self) -> PathBuf {
         if self == Self::NatsServer {
@@ -108,6 +122,12 @@ impl fmt::Display for Kind {
             Self::RingmeshOnEpoll { shards } => write!(f, "ringmesh with {shards} shards on epoll"),
         }
     }
+}
+
+/// The numbers of `2.15.4`, or of a pre-release such as `2.16.0-RC.1`.
+fn parse_release(text: &str) -> [u32; 3] {
+    let numbers: Vec<_> = text.split(['.', '-']).map_while(|part| part.parse().ok()).collect();
+    numbers.try_into().unwrap_or_else(|_| panic!("{text:?} is not a release"))
 }
 
 /// Turns each `fn(Kind)` into one test per kind. The second is among the slow tests, and only a

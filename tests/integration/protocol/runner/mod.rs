@@ -25,6 +25,7 @@ pub(crate) fn play_all(kind: Kind, wanted: &str) {
     let transcripts: Vec<_> = files(wanted).iter().map(|path| Transcript::load(path)).collect();
     let jobs: Vec<(&Transcript, Chunks)> = transcripts
         .iter()
+        .filter(|transcript| transcript.since.as_ref().is_none_or(|since| kind.is_at_least(since)))
         .flat_map(|transcript| transcript.chunks.iter().map(move |&chunks| (transcript, chunks)))
         .collect();
     let failures = play_in_parallel(kind, &jobs);
@@ -77,6 +78,8 @@ pub(crate) struct Transcript {
     name: String,
     config: String,
     flags: Vec<String>,
+    /// The first release of nats-server that can play the file.
+    since: Option<String>,
     pub(crate) chunks: Vec<Chunks>,
     pub(crate) cases: Vec<Case>,
 }
@@ -95,6 +98,8 @@ pub(crate) enum Chunks {
 /// A test case, with its own connections.
 pub(crate) struct Case {
     title: String,
+    /// The first release of nats-server that passes the case.
+    since: Option<String>,
     steps: Vec<(usize, Step)>,
 }
 
@@ -129,6 +134,9 @@ impl Transcript {
         let mut broker = self.start(kind, dir.path());
         let mut failures = String::new();
         for case in &self.cases {
+            if case.since.as_ref().is_some_and(|since| !kind.is_at_least(since)) {
+                continue;
+            }
             if let Err(failure) = case.play(&mut broker, chunks) {
                 failures += &format!(
                     "\n== {}.txt ({chunks:?}): {}\n{failure}\n   log: {}\n",

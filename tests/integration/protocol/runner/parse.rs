@@ -9,6 +9,7 @@ pub(super) fn transcript(name: &str, text: &str) -> Result<Transcript, String> {
         name: name.to_owned(),
         config: String::new(),
         flags: Vec::new(),
+        since: None,
         chunks: vec![Chunks::Whole, Chunks::Bytes, Chunks::Random],
         cases: Vec::new(),
     };
@@ -24,7 +25,7 @@ pub(super) fn transcript(name: &str, text: &str) -> Result<Transcript, String> {
 
 fn take_line(transcript: &mut Transcript, number: usize, line: &str) -> Result<(), String> {
     if let Some(title) = line.strip_prefix("== ") {
-        transcript.cases.push(Case { title: title.to_owned(), steps: Vec::new() });
+        transcript.cases.push(Case { title: title.to_owned(), since: None, steps: Vec::new() });
         return Ok(());
     }
     if let Some(config) = line.strip_prefix("# config: ") {
@@ -34,6 +35,13 @@ fn take_line(transcript: &mut Transcript, number: usize, line: &str) -> Result<(
     }
     if let Some(flags) = line.strip_prefix("# flags: ") {
         transcript.flags.extend(flags.split_whitespace().map(str::to_owned));
+        return Ok(());
+    }
+    if let Some(release) = line.strip_prefix("# since: ") {
+        match transcript.cases.last_mut() {
+            Some(case) => case.since = Some(release.to_owned()),
+            None => transcript.since = Some(release.to_owned()),
+        }
         return Ok(());
     }
     if let Some(chunks) = line.strip_prefix("# chunks: ") {
