@@ -47,7 +47,7 @@ impl Replica {
             }
             // Some replica has not caught up. A smaller step may be possible without it.
             Some(Some(_)) => {
-                let partial = target.and_then(|target| self.partial_growth(target, shard));
+                let partial = target.and_then(|target| self.partial_promotion(target, shard));
                 if let Some(next) = partial.filter(|next| self.is_ready_for(next, shard)) {
                     self.propose_membership(&next, shard);
                 }
@@ -66,19 +66,35 @@ impl Replica {
         self.target.as_ref().filter(|target| target.version >= self.membership.version)
     }
 
-    /// In a group that only grows, the step that promotes the learners that have caught up, if
-    /// another learner is unreachable. For example, a group grows from 1 to 3 replicas while one of
-    /// the new servers is down. Without this step, writes would stay on one replica although two
-    /// are available.
-    fn partial_growth(&self, target: &Target, shard: &Shard) -> Option<Membership> {
-        let (voters, waiting): (Vec<Member>, Vec<Member>) =
-            (target.voters.iter()).partition(|voter| {
-                self.membership.is_voter(voter.replica.0) || self.is_current(voter, shard)
+    /// The step that promotes the learners that have caught up, without the other learners. Each
+    /// replaces one *defunct* voter, if there is any: a voter that the target removes, and whose
+    /// server is unreachable or has a new replica. All other voters stay, so a write never needs
+    /// fewer acknowledgements than before.
+    ///
+    /// For example, a memory stream has five replicas, and E dies while it catches up. D then
+    /// restarts. If D's new replica had to wait for E, it would never vote, and one more restart
+    /// would cost the quorum.
+    ///
+    /// Without a defunct voter, the step is taken only if another learner is absent. A group that
+    /// grows from 1 to 3 replicas would otherwise have two voters for a while, and need both.
+    fn partial_promotion(&self, target: &Target, shard: &Shard) -> Option<Membership> {
+        let (promoted, waiting): (Vec<Member>, Vec<Member>) = (target.voters.iter())
+            .filter(|member| !self.membership.is_voter(member.replica.0))
+            .partition(|learner| self.is_current(learner, shard));
+        let shares_server =
+            |voter: &Member, members: &[Member]| members.iter().any(|new| new.node == voter.node);
+        let (mut defunct, mut voters): (Vec<Member>, Vec<Member>) =
+            self.membership.voters().partition(|voter| {
+                !target.voters.contains(voter)
+                    && (shares_server(voter, &target.voters) || self.peer(voter, shard).is_down)
             });
-        let removes_none = self.membership.voters().all(|voter| voters.contains(voter));
-        if !removes_none || !waiting.iter().any(|voter| self.is_absent(voter, shard)) {
+        if defunct.is_empty() && !waiting.iter().any(|learner| self.is_absent(learner, shard)) {
             return None;
         }
+        // A learner replaces its own predecessor first, so that no server has two votes.
+        defunct.sort_by_key(|voter| !shares_server(voter, &promoted));
+        voters.extend(defunct.into_iter().skip(promoted.len()));
+        voters.extend(promoted);
         let learners = [waiting, target.learners.clone()].concat();
         self.membership.next(&Target { version: target.version, voters, learners })
     }
