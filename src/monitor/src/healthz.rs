@@ -57,10 +57,10 @@ impl Params {
     }
 }
 
-/// Renders the HTTP reply to a probe that has not logged in. The error is omitted, because it may
-/// name accounts and streams.
+/// Renders the HTTP reply to a probe that has not logged in. The error and the waits are omitted,
+/// because they may name accounts and streams.
 pub(super) fn anonymous_reply(health: Health) -> HttpReply {
-    reply(&Health { error: None, ..health })
+    reply(&Health { error: None, waits: Vec::new(), ..health })
 }
 
 /// Renders the HTTP reply.
@@ -74,20 +74,24 @@ pub(super) fn reply(health: &Health) -> HttpReply {
 impl Monitor {
     /// Runs the health checks.
     pub(super) async fn health(&self, params: &Params) -> Health {
-        let problems = match check_request(self.source.readiness_error(), params) {
+        let (problems, mut waits) = match check_request(self.source.readiness_error(), params) {
             None => {
-                let (shards, peers) =
+                let ((shards, waits), peers) =
                     tokio::join!(self.check_shards(params), self.check_peers(params));
-                peers.into_iter().chain(shards).collect()
+                (peers.into_iter().chain(shards).collect(), waits)
             }
-            Some(problem) => vec![problem],
+            Some(problem) => (vec![problem], Vec::new()),
         };
+        if !params.details {
+            waits.truncate(1);
+        }
         let Some(first) = problems.first() else {
             return Health {
                 status: "ok",
                 status_code: Some(200),
                 error: None,
                 errors: Vec::new(),
+                waits,
             };
         };
         let code = first.status;
@@ -97,7 +101,7 @@ impl Monitor {
         let mut errors = problems.into_iter().map(|problem| problem.describe(params));
         let error = if params.details { None } else { errors.next().map(|first| first.error) };
         let errors = if params.details { errors.collect() } else { Vec::new() };
-        Health { status, status_code: Some(code), error, errors }
+        Health { status, status_code: Some(code), error, errors, waits }
     }
 
     /// Fails if the request asks for peers, and the server is cut off from all of them. Its clients
@@ -116,7 +120,8 @@ impl Monitor {
     }
 
     /// Fails if a shard is unresponsive or JetStream reports a problem, such as having no leader.
-    async fn check_shards(&self, params: &Params) -> Vec<Problem> {
+    /// Also returns the descriptions of the streams that wait for a server.
+    async fn check_shards(&self, params: &Params) -> (Vec<Problem>, Vec<String>) {
         let limit = self.limits.health_timeout;
         let request = JetStreamRequest {
             health: !params.js_server_only && !params.js_meta_only,
@@ -127,23 +132,23 @@ impl Monitor {
         };
         let Ok(report) = timeout(limit, jsz::report(&*self.source, request)).await else {
             let error = format!("a shard has not answered within {limit:?}");
-            return vec![Problem::new(503, "CONNECTION", error)];
+            return (vec![Problem::new(503, "CONNECTION", error)], Vec::new());
         };
         // If JetStream is configured but off, fail even with `js-server-only`, which readiness
         // probes use. A rolling upgrade may wait only for that probe before it replaces the next
         // server, and would otherwise go on until no server has JetStream.
         if let Some(reason) = report.as_ref().and_then(|report| report.off_reason.clone()) {
-            return vec![Problem::new(503, "JETSTREAM", reason)];
+            return (vec![Problem::new(503, "JETSTREAM", reason)], Vec::new());
         }
-        if params.js_server_only {
-            return Vec::new();
-        }
-        let Some(report) = report else { return Vec::new() };
+        let Some(report) = report.filter(|_| !params.js_server_only) else {
+            return (Vec::new(), Vec::new());
+        };
         let problems = report.problems.into_iter().map(|JetStreamProblem { stream, error }| {
             let kind = if stream.is_some() { "STREAM" } else { "JETSTREAM" };
             Problem { status: 503, kind, error, stream }
         });
-        problems.chain(report.missing.map(|missing| not_found(missing, params))).collect()
+        let missing = report.missing.map(|missing| not_found(missing, params));
+        (problems.chain(missing).collect(), report.waits)
     }
 }
 
@@ -217,6 +222,10 @@ pub(super) struct Health {
     error: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     errors: Vec<HealthError>,
+    /// The streams that wait for another server, whatever the status (Ringmesh only). Without
+    /// `details`, only the first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    waits: Vec<String>,
 }
 
 /// One failed check.

@@ -91,6 +91,6 @@ pub use group::{
 };
 pub use node::{
     Barrier, Create, Destination, Error, Event, FRAME_HEADER_BYTES, Frame, Levels, Node, OpenError,
-    Options, ServerStatus, StopReason, Topology, Unhealthy, Usage,
+    Options, ServerStatus, StopReason, Topology, Unhealthy, Usage, Wait, WaitCause,
 };
 pub use placement::PlacementError;

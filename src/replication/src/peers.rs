@@ -240,6 +240,12 @@ impl Peers {
         }
     }
 
+    /// Whether a server is *absent*: offline, and silent for longer than a route takes to
+    /// reconnect.
+    pub(crate) fn is_absent(&self, node: NodeId, now: Time) -> bool {
+        self.offline_for(node, now) >= ABSENT_AFTER
+    }
+
     /// The bytes that a server stores on disk and in memory.
     pub(crate) fn used_bytes(&self, node: NodeId) -> (u64, u64) {
         let progress = self.heartbeat(node).map(|heartbeat| heartbeat.progress).unwrap_or_default();
@@ -256,6 +262,7 @@ const OFFLINE_MARGIN: Duration = Duration::from_millis(1300);
 /// A gap this long between two calls of `expire` means that this server was paused. It is twice the
 /// normal interval.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
+const ABSENT_AFTER: Duration = Duration::from_secs(5);
 const FORGET_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// Far more servers than a full mesh of routes can have.
 const PEERS_MAX: usize = 4096;

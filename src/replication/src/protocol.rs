@@ -243,6 +243,8 @@ pub(crate) struct View {
     pub(crate) is_observer: bool,
     /// The id and name of every registered server.
     pub(crate) servers: Vec<(NodeId, String)>,
+    /// The servers that are [absent](crate::peers::Peers::is_absent), and have not been given up.
+    pub(crate) absent: Vec<NodeId>,
 }
 
 /// Committed changes of the assignments that concern one shard.

@@ -149,6 +149,9 @@ pub struct JetStreamReport {
     pub off_reason: Option<String>,
     /// The failed health checks.
     pub problems: Vec<JetStreamProblem>,
+    /// For each stream that waits for another server, a text with the stream, that server and the
+    /// operator's choices. A wait alone fails no health check.
+    pub waits: Vec<String>,
     /// What the request names, but is not here.
     pub missing: Option<MissingAsset>,
     /// The id of the Raft group at which the shard's next [page](JetStreamRequest::page) begins;
@@ -183,6 +186,7 @@ impl JetStreamReport {
             self.raft_groups.entry(account).or_default().extend(groups);
         }
         self.problems.extend(other.problems);
+        self.waits.extend(other.waits);
         // Only one shard has the stream, so the shard that has found the most decides.
         self.missing = self.missing.zip(other.missing).map(|(own, other)| own.max(other));
         self

@@ -154,10 +154,9 @@ fn find_server<'a>(request: &PeerRequest, ctx: &'a Context) -> Option<&'a Server
     };
     let catalog = ctx.node.catalog();
     // A server that was removed while online is no longer a member, but keeps its replicas until
-    // they have moved. If it fails before then, the operator removes it again to give them up, so
-    // `server_named` finds such servers too.
-    let member = catalog.servers().find(|server| is_named(&server.profile.name));
-    member.or_else(|| catalog.server_named(&request.peer))
+    // they have moved. If it stops with a stream's only copy, the operator removes it again to give
+    // that copy up.
+    catalog.servers().chain(catalog.leaving_servers()).find(|server| is_named(&server.profile.name))
 }
 
 fn remove_server(body: &[u8], ctx: &mut Context) -> Result<Decision, ApiError> {

@@ -12,7 +12,7 @@ use ringmesh_base::ids::AccountId;
 use ringmesh_base::report::{
     JetStreamAccount, JetStreamProblem, JetStreamReport, JetStreamRequest, MissingAsset,
 };
-use ringmesh_replication::{Assignment, DataLoss, GroupId, Unhealthy};
+use ringmesh_replication::{Assignment, DataLoss, GroupId, Unhealthy, WaitCause};
 use ringmesh_storage::{Health, Partition};
 use serde_json::{Value, json};
 
@@ -49,6 +49,9 @@ pub(super) fn report(
         report.problems.push(JetStreamProblem { stream: None, error });
     }
     report.missing = missing_asset(request, ctx);
+    if request.health {
+        report.waits = waits(request, ctx);
+    }
     let system = ctx.account_name(AccountId::SYSTEM);
     if ctx.is_clustered()
         && let Some(status) = ctx.node.metadata_status()
@@ -262,6 +265,16 @@ fn add_status(
     }
 }
 
+/// Describes the requested streams that wait for a server.
+fn waits(request: &JetStreamRequest, ctx: &Context) -> Vec<String> {
+    let requested = ctx.node.waits().filter(|(assignment, _)| {
+        (request.account.is_empty() || request.account == assignment.namespace)
+            && (request.stream.is_empty() || request.stream == assignment.name)
+    });
+    let texts = requested.map(|(assignment, wait)| format!("JetStream stream {assignment} {wait}"));
+    texts.take(PROBLEMS_MAX).collect()
+}
+
 /// The names of the consumers in a partition's table.
 fn consumer_names(partition: &Partition) -> Vec<String> {
     let mut names = Vec::new();
@@ -333,7 +346,10 @@ fn stream_problem(
         return Some(format!("is offline: {error}"));
     }
     if let Err(problem) = ctx.node.group_health(assignment.group) {
-        return Some(format!("is not current: {problem}"));
+        return Some(match ctx.node.wait(assignment.group) {
+            Some(wait) if wait.cause != WaitCause::Joining => format!("is not current: it {wait}"),
+            Some(_) | None => format!("is not current: {problem}"),
+        });
     }
     if let Some(record) = assignment.conflicts().next() {
         return Some(Unhealthy::TwoHistories(record.server.clone()).to_string());

@@ -198,9 +198,11 @@ pub(super) fn is_offline(group: GroupId, ctx: &Context) -> bool {
         })
 }
 
-/// The other members of the cluster.
+/// The other members of the cluster, and the removed servers that streams may be waiting for.
+/// `nats server cluster peer-remove` refuses a name that is not in this list.
 pub(super) fn servers(ctx: &Context) -> Vec<PeerInfo<'_>> {
-    let others = ctx.node.servers().into_iter().filter(|peer| peer.server.id != ctx.address().node);
+    let all = ctx.node.servers().into_iter().chain(ctx.node.awaited_servers());
+    let others = all.filter(|peer| peer.server.id != ctx.address().node);
     let mut peers: Vec<_> = others
         .map(|peer| PeerInfo {
             name: &peer.server.profile.name,

@@ -84,10 +84,12 @@ impl Catalog {
 
     /// The member with this name, or else a removed server that still has replicas.
     pub fn server_named(&self, name: &str) -> Option<&Server> {
-        // A server `is_gone` if the cluster has given up its replicas.
-        let leaving =
-            self.records().filter(|server| !server.is_gone && self.load(server.id).replicas > 0);
-        self.servers().chain(leaving).find(|server| server.profile.name == name)
+        self.servers().chain(self.leaving_servers()).find(|server| server.profile.name == name)
+    }
+
+    /// The servers that were removed while they were online, and still have replicas.
+    pub fn leaving_servers(&self) -> impl Iterator<Item = &Server> {
+        self.records().filter(|server| server.is_leaving() && self.load(server.id).replicas > 0)
     }
 
     /// What is assigned to a server.

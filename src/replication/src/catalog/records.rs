@@ -146,6 +146,10 @@ impl Assignment {
         self.is_unreplicated() || !self.spec.durable || self.may_force
     }
 
+    pub(crate) fn has_losses(&self) -> bool {
+        self.replicas.iter().any(|replica| replica.loss.is_some())
+    }
+
     /// Whether the membership differs from the target.
     pub fn is_reconfiguring(&self) -> bool {
         self.replicas.iter().any(|replica| replica.stage != Stage::Member)
@@ -310,7 +314,7 @@ pub enum Loss {
     Wiped,
     /// The replica has data, but may have forgotten votes or entries.
     Damaged,
-    /// An operator removed the replica, or its server, while the server was offline.
+    /// An operator removed the replica, or its server, and the server was offline then or later.
     Removed,
 }
 
@@ -395,6 +399,13 @@ pub struct Server {
     /// group.
     #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "super::appended_flag")]
     pub is_observer: bool,
+}
+
+impl Server {
+    /// Whether the server was removed while it was online, so that its replicas are to move.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.state == ServerState::Removed && !self.is_gone
+    }
 }
 
 /// Whether a server takes replicas.

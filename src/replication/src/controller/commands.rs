@@ -343,7 +343,7 @@ impl Controller<'_> {
 
 /// Marks the replicas on the servers that `is_gone` selects as lost, so that the group no longer
 /// waits for them.
-fn give_up(assignment: &mut Assignment, is_gone: impl Fn(NodeId) -> bool) {
+pub(super) fn give_up(assignment: &mut Assignment, is_gone: impl Fn(NodeId) -> bool) {
     for replica in assignment.replicas.iter_mut().filter(|replica| is_gone(replica.member.node)) {
         replica.loss = Some(Loss::Removed);
     }

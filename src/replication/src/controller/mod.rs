@@ -17,6 +17,7 @@
 
 mod abandoned;
 mod commands;
+mod departed;
 mod plan;
 mod recovery;
 mod registry;
@@ -57,6 +58,8 @@ pub(crate) struct LeaderTerm {
     peers_version: Option<u64>,
     /// The servers that could take replicas as of `peers_version`.
     writable: Vec<NodeId>,
+    /// The removed servers that were absent as of `peers_version`, and still had replicas.
+    departed: Vec<NodeId>,
     next_tick: Time,
     /// For each server, the low 16 bits of its next partition id. They select the shard, so
     /// counting up spreads the server's replicas over its shards.
@@ -78,6 +81,7 @@ impl LeaderTerm {
             needs_scan: true,
             peers_version: None,
             writable: Vec::new(),
+            departed: Vec::new(),
             next_tick: now,
             slots: BTreeMap::new(),
             recoveries: Recoveries::default(),
@@ -179,7 +183,14 @@ impl Controller<'_> {
                 }
             }
             Report::Position(replica, position) => {
-                return self.on_position(&assignment, replica, position);
+                // A group is also probed if it only has a replica on a departed server. Without a
+                // lost replica, there is nothing to recover from.
+                if !self.give_up_departed(&assignment, replica, position.as_ref())
+                    && assignment.has_losses()
+                {
+                    self.on_position(&assignment, replica, position);
+                }
+                return;
             }
         }
         self.review(assignment);

@@ -26,7 +26,7 @@ use super::Controller;
 use super::plan::target_nodes;
 use crate::catalog::{Assignment, DataLoss, Loss, Replica, Seed, Stage, Standing, shard_of};
 use crate::group::{Address, GroupId, NodeId, ReplicaId};
-use crate::node::Unhealthy;
+use crate::node::{Wait, WaitCause};
 use crate::protocol::Position;
 
 /// The groups that have lost replicas.
@@ -84,12 +84,13 @@ impl Recoveries {
 }
 
 impl Controller<'_> {
-    /// Schedules probes if the assignment has lost replicas, and cancels them if it has not.
+    /// Schedules probes if the assignment has lost replicas or awaits a departed server, and
+    /// cancels them otherwise.
     pub(super) fn track_recovery(&mut self, assignment: &Assignment) {
         let lost = assignment.replicas.iter().filter(|replica| replica.loss.is_some()).count();
         let former =
             assignment.replicas.iter().filter(|replica| replica.stage != Stage::Joining).count();
-        if lost == 0 {
+        if lost == 0 && !self.awaits_departed(assignment) {
             return self.state.recoveries.cancel(assignment.group);
         }
         // If only a minority is lost, Raft normally replaces it before the first probe is due.
@@ -103,7 +104,12 @@ impl Controller<'_> {
         for _ in 0..PROBES_PER_TURN {
             let next = self.state.recoveries.timers.first().copied();
             let Some((_, group)) = next.filter(|(due, _)| *due <= self.now) else { return };
-            let Some(assignment) = self.catalog().get(group).cloned() else {
+            // No review follows if a departed server returns and its replica can stay.
+            let assignment = self
+                .catalog()
+                .get(group)
+                .filter(|assignment| assignment.has_losses() || self.awaits_departed(assignment));
+            let Some(assignment) = assignment.cloned() else {
                 self.state.recoveries.cancel(group);
                 continue;
             };
@@ -142,7 +148,10 @@ impl Controller<'_> {
             Verdict::Wait => return,
             Verdict::Blocked if current.is_blocked => return,
             Verdict::Blocked => {
-                tracing::error!("JetStream stream {current} waits: {}", Unhealthy::ReplicasLost);
+                let lost = current.replicas.iter().filter(|replica| replica.loss.is_some());
+                let servers = lost.filter_map(|replica| self.catalog().server(replica.member.node));
+                let wait = Wait::new(WaitCause::Lost, servers.map(|server| &*server.profile.name));
+                tracing::error!("JetStream stream {current} {wait}");
                 assignment.is_blocked = true;
                 return self.save(assignment);
             }

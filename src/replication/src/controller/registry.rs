@@ -54,6 +54,7 @@ impl Controller<'_> {
             self.register(heartbeat);
         }
         self.replace_removed_servers();
+        self.track_departures();
         self.prune();
         self.update_header();
         let servers = self.catalog().servers().map(|server| server.id);

@@ -61,7 +61,7 @@ impl Controller<'_> {
             // replica has been lost or has returned since.
             assignment.is_blocked &= old == loss;
         }
-        let has_losses = assignment.replicas.iter().any(|replica| replica.loss.is_some());
+        let has_losses = assignment.has_losses();
         // A cluster without file storage lets clients create a file stream, as nats-server does.
         // Such a stream has never held a message, so there is no loss to consent to.
         let is_always_empty =

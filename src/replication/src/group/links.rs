@@ -134,6 +134,10 @@ impl Links {
         Peer { is_leaving, health, boot_id, last_contact: Some(at), ..peer }
     }
 
+    pub(super) fn last_contact(&self, address: Address) -> Option<Time> {
+        self.links.get(&address)?.remote.map(|(_, at)| at)
+    }
+
     fn is_backlogged(&self, node: NodeId) -> bool {
         self.credit(node) == 0
     }

@@ -231,6 +231,16 @@ impl Groups {
         self.shard.links.set_shards(node, shards);
     }
 
+    /// Exchanges heartbeats with a shard. That ends within 30 s, unless a group has a member there.
+    pub(crate) fn watch_link(&mut self, address: Address) {
+        self.shard.links.watch(address);
+    }
+
+    /// When the last frame from a shard arrived.
+    pub(crate) fn last_contact(&self, address: Address) -> Option<Time> {
+        self.shard.links.last_contact(address)
+    }
+
     /// Reports that the connection to a server has closed, which speeds up failover.
     pub fn on_disconnect(&mut self, node: NodeId) {
         self.shard.links.on_disconnect(node);

@@ -199,6 +199,9 @@ pub enum Event {
     /// This replica has known no leader for 5 s, or for 700 ms while it cannot reach a quorum.
     /// Emitted once per outage.
     QuorumLost(GroupId),
+    /// This replica leads, and has asked a follower with a full disk to take over, because no
+    /// quorum has room for its uncommitted messages.
+    Yielding(GroupId, Member),
     /// The partition has lost messages that no other replica has either, so the leader serves
     /// without them.
     DataLost(GroupId),

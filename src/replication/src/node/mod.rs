@@ -24,11 +24,13 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod types;
+mod waits;
 
 use bytes::Bytes;
 use ringmesh_ring::Time;
 use ringmesh_storage::{Partition, Store};
 pub use types::*;
+pub use waits::{Wait, WaitCause};
 
 use crate::catalog::{self, Catalog, Profile, Table};
 use crate::group::{self, DiskHealth, NodeId};
@@ -38,6 +40,7 @@ use replicas::Replicas;
 pub(crate) use seat::IDENTITY;
 use seat::METADATA;
 use shard::Shard;
+use waits::WaitLog;
 
 /// The store and the Raft groups of one shard, kept in line with the catalog.
 ///
@@ -59,6 +62,7 @@ pub struct Node {
     /// What `catalog` returns on shards other than 0.
     empty: Catalog,
     disk: DiskHealth,
+    wait_log: WaitLog,
 }
 
 impl Node {
@@ -69,7 +73,14 @@ impl Node {
         let metadata =
             (shard.options.shard == 0).then(|| Metadata::open(&mut shard)).transpose()?;
         let replicas = Replicas::new(&shard);
-        Ok(Self { shard, metadata, replicas, empty: Catalog::default(), disk: DiskHealth::Ok })
+        Ok(Self {
+            shard,
+            metadata,
+            replicas,
+            empty: Catalog::default(),
+            disk: DiskHealth::Ok,
+            wait_log: WaitLog::default(),
+        })
     }
 
     /// The store, for its operations, completions and statistics. Do not call its `end_turn`; the
@@ -120,6 +131,11 @@ impl Node {
         self.begin(now);
         self.shard.groups.poll(now);
         self.react();
+        if self.wait_log.is_due(self) {
+            let mut wait_log = std::mem::take(&mut self.wait_log);
+            wait_log.poll(self);
+            self.wait_log = wait_log;
+        }
     }
 
     /// Proposes this turn's mutations, and ends the store's turn.
@@ -160,6 +176,7 @@ impl Node {
             self.shard.groups.next_deadline(),
             self.shard.store.next_deadline(),
             self.replicas.next_deadline(),
+            self.wait_log.next_deadline(),
             self.metadata.as_ref().and_then(|metadata| metadata.next_deadline(&self.shard)),
         ];
         deadlines.into_iter().flatten().min()
@@ -351,6 +368,7 @@ fn group_of(event: &group::Event) -> group::GroupId {
         | group::Event::MembersHeard(group)
         | group::Event::TargetReached(group)
         | group::Event::QuorumLost(group)
+        | group::Event::Yielding(group, _)
         | group::Event::DataLost(group)
         | group::Event::Failed(group, _) => *group,
     }

@@ -155,6 +155,15 @@ impl Replicas {
                     "JetStream stream {assignment} has lost messages that no replica has"
                 );
             }
+            group::Event::Yielding(group, follower) => {
+                let Some(assignment) = self.get(group) else { return };
+                return tracing::warn!(
+                    "JetStream stream {assignment} yields its leadership to server '{}', whose \
+                     disk is full, and discards the unacknowledged messages for which no quorum \
+                     has room: free disk space there, or purge the stream",
+                    shard.server_name(follower.node).unwrap_or_default()
+                );
+            }
             group::Event::Applied(_) => return,
         };
         shard.events.push(event);
@@ -442,6 +451,12 @@ impl Replicas {
     fn position(&self, shard: &Shard, group: GroupId, id: ReplicaId) -> Option<Option<Position>> {
         let Entry { assignment, replica: local } = self.entries.get(&group)?;
         let replica = assignment.replica(id).filter(|replica| is_local(shard, &replica.member))?;
+        // The controller probes a group without losses because it misses a removed server, and a
+        // response would give up that server's replica. But a group with a leader needs no help.
+        // The server may even be that leader, and be cut off from the controller alone.
+        if !assignment.has_losses() && shard.groups.leader(group).is_some() {
+            return None;
+        }
         match local {
             Some((member, Run::Running(_))) if *member == replica.member => {
                 Some(launch::running_position(shard, assignment))

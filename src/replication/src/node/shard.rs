@@ -66,6 +66,12 @@ impl Shard {
         Address { node: self.view.node, shard: self.options.shard }
     }
 
+    pub(super) fn server_name(&self, node: NodeId) -> Option<&str> {
+        let mut servers = self.view.servers.iter();
+        let name = servers.find(|(id, _)| *id == node).map(|(_, name)| name.as_str());
+        if self.id() == Some(node) { Some(&self.options.profile.name) } else { name }
+    }
+
     pub(super) fn set_view(&mut self, view: View) {
         if view.node != self.view.node {
             self.groups = new_groups(&self.options, view.node, self.now);

@@ -6,6 +6,7 @@
 
 use std::rc::Rc;
 
+use ringmesh_ring::Time;
 use ringmesh_storage::{ChangeId, Partition};
 
 #[cfg(doc)]
@@ -13,8 +14,8 @@ use super::Event;
 use super::metadata::Metadata;
 use super::seat::METADATA;
 use super::{Node, ServerStatus, Unhealthy};
-use crate::catalog::{Assignment, Catalog, Table, shard_of};
-use crate::group::{GroupId, NodeId, Status};
+use crate::catalog::{Assignment, Catalog, Server, Table, shard_of};
+use crate::group::{Address, GroupId, NodeId, Status};
 
 impl Node {
     /// The committed assignments that have a replica on this shard.
@@ -44,9 +45,7 @@ impl Node {
 
     /// The name of a registered server. Available on every shard.
     pub fn server_name(&self, node: NodeId) -> Option<&str> {
-        let mut servers = self.shard.view.servers.iter();
-        let name = servers.find(|(id, _)| *id == node).map(|(_, name)| name.as_str());
-        if self.id() == Some(node) { Some(&self.shard.options.profile.name) } else { name }
+        self.shard.server_name(node)
     }
 
     /// The level of disk and wire formats that this server may write; 0 until its cluster has
@@ -117,19 +116,45 @@ impl Node {
         Some(shard_of(replica.member.partition, shards))
     }
 
-    /// Whether a member of the cluster is online. Always false on shards other than 0.
+    /// Whether a member of the cluster is online, or a removed server that may lead groups until
+    /// they have moved. Always false on shards other than 0.
     pub fn is_online(&self, node: NodeId) -> bool {
-        self.catalog().server(node).is_some_and(|server| server.state.is_member())
+        self.catalog().server(node).is_some_and(|server| !server.is_gone)
             && self.metadata.as_ref().is_some_and(|metadata| metadata.peers.is_online(node))
+    }
+
+    /// Whether a server is online, and has been heard from within half the failure timeout.
+    ///
+    /// By default, the groups of a frozen server replace it as their leader after 700 ms, but it
+    /// counts as online for 2 s. It stops being responsive after 350 ms, before any of those
+    /// elections. A working server is heard from every 100 ms.
+    pub fn is_responsive(&self, node: NodeId, now: Time) -> bool {
+        let peer = self.metadata.as_ref().and_then(|metadata| metadata.peers.get(node));
+        let link = self.shard.groups.last_contact(Address { node, shard: 0 });
+        let limit = self.shard.options.limits.failure_timeout / 2;
+        self.is_online(node)
+            && peer
+                .zip(link)
+                .is_none_or(|(peer, link)| now.since(link.max(peer.last_contact)) <= limit)
     }
 
     /// The members of the cluster.
     pub fn servers(&self) -> Vec<ServerStatus<'_>> {
+        self.statuses(self.catalog().servers())
+    }
+
+    /// The removed servers that went offline before their replicas had moved. Removing such a
+    /// server again gives those replicas up.
+    pub fn awaited_servers(&self) -> Vec<ServerStatus<'_>> {
+        self.statuses(self.catalog().leaving_servers().filter(|server| !self.is_online(server.id)))
+    }
+
+    fn statuses<'a>(&'a self, servers: impl Iterator<Item = &'a Server>) -> Vec<ServerStatus<'a>> {
         let Some(Metadata { peers, usage, .. }) = &self.metadata else { return Vec::new() };
         let status = self.metadata_status();
         let (commit, voters) =
             status.map(|status| (status.commit, status.voters)).unwrap_or_default();
-        let servers = self.catalog().servers().map(|server| {
+        let servers = servers.map(|server| {
             let peer = peers.get(server.id);
             let heartbeat = peers.heartbeat(server.id);
             let is_own = self.id() == Some(server.id);

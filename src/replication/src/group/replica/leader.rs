@@ -326,7 +326,7 @@ impl Replica {
     }
 
     /// Asks a follower with a full disk to take over, if no quorum has room for our messages.
-    fn yield_to_full_followers(&mut self, shard: &Shard) {
+    fn yield_to_full_followers(&mut self, shard: &mut Shard) {
         let stalled_ticks = self.leadership.stalled_ticks;
         if stalled_ticks == 0 || !stalled_ticks.is_multiple_of(YIELD_TICKS) || !self.is_full(shard)
         {
@@ -347,9 +347,10 @@ impl Replica {
         let candidates = self.membership.voters().filter(|member| {
             self.progress(member).is_some_and(|progress| progress.flow != Flow::Snapshot)
         });
-        let best =
-            candidates.filter_map(|member| Some((stuck_at(member)?, member.replica.0))).max();
-        let Some((end, id)) = best.filter(|(end, _)| *end >= self.committed()) else { return };
+        let best = candidates.filter_map(|member| Some((stuck_at(member)?, *member))).max();
+        let Some((end, follower)) = best.filter(|(end, _)| *end >= self.committed()) else {
+            return;
+        };
         let would_vote = |member: &Member| {
             if member.replica.0 == self.id() {
                 self.consensus.may_abandon_entries_after(end)
@@ -359,7 +360,8 @@ impl Replica {
             }
         };
         if self.membership.has_quorum(would_vote) {
-            self.consensus.request_campaign(id);
+            self.consensus.request_campaign(follower.replica.0);
+            shard.events.push_back(Event::Yielding(self.group(), follower));
         }
     }
 

@@ -331,6 +331,7 @@ fn uncommitted_messages_that_fit_on_no_quorum_do_not_block_a_purge() {
             assert!(!cluster.process(follower).store.is_tight(), "of {replicas} replicas");
         }
         assert_eq!(cluster.serving(0).len(), 1, "of {replicas} replicas");
+        assert!(cluster.events.iter().any(|event| matches!(event, (0, Event::Yielding(..)))));
         purge(&mut cluster);
         cluster.run_until(is_empty_everywhere);
     }

@@ -166,6 +166,7 @@ impl Metadata {
             | group::Event::MembersHeard(_)
             | group::Event::TargetReached(_)
             | group::Event::QuorumLost(_)
+            | group::Event::Yielding(..)
             | group::Event::DataLost(_) => {}
         }
     }
@@ -325,6 +326,9 @@ impl Metadata {
         // vote twice. So both clear their cluster id, which stops all their Raft messages.
         let membership =
             if self.peers.twin().is_none() { self.seat.identity().membership } else { None };
+        let absent = self.feed.servers.values().filter(|server| {
+            shard.options.clustered && !server.is_gone && self.peers.is_absent(server.id, shard.now)
+        });
         let view = View {
             node: shard.view.node,
             cluster: membership.map_or(0, |membership| membership.cluster),
@@ -332,6 +336,7 @@ impl Metadata {
             leader,
             is_observer: self.seat.is_observer(shard),
             servers: servers.collect(),
+            absent: absent.map(|server| server.id).collect(),
         };
         if view.leader != shard.view.leader {
             shard.events.push(Event::MetadataLeaderChanged(view.leader));

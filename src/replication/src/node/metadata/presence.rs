@@ -20,7 +20,7 @@ use super::{Metadata, is_detached};
 use crate::bootstrap::{self, Step};
 use crate::catalog::{Phase, ServerState};
 use crate::controller::VOTERS_MAX;
-use crate::group::{DiskHealth, ReplicaId, Role, Status};
+use crate::group::{Address, DiskHealth, ReplicaId, Role, Status};
 use crate::memory_only::{self, Takeover};
 use crate::node::seat::{METADATA, Rescue};
 use crate::node::shard::Shard;
@@ -42,6 +42,11 @@ impl Metadata {
             // exists would get no response.
             shard.groups.set_node(node, shards);
             shard.send_to_other_shards(&Local::Connected(node, shards));
+        }
+        // `Node::is_responsive` needs a link to every server. Two followers of the metadata group
+        // send each other nothing, and would get their link only up to 30 s later.
+        if node != shard.view.node && self.feed.servers.contains_key(&node) {
+            shard.groups.watch_link(Address { node, shard: 0 });
         }
         if !had_twin && let Some(name) = self.peers.twin() {
             tracing::error!("JetStream replication is suspended: {}", Unhealthy::Twin(name.into()));

@@ -1,5 +1,6 @@
 //! Whole servers with several shards in a deterministic simulation.
 
+mod absence;
 mod bootstrap;
 mod cluster;
 mod divergence;

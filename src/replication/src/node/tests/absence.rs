@@ -1,0 +1,171 @@
+//! Servers that stay away: after their removal, or while they are learners.
+
+use super::cluster::{Cluster, host};
+use super::{durable, seconds, tagged, volatile};
+use crate::sim::for_each_seed;
+use crate::{DataLoss, GroupId, Spec, Standing, WaitCause};
+
+/// Five servers, of which `n0` leads the metadata, and a group on the last of them.
+fn start(seed: u64, spec: &Spec) -> (Cluster, GroupId) {
+    let mut cluster = Cluster::started(seed, 5);
+    let excluded = &["!n0", "!n1", "!n2", "!n3"][..5 - spec.replicas];
+    let group = cluster.create("S", &tagged(spec.clone(), excluded));
+    cluster.update(group, spec).unwrap();
+    cluster.converge();
+    let (leader, first) = (cluster.metadata_leader().unwrap(), cluster.id(0));
+    if leader != 0 {
+        cluster.node_mut(leader).step_down_metadata(Some(first)).unwrap();
+    }
+    cluster.run_for(seconds(1));
+    (cluster, group)
+}
+
+/// Removes servers that still count as online, and lets nothing move off them.
+fn remove_and_stop(cluster: &mut Cluster, servers: &[usize]) {
+    cluster.partition(servers);
+    for server in servers {
+        let id = cluster.id(*server);
+        cluster.mutate(|node| node.remove_server(id)).unwrap();
+    }
+    assert_eq!(cluster.node(0).catalog().leaving_servers().count(), servers.len());
+    servers.iter().for_each(|server| cluster.kill(*server));
+    cluster.network.heal();
+}
+
+/// The different waits that the running servers report.
+fn waits(cluster: &Cluster) -> Vec<(WaitCause, String)> {
+    let hosts = cluster.servers.iter().flat_map(|server| &server.shards);
+    let waits = hosts.flat_map(|host| host.node.waits());
+    let mut waits: Vec<_> = waits.map(|(_, wait)| (wait.cause, wait.servers.join(" "))).collect();
+    waits.dedup();
+    waits
+}
+
+#[track_caller]
+fn assert_healthy(cluster: &Cluster, group: GroupId) {
+    for host in cluster.servers.iter().flat_map(|server| &server.shards) {
+        assert_eq!(host.node.health(), Ok(()));
+        if host.node.hosted(group).is_some() {
+            assert_eq!(host.node.group_health(group), Ok(()));
+        }
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn group_with_a_survivor_continues_when_removed_servers_stop() {
+    for_each_seed(1, |seed| {
+        for spec in [durable(2), volatile(2), volatile(3), durable(3)] {
+            let (mut cluster, group) = start(seed, &spec);
+            remove_and_stop(&mut cluster, &[4, 3][..spec.replicas - 1]);
+            cluster.converge();
+            cluster.fill(group);
+            assert_eq!(cluster.holders(group).len(), spec.replicas);
+            assert!(cluster.node(0).awaited_servers().is_empty());
+            let may_have_lost = spec == durable(3);
+            let data_loss = cluster.assignment(group).data_loss;
+            assert_eq!(data_loss, may_have_lost.then_some(DataLoss::Forced));
+            if may_have_lost {
+                cluster.start_all();
+                cluster.converge();
+                cluster.run_for(seconds(2));
+                assert_eq!([3, 4].map(|server| cluster.stored(server)), [1, 1]);
+            }
+        }
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn only_copy_waits_until_its_removed_server_returns_or_is_removed_again() {
+    for returns in [true, false] {
+        let (mut cluster, group) = start(0, &durable(1));
+        let id = cluster.id(4);
+        remove_and_stop(&mut cluster, &[4]);
+        cluster.run_for(seconds(10));
+        assert_eq!(waits(&cluster), [(WaitCause::Absent, "n4".into())]);
+        assert_eq!(cluster.node(0).awaited_servers()[0].server.id, id);
+        assert_healthy(&cluster, group);
+        if returns {
+            cluster.start(4);
+        } else {
+            cluster.model.allow_loss(group);
+            cluster.mutate(|node| node.remove_server(id)).unwrap();
+        }
+        cluster.converge();
+        let kept = cluster.assignment(group).abandoned.first().map(|record| record.standing);
+        assert_eq!(kept, (!returns).then_some(Standing::GivenUp));
+        assert!(waits(&cluster).is_empty() && cluster.node(0).awaited_servers().is_empty());
+    }
+}
+
+#[test]
+fn removal_is_no_consent_to_the_later_loss_of_another_disk() {
+    let (mut cluster, group) = start(0, &durable(3));
+    cluster.kill(3);
+    remove_and_stop(&mut cluster, &[4]);
+    cluster.wipe(3);
+    cluster.start(3);
+    cluster.run_for(seconds(10));
+    assert_eq!(cluster.leader(group), None);
+    assert_eq!(waits(&cluster), [(WaitCause::Absent, "n4".into())]);
+    cluster.start(4);
+    cluster.converge();
+    assert_eq!(cluster.assignment(group).data_loss, None);
+}
+
+#[test]
+fn removed_servers_that_only_the_controller_misses_are_not_given_up() {
+    let (mut cluster, group) = start(0, &durable(3));
+    // No replica can move to a stalled disk.
+    cluster.servers[1].drive.is_stalled = true;
+    for id in [3, 4].map(|server| cluster.id(server)) {
+        cluster.node_mut(0).remove_server(id).unwrap();
+    }
+    cluster.run_for(seconds(1));
+    (3..5).for_each(|server| cluster.network.cut(host(server), host(0)));
+    cluster.run_for(seconds(10));
+    assert_eq!(cluster.node(0).awaited_servers().len(), 2);
+    let assignment = cluster.assignment(group);
+    assert!(assignment.epoch == 0 && !assignment.has_losses(), "{assignment:x?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn absent_learner_does_not_keep_others_from_replacing_lost_voters() {
+    for_each_seed(1, |seed| {
+        for spec in [volatile, durable] {
+            let (mut cluster, group) = start(seed, &spec(3));
+            cluster.kill(1);
+            cluster.update(group, &spec(5)).unwrap();
+            cluster.run_for(seconds(3));
+            for server in [4, 3, 2] {
+                if spec(5).durable {
+                    cluster.wipe(server);
+                }
+                cluster.restart(server);
+                cluster.run_for(seconds(5));
+                assert_healthy(&cluster, group);
+                cluster.fill(group);
+            }
+            assert_eq!(waits(&cluster), [(WaitCause::Joining, "n1".into())]);
+            cluster.start(1);
+            cluster.converge();
+            assert_eq!(cluster.assignment(group).epoch, 0);
+        }
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn wait_names_the_absent_servers_only_if_the_group_needs_them() {
+    for (replicas, awaited) in [(1, Some("n4")), (3, Some("n3 n4")), (5, None)] {
+        let (mut cluster, _) = start(0, &durable(replicas));
+        (3..5).for_each(|server| cluster.kill(server));
+        cluster.run_for(seconds(3));
+        assert_eq!(waits(&cluster), []);
+        cluster.run_for(seconds(3));
+        let expected = awaited.map(|names| (WaitCause::Absent, names.to_owned()));
+        assert_eq!(waits(&cluster), expected.as_slice());
+    }
+}

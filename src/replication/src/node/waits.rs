@@ -1,0 +1,174 @@
+//! Tells an operator which servers a group is waiting for, and how to end the wait.
+//!
+//! Only a group's replicas know whether it has a leader, so the shards that host them report its
+//! wait. If all replicas are on absent servers, shard 0 of every server reports the wait from the
+//! catalog. Neither needs a metadata leader.
+//!
+//! A wait is an explanation, and has no part in a server's health. If a server failed its probes
+//! because the only replica of some stream is down elsewhere, one outage would stop every rollout.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ringmesh_ring::Time;
+
+use super::{Node, Unhealthy};
+use crate::catalog::{Assignment, Replica, Stage};
+use crate::group::GroupId;
+
+/// What a group is waiting for. It is displayed as the text that follows the stream's name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Wait {
+    /// Why the group needs the servers.
+    pub cause: WaitCause,
+    /// The names of the servers, in ascending order.
+    pub servers: Vec<String>,
+    /// There is no metadata leader, without which no server can be removed.
+    needs_rescue: bool,
+}
+
+/// Why a group waits for a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WaitCause {
+    /// The group does not serve, and has a replica on the server, which has been offline for 5 s.
+    Absent,
+    /// The group [is blocked](Assignment::is_blocked), and the server has lost its replica.
+    Lost,
+    /// The group serves, but its reconfiguration cannot end: a new replica is on the server, which
+    /// has been offline for 5 s.
+    Joining,
+}
+
+impl Wait {
+    pub(crate) fn new<'a>(cause: WaitCause, servers: impl Iterator<Item = &'a str>) -> Self {
+        let servers = servers.collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect();
+        Self { cause, servers, needs_rescue: false }
+    }
+}
+
+impl fmt::Display for Wait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (servers, them, they_are, name) = match &self.servers[..] {
+            [name] => (format!("server '{name}'"), "it", "it is", name.as_str()),
+            names => (format!("servers '{}'", names.join("', '")), "them", "they are", "NAME"),
+        };
+        let rescue = if self.needs_rescue { "send $JS.API.META.RESCUE and " } else { "" };
+        let way_out = format!(
+            "start or reconnect {them}, or if {they_are} gone for good, {rescue}run `nats server \
+             cluster peer-remove {name}`"
+        );
+        match self.cause {
+            WaitCause::Absent => write!(
+                f,
+                "waits for {servers}: {way_out}, which gives up the messages that no other server \
+                 has"
+            ),
+            WaitCause::Lost => {
+                write!(f, "waits for {servers}, because {}", Unhealthy::ReplicasLost)
+            }
+            WaitCause::Joining => {
+                write!(f, "serves, but its new replicas wait for {servers}: {way_out}")
+            }
+        }
+    }
+}
+
+impl Node {
+    /// What a group is waiting for, if it waits and this shard is one of those that report it.
+    pub fn wait(&self, group: GroupId) -> Option<Wait> {
+        let shard = &self.shard;
+        let hosted = self.hosted(group);
+        let assignment = hosted.or_else(|| self.catalog().get(group))?;
+        let is_absent = |replica: &Replica| shard.view.absent.contains(&replica.member.node);
+        let mut intact = assignment.replicas.iter().filter(|replica| replica.loss.is_none());
+        let cause = match shard.groups.leader(group) {
+            None if hosted.is_none() && !intact.all(is_absent) => return None,
+            None if assignment.is_blocked => WaitCause::Lost,
+            Some(leader) if leader.node != shard.view.node => return None,
+            Some(_) if shard.groups.is_serving(group) => WaitCause::Joining,
+            // A leader does not serve while it has corrupt messages that an absent replica may have
+            // intact.
+            Some(_) | None => WaitCause::Absent,
+        };
+        let awaited = assignment.replicas.iter().filter(|replica| match cause {
+            WaitCause::Absent => replica.may_have_data() && is_absent(replica),
+            WaitCause::Lost => replica.loss.is_some(),
+            WaitCause::Joining => replica.stage == Stage::Joining && is_absent(replica),
+        });
+        let names = awaited.filter_map(|replica| self.server_name(replica.member.node));
+        let wait = Wait { needs_rescue: shard.view.leader.is_none(), ..Wait::new(cause, names) };
+        (!wait.servers.is_empty()).then_some(wait)
+    }
+
+    /// All [waits](Self::wait) that this shard reports.
+    pub fn waits(&self) -> impl Iterator<Item = (&Rc<Assignment>, Wait)> {
+        self.known_groups_after(GroupId(0))
+            .filter(|assignment| assignment.is_blocked || !self.shard.view.absent.is_empty())
+            .filter_map(|assignment| Some((assignment, self.wait(assignment.group)?)))
+    }
+
+    /// The whole catalog on shard 0, and the hosted groups on the other shards.
+    fn known_groups_after(&self, cursor: GroupId) -> impl Iterator<Item = &Rc<Assignment>> {
+        let first = cursor.0.checked_add(1).filter(|_| self.metadata.is_none());
+        let hosted = first.into_iter().flat_map(|first| self.hosted_groups_from(GroupId(first)));
+        self.catalog().after(cursor).chain(hosted)
+    }
+}
+
+/// Logs each wait once. While a server is absent, it passes over the groups every second.
+#[derive(Debug, Default)]
+pub(super) struct WaitLog {
+    /// When the next batch of groups is due; `None` while no server is absent.
+    due: Option<Time>,
+    /// The last group that the running pass has examined.
+    cursor: GroupId,
+    /// The waits of the running pass, each with the number of consecutive passes that found it.
+    current: BTreeMap<GroupId, (Wait, u8)>,
+    previous: BTreeMap<GroupId, (Wait, u8)>,
+}
+
+impl WaitLog {
+    pub(super) const fn next_deadline(&self) -> Option<Time> {
+        self.due
+    }
+
+    /// Whether `poll` has anything to do.
+    pub(super) fn is_due(&self, node: &Node) -> bool {
+        self.due.map_or(!node.shard.view.absent.is_empty(), |due| due <= node.shard.now)
+    }
+
+    /// Examines one batch of groups.
+    pub(super) fn poll(&mut self, node: &Node) {
+        if node.shard.view.absent.is_empty() {
+            *self = Self::default();
+            return;
+        }
+        let mut groups = node.known_groups_after(self.cursor);
+        for assignment in groups.by_ref().take(GROUPS_PER_TURN) {
+            let group = assignment.group;
+            self.cursor = group;
+            let Some(wait) = node.wait(group) else { continue };
+            let earlier = self.previous.remove(&group).filter(|(earlier, _)| *earlier == wait);
+            let passes = earlier.map_or(1, |(_, passes)| passes.saturating_add(1));
+            // What only one pass has found may be an ordinary election.
+            if passes == 2 {
+                tracing::warn!("JetStream stream {assignment} {wait}");
+            }
+            self.current.insert(group, (wait, passes));
+        }
+        if groups.next().is_some() {
+            self.due = Some(node.shard.now + BATCH_INTERVAL);
+        } else {
+            self.due = Some(node.shard.now + PASS_INTERVAL);
+            self.cursor = GroupId(0);
+            self.previous = std::mem::take(&mut self.current);
+        }
+    }
+}
+
+const PASS_INTERVAL: Duration = Duration::from_secs(1);
+/// With [`BATCH_INTERVAL`], this spreads the work and the log lines for 10,000 groups over 1.6 s.
+const GROUPS_PER_TURN: usize = 64;
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
