@@ -191,8 +191,8 @@ impl Calls {
     }
 
     /// Whether a call to a stream will most likely reach its leader at the first attempt.
-    pub(super) fn knows_leader(&self, group: GroupId) -> bool {
-        self.leaders.contains_key(&group)
+    pub(super) fn knows_leader(&self, group: GroupId, network: &Network<'_>) -> bool {
+        self.leaders.get(&group).is_some_and(|leader| network.is_responsive(leader.node))
     }
 
     /// The server that last served a call to a stream.
@@ -234,7 +234,7 @@ impl Calls {
         self.schedule(id, active, due);
     }
 
-    /// Chooses the shard for the next attempt; `None` if no candidate is online.
+    /// Chooses the shard for the next attempt; `None` if no candidate is responsive.
     ///
     /// For a stream, it prefers `hint`, then the leader that served the last call, and otherwise
     /// tries the replicas in rotation.
@@ -252,7 +252,8 @@ impl Calls {
                 return Some(Address { node: hint.unwrap_or(own.node), shard: 0 });
             }
             Target::Metadata => {
-                let leader = node.metadata_leader().filter(|leader| network.is_online(*leader))?;
+                let leader =
+                    node.metadata_leader().filter(|leader| network.is_responsive(*leader))?;
                 return Some(Address { node: leader, shard: 0 });
             }
             Target::Leader(group) => group,
@@ -262,7 +263,7 @@ impl Calls {
         if node.catalog().get(group).is_none() && network.now >= active.started_at + CATALOG_LAG_MAX
         {
             let mut online = active.replicas.clone();
-            online.retain(|replica| network.is_online(replica.node));
+            online.retain(|replica| network.is_responsive(replica.node));
             let hinted = online.iter().position(|replica| Some(replica.node) == hint);
             let next = (active.attempts as usize).checked_rem(online.len())?;
             return Some(online[hinted.unwrap_or(next)]);
@@ -271,7 +272,7 @@ impl Calls {
             return hint.map(|node| Address { node, shard });
         }
         if let Some(leader) =
-            self.leaders.get(&group).filter(|leader| network.is_online(leader.node))
+            self.leaders.get(&group).filter(|leader| network.is_responsive(leader.node))
         {
             return Some(*leader);
         }
@@ -280,7 +281,7 @@ impl Calls {
             node.catalog().get(group)?.replicas.iter().filter(|replica| replica.loss.is_none());
         let online: Vec<_> = replicas
             .map(|replica| replica.member.node)
-            .filter(|node| network.is_online(*node))
+            .filter(|node| network.is_responsive(*node))
             .collect();
         let server = *online.get((active.attempts as usize - 1).checked_rem(online.len())?)?;
         Some(Address { node: server, shard: node.shard_of(group, server)? })
@@ -339,7 +340,8 @@ impl Calls {
         }
         match outcome {
             Outcome::Retry(Some(leader))
-                if network.is_online(leader) && !active.attempts.is_multiple_of(REDIRECTS_MAX) =>
+                if network.is_responsive(leader)
+                    && !active.attempts.is_multiple_of(REDIRECTS_MAX) =>
             {
                 self.attempt(id, active, Some(leader), network);
             }
@@ -420,6 +422,16 @@ impl Network<'_> {
     fn is_online(&self, server: NodeId) -> bool {
         let own = self.transport.address;
         server == own.node || own.shard != 0 || self.node.is_online(server)
+    }
+
+    /// Whether a new attempt may go to a server that was or may be a leader.
+    ///
+    /// An attempt on a frozen server has an unknown outcome, so the creation of a consumer would
+    /// fail although the stream already has a new leader. A call that pauses instead reaches that
+    /// leader, or the old leader if it was only late.
+    fn is_responsive(&self, server: NodeId) -> bool {
+        let own = self.transport.address;
+        server == own.node || own.shard != 0 || self.node.is_responsive(server, self.now)
     }
 
     /// Whether a shard's server is online and still has that shard. If the server has restarted

@@ -78,9 +78,12 @@ impl Context {
         act(&mut self.streams, &mut self.responses.intercept(bus))
     }
 
-    pub(super) fn with_calls(&mut self, act: impl FnOnce(&mut Calls, &mut Network<'_>)) {
+    pub(super) fn with_calls<T>(
+        &mut self,
+        act: impl FnOnce(&mut Calls, &mut Network<'_>) -> T,
+    ) -> T {
         let Self { now, node, transport, calls, .. } = self;
-        act(calls, &mut Network { now: *now, node, transport });
+        act(calls, &mut Network { now: *now, node, transport })
     }
 
     /// Starts an idempotent call that ends within about `timeout`.

@@ -370,8 +370,10 @@ impl Routed {
         let is_for_stream = matches!(route_of(self.op), Route::Stream | Route::StepDown);
         let group =
             if is_for_stream { find(self.message.account, &self.stream, ctx) } else { None };
-        self.is_blocking =
-            !self.stream.is_empty() && !group.is_some_and(|group| ctx.calls.knows_leader(group));
+        self.is_blocking = !self.stream.is_empty()
+            && !group.is_some_and(|group| {
+                ctx.with_calls(|calls, network| calls.knows_leader(group, network))
+            });
         let call = self.to_call(id, group.map(|group| (group, 0)), hold_until, ctx);
         ctx.with_calls(|calls, network| calls.start(call, network));
     }

@@ -2,7 +2,10 @@
 
 use serde_json::{Value, json};
 
-use super::{APP, Cluster, FAILOVER, Login, Message, NO_RESPONDERS, PROPAGATION, api, named, on};
+use super::{
+    APP, Cluster, FAILOVER, Login, MILLISECOND, Message, NO_RESPONDERS, PROPAGATION, SYSTEM, api,
+    named, on, replicas,
+};
 
 #[test]
 fn the_response_to_a_creation_precedes_the_first_delivery() {
@@ -59,6 +62,38 @@ fn a_server_with_a_stalled_disk_creates_and_manages_streams() {
         assert_eq!(info["state"]["messages"], 1);
         cluster.run_for(FAILOVER);
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn no_request_goes_to_a_frozen_leader_that_is_about_to_be_replaced() {
+    for (options, millis) in [("", 400), ("", 1000), (r#"failure_timeout: "300ms""#, 200)] {
+        // One of the four servers has no replica, and hears nothing of the election.
+        let mut cluster = Cluster::with_shards(vec![1, 2, 1, 2], options);
+        cluster.create("S", replicas(3));
+        let frozen = cluster.leader("S");
+        let others = || (0..4).filter(|server| *server != frozen);
+        for server in others() {
+            cluster.ok_as(("app", server), "STREAM.INFO.S", &Value::Null);
+        }
+        cluster.world.pause(frozen);
+        cluster.run_for(millis * MILLISECOND);
+        let create = api("CONSUMER.CREATE.S", &json!({ "stream_name": "S", "config": {} }));
+        let requests: Vec<_> =
+            others().map(|server| cluster.send(("app", server), &create)).collect();
+        for request in requests {
+            let response = cluster.next(request).json();
+            assert_eq!(response["stream_name"], "S", "after {millis} ms: {response}");
+        }
+    }
+}
+
+#[test]
+fn requests_reach_a_stream_that_has_yet_to_leave_a_removed_server() {
+    let mut cluster = Cluster::with_shards(vec![1; 3], "");
+    cluster.create("S", on("c"));
+    cluster.ok_as(SYSTEM, "SERVER.REMOVE", &json!({ "peer": "c" }));
+    assert_eq!(cluster.leader("S"), 2);
 }
 
 /// Two servers, of which `b` has the streams `S` of two accounts. Each shard schedules its own
