@@ -68,6 +68,11 @@ impl Found {
     pub(super) const fn allows(self) -> bool {
         if self.has_queues { self.names_queue } else { self.plain }
     }
+
+    /// The verdict of a deny list. A plain entry applies to all queue groups.
+    pub(super) const fn denies(self) -> bool {
+        self.plain || self.names_queue
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -83,8 +88,6 @@ enum Mode {
     Literal,
     /// The subject is a filter, and an entry must match everything that the filter matches.
     Covering,
-    /// A final `*` of an entry counts as `>`.
-    Widened,
 }
 
 impl Filters {
@@ -109,14 +112,6 @@ impl Filters {
     /// Which entries match everything that a filter matches.
     pub(super) fn find_covering(&self, filter: &[u8], queue: Option<&[u8]>) -> Found {
         self.search(filter, Search { queue, mode: Mode::Covering })
-    }
-
-    /// Which entries match a subject if their final `*` may stand for several tokens.
-    ///
-    /// In nats-server the allow entry `a.*` permits a subscription to `a.>`, through which the user
-    /// receives `a.b.c`. So this search finds the entry `a.*` for the subject `a.b.c`.
-    pub(super) fn find_widened(&self, subject: &[u8]) -> Found {
-        self.search(subject, Search { queue: None, mode: Mode::Widened })
     }
 
     fn search(&self, subject: &[u8], search: Search<'_>) -> Found {
@@ -179,10 +174,6 @@ impl Node {
         let is_rest = search.mode == Mode::Covering && token == b">" && tail.is_none();
         if !is_rest && let Some(any) = &self.any {
             any.find(tail, search, found);
-            // An entry that ends with this `*` now matches however many tokens are left.
-            if search.mode == Mode::Widened {
-                any.ends.note(search.queue, found);
-            }
         }
         if let Ok(index) = self.position(token) {
             self.literals[index].child.find(tail, search, found);

@@ -12,7 +12,7 @@
 //!
 //! The `Enforcement` is `Compatible` by default, which accepts what nats-server accepts. With
 //! `strict_permissions` it is `Strict`, which also closes indirect ways to a subject. For example,
-//! the allow entry `a.*` then no longer permits a subscription to `a.>`.
+//! a user with a deny list then gets none of the state of MQTT sessions.
 
 use std::sync::Arc;
 
@@ -84,10 +84,7 @@ impl Guard {
     /// Returns whether a subscription is allowed. If part of an allowed subscription is denied,
     /// deliveries are checked from now on.
     pub fn subscribe(&mut self, filter: &[u8], queue: Option<&[u8]>) -> bool {
-        let may = match self.enforcement {
-            Enforcement::Compatible => self.permissions.may_subscribe(filter, queue),
-            Enforcement::Strict => self.permissions.may_subscribe_to_all(filter, queue),
-        };
+        let may = self.permissions.may_subscribe(filter, queue);
         // A subject under one of these prefixes can be an alias of a denied subject, although it
         // does not match the deny list. For example, `$MQTT.msgs.foo` carries the messages of
         // `foo`. Such deliveries are always checked.
@@ -130,22 +127,14 @@ impl Guard {
         self.enforcement == Enforcement::Strict
             && namespace::has_mqtt_prefix(&subject)
             && (!permissions.rules().subscribe.deny.is_empty()
-                || topic.is_some_and(|topic| !permissions.may_subscribe(topic, queue)))
+                || topic.is_some_and(|topic| !permissions.may_receive(topic, queue)))
     }
 
     /// Whether the user could make a subscription that receives this subject. This authorizes the
     /// delivery of stored MQTT messages, which does not go through such a subscription.
     #[must_use]
     pub fn may_receive(&self, subject: &[u8]) -> bool {
-        let permissions = &*self.permissions;
-        match (self.enforcement, &permissions.subscribe.allow) {
-            (Enforcement::Compatible, Some(allow)) => {
-                // The allow entry `a.*` permits a subscription to `a.>`, which receives `a.b.c`. So
-                // the search treats a final `*` as `>`.
-                allow.find_widened(subject).allows() && !permissions.withholds(subject, None)
-            }
-            (Enforcement::Strict, _) | (_, None) => permissions.may_subscribe(subject, None),
-        }
+        self.permissions.may_receive(subject, None)
     }
 
     /// Whether a message may be sent to the leaf node or hub of this connection.
@@ -156,9 +145,10 @@ impl Guard {
         match self.enforcement {
             Enforcement::Compatible => permissions.may_subscribe_as_leaf(subject, queue),
             Enforcement::Strict => {
-                permissions.may_subscribe_to_all(subject, queue)
+                permissions.may_receive(subject, queue)
+                    && permissions.may_subscribe(subject, queue)
                     && namespace::mqtt_topic(subject)
-                        .is_none_or(|topic| permissions.may_subscribe(topic, queue))
+                        .is_none_or(|topic| permissions.may_receive(topic, queue))
                     && !permissions.withholds_mqtt_state(subject, reply)
             }
         }
@@ -176,7 +166,7 @@ impl Guard {
     /// publish anywhere, by naming that subject as the reply of its own request.
     pub fn note_own_request(&mut self, reply: &[u8], now: Time) {
         // A client cannot choose a reserved reply subject such as `_R_.…`, so a server has set it.
-        if subject::is_reserved_reply(reply) || self.permissions.may_subscribe(reply, None) {
+        if subject::is_reserved_reply(reply) || self.permissions.may_receive(reply, None) {
             self.note_request(reply, now);
         }
     }

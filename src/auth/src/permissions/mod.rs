@@ -4,9 +4,9 @@
 //! adds per-connection state: whether deliveries need filtering, and which responses are allowed.
 //! Unrestricted users have no guard and incur no cost.
 //!
-//! The default [`Enforcement`] accepts what nats-server accepts. For example, the allow entry `a.*`
-//! then permits a subscription to `a.>`, because the `>` is taken as one literal token. Strict
-//! enforcement refuses that subscription.
+//! An entry decides about a subscription only if it *covers* the filter, that is, matches every
+//! subject that the filter matches. So the allow entry `a.*` does not permit a subscription to
+//! `a.>`, and the deny entry `a.*` does not refuse it. The subject of a message is taken literally.
 //!
 //! Invariant: a message that a deny rule forbids never reaches the user, whatever wildcard or queue
 //! group it has subscribed with.
@@ -152,19 +152,20 @@ impl Permissions {
         is_allowed && !deny.iter().any(|entry| subject::covers(entry.as_bytes(), filter))
     }
 
-    /// Whether the user may subscribe. As in nats-server, the filter is taken literally, so the
-    /// entry `a.*` allows the filter `a.>`. A filter that is partly denied is accepted, and the
-    /// denied messages are [withheld](Self::withholds).
+    /// Whether the user may subscribe: an allow entry covers the filter, and no deny entry does. If
+    /// the filter is partly denied, the denied messages are [withheld](Self::withholds).
     #[must_use]
     pub fn may_subscribe(&self, filter: &[u8], queue: Option<&[u8]>) -> bool {
-        self.subscribe.allow.as_ref().is_none_or(|allow| allow.find(filter, queue).allows())
-            && !self.withholds(filter, queue)
+        let is_covered = |allow: &Filters| allow.find_covering(filter, queue).allows();
+        self.subscribe.allow.as_ref().is_none_or(is_covered)
+            && !self.subscribe.deny.find_covering(filter, queue).denies()
     }
 
-    /// Like [`may_subscribe`](Self::may_subscribe), but an allow entry must cover the whole filter.
-    fn may_subscribe_to_all(&self, filter: &[u8], queue: Option<&[u8]>) -> bool {
-        let is_covered = |allow: &Filters| allow.find_covering(filter, queue).allows();
-        self.subscribe.allow.as_ref().is_none_or(is_covered) && !self.withholds(filter, queue)
+    /// Whether a subscription in `queue` may get a message, whose subject is taken literally.
+    #[must_use]
+    pub fn may_receive(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
+        self.subscribe.allow.as_ref().is_none_or(|allow| allow.find(subject, queue).allows())
+            && !self.withholds(subject, queue)
     }
 
     /// Whether a leaf node may subscribe. As in nats-server, `$MQTT.` needs no allow entry.
@@ -173,7 +174,7 @@ impl Permissions {
         if namespace::has_mqtt_prefix(filter) {
             !self.withholds(filter, queue)
         } else {
-            self.may_subscribe(filter, queue)
+            self.may_receive(filter, queue)
         }
     }
 
@@ -181,8 +182,7 @@ impl Permissions {
     /// applies to all subscriptions.
     #[must_use]
     pub fn withholds(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
-        let found = self.subscribe.deny.find(subject, queue);
-        found.plain || found.names_queue
+        self.subscribe.deny.find(subject, queue).denies()
     }
 
     /// Whether strict enforcement withholds an internal MQTT message from a leaf node.
@@ -198,7 +198,7 @@ impl Permissions {
         let Lists { allow, deny } = &self.rules.subscribe;
         let (delivered, _) = subject::delivered_as(subject, reply);
         match namespace::mqtt_topic(delivered) {
-            Some(topic) => !self.may_subscribe(topic, None),
+            Some(topic) => !self.may_receive(topic, None),
             None => !deny.is_empty() && !allow.iter().any(|entry| entry.starts_with("$MQTT.")),
         }
     }

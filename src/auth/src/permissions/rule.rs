@@ -49,6 +49,8 @@ pub enum Rule {
     SubjectBounds,
     /// The filter or queue group of another server's subscription is out of bounds.
     InterestBounds,
+    /// A filter ends in `>`, where the allow entry of a user or of a route's `export` ends in `*`.
+    WideSubscription,
     /// Login: the peer has no certificate that the listener of its protocol trusts.
     Certificate,
     /// Login: an MQTT client or leaf node lacks the credentials of the WebSocket listener.
@@ -63,8 +65,6 @@ pub enum Rule {
     DroppedAllowEntry,
     /// Login: the JWT that an auth callout has issued does not admit this connection.
     CalloutRestriction,
-    /// Strict: no allow entry covers the whole filter of a subscription.
-    WideSubscription,
     /// Strict: a reply subject would let the sender write where it may not publish.
     UnrelatedReply,
     /// Strict: a leaf node's delivery has a stored subject that it may not publish to.
@@ -161,6 +161,10 @@ impl Rule {
                  filter of at most 8 KiB and 512 tokens, a queue group of at most 4 KiB, and no \
                  control characters"
             }
+            Self::WideSubscription => {
+                "a subscription needs an allow entry that covers its whole filter, and * does not \
+                 cover >: end the entry with >, or the filter with *"
+            }
             Self::Certificate => {
                 "the listener's verify, ca_file and pinned_certs also apply by WebSocket and with \
                  an auth callout: present a trusted certificate, and set verify in the websocket \
@@ -190,10 +194,6 @@ impl Rule {
                 "resolver_pinned_accounts, src and allowed_connection_types also apply to the \
                  users of an auth callout: pin the account, or issue a JWT that allows the \
                  connection"
-            }
-            Self::WideSubscription => {
-                "strict_permissions needs an allow entry that covers the whole filter: end the \
-                 entry with >"
             }
             Self::UnrelatedReply => {
                 "strict_permissions restricts reply subjects: use the prefix _INBOX, or allow this \

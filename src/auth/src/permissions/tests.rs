@@ -24,11 +24,11 @@ fn subscribing(allow: &[&str], deny: &[&str]) -> Permissions {
 fn may_subscribe(permissions: &Permissions, requested: &str) -> bool {
     let (filter, queue) =
         requested.split_once(' ').map_or((requested, None), |(f, q)| (f, Some(q)));
-    permissions.may_subscribe_to_all(filter.as_bytes(), queue.map(str::as_bytes))
+    permissions.may_subscribe(filter.as_bytes(), queue.map(str::as_bytes))
 }
 
 #[test]
-fn a_strict_subscription_needs_an_entry_that_covers_all_of_it() {
+fn a_subscription_needs_an_entry_that_covers_all_of_it() {
     for (allow, accepted, refused) in [
         (&["foo", "foo v1.*"][..], &["foo", "foo v1.a"][..], &["foo v1", "zz", "foo v1.a.b"][..]),
         (&["bar v2"], &["bar v2"], &["bar", "bar v3"]),
@@ -44,15 +44,13 @@ fn a_strict_subscription_needs_an_entry_that_covers_all_of_it() {
 }
 
 #[test]
-fn by_default_a_final_star_allows_every_depth_but_no_denied_subject() {
-    let permissions = Arc::new(subscribing(&["a.*", "b.*.c"], &["a.x.y"]));
-    let mut guard = Guard::new(Arc::clone(&permissions), Enforcement::Compatible, Holding::default);
-    assert!(guard.subscribe(b"a.>", None) && !guard.subscribe(b"b.>", None));
-    assert!(guard.may_receive(b"a.b") && guard.may_receive(b"a.b.c"));
-    for subject in [&b"a"[..], b"a.x.y", b"b.b", b"b.b.c.d"] {
-        assert!(!guard.may_receive(subject), "{}", subject.escape_ascii());
-    }
-    assert!(!Guard::new(permissions, Enforcement::Strict, Holding::default).may_receive(b"a.b.c"));
+fn a_final_star_decides_about_a_literal_subject_but_not_about_a_wider_filter() {
+    let allowing = subscribing(&["a.*"], &[]);
+    assert!(!allowing.may_subscribe(b"a.>", None) && allowing.may_receive(b"a.>", None));
+    assert!(!allowing.may_receive(b"a.b.c", None));
+    let denying = subscribing(&[], &["a.*"]);
+    assert!(denying.may_subscribe(b"a.>", None) && !denying.may_receive(b"a.>", None));
+    assert!(!denying.may_subscribe(b"a.*", None) && denying.may_receive(b"a.b.c", None));
 }
 
 #[test]
@@ -259,7 +257,8 @@ fn trie_matches_the_reference_model() {
         assert_eq!(found, naive_find(&rules.deny, &subject, queue), "seed {seed}: {subject}");
 
         let permissions = Permissions::new(Rules { subscribe: rules.clone(), ..Rules::default() });
-        let mut guard = Guard::new(Arc::new(permissions), Enforcement::Strict, Holding::default);
+        let mut guard =
+            Guard::new(Arc::new(permissions), Enforcement::Compatible, Holding::default);
         let requested = filter(random);
         let may = guard.subscribe(requested.as_bytes(), bytes);
         if may && subject::matches(requested.as_bytes(), subject.as_bytes()) {

@@ -98,6 +98,8 @@ pub enum Received<'a> {
     Ignored,
     /// Drop the update and log that, because its subject or queue group is out of bounds.
     OutOfBounds(AccountId),
+    /// Drop the update and log that, because its filter ends in `>` where `export` allows `*`.
+    TooWide(AccountId),
     /// Send `-ERR`, because the subject is malformed.
     Invalid,
     /// Set the interest of the peer's clients.
@@ -244,7 +246,11 @@ impl RouteInterest {
             // The peer may have laxer limits, and an error would make it close the route.
             Err(_) => return Received::OutOfBounds(account),
         };
-        if !export.permits(key.subject) || !self.understands(&key) {
+        if !export.permits_subscription(key.subject) {
+            let is_too_wide = interest.add && export.permits(key.subject);
+            return if is_too_wide { Received::TooWide(account) } else { Received::Ignored };
+        }
+        if !self.understands(&key) {
             return Received::Ignored;
         }
         let weight = weight_of(interest, 0..=u32::MAX);

@@ -62,13 +62,24 @@ pub struct SubjectRule {
 }
 
 impl SubjectRule {
-    /// Whether a subject, which may have wildcards, is permitted.
+    /// Whether a subject is permitted. Its wildcards are taken literally.
     ///
     /// A wildcard that [addresses consumers](api::addresses_consumers) is permitted if any of its
     /// subjects is allowed. The rule is then applied to each message.
     #[must_use]
     pub fn permits(&self, filter: &[u8]) -> bool {
-        let matches = |rule: &String| subject::matches(rule.as_bytes(), filter);
+        self.judge(filter, subject::matches)
+    }
+
+    /// Like [`permits`](Self::permits), for the subscription of a peer. An entry decides only if it
+    /// covers the whole filter: if `a.*` allowed `a.>`, the peer would get `a.b.c`.
+    #[must_use]
+    pub fn permits_subscription(&self, filter: &[u8]) -> bool {
+        self.judge(filter, subject::covers)
+    }
+
+    fn judge(&self, filter: &[u8], applies: fn(&[u8], &[u8]) -> bool) -> bool {
+        let matches = |rule: &String| applies(rule.as_bytes(), filter);
         let allows = |rule: &String| {
             matches(rule)
                 || (api::addresses_consumers(filter) && subject::overlap(rule.as_bytes(), filter))
@@ -354,5 +365,7 @@ mod tests {
         check(rule(Some(&["$JS.ACK.S.C.>"]), &[]), "$JS.ACK.S.>", true);
         check(rule(Some(&["$JS.ACK.S.C.>"]), &[]), "$JS.ACK.S.D.1", false);
         check(rule(Some(&["$JS.ACK.S.C.>"]), &[]), "$JS.ACK.T.>", false);
+        assert!(!rule(Some(&["a.*"]), &[]).permits_subscription(b"a.>"));
+        assert!(rule(None, &["a.*"]).permits_subscription(b"a.>"));
     }
 }

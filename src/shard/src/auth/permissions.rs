@@ -31,9 +31,9 @@ impl Authorizer<'_> {
         if guard.subscribe(filter, queue) {
             return true;
         }
-        // `Permissions::may_subscribe` applies the laxer rules of nats-server. If those allow the
-        // subscription, only `strict_permissions` has denied it, so tell the operator why.
-        if guard.permissions().may_subscribe(filter, queue) {
+        // Before 2.15.4, nats-server took the filter literally, so that `a.*` allowed `a.>`. Tell an
+        // operator who has relied on that why the subscription fails.
+        if guard.permissions().may_receive(filter, queue) {
             self.recorder().log_rule(slot, filter, Rule::WideSubscription);
         }
         false

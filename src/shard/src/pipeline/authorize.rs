@@ -211,7 +211,7 @@ impl Authorizer<'_> {
             StreamAccess::authorize(&subject, message.headers(), |access| match access {
                 StreamAccess::Write(filter) => permissions.may_publish_to_all(&filter),
                 StreamAccess::Read(source) => {
-                    permissions.may_subscribe(source, None)
+                    permissions.may_receive(source, None)
                         || (permissions.may_publish(source) && !permissions.withholds(source, None))
                 }
             });
@@ -469,7 +469,7 @@ impl Authorizer<'_> {
             || permissions.rules().responses.is_some();
         is_unassisted
             && (permissions.denies_publish(reply)
-                || !(permissions.may_publish(reply) || permissions.may_subscribe(reply, None)))
+                || !(permissions.may_publish(reply) || permissions.may_receive(reply, None)))
     }
 
     /// Whether a leaf node's `$JS.ACK...@subject` reply would show subscribers a subject in its

@@ -33,6 +33,9 @@ impl RouteDriver<'_> {
             Received::OutOfBounds(account) => {
                 return self.cx.log_withheld(account, interest.subject, Rule::InterestBounds);
             }
+            Received::TooWide(account) => {
+                return self.cx.log_withheld(account, interest.subject, Rule::WideSubscription);
+            }
             Received::Invalid => {
                 return self
                     .conns

@@ -80,7 +80,7 @@ impl RouteDriver<'_> {
     fn remove_denied_interest(&mut self, slot: ConnSlot) {
         let options = Arc::clone(&self.cx.options);
         let rule = &options.routes.export;
-        self.remove_interest(slot, |key| !rule.permits(key.subject));
+        self.remove_interest(slot, |key| !rule.permits_subscription(key.subject));
     }
 
     /// Removes the remote interest of an account that moves to a dedicated route.
