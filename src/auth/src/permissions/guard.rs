@@ -142,11 +142,14 @@ impl Guard {
     pub fn may_forward(&self, subject: &[u8], reply: Option<&[u8]>, queue: Option<&[u8]>) -> bool {
         let permissions = &*self.permissions;
         let subject = namespace::strip_gateway_prefix(subject);
+        if !permissions.may_receive(subject, queue) {
+            return false;
+        }
         match self.enforcement {
-            Enforcement::Compatible => permissions.may_subscribe_as_leaf(subject, queue),
+            Enforcement::Compatible => true,
+            // The peer's JetStream reads the wildcards of a request as a filter.
             Enforcement::Strict => {
-                permissions.may_receive(subject, queue)
-                    && permissions.may_subscribe(subject, queue)
+                permissions.may_subscribe(subject, queue)
                     && namespace::mqtt_topic(subject)
                         .is_none_or(|topic| permissions.may_receive(topic, queue))
                     && !permissions.withholds_mqtt_state(subject, reply)

@@ -143,11 +143,9 @@ impl Permissions {
     #[must_use]
     pub fn may_publish_to_some(&self, filter: &[u8]) -> bool {
         let Lists { allow, deny } = &self.rules.publish;
-        // The allow list does not restrict responses, which may go to any subject. And unless
-        // enforcement is strict, a leaf node needs no allow entry for `$MQTT.`, as in nats-server.
+        // The allow list does not restrict responses, which may go to any subject.
         let is_allowed = allow.is_empty()
             || self.rules.responses.is_some()
-            || namespace::has_mqtt_prefix(filter)
             || allow.iter().any(|entry| subject::overlap(entry.as_bytes(), filter));
         is_allowed && !deny.iter().any(|entry| subject::covers(entry.as_bytes(), filter))
     }
@@ -168,14 +166,13 @@ impl Permissions {
             && !self.withholds(subject, queue)
     }
 
-    /// Whether a leaf node may subscribe. As in nats-server, `$MQTT.` needs no allow entry.
+    /// Whether one of the allow lists has no entry for any subject below `$MQTT`.
     #[must_use]
-    pub fn may_subscribe_as_leaf(&self, filter: &[u8], queue: Option<&[u8]>) -> bool {
-        if namespace::has_mqtt_prefix(filter) {
-            !self.withholds(filter, queue)
-        } else {
-            self.may_receive(filter, queue)
-        }
+    pub fn omits_mqtt(&self) -> bool {
+        let is_mqtt = |entry: &String| subject::overlap(entry.as_bytes(), b"$MQTT.>");
+        [&self.rules.publish.allow, &self.rules.subscribe.allow]
+            .iter()
+            .any(|allow| !allow.is_empty() && !allow.iter().any(is_mqtt))
     }
 
     /// Whether the deny list forbids delivery to a subscription in `queue`. A plain deny entry

@@ -51,6 +51,8 @@ pub enum Rule {
     InterestBounds,
     /// A filter ends in `>`, where the allow entry of a user or of a route's `export` ends in `*`.
     WideSubscription,
+    /// The permissions of a leaf node connection do not let the subjects of MQTT's streams cross.
+    LeafMqtt,
     /// Login: the peer has no certificate that the listener of its protocol trusts.
     Certificate,
     /// Login: an MQTT client or leaf node lacks the credentials of the WebSocket listener.
@@ -164,6 +166,11 @@ impl Rule {
             Self::WideSubscription => {
                 "a subscription needs an allow entry that covers its whole filter, and * does not \
                  cover >: end the entry with >, or the filter with *"
+            }
+            Self::LeafMqtt => {
+                "a leaf node's permissions also apply below $MQTT: if sessions or QoS and \
+                 retained messages are to cross, allow its user $MQTT.> or $MQTT.*.<topic> in \
+                 both directions"
             }
             Self::Certificate => {
                 "the listener's verify, ca_file and pinned_certs also apply by WebSocket and with \

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 
-use ringmesh_auth::permissions::Permissions;
+use ringmesh_auth::permissions::{Permissions, namespace};
 use ringmesh_base::ids::{AccountId, ConnId, ConnSlot};
 use ringmesh_base::subject::{self, FilterBuf};
 use ringmesh_proto::route::Interest;
@@ -315,14 +315,16 @@ fn refusal(
     // applied to each message on delivery.
     if session.kind == ConnectionKind::OutboundLeaf
         || subject::has_wildcard(subject)
-        || permissions.may_subscribe_as_leaf(subject, fence::for_permissions(queue))
+        || permissions.may_subscribe(subject, fence::for_permissions(queue))
     {
         return None;
     }
     // A leaf node may not understand a permission that names a queue group, and so may pass on a
     // subscription that the permission forbids. Ignore that subscription: closing the connection
     // would cut off all the leaf node's other clients.
-    let is_excused = has_queue_rule(&permissions.rules().subscribe, subject);
+    // The same holds below `$MQTT`, where a nats-server before 2.15.2 ignores the allow list.
+    let is_excused = has_queue_rule(&permissions.rules().subscribe, subject)
+        || namespace::has_mqtt_prefix(subject);
     Some(if is_excused { InterestVerdict::Ignore } else { InterestVerdict::Denied })
 }
 

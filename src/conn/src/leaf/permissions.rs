@@ -112,7 +112,7 @@ pub(super) fn may_publish_to(
     let is_granted = |granted: &Permissions| {
         let queue = fence::for_permissions(key.queue.map(Name::as_bytes));
         // A wildcard such as `>` may not be granted as a whole, and still match granted subjects.
-        subject::has_wildcard(key.subject) || granted.may_subscribe_as_leaf(key.subject, queue)
+        subject::has_wildcard(key.subject) || granted.may_subscribe(key.subject, queue)
     };
     // JetStream's replication traffic may cross even if other JetStream subjects stay local.
     // `permissions` ignores queue groups, so if the peer is a hub that has granted us an entry such

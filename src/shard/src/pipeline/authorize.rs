@@ -87,10 +87,10 @@ impl Authorizer<'_> {
             // The subject is permitted as written, so a check beyond the plain lists has refused
             // it, for example on another spelling.
             Err(Denial::Rule(violation, Rule::Alias))
-        } else if self.cx.is_strict() && namespace::has_mqtt_prefix(checked) {
-            // With nats-server, a leaf node needs no allow entry for these subjects, so it cannot
+        } else if sender.policy.trust != Trust::Client && namespace::has_mqtt_prefix(checked) {
+            // A nats-server before 2.15.2 sends these subjects without an allow entry, so it cannot
             // foresee this refusal. Report a broken rule, which does not disconnect it.
-            Err(Denial::Rule(violation, Rule::MqttStorage))
+            Err(Denial::Rule(violation, Rule::LeafMqtt))
         } else if sender.policy.trust == Trust::Hub {
             Err(Denial::Rule(violation, Rule::HubPermission))
         } else {
@@ -384,17 +384,14 @@ impl Authorizer<'_> {
         let Some(permissions) = self.permissions_of(sender) else { return true };
         let is_strict = self.cx.is_strict();
         let is_client = sender.policy.trust == Trust::Client;
-        if !is_strict && !is_client && namespace::has_mqtt_prefix(subject) {
-            // As in nats-server, another server needs no allow entry to use MQTT's streams.
-            return !permissions.denies_publish(subject);
-        }
         // `$MQTT.msgs.a.b` and `$MQTT.rmsgs.a.b` store a message for the subscribers of `a.b`, so
-        // the permissions for `a.b` apply too.
+        // the permissions for `a.b` apply too. By default that excludes a leaf node, which may keep
+        // the messages of its local topics in the streams of its hub.
         let is_topic_denied = |topic: &[u8]| {
             if is_strict {
                 !permissions.may_publish(topic)
             } else {
-                permissions.denies_publish(topic)
+                is_client && permissions.denies_publish(topic)
             }
         };
         if namespace::mqtt_topic(subject).is_some_and(is_topic_denied) {

@@ -7,7 +7,7 @@
 //! We also advertise *implicit* interest in the subjects of mappings and service imports. They have
 //! no subscription, but their messages must come here to be mapped or imported.
 
-use ringmesh_auth::permissions::Rule;
+use ringmesh_auth::permissions::{Rule, namespace};
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::{AccountId, ConnId, ConnSlot, SubscriptionId};
 use ringmesh_base::slot_index::IntoSlots;
@@ -44,6 +44,19 @@ impl LeafDriver<'_> {
         }
         self.peers.leafs.advertiser.add(account, self.conns.links.token(slot));
         self.telemetry.accounts.of(account).leafs += 1;
+        if self.cx.options.mqtt.is_some() {
+            self.explain_mqtt_permissions(slot, b"$MQTT.>");
+        }
+    }
+
+    /// Logs the remedy if the allow lists of a connection keep MQTT's streams apart. Neither side
+    /// then learns of the other's interest, so no message is ever refused that the log could name.
+    fn explain_mqtt_permissions(&mut self, slot: ConnSlot, filter: &[u8]) {
+        let session = self.conns.sessions.known(slot);
+        let permissions = session.and_then(|session| session.permissions.as_ref());
+        if permissions.is_some_and(|permissions| permissions.omits_mqtt()) {
+            self.recorder().log_rule(slot, filter, Rule::LeafMqtt);
+        }
     }
 
     /// Handles `LS+` or `LS-`.
@@ -52,6 +65,9 @@ impl LeafDriver<'_> {
         slot: ConnSlot,
         interest: &Interest<'_>,
     ) -> Result<(), Disconnect> {
+        if interest.add && namespace::has_mqtt_prefix(interest.subject) {
+            self.explain_mqtt_permissions(slot, interest.subject);
+        }
         let Some(session) = self.conns.sessions.known_mut(slot) else { return Ok(()) };
         session.publisher.active_at = self.cx.now;
         match leaf::judge_interest(interest, session, self.cx.options.limits.max_subscriptions) {
