@@ -35,8 +35,7 @@ use super::extension;
 use super::loop_detection::{LOOP_RECONNECT_DELAY, reject_loop};
 use super::options::Hub;
 use super::permissions::{
-    are_valid, denied_imports, granted_subscriptions, hub_permissions, link_rules,
-    set_jetstream_scope,
+    are_valid, granted_subscriptions, hub_permissions, link_rules, set_jetstream_scope,
 };
 use super::registry::lock;
 use super::view::View;
@@ -472,7 +471,6 @@ impl Outbound {
             supports_trace_only: info.proto >= MESSAGE_TRACES,
             is_hub: !acts_as_hub,
             hub_cluster: Name::parse(info.cluster.as_bytes()).ok().map(Into::into),
-            denied_imports: denied_imports(&info, hub, leaf),
             max_payload: Some(info.max_payload).filter(|max| *max > 0),
             ..link_rules(leaf, view)
         });

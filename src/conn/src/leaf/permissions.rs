@@ -20,7 +20,7 @@ use ringmesh_base::ids::AccountId;
 use ringmesh_base::subject::{self, Filter, Name};
 use ringmesh_proto::leaf_handshake::LeafInfo;
 use ringmesh_proto::route_info::SubjectRules;
-use ringmesh_routing::outbound::{DeniedImports, LeafLink};
+use ringmesh_routing::outbound::LeafLink;
 use ringmesh_routing::router::{
     InterestKey, SESSIONS, fence, is_jetstream_subject, is_mqtt_session_subject, jetstream_subjects,
 };
@@ -138,29 +138,15 @@ pub(super) fn hub_permissions(info: &LeafInfo, hub: &Hub) -> Option<Arc<Permissi
     (rules != Rules::default()).then(|| Arc::new(Permissions::new(rules)))
 }
 
-/// What the hub or the remote's `deny_imports` forbid this server to receive.
-pub(super) fn denied_imports(info: &LeafInfo, hub: &Hub, leaf: &Leaf) -> Option<DeniedImports> {
-    let entries = [&*info.import.deny, &*hub.connect.deny_pub].concat();
-    let implicit = (!leaf.shares_jetstream_api).then(|| jetstream_subjects(hub.account));
-    DeniedImports::new(entries, implicit.into_iter().flatten())
-}
-
 /// The subscription `$JS.API.>`, if a newly accepted leaf node is to be sent it.
 ///
 /// A nats-server hub that leads to a JetStream sends it in every account but the system account.
-/// Deployments depend on both of its effects:
-///
-/// - A leaf node with an empty `default_js_domain` sends its API requests to the hub. Any other
-///   leaf node withholds them. Only a Ringmesh leaf node tells us which kind it is.
-/// - It switches on the leaf node's [`DeniedImports`] filter. A leaf node with a subscribe deny
-///   list also stops *sending* the denied subjects, but only after it has seen such a wildcard.
+/// A leaf node with an empty `default_js_domain` then sends its API requests to the hub. Any other
+/// leaf node withholds them. Only a Ringmesh leaf node tells us which kind it is.
 pub fn api_offer(session: &Session, options: &EngineOptions) -> Option<&'static Filter> {
     let leaf = session.state.leaf()?;
-    let granted = session.permissions.as_ref().map(|permissions| permissions.rules());
-    let has_deny_list = !leaf.connect.deny_pub.is_empty()
-        || granted.is_some_and(|rules| !rules.subscribe.deny.is_empty());
     let is_nats_server = !leaf.connect.ringmesh_queues_only;
-    let has_effect = has_deny_list || is_nats_server || leaf.connect.ringmesh_uses_api;
+    let has_effect = is_nats_server || leaf.connect.ringmesh_uses_api;
     let account = options.accounts.get(session.account);
     let is_relayed = account.jetstream && (options.routes.enabled || options.has_gateways());
     (has_effect && may_offer_api(session) && (options.jetstream.is_some() || is_relayed))

@@ -170,8 +170,6 @@ pub struct LeafLink {
     pub hub_cluster: Option<SharedName>,
     /// Subject filters that must not be sent to the remote.
     pub denied: Vec<String>,
-    /// What this server may not receive from a remote that it has dialled, if anything.
-    pub denied_imports: Option<super::DeniedImports>,
     /// The remote's `max_payload`, if it advertised one.
     pub max_payload: Option<u32>,
     /// The prefix of the replication subjects, which cross despite `denied` and `max_payload`. Set

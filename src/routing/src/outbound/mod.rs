@@ -8,7 +8,6 @@
 
 mod account_queues;
 mod backlog;
-mod denied_imports;
 mod kind;
 mod lag;
 mod link;
@@ -21,7 +20,6 @@ mod zero_copy;
 
 pub use account_queues::AccountQueues;
 pub use backlog::{Destination, Frame, heaviest_subjects};
-pub use denied_imports::DeniedImports;
 pub use kind::{HubPing, LeafLink, LinkKind, RouteLink};
 pub use lag::Lag;
 pub use link::{

@@ -337,11 +337,6 @@ pub(super) fn may_go_to_leaf(
     let subject = message.subject;
     // For permissions, a subscription in a fence group counts as a plain subscription.
     let queue = fence::for_permissions(queue);
-    // As in nats-server, the subjects that we may not receive from a hub can also be withheld from
-    // that hub. `DeniedImports` says when.
-    if leaf.denied_imports.as_ref().is_some_and(|denied| denied.withholds(subject, queue)) {
-        return false;
-    }
     let is_allowed = link.guard.as_ref().is_none_or(|guard| {
         guard.may_forward(subject, message.reply.map(Subject::as_bytes), queue)
     });

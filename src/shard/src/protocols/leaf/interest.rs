@@ -15,7 +15,7 @@ use ringmesh_conn::Disconnect;
 use ringmesh_conn::leaf::{self, InterestChange, InterestVerdict, Recipient};
 use ringmesh_proto::encode::Violation;
 use ringmesh_proto::route::{Interest, encode_leaf_interest, interest_len_max};
-use ringmesh_routing::outbound::{DeniedImports, LinkTable};
+use ringmesh_routing::outbound::LinkTable;
 use ringmesh_routing::router::{InterestKey, Sum};
 
 use super::InterestSource;
@@ -97,15 +97,6 @@ impl LeafDriver<'_> {
     fn set_interest(&mut self, slot: ConnSlot, key: InterestKey<'_>, weight: u32) {
         let leaf = self.conns.sessions.known(slot).and_then(|session| session.state.leaf());
         let Some(cluster) = leaf.map(|leaf| leaf.cluster) else { return };
-        if weight > 0
-            && let Some(denied) = denied_imports(&mut self.conns.links, slot)
-        {
-            // As in nats-server, a leaf node's deny list begins to filter the messages that go to
-            // its hub only at the first wildcard or queue subscription that overlaps the list. A
-            // fence group, the queue group in which a stream's leader subscribes, does not count as
-            // a queue subscription: a nats-server would see a plain subscription in its place.
-            denied.on_subscription(key.subject, key.queue.is_some() && !key.is_fence());
-        }
         let before = self.subscriptions().set_leaf_interest(slot, key, weight);
         self.subscriptions().detect_resolver(slot, key, before, weight);
         // The subject may have been the inbox of a pull request to another account's consumer.
@@ -194,10 +185,6 @@ pub(crate) fn send_interest(
     );
 }
 
-fn denied_imports(links: &mut LinkTable, slot: ConnSlot) -> Option<&mut DeniedImports> {
-    links.at_mut(slot)?.kind.leaf_mut()?.denied_imports.as_mut()
-}
-
 /// Queues `LS+`, or `LS-` for weight 0.
 fn write_interest(
     links: &mut LinkTable,
@@ -206,13 +193,6 @@ fn write_interest(
     key: InterestKey<'_>,
     weight: u32,
 ) {
-    if weight > 0
-        && let Some(denied) = denied_imports(links, slot)
-    {
-        // Our own subscriptions can turn on the deny list too (see `set_interest`). In this
-        // direction, nats-server considers only wildcards and not queue groups, hence `false`.
-        denied.on_subscription(key.subject, false);
-    }
     let Some((link, pool)) = links.known_writer(slot) else { return };
     let capacity = interest_len_max(None, None, key.subject, key.queue);
     let encode = |out: &mut Vec<u8>| encode_leaf_interest(out, key.subject, key.queue, weight);
