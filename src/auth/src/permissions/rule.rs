@@ -53,6 +53,8 @@ pub enum Rule {
     WideSubscription,
     /// The permissions of a leaf node connection do not let the subjects of MQTT's streams cross.
     LeafMqtt,
+    /// A message from a leaf node or hub has a subscriber behind an isolated connection.
+    IsolatedLeaf,
     /// Login: the peer has no certificate that the listener of its protocol trusts.
     Certificate,
     /// Login: an MQTT client or leaf node lacks the credentials of the WebSocket listener.
@@ -171,6 +173,11 @@ impl Rule {
                 "a leaf node's permissions also apply below $MQTT: if sessions or QoS and \
                  retained messages are to cross, allow its user $MQTT.> or $MQTT.*.<topic> in \
                  both directions"
+            }
+            Self::IsolatedLeaf => {
+                "an isolated leaf node connection gets no messages from other leaf nodes or hubs: \
+                 if it needs them, remove isolate_leafnode_interest and request_isolation, or \
+                 import a service"
             }
             Self::Certificate => {
                 "the listener's verify, ca_file and pinned_certs also apply by WebSocket and with \

@@ -51,7 +51,7 @@ pub struct LeafnodeOptions {
     pub users: Vec<LeafnodeUser>,
     /// `authorization.account`: the account to bind to when no authentication is required.
     pub account: Option<String>,
-    /// `isolate_leafnode_interest`: do not propagate interest between leaf nodes.
+    /// `isolate_leafnode_interest`: pass neither interest nor messages between leaf nodes.
     pub are_isolated: bool,
     /// `authorization.timeout`: the time to log in.
     pub auth_timeout: Option<Duration>,

@@ -51,6 +51,7 @@ pub(super) fn link_rules(leaf: &Leaf, view: &View<'_>) -> LeafLink {
     LeafLink {
         is_hub: leaf.connect.is_hub,
         hub_cluster: Name::parse(leaf.connect.cluster.as_bytes()).ok().map(Into::into),
+        is_isolated: leaf.connect.isolate,
         denied: denied_subjects(leaf, view),
         supports_fences: leaf.connect.ringmesh_fences,
         supports_queues_only: leaf.connect.ringmesh_queues_only,

@@ -168,6 +168,8 @@ pub struct LeafLink {
     pub is_hub: bool,
     /// The cluster name that a hub has advertised, if any.
     pub hub_cluster: Option<SharedName>,
+    /// Whether the remote gets no messages that came from other leaf nodes or hubs.
+    pub is_isolated: bool,
     /// Subject filters that must not be sent to the remote.
     pub denied: Vec<String>,
     /// The remote's `max_payload`, if it advertised one.

@@ -297,7 +297,7 @@ pub(super) fn is_between_hubs(links: &LinkTable, owner: Owner, message: &Message
 }
 
 /// Whether a leaf node may receive a message. It must not return to its origin cluster, and
-/// permissions and deny lists apply.
+/// isolation, permissions and deny lists apply.
 pub(super) fn may_go_to_leaf(
     links: &LinkTable,
     slot: ConnSlot,
@@ -327,6 +327,15 @@ pub(super) fn may_go_to_leaf(
         .is_some_and(|prefix| message.subject.starts_with(prefix.as_bytes()))
     {
         return true;
+    }
+    // Withholding interest does not keep leaf nodes apart: one subscriber on this server draws their
+    // messages here, where they match the subscriptions of all the others.
+    if leaf.is_isolated && message.origin.provenance().is_from_leaf_connection() {
+        // In the system account, these are the servers' own messages, which no user misses.
+        if message.account != AccountId::SYSTEM {
+            links.withheld_by.set(Some(Rule::IsolatedLeaf));
+        }
+        return false;
     }
     // The limit excludes the CRLF.
     let size = message.body.len().saturating_sub(CRLF.len());

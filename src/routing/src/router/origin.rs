@@ -69,6 +69,12 @@ impl<'a> Provenance<'a> {
         }
     }
 
+    /// Whether the message entered this cluster over a leaf node connection. A request that a
+    /// service import has republished does not count, and gateways do not carry this fact.
+    pub(super) const fn is_from_leaf_connection(self) -> bool {
+        self.leaf_cluster().is_some() || matches!(self, Self::Hub)
+    }
+
     /// Whether the message came over a kind of connection that can carry several accounts.
     #[must_use]
     pub const fn is_multiplexed(self) -> bool {

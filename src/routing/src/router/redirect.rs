@@ -15,7 +15,7 @@ use super::forward::{Audience, Plain, Scope};
 use super::queue_group::health;
 use super::{Delivery, Message, RemoteTarget, Router};
 use crate::outbound::LinkTable;
-use crate::sublist::{Eligible, Member, Owner};
+use crate::sublist::{Eligible, Importer, Member, Owner};
 
 /// The disadvantages of redirecting a message to a target. The derived order compares the fields
 /// from the top, so the gravest drawback comes first. The smallest value is preferred.
@@ -29,6 +29,9 @@ struct Drawbacks {
     repeats: bool,
     /// The target is in another cluster.
     is_gateway: bool,
+    /// The message is from a leaf node, and the target stands for the leaf nodes of another server.
+    /// If they are isolated, that server drops the message, whereas a shard would pass it on.
+    may_be_isolated: bool,
 }
 
 impl Router {
@@ -64,6 +67,21 @@ impl Router {
             return None;
         }
         let owner = |member: Member| Some(self.subscriptions.get(member.id.index())?.owner);
+        // The same holds for members on this server's leaf nodes, which isolation or permissions
+        // can bar. A leaf node of another shard may still take the message, but no other server.
+        let is_own_leaf = |owner| match owner {
+            Owner::Leaf(slot) => {
+                let leaf = links.at(slot).and_then(|link| link.kind.leaf());
+                links.is_open(slot)
+                    && leaf.is_some_and(|leaf| !scope.excluded.contains(leaf.cluster))
+            }
+            Owner::Import(Importer::Leaf(slot, _)) => links.is_open(slot),
+            Owner::ShardLeafs(_, cluster) => !scope.excluded.contains(cluster),
+            _ => false,
+        };
+        let stays_here = message.origin.was_redirected_remotely()
+            && !message.origin.may_detour()
+            && groups.others(queue).filter_map(owner).any(is_own_leaf);
         // `matches.plain` are the subscriptions outside queue groups. Only a Ringmesh server can be
         // told to skip them.
         let repeats = |slot: ConnSlot| {
@@ -74,7 +92,7 @@ impl Router {
                     .any(|plain| owner(*plain).and_then(Owner::link) == Some(slot))
         };
         let assess = |member| {
-            let owner = owner(member)?;
+            let owner = owner(member).filter(|owner| !(stays_here && owner.is_routed()))?;
             let target = scope.target(links, owner, message, Some(group))?;
             let drawbacks = Drawbacks {
                 health: owner
@@ -82,6 +100,9 @@ impl Router {
                     .map_or(LinkHealth::Connected, |slot| health(links, slot, group)),
                 repeats: owner.link().is_some_and(repeats),
                 is_gateway: matches!(owner, Owner::Gateway(_) | Owner::ShardGateway(..)),
+                may_be_isolated: owner.is_routed()
+                    && owner.is_leaf()
+                    && message.origin.provenance().is_from_leaf_connection(),
             };
             is_candidate(target).then_some((drawbacks, target))
         };
