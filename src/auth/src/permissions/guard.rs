@@ -16,10 +16,12 @@
 
 use std::sync::Arc;
 
+use ringmesh_base::ids::AccountId;
 use ringmesh_base::pool::Holding;
 use ringmesh_base::subject;
 use ringmesh_ring::Time;
 
+use super::namespace::Namespace;
 use super::replies::Replies;
 use super::{Enforcement, Permissions, namespace};
 
@@ -161,7 +163,11 @@ impl Guard {
     /// [recorded](Self::note_request).
     #[must_use]
     pub fn tracks_reply(&self, reply: &[u8]) -> bool {
-        self.replies.is_some() && !self.permissions.may_publish(reply)
+        // An older nats-server in the cluster lets its clients name an API request as the reply
+        // subject. The API has the same subjects in every account.
+        self.replies.is_some()
+            && !self.permissions.may_publish(reply)
+            && !matches!(Namespace::of(AccountId::GLOBAL, reply), Namespace::JetStreamApi(_))
     }
 
     /// Records a request that the connection has sent to itself. That permits a response only if

@@ -76,6 +76,13 @@ impl<'a> Namespace<'a> {
         }
     }
 
+    /// Whether a message makes JetStream or the server itself act, as opposed to being stored or
+    /// delivered.
+    #[must_use]
+    pub const fn is_api(self) -> bool {
+        !matches!(self, Self::Application) && !self.is_mqtt()
+    }
+
     /// Whether the subject is internal to the MQTT implementation.
     #[must_use]
     pub const fn is_mqtt(self) -> bool {
@@ -126,6 +133,12 @@ pub fn bucket_filter(subject: &[u8]) -> Option<Vec<u8>> {
     let rest = subject.strip_prefix(b"$KV.").or_else(|| subject.strip_prefix(b"$O."))?;
     let (_, key) = split_token(rest)?;
     Some([&subject[..subject.len() - key.len()], b">"].concat())
+}
+
+/// Whether a reply subject is one that JetStream sets, such as the subject for an acknowledgement.
+#[must_use]
+pub fn is_jetstream_reply(reply: &[u8]) -> bool {
+    strip_gateway_prefix(reply).starts_with(b"$JS.")
 }
 
 /// Whether a subject or filter lies below `$MQTT.`.

@@ -55,6 +55,8 @@ pub enum Rule {
     LeafMqtt,
     /// A message from a leaf node or hub has a subscriber behind an isolated connection.
     IsolatedLeaf,
+    /// A mapping or service import leads what may be a response or delivery to an API.
+    AliasedResponse,
     /// Login: the peer has no certificate that the listener of its protocol trusts.
     Certificate,
     /// Login: an MQTT client or leaf node lacks the credentials of the WebSocket listener.
@@ -178,6 +180,11 @@ impl Rule {
                 "an isolated leaf node connection gets no messages from other leaf nodes or hubs: \
                  if it needs them, remove isolate_leafnode_interest and request_isolation, or \
                  import a service"
+            }
+            Self::AliasedResponse => {
+                "a mapping or import does not lead a response to the JetStream or system API: \
+                 across a leaf node connection, send a request with an inbox, and with \
+                 allow_responses, allow the subject"
             }
             Self::Certificate => {
                 "the listener's verify, ca_file and pinned_certs also apply by WebSocket and with \

@@ -13,6 +13,10 @@
 //!   stream could send a request with the reply subject `$JS.API.STREAM.DELETE.A`, and have the
 //!   responder do it. So a reply subject must never lead to an API.
 //!
+//! The requester's server cannot always enforce that. If a hub imports `$JS.API.>` as `far.>`, its
+//! leaf nodes take `far.STREAM.PURGE.A` for an inbox. So the server that has such an *alias*, a
+//! mapping or service import that leads to an API, keeps out whatever may be a response.
+//!
 //! A subject's `Namespace` says whether it is an ordinary application subject or belongs to one of
 //! the server's APIs. A sender's `Trust` says whether it is a client, a leaf node, a hub, or a peer
 //! (a route or gateway).
@@ -24,7 +28,7 @@ use ringmesh_auth::account::mapping;
 use ringmesh_auth::permissions::namespace::{self, Namespace};
 use ringmesh_auth::permissions::stream_access::StreamAccess;
 use ringmesh_auth::permissions::{Enforcement, Permissions, Rule};
-use ringmesh_base::ids::AccountId;
+use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::jetstream::AckFormat;
 use ringmesh_base::subject::{self, Subject};
 use ringmesh_conn::leaf::{is_local_only, is_offered_request};
@@ -153,6 +157,10 @@ impl Authorizer<'_> {
             return Err(Denial::Reserved(Violation::Reply(reply)));
         }
         let broken_rule = match Namespace::of(sender.account, reply) {
+            // Advisories and the deliveries to mirrors have such subjects.
+            Namespace::Application if !is_server && namespace::is_jetstream_reply(reply) => {
+                Some(Rule::ApiReply)
+            }
             Namespace::Application => {
                 // `maps` and `imports` say that the account has mappings or service imports, and
                 // `is_restricted` that the user has permissions.
@@ -190,6 +198,42 @@ impl Authorizer<'_> {
             | Namespace::MqttInbox => Some(Rule::ApiReply),
         };
         broken_rule.map_or(Ok(()), |rule| Err(Denial::Rule(Violation::Reply(reply), rule)))
+    }
+
+    /// Authorizes a mapping of the subject `named` to the subject of `message`.
+    #[inline(never)]
+    pub(super) fn authorize_mapping<'a>(
+        &self,
+        sender: Sender,
+        named: &Subject,
+        message: &Message<'a>,
+    ) -> Result<(), Denial<'a>> {
+        // A client's permissions apply to the mapped subject, so `allow_responses` opens no mapping.
+        if sender.policy.trust != Trust::Client
+            && Namespace::of(sender.account, message.subject).is_api()
+            && !self.may_use_api_alias(sender.slot, &Message { subject: named, ..*message })
+        {
+            return Err(Denial::Rule(Violation::Publish(message.subject), Rule::AliasedResponse));
+        }
+        Ok(())
+    }
+
+    /// Whether a mapping or service import may lead a message to an API. It must not if someone
+    /// other than the sender may have chosen the subject, as a reply or deliver subject.
+    pub(crate) fn may_use_api_alias(&self, slot: ConnSlot, message: &Message<'_>) -> bool {
+        // Every server recognizes such a subject, and refuses it as a reply subject.
+        if Namespace::of(message.account, message.subject).is_api() {
+            return true;
+        }
+        // Only a route has no session, and its server has applied the aliases.
+        let Some(session) = self.conns.sessions.get(slot) else { return true };
+        if session.kind.is_leaf() {
+            // Responses and deliveries have no reply subject, or have JetStream's.
+            return message.reply.is_some_and(|reply| !namespace::is_jetstream_reply(reply));
+        }
+        session.permissions.as_ref().is_none_or(|permissions| {
+            permissions.rules().responses.is_none() || permissions.may_publish(message.subject)
+        })
     }
 
     /// Authorizes the headers that make a stream write, read or purge other subjects.

@@ -203,6 +203,11 @@ impl Pipeline<'_> {
             verdict =
                 self.authorizer().authorize_subject(sender, original_subject, message.subject);
         }
+        if mapped.is_some() {
+            verdict = verdict.and_then(|()| {
+                self.authorizer().authorize_mapping(sender, original_subject, message)
+            });
+        }
         if let Some(reply) = message.reply {
             verdict =
                 verdict.and_then(|()| self.authorizer().authorize_reply(stages, message, reply));

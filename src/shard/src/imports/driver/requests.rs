@@ -259,6 +259,12 @@ impl Pipeline<'_> {
                 let mapped = self.cx.map_in(exporter, crossing.subject());
                 let wanted = mapped.unwrap_or_else(|| crossing.subject().into());
                 if let Some(slot) = slot {
+                    if Namespace::of(exporter, &wanted).is_api()
+                        && !self.authorizer().may_use_api_alias(slot, message)
+                    {
+                        self.recorder().log_rule(slot, message.subject, Rule::AliasedResponse);
+                        continue;
+                    }
                     self.conns.note_pull(slot, &wanted, message);
                 } else if Namespace::of(exporter, &wanted) != Namespace::Application {
                     // A tenant chooses where its stream republishes to, and no user's permissions
