@@ -110,6 +110,24 @@ impl<'a> RequestInfo<'a> {
     }
 }
 
+/// The header length and body of a message whose `Nats-Request-Info` names `account`, and keeps its
+/// other fields.
+pub(crate) fn with_account(message: &Message<'_>, account: &str) -> (u32, Vec<u8>) {
+    let sent = headers::value(message.headers(), headers::REQUEST_INFO.as_bytes());
+    let mut info: serde_json::Map<_, _> =
+        sent.and_then(|sent| serde_json::from_slice(sent).ok()).unwrap_or_default();
+    // A service in Go would also read `ACC` as the account.
+    info.retain(|key, _| !key.eq_ignore_ascii_case("acc"));
+    info.insert("acc".into(), account.into());
+    let info = serde_json::Value::Object(info).to_string();
+    headers::with(
+        message.body,
+        message.header_len.unwrap_or(0),
+        headers::REQUEST_INFO,
+        info.as_bytes(),
+    )
+}
+
 /// The header value for [`Disclosure::Account`].
 #[derive(serde::Serialize)]
 struct AccountInfo<'a> {

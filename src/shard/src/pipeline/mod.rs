@@ -37,7 +37,7 @@ mod stages;
 use ringmesh_auth::account::crossing::Disclosure;
 use ringmesh_auth::permissions::namespace::may_have_prefix;
 use ringmesh_base::close::ErrorText;
-use ringmesh_base::ids::{ConnSlot, ShardSet};
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet};
 use ringmesh_base::subject;
 use ringmesh_conn::{Ingested, Policy, Sender, Trust};
 use ringmesh_proto::encode::{CRLF, Violation};
@@ -48,7 +48,7 @@ use ringmesh_routing::router::{Delivery, Message, Origin};
 use self::authorize::Denial;
 pub(crate) use self::stages::Stages;
 use super::imports::latency::is_tracked;
-use super::imports::request_info::RequestInfo;
+use super::imports::request_info::{RequestInfo, with_account};
 use crate::drivers::Pipeline;
 use message_trace::{TraceDecision, TraceRequest};
 
@@ -139,7 +139,8 @@ impl Pipeline<'_> {
     ///
     /// Services trust that header to identify the requester, so a client's header is removed. A
     /// leaf node's header names an account on the leaf node, and is replaced with the identity that
-    /// the leaf node has on this server.
+    /// the leaf node has on this server. A hub may describe the requester, but speaks only for the
+    /// account of its connection, unless that is the system account.
     fn replace_request_info(
         &self,
         sender: Sender,
@@ -157,6 +158,9 @@ impl Pipeline<'_> {
                 let info =
                     RequestInfo::new(&self.conns.sessions, &self.cx.options, self.cx.clocks());
                 Some(info.identify(Some(sender.slot), message, disclosure))
+            }
+            Trust::Hub if message.reply.is_some() && sender.account != AccountId::SYSTEM => {
+                Some(with_account(message, self.cx.options.accounts.name(sender.account)))
             }
             Trust::Hub | Trust::Peer => None,
         }
