@@ -2,13 +2,15 @@
 //!
 //! The check fails if the server is starting or in lame duck mode, if a shard does not answer in
 //! time, or if JetStream reports a problem. Parameters narrow the JetStream checks, or add a check
-//! of the routes.
+//! of the routes, the leaf node remotes or the operators.
 
+use ringmesh_auth::jwt::{Jwt, Operator};
 use ringmesh_base::report::{JetStreamProblem, JetStreamRequest, MissingAsset};
+use ringmesh_config::{LeafRemote, RouteUrl};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::format::json_compact;
+use super::format::{json_compact, time_of_seconds};
 use super::query::Query;
 use super::{ContentType, HttpReply, Monitor, jsz, routez};
 
@@ -26,6 +28,12 @@ pub(super) struct Params {
     /// Check the disk and the metadata group, but no stream.
     #[serde(rename = "js-meta-only")]
     js_meta_only: bool,
+    /// Also check that every enabled leaf node remote is connected.
+    #[serde(rename = "leaf-remotes-connected")]
+    leaf_remotes_connected: bool,
+    /// Also check that the JWT of at least one trusted operator is valid.
+    #[serde(rename = "operators-valid")]
+    operators_valid: bool,
     /// Also check that the server reaches one of its peers (Ringmesh only).
     peers: bool,
 }
@@ -42,6 +50,8 @@ impl Params {
         Ok(Self {
             js_meta_only: query.boolean("js-meta-only")?,
             js_server_only,
+            leaf_remotes_connected: query.boolean("leaf-remotes-connected")?,
+            operators_valid: query.boolean("operators-valid")?,
             peers: query.boolean("peers")?,
             details: query.boolean("details")?,
             account: query.text("account").into(),
@@ -78,7 +88,9 @@ impl Monitor {
             None => {
                 let ((shards, waits), peers) =
                     tokio::join!(self.check_shards(params), self.check_peers(params));
-                (peers.into_iter().chain(shards).collect(), waits)
+                let remotes = self.check_remotes(params).into_iter();
+                let asked = remotes.chain(self.check_operators(params)).chain(peers);
+                (asked.chain(shards).collect(), waits)
             }
             Some(problem) => (vec![problem], Vec::new()),
         };
@@ -102,6 +114,40 @@ impl Monitor {
         let error = if params.details { None } else { errors.next().map(|first| first.error) };
         let errors = if params.details { errors.collect() } else { Vec::new() };
         Health { status, status_code: Some(code), error, errors, waits }
+    }
+
+    /// If the request asks for leaf node remotes, fails for each remote that is not connected.
+    fn check_remotes(&self, params: &Params) -> Vec<Problem> {
+        if !params.leaf_remotes_connected {
+            return Vec::new();
+        }
+        let mut problems: Vec<_> =
+            self.source.disconnected_remotes().iter().map(not_connected).collect();
+        problems.sort_by(|one, other| one.error.cmp(&other.error));
+        problems
+    }
+
+    /// Fails if the request asks for operators, and none of their JWTs is valid. The error names
+    /// the operator that expired last, or else the operator that becomes valid first.
+    fn check_operators(&self, params: &Params) -> Option<Problem> {
+        let options = self.source.options();
+        let texts = &options.operator.as_ref().filter(|_| params.operators_valid)?.operators;
+        let operators: Vec<_> =
+            texts.iter().filter_map(|text| Jwt::<Operator>::decode_again(text).ok()).collect();
+        let now = (self.source.clocks().wall.unix_nanos() / 1_000_000_000).cast_signed();
+        if operators.iter().any(|jwt| jwt.validity.check(now).is_ok()) {
+            return None;
+        }
+        let ends =
+            operators.iter().filter_map(|jwt| Some((jwt.validity.expires_at?, &jwt.subject)));
+        let starts = operators.iter().map(|jwt| (jwt.validity.not_before, &jwt.subject));
+        let (state, (at, key)) = match ends.filter(|(end, _)| *end <= now).max() {
+            Some(last) => ("expired at", last),
+            // `trusted_keys` names operators without JWTs, which never expire.
+            None => ("is not valid before", starts.min()?),
+        };
+        let error = format!("trusted operator {key:?} JWT {state} {}", time_of_seconds(at));
+        Some(Problem::new(503, "CONNECTION", error))
     }
 
     /// Fails if the request asks for peers, and the server is cut off from all of them. Its clients
@@ -150,6 +196,16 @@ impl Monitor {
         let missing = report.missing.map(|missing| not_found(missing, params));
         (problems.chain(missing).collect(), report.waits)
     }
+}
+
+/// The problem of a remote without a connection. Its URLs are shown without the user, which may be
+/// a token.
+fn not_connected(remote: &LeafRemote) -> Problem {
+    let show = |url: &RouteUrl| format!("\"{}://{}\"", url.scheme, url.address());
+    let urls = remote.urls.iter().map(show).collect::<Vec<_>>().join(" ");
+    let account = &remote.account;
+    let error = format!("leafnode remote for account {account:?} (urls=[{urls}]) is not connected");
+    Problem::new(503, "CONNECTION", error)
 }
 
 /// The problem of an account, stream or consumer that does not exist, in nats-server's words.

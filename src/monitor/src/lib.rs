@@ -106,6 +106,10 @@ pub trait Source: 'static {
     /// Why the server cannot serve clients; `None` when it can.
     fn readiness_error(&self) -> Option<String>;
 
+    /// The enabled leaf node remotes that have no connection to their hub. A standby has the
+    /// connection of another remote.
+    fn disconnected_remotes(&self) -> Vec<ringmesh_config::LeafRemote>;
+
     /// The accounts.
     fn accounts(&self) -> Arc<Accounts>;
 

@@ -908,6 +908,10 @@ impl Source for Control {
         (self.lame_duck.get() || self.is_starting()).then(|| text.to_owned())
     }
 
+    fn disconnected_remotes(&self) -> Vec<LeafRemote> {
+        self.hubs.disconnected()
+    }
+
     fn accounts(&self) -> Arc<Accounts> {
         Arc::clone(&self.derived.borrow().accounts)
     }

@@ -28,7 +28,7 @@ use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ShardId;
 use ringmesh_base::report::ReportRequest;
 use ringmesh_config::{LeafProxy, LeafRemote, Options, RemoteCredentials, RouteUrl};
-use ringmesh_conn::leaf::{Hub, HubEvent, HubUrls};
+use ringmesh_conn::leaf::{Hub, HubEvent, HubId, HubUrls};
 use ringmesh_conn::peer::{ExpectedServer, KnownServers, OutboundTls};
 use ringmesh_monitor::Source as _;
 use ringmesh_proto::hub_handshake::HubConnect;
@@ -69,6 +69,9 @@ struct Task {
     shard: ShardId,
     events: mpsc::UnboundedSender<HubEvent>,
     handle: AbortHandle,
+    /// Where the remote led at its last handshake; `None` before the first.
+    hub: Option<HubId>,
+    is_connected: bool,
 }
 
 impl LeafRemotes {
@@ -96,14 +99,40 @@ impl LeafRemotes {
 
     /// Forwards a connection event to the remote's task.
     pub(super) fn on_event(&self, index: usize, event: HubEvent) {
-        if let Some(task) = self.tasks.borrow().get(&index) {
+        if let Some(task) = self.tasks.borrow_mut().get_mut(&index) {
+            match &event {
+                HubEvent::Bound { hub, .. } => {
+                    task.hub = Some(hub.clone());
+                    task.is_connected = true;
+                }
+                HubEvent::Standby(hub) => task.hub = Some(hub.clone()),
+                HubEvent::Ended { .. } | HubEvent::Failed { .. } => task.is_connected = false,
+                HubEvent::Failover { .. } | HubEvent::Redial { .. } => {}
+            }
             // Sending fails if the task has exited, as it does in lame duck mode.
             let _ = task.events.send(event);
         }
     }
+
+    /// The enabled remotes that are neither connected nor the standby of a connected remote.
+    pub(super) fn disconnected(&self) -> Vec<LeafRemote> {
+        let tasks = self.tasks.borrow();
+        let is_served = |task: &Task| {
+            task.is_connected || tasks.values().any(|other| task.stands_by_for(other))
+        };
+        tasks.values().filter(|task| !is_served(task)).map(|task| task.remote.clone()).collect()
+    }
 }
 
 impl Task {
+    /// Whether `other` has the only connection that the two remotes need.
+    fn stands_by_for(&self, other: &Self) -> bool {
+        other.is_connected
+            && !self.remote.is_hub
+            && self.hub == other.hub
+            && self.remote.account == other.remote.account
+    }
+
     fn spawn(control: &Rc<Control>, index: usize, remote: LeafRemote) -> Self {
         let (sender, events) = mpsc::unbounded_channel();
         let mut random = control.random();
@@ -130,7 +159,7 @@ impl Task {
             events,
         };
         let handle = tokio::task::spawn_local(dialler.run()).abort_handle();
-        Self { remote, extends, shard, events: sender, handle }
+        Self { remote, extends, shard, events: sender, handle, hub: None, is_connected: false }
     }
 }
 
@@ -246,7 +275,7 @@ impl Dialler {
                 }
                 // The handshake is complete. `shares_domain` says that the hub has bound us to its
                 // system account and has JetStream in our domain, so we could extend it.
-                HubEvent::Bound { account, shares_domain } => {
+                HubEvent::Bound { account, shares_domain, .. } => {
                     if self.remote.account != self.control.options().system_account {
                         self.check_binding(&at, &account);
                     } else if shares_domain {
@@ -289,6 +318,7 @@ impl Dialler {
                     let delay = reconnect_delay.map(|delay| delay + self.jitter());
                     return Ok(delay.unwrap_or_else(|| failover.remaining(self.remote.reconnect)));
                 }
+                HubEvent::Standby(_) => {}
                 HubEvent::Failed { error } => return Err(error),
             }
         }

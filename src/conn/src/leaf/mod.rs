@@ -43,7 +43,7 @@ pub use loop_detection::loop_subject;
 pub use options::{Hub, LeafnodeRules};
 pub use outbound::{HubEvent, HubUrls, Outbound};
 pub use permissions::{api_offer, is_local_only, is_offered_request};
-pub use registry::Registry;
+pub use registry::{HubId, Registry};
 pub use report::compression_mode;
 pub use session::Leaf;
 pub use state::Leafs;

@@ -37,7 +37,7 @@ use super::options::Hub;
 use super::permissions::{
     are_valid, granted_subscriptions, hub_permissions, link_rules, set_jetstream_scope,
 };
-use super::registry::lock;
+use super::registry::{HubId, lock};
 use super::view::View;
 use crate::peer::KnownServers;
 use crate::{Disconnect, HandshakeProgress, Session};
@@ -76,8 +76,12 @@ pub enum HubEvent {
         /// The cause.
         error: String,
     },
+    /// Another remote is connected to the same hub, so this connection is about to close.
+    Standby(HubId),
     /// The handshake is complete.
     Bound {
+        /// Where the remote leads.
+        hub: HubId,
         /// The hub's name for the account that it has bound the connection to.
         account: String,
         /// The account is the hub's system account, and the hub has JetStream in this server's
@@ -477,6 +481,7 @@ impl Outbound {
         let (local, remote) = (&hub.connect.domain, &info.domain);
         let domains = format!("JetStream using domains: local \"{local}\", remote \"{remote}\"");
         let bound = HubEvent::Bound {
+            hub: identify(&info),
             account: info.remote_account.clone(),
             shares_domain: info.jetstream && info.acc_is_sys && view.domain == info.domain,
         };
@@ -506,8 +511,7 @@ impl Outbound {
         view: &View<'_>,
         out: &mut Vec<Action>,
     ) -> Result<(), Disconnect> {
-        let remote = if info.cluster.is_empty() { &info.server_id } else { &info.cluster };
-        let hub_id = (remote.clone(), info.remote_account.clone());
+        let hub_id = identify(info);
         let mut registry = lock(view.registry);
         let connections = registry.of(view.account.id);
         // The hub's cluster is already connected to us as a leaf node, so this connection would
@@ -519,6 +523,7 @@ impl Outbound {
             // A second connection between the same two accounts would duplicate messages.
             let text = "Another remote is connected to this hub, standing by";
             out.push(Action::Log(Severity::Info, text.into()));
+            out.push(Action::Report(self.hub.index, HubEvent::Standby(hub_id)));
             self.reconnect_delay = Some(LOOP_RECONNECT_DELAY);
             return Err(CloseReason::ClientClosed.into());
         }
@@ -537,6 +542,12 @@ impl Outbound {
         let Self { hub, reconnect_delay, advertised, .. } = self;
         (hub.index, HubEvent::Ended { reason, reconnect_delay, advertised })
     }
+}
+
+/// Where a connection leads, according to the INFO that confirms its CONNECT.
+fn identify(info: &LeafInfo) -> HubId {
+    let remote = if info.cluster.is_empty() { &info.server_id } else { &info.cluster };
+    (remote.clone(), info.remote_account.clone())
 }
 
 /// Tells the hub the negotiated compression mode.

@@ -44,7 +44,7 @@ struct Inbound {
 }
 
 /// A hub's cluster name, or else its server id, and the account there.
-pub(super) type HubId = (String, String);
+pub type HubId = (String, String);
 
 /// The account is at its limit of leaf nodes.
 #[derive(Debug, PartialEq, Eq)]

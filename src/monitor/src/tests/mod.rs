@@ -55,6 +55,10 @@ impl Source for FakeServer {
         Arc::new(self.info.clone())
     }
 
+    fn disconnected_remotes(&self) -> Vec<ringmesh_config::LeafRemote> {
+        Vec::new()
+    }
+
     fn readiness_error(&self) -> Option<String> {
         self.readiness_error.clone()
     }
