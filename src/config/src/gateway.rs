@@ -7,19 +7,23 @@
 use std::fmt;
 use std::time::Duration;
 
-use ringmesh_base::duration::quote;
+use ringmesh_base::duration::{quote, show};
 
 use super::authorization::{AuthScope, check_password};
 use super::cluster::route_url::RouteUrl;
 use super::keys::{ConfigReader, decode};
 use super::listen_address::ListenAddress;
 use super::options::{Advertise, Options};
+use super::pings::PingOptions;
 use super::syntax::tree::{Node, Position, Value, ValueKind};
 use super::tls::{Side, TlsOptions, check_mapped_user, default_auth_timeout};
 use super::unsupported;
 
 /// The default port of a gateway URL.
 const GATEWAY_PORT_DEFAULT: u16 = 7222;
+/// The longest PING interval of a gateway. PINGs measure the round-trip time, by which queue groups
+/// choose the nearest cluster, so the measurement must stay fresh.
+pub const GATEWAY_PING_INTERVAL_MAX: Duration = Duration::from_secs(15);
 
 /// Gateway options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -42,6 +46,8 @@ pub struct GatewayOptions {
     pub connect_retries: u32,
     /// `connect_backoff`: exponential backoff from 1 to 30 seconds.
     pub connect_backoff: bool,
+    /// `ping_interval` and `ping_max`.
+    pub pings: PingOptions,
     /// `reject_unknown_cluster`: connect only with the clusters in `remotes`.
     pub rejects_unknown: bool,
     /// `gateways`: the clusters to dial.
@@ -96,6 +102,7 @@ pub(super) struct GatewaySettings {
     tls: Option<TlsOptions>,
     connect_retries: i64,
     connect_backoff: bool,
+    pings: PingOptions,
     rejects_unknown: bool,
     remotes: Vec<GatewayRemote>,
     /// The block's position, for errors.
@@ -137,6 +144,16 @@ impl ConfigReader {
             "reject_unknown" | "reject_unknown_cluster" => {
                 settings.rejects_unknown = self.take(decode(node)).unwrap_or_default();
             }
+            "ping_interval" => {
+                settings.pings.interval = self.ping_interval(node);
+                if settings.pings.interval > Some(GATEWAY_PING_INTERVAL_MAX) {
+                    let max = show(GATEWAY_PING_INTERVAL_MAX);
+                    self.warnings.push(node.error(format!(
+                        "Gateway 'ping_interval' will reset to {max} which is the max for gateways"
+                    )));
+                }
+            }
+            "ping_max" => settings.pings.max = self.ping_max(node),
             "gateways" => settings.remotes = self.gateway_remotes(node),
             name => self.unknown(key, name, node, unsupported::GATEWAY),
         }
@@ -292,6 +309,7 @@ impl GatewaySettings {
             tls: self.tls,
             connect_retries: u32::try_from(self.connect_retries.max(0)).unwrap_or(u32::MAX),
             connect_backoff: self.connect_backoff,
+            pings: self.pings,
             rejects_unknown: self.rejects_unknown,
             remotes,
             own_urls,

@@ -60,6 +60,7 @@ mod mqtt;
 mod ocsp;
 mod operator;
 mod options;
+mod pings;
 mod rate_limit;
 mod reload;
 mod resolver;
@@ -87,7 +88,7 @@ pub use dedicated::CpuList;
 pub use default_js_domain::domain_mappings;
 pub use feature::Feature;
 pub use flags::{Flags, Manual, StoreCommand};
-pub use gateway::{GatewayLogin, GatewayOptions, GatewayRemote};
+pub use gateway::{GATEWAY_PING_INTERVAL_MAX, GatewayLogin, GatewayOptions, GatewayRemote};
 pub use io::Io;
 pub use jetstream::JetStreamConfig;
 pub use leafnodes::proxy::LeafProxy;
@@ -103,6 +104,7 @@ pub use options::{
     Advertise, Authorization, BusyPoll, Options, QueueBalance, Shards, SubBarrier, User,
     WriteTimeout,
 };
+pub use pings::PingOptions;
 pub use reload::{Change, ChangedOption, Reloaded, reload};
 pub use resolver::{AccountDeletion, AccountDirectory, Resolver};
 pub use signal::{ServerSignal, SignalRequest, SignalTarget};

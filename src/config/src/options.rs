@@ -136,6 +136,8 @@ pub struct Options {
     pub disabled_leaf_remotes: Vec<LeafRemote>,
     /// `leafnodes.write_deadline` and `leafnodes.write_timeout`.
     pub leaf_write_limit: LeafWriteOptions,
+    /// The PING settings in `leafnodes`, for inbound and outbound connections.
+    pub leaf_pings: crate::PingOptions,
     /// `gateway`; `None` disables gateways.
     pub gateway: Option<GatewayOptions>,
     /// `cluster` and its flags; `None` for a standalone server.
@@ -375,6 +377,7 @@ impl Default for Options {
             leafnodes: None,
             leaf_remotes: Vec::new(),
             disabled_leaf_remotes: Vec::new(),
+            leaf_pings: crate::PingOptions::default(),
             leaf_write_limit: LeafWriteOptions::default(),
             gateway: None,
             cluster: None,

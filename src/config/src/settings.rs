@@ -200,6 +200,7 @@ impl Settings {
         let remotes = leafnodes.as_mut().map(|leafnodes| leafnodes.take_remotes(&options));
         (options.leaf_remotes, options.disabled_leaf_remotes) =
             remotes.transpose()?.unwrap_or_default();
+        options.leaf_pings = leafnodes.as_ref().map(|block| block.pings).unwrap_or_default();
         options.leaf_write_limit =
             leafnodes.as_ref().map(LeafnodeSettings::writes).unwrap_or_default();
         let leafnodes = leafnodes.map(|leafnodes| leafnodes.into_options(&options)).transpose()?;

@@ -55,7 +55,8 @@ pub use input::{DetachedInput, INLINE_MESSAGE_MAX, Input, PartialPayload};
 pub use kind::{ConnectionKind, ProtocolState};
 pub use mqtt::MqttSession;
 pub use options::{
-    ClientLimits, ClientTls, EngineOptions, MqttRules, TraceOptions, WebSocketRules, WriteLimit,
+    ClientLimits, ClientTls, EngineOptions, MqttRules, PingRules, TraceOptions, WebSocketRules,
+    WriteLimit,
 };
 pub use publisher::{PauseReason, Publisher, ReadState};
 pub use rate_limiter::{RateDebts, RateLimiter};

@@ -16,7 +16,7 @@ use ringmesh_routing::outbound::OutboundLimits;
 use ringmesh_transport::tls::{HandshakeFirst, TlsAcceptor};
 use ringmesh_transport::websocket::upgrade::Rules;
 
-use super::gateway::{GatewayRules, ping_interval};
+use super::gateway::GatewayRules;
 use super::kind::ConnectionKind;
 use super::leaf::LeafnodeRules;
 use super::route::RouteOptions;
@@ -61,6 +61,10 @@ pub struct EngineOptions {
     pub ping_interval: Duration,
     /// Outstanding PINGs after which a connection is stale.
     pub ping_max: u32,
+    /// The PINGs of leaf node connections, inbound and outbound.
+    pub leaf_pings: PingRules,
+    /// The PINGs of gateways.
+    pub gateway_pings: PingRules,
     /// The authenticator of the client listener.
     pub auth: Arc<Authenticator>,
     /// Whether permissions also apply to the subjects that wildcards, replies and headers lead to
@@ -151,6 +155,8 @@ impl Default for EngineOptions {
             memory: ProcessMemory::default(),
             ping_interval: Duration::from_secs(120),
             ping_max: 2,
+            leaf_pings: PingRules { interval: Duration::from_secs(120), max: 2 },
+            gateway_pings: PingRules { interval: Duration::from_secs(15), max: 2 },
             auth: Arc::new(Authenticator::new(auth)),
             headers: true,
             accepts_proxy_protocol: false,
@@ -292,16 +298,20 @@ impl EngineOptions {
         own.unwrap_or(&self.auth)
     }
 
-    /// The PING interval of a connection.
+    /// The PING settings of a connection.
     #[must_use]
-    pub fn ping_interval_of(&self, session: &Session) -> Duration {
-        if session.kind.is_gateway() {
-            return ping_interval(self.ping_interval);
-        }
-        match &self.websocket {
-            Some(websocket) if session.kind == ConnectionKind::WebSocket => websocket.ping_interval,
-            _ => self.ping_interval,
-        }
+    pub fn pings_of(&self, session: &Session) -> PingRules {
+        let rules = if session.kind.is_gateway() {
+            self.gateway_pings
+        } else if session.kind.is_leaf() {
+            self.leaf_pings
+        } else {
+            PingRules { interval: self.ping_interval, max: self.ping_max }
+        };
+        let is_websocket = session.kind == ConnectionKind::WebSocket || session.is_websocket_leaf();
+        let websocket = self.websocket.as_ref().filter(|_| is_websocket);
+        let interval = websocket.and_then(|websocket| websocket.ping_interval);
+        PingRules { interval: interval.unwrap_or(rules.interval), ..rules }
     }
 
     /// The INFO for a client.
@@ -330,8 +340,17 @@ pub struct WebSocketRules {
     pub mqtt_auth: Option<Arc<Authenticator>>,
     /// Authenticates tunnelled leaf nodes, if leaf nodes are enabled.
     pub leaf_auth: Option<Arc<Authenticator>>,
-    /// The PING interval.
-    pub ping_interval: Duration,
+    /// The PING interval of clients and leaf nodes over WebSocket, if they have their own.
+    pub ping_interval: Option<Duration>,
+}
+
+/// How a kind of connection is checked for a silent peer.
+#[derive(Clone, Copy, Debug)]
+pub struct PingRules {
+    /// The time between PINGs.
+    pub interval: Duration,
+    /// Outstanding PINGs after which the connection is stale.
+    pub max: u32,
 }
 
 /// Options of the MQTT listener.

@@ -20,12 +20,13 @@ use ringmesh_base::jetstream::{ConsumerLimits, JetStreamOptions};
 use ringmesh_base::report::{CertificateExpiries, ServerDetails};
 use ringmesh_base::store_dir::{disk_usage, home};
 use ringmesh_config::{
-    AccountOptions, Advertise, ClusterOptions, HandshakeFirst, Loaded, Options, Resolver,
-    RoutePermissions, SubBarrier, SubjectRules, TlsOptions, WriteTimeout, domain_mappings,
+    AccountOptions, Advertise, ClusterOptions, GATEWAY_PING_INTERVAL_MAX, HandshakeFirst, Loaded,
+    Options, PingOptions, Resolver, RoutePermissions, SubBarrier, SubjectRules, TlsOptions,
+    WriteTimeout, domain_mappings,
 };
 use ringmesh_conn::route::{RouteOptions, RouteTls, SubjectRule};
 use ringmesh_conn::watermarks::WritePolicy;
-use ringmesh_conn::{ClientLimits, EngineOptions, TraceOptions};
+use ringmesh_conn::{ClientLimits, EngineOptions, PingRules, TraceOptions};
 use ringmesh_mesh::ClientUrls;
 use ringmesh_proto::info::{InfoTemplate, ServerInfo};
 use ringmesh_routing::balance;
@@ -307,6 +308,8 @@ pub(super) fn engine(
         memory: options.memory,
         ping_interval: options.ping_interval,
         ping_max: options.ping_max,
+        leaf_pings: pings(options, options.leaf_pings),
+        gateway_pings: gateway_pings(options),
         auth: Arc::clone(&auth),
         enforcement: options.enforcement,
         headers: !options.no_header_support,
@@ -342,6 +345,20 @@ pub(super) fn engine(
         routes: routes(options, tls.routes.clone()),
         jetstream: jetstream(options, identity, bindings),
     }
+}
+
+/// A block's `own` PING settings, completed with the top-level settings.
+fn pings(options: &Options, own: PingOptions) -> PingRules {
+    PingRules {
+        interval: own.interval.unwrap_or(options.ping_interval),
+        max: own.max.unwrap_or(options.ping_max),
+    }
+}
+
+fn gateway_pings(options: &Options) -> PingRules {
+    let own = options.gateway.as_ref().map(|gateway| gateway.pings);
+    let rules = pings(options, own.unwrap_or_default());
+    PingRules { interval: rules.interval.min(GATEWAY_PING_INTERVAL_MAX), ..rules }
 }
 
 /// Derives the JetStream options.

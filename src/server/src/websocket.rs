@@ -61,6 +61,6 @@ pub(super) fn rules(
         auth,
         mqtt_auth: options.mqtt.is_some().then(|| auth_for(ConnectionTypes::MQTT_WS)),
         leaf_auth: options.leafnodes.is_some().then(|| auth_for(ConnectionTypes::LEAFNODE_WS)),
-        ping_interval: websocket.ping_interval.unwrap_or(options.ping_interval),
+        ping_interval: websocket.ping_interval,
     }))
 }

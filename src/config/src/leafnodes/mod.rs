@@ -21,6 +21,7 @@ use super::compression::CompressionSettings;
 use super::keys::{ConfigReader, decode};
 use super::listen_address::ListenAddress;
 use super::options::{Advertise, Options, WriteTimeout};
+use super::pings::PingOptions;
 use super::syntax::tree::{Node, Position, Value, ValueKind};
 use super::tls::{Side, TlsOptions, default_auth_timeout};
 use super::unsupported;
@@ -121,6 +122,7 @@ pub(super) struct LeafnodeSettings {
     dial_timeout: Option<i64>,
     write_deadline: Option<i64>,
     write_timeout: Option<WriteTimeout>,
+    pub(super) pings: PingOptions,
     min_version: Option<Version>,
     /// The block's position, for errors.
     position: Option<Position>,
@@ -163,6 +165,8 @@ impl ConfigReader {
             "dial_timeout" => settings.dial_timeout = self.duration(key, node),
             "write_deadline" => settings.write_deadline = self.duration(key, node),
             "write_timeout" => settings.write_timeout = self.take(decode(node)),
+            "ping_interval" => settings.pings.interval = self.ping_interval(node),
+            "ping_max" => settings.pings.max = self.ping_max(node),
             "min_version" | "minimum_version" => settings.min_version = self.min_version(node),
             "compression" => {
                 let read = settings.compression.read(node);

@@ -28,6 +28,9 @@ pub(super) fn require_unchanged(old: &Options, new: &Options) -> Result<(), Stri
         let key = if was.deadline == is.deadline { "write_timeout" } else { "write_deadline" };
         return Err(needs_restart("LeafNode", &format!("leafnodes.{key}")));
     }
+    if old.leaf_pings != new.leaf_pings {
+        return Err(needs_restart("LeafNode", "leafnodes.ping_interval or ping_max"));
+    }
     block(("Gateway", "gateway"), old.gateway.as_ref(), new.gateway.as_ref(), gateway)
 }
 
@@ -141,6 +144,7 @@ fn gateway(old: &GatewayOptions, new: &GatewayOptions) -> Option<&'static str> {
             auth_timeout: "authorization.timeout",
             connect_retries: "connect_retries",
             connect_backoff: "connect_backoff",
+            pings: "ping_interval or ping_max",
             rejects_unknown: "reject_unknown_cluster",
             ..[tls, remotes, own_urls]
         }

@@ -21,7 +21,6 @@ mod stream_host;
 pub use event::{GatewayEvent, GatewayUrls};
 pub use handshake::{Action, Handshake, LocalServer, Rejection};
 pub use interest::{ClusterInterest, GatewayInterest, Pong, Received, SyncProgress, Update};
-pub(crate) use options::ping_interval;
 pub use options::{GatewayRules, RemoteCluster};
 pub use session::Gateway;
 pub use stream_host::{StreamHost, open_clusters};

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
 use ringmesh_auth::Authenticator;
 use ringmesh_proto::route_info::{RouteConnect, RouteInfo};
@@ -24,15 +23,6 @@ pub struct GatewayRules {
     /// The allow list of cluster names; `None` accepts any cluster.
     pub known: Option<Vec<String>>,
 }
-
-/// The PING interval of gateways, given the interval for clients.
-pub(crate) fn ping_interval(client_interval: Duration) -> Duration {
-    client_interval.min(PING_INTERVAL_MAX)
-}
-
-/// The longest PING interval of a gateway. PINGs measure the round-trip time, by which queue groups
-/// choose the nearest cluster, so the measurement must stay fresh.
-const PING_INTERVAL_MAX: Duration = Duration::from_secs(15);
 
 /// A remote cluster to which this server keeps an outbound gateway.
 pub struct RemoteCluster {

@@ -291,7 +291,7 @@ impl LoginDriver<'_> {
             && client.pings.sent_at == Time::ZERO
         {
             client.pings.first_scheduled = true;
-            let interval = self.cx.options.ping_interval_of(client);
+            let interval = self.cx.options.pings_of(client).interval;
             self.conns.schedule_first_ping(self.cx, self.conns.links.token(slot), interval);
         }
         Ok(LoginProgress::Accepted)

@@ -125,7 +125,7 @@ impl Handshaker<'_> {
             self.conns.timers.schedule(self.cx.now + auth.timeout(), token, Timer::Login);
         }
         if client.kind.profile().is_pinged {
-            self.conns.schedule_ping(self.cx, token, self.cx.options.ping_interval_of(client));
+            self.conns.schedule_ping(self.cx, token, self.cx.options.pings_of(client).interval);
         }
         if !needs_connect && let Err(end) = self.login().admit_anonymous(ConnSlot::of(token)) {
             self.closer().close(ConnSlot::of(token), end);

@@ -229,7 +229,7 @@ impl GatewayDriver<'_> {
         // The handshake has just sent the first PING.
         session.pings.sent_at = self.cx.now;
         session.pings.outstanding = 1;
-        let interval = self.cx.options.ping_interval_of(session);
+        let interval = self.cx.options.pings_of(session).interval;
         self.conns.schedule_ping(self.cx, self.conns.links.token(slot), interval);
         // Until the round-trip time has been measured, this cluster counts as the farthest.
         self.set_rtt(slot, Duration::MAX);

@@ -102,8 +102,9 @@ impl LeafDriver<'_> {
                 // The first PING is scheduled below, so the connection's earlier PING timer, if
                 // any, no longer counts.
                 session.pings.first_scheduled = true;
+                let interval = self.cx.options.pings_of(session).interval;
                 self.login().open_session(slot, *identity);
-                self.conns.schedule_first_ping(self.cx, token, self.cx.options.ping_interval);
+                self.conns.schedule_first_ping(self.cx, token, interval);
             }
             // Close a connection that this connection replaces, on whichever shard it is.
             Action::Evict(ConnId { shard, token }) => {

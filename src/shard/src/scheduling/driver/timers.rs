@@ -25,7 +25,7 @@ impl Watchdog<'_> {
         let slot = ConnSlot::of(token);
         // Closing a connection does not cancel its timers.
         let Some(client) = self.conns.sessions.get_mut(slot) else { return };
-        let interval = self.cx.options.ping_interval_of(client);
+        let interval = self.cx.options.pings_of(client).interval;
         // The first PING only measures the round-trip time, so postpone it while we are slowing the
         // client down, for its rate limit or for a slow recipient (`is_paced`). Such a client may
         // have published everything and closed its socket, with messages still in its kernel's send
@@ -49,7 +49,7 @@ impl Watchdog<'_> {
                 .is_some_and(|link| link.drains(self.cx.now, interval)),
             is_paused: client.is_paused(),
         };
-        let ping_max = self.cx.options.ping_max;
+        let ping_max = self.cx.options.pings_of(client).max;
         let (pings, now) = (&mut client.pings, self.cx.now);
         let verdict = keep_alive::on_timer(pings, after_connect, peer, ping_max, now);
         match verdict {
