@@ -205,7 +205,7 @@ impl Sources {
             upstream.rereads = has_other_history(&log.source_tracker, upstream);
         }
         core.spend_work(REQUEST_VISITS);
-        upstream.inbox = format!("$JSC.R.{}", core.random_name(8));
+        upstream.inbox = new_inbox(core);
         upstream.phase = Phase::Requested;
         upstream.due = core.now + REQUEST_TIMEOUT;
         let mut body = Vec::new();
@@ -586,9 +586,17 @@ fn close_upstream(
         let (stream, consumer) = (&upstream.source.name, &upstream.consumer);
         let call = format!("CONSUMER.DELETE.{stream}.{consumer}");
         if let Ok(api) = upstream.api(core, log.account, &call) {
-            bus.call_origin(&api, &core.accounts, None, 0, b"\r\n");
+            // Nobody awaits the response. But without a reply subject, a hub would not let the
+            // request through a mapping or import that renames its API.
+            let inbox = new_inbox(core);
+            bus.call_origin(&api, &core.accounts, Some(inbox.as_bytes()), 0, b"\r\n");
         }
     }
+}
+
+/// A reply subject for a request to an origin.
+fn new_inbox(core: &mut Core) -> String {
+    format!("$JSC.R.{}", core.random_name(8))
 }
 
 /// The name to request for a link's consumer. It is deterministic, so that a durable consumer is
