@@ -80,14 +80,13 @@ fn interest_and_messages_never_return_to_their_leaf_cluster() {
 #[test]
 fn hubs_and_isolated_leaf_nodes_stay_apart_across_shards() {
     let hub = start(LEAFNODES);
-    for (name, fields, messages) in [("H", r#","is_hub":true"#, 0), ("I", r#","isolate":true"#, 2)]
-    {
+    for (name, fields) in [("H", r#","is_hub":true"#), ("I", r#","isolate":true"#)] {
         let connect = |number| format!(r#""name":"{name}","cluster":"{name}{number}"{fields}"#);
         let mut leafs: [Client; SHARDS] = std::array::from_fn(|number| hub.leaf(&connect(number)));
         let received = send_on_each(&mut leafs, &format!("LS+ {name}\r\n"));
         assert_eq!(count(&received, &format!("LS+ {name}")), [0; SHARDS]);
         let received = send_on_each(&mut leafs, &format!("LMSG {name} 0\r\n\r\n"));
-        assert_eq!(count(&received, "LMSG"), [messages; SHARDS]);
+        assert_eq!(count(&received, "LMSG"), [0; SHARDS]);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use nkeys::{KeyPair, KeyPairType};
 use ringmesh_test_support::jwt::{Operator, jwt, key, merge, now};
-use ringmesh_test_support::{Broker, Client, Listener, eventually, mqtt};
+use ringmesh_test_support::{Broker, Client, Kind, Listener, before_expiry, eventually, mqtt};
 use serde_json::{Value, json};
 
 /// A broker with a full resolver.
@@ -270,4 +270,20 @@ fn cycle_detection_does_not_enumerate_import_paths() {
         }
         assert!(!fixture.broker.log().contains("Error adding"));
     }
+}
+
+#[test]
+fn a_probe_can_ask_whether_an_operator_is_valid() {
+    let operator = key(KeyPairType::Operator, 1);
+    let claims = json!({"type": "operator", "version": 2});
+    let broker = before_expiry(|expiry| {
+        let token = jwt(&operator, &operator, "O", &json!({"exp": expiry}), &claims);
+        let config = format!("operator: {token}\nresolver: MEMORY");
+        let broker = Broker::try_with_args(Kind::DEFAULT, &config, &["-m", "-1"]).ok()?;
+        (broker.monitor("/healthz?operators-valid=1")["status"] == "ok").then_some(broker)
+    });
+    eventually("the operator has expired", || {
+        broker.monitor("/healthz?operators-valid=1")["error"].to_string().contains("JWT expired at")
+    });
+    assert_eq!(broker.monitor("/healthz")["status"], "ok");
 }

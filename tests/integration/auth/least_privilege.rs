@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 on_each_kind! {
     a_reply_subject_needs_no_permission
-    a_final_star_allows_a_full_wildcard
+    a_final_star_neither_allows_nor_denies_a_full_wildcard
     default_permissions_need_a_user_list
     jetstream_permissions_apply_to_the_subject_as_written
     a_restricted_leaf_node_uses_and_feeds_the_jetstream_of_its_hub
@@ -54,11 +54,20 @@ fn a_reply_subject_needs_no_permission(kind: Kind) {
     assert_eq!(backend.message().reply.unwrap(), "agent-hello");
 }
 
-fn a_final_star_allows_a_full_wildcard(kind: Kind) {
-    let broker = start(kind, "", &json!({"subscribe": {"allow": "a.*", "deny": "a.b.secret"}}));
+fn a_final_star_neither_allows_nor_denies_a_full_wildcard(kind: Kind) {
+    if !kind.is_at_least("2.15.4") {
+        return;
+    }
+    let broker = start(kind, "", &json!({"subscribe": {"allow": ["a.>", "b.*"], "deny": "a.*"}}));
     let mut client = subscriber(&broker, "limited", "a.>");
+    client.subscribe("b.>");
+    assert!(client.errors()[0].contains("Permissions Violation for Subscription"));
+    if kind != Kind::NatsServer {
+        broker.await_log("a subscription needs an allow entry that covers its whole filter");
+    }
     let mut publisher = broker.login("a", "p");
-    publisher.publish("a.b.secret", "");
+    publisher.publish("a.b", "");
+    publisher.publish("b.b.c", "");
     publisher.publish("a.b.c", "");
     assert_eq!(client.message().subject, "a.b.c");
 }
@@ -102,7 +111,7 @@ fn a_restricted_leaf_node_uses_and_feeds_the_jetstream_of_its_hub(kind: Kind) {
 }
 
 fn mqtt_works_at_a_restricted_leaf_node(kind: Kind) {
-    let lists = json!({"allow": ["$JS.>", "_INBOX.>"], "deny": "admin.>"});
+    let lists = json!({"allow": ["$JS.>", "$MQTT.>", "_INBOX.>"], "deny": "local"});
     let hub = start(kind, HUB, &json!({"publish": lists, "subscribe": lists}));
     let leaf = leaf_of(kind, &hub, "mqtt { listen: {mqtt}, js_domain: hub }");
     let mut reader = mqtt::Client::connect(&leaf, &mqtt::Options::persistent("reader"));

@@ -12,7 +12,7 @@ on_each_kind! {
     loop_detection_ignores_permissions
     a_restricted_leaf_node_responds_across_a_gateway
     a_remote_may_deny_all_exports
-    subjects_denied_to_a_leaf_node_stay_there_after_an_overlapping_subscription
+    a_leaf_node_sends_what_it_may_not_receive
     a_connection_is_listed_only_after_its_handshake
     websocket_no_auth_user_admits_leaf_nodes
     leaf_nodes_cause_connection_events
@@ -174,26 +174,16 @@ fn a_restricted_leaf_node_responds_across_a_gateway(kind: Kind) {
     );
 }
 
-fn subjects_denied_to_a_leaf_node_stay_there_after_an_overlapping_subscription(kind: Kind) {
-    check_denied_subjects(kind, kind);
-}
-
-#[test]
-fn subjects_denied_to_a_nats_server_leaf_node_stay_there_under_a_ringmesh_hub() {
-    check_denied_subjects(Kind::Ringmesh { shards: 1 }, Kind::NatsServer);
-}
-
-fn check_denied_subjects(hub_kind: Kind, leaf_kind: Kind) {
-    // The deny list, more options of the hub, a subscription there and one at the leaf node, and
-    // whether `s.x` crosses.
-    for (denied, more, above, below, crosses) in [
-        ("s.x", "", "z.*", "z.*", true),
-        (">", "", "z", "s.*", true),
-        ("s.x workers", "", "s.*", "z", true),
-        ("s.x", "", "s.*", "z", false),
-        ("s.x", "", "z", "s.*", false),
-        ("s.x", "", "s.x workers", "z", false),
-        ("s.x", "jetstream { store_dir: {dir} }", "z", "z", false),
+fn a_leaf_node_sends_what_it_may_not_receive(kind: Kind) {
+    if !kind.is_at_least("2.15.3") {
+        return;
+    }
+    // The deny list, more options of the hub, a subscription there and one at the leaf node.
+    for (denied, more, above, below) in [
+        (">", "", "s.*", "s.*"),
+        ("s.x", "", "z", "s.*"),
+        ("s.x workers", "", "s.x workers", "z"),
+        ("s.x", "jetstream { store_dir: {dir} }", "z", "z"),
     ] {
         let by_hub = (format!("{{ subscribe: {{ deny: {denied:?} }} }}"), String::new());
         let by_remote = ("{}".to_owned(), format!("deny_imports: {denied:?}"));
@@ -201,8 +191,8 @@ fn check_denied_subjects(hub_kind: Kind, leaf_kind: Kind) {
         for (rules, option) in
             [Some(by_hub), takes_imports.then_some(by_remote)].into_iter().flatten()
         {
-            let hub = restricting(hub_kind, &rules, more);
-            let leaf = Broker::with_config(leaf_kind, &remote(&hub, "l:p@", &option));
+            let hub = restricting(kind, &rules, more);
+            let leaf = Broker::with_config(kind, &remote(&hub, "l:p@", &option));
             let (mut here, mut there) = (hub.login("a", "p"), leaf.client());
             there.subscribe(below);
             there.flush();
@@ -220,11 +210,7 @@ fn check_denied_subjects(hub_kind: Kind, leaf_kind: Kind) {
             let mut received = std::iter::repeat_with(|| here.message());
             let first =
                 received.find(|message| message.subject == "s.x" || message.text() == "last");
-            assert_eq!(
-                first.unwrap().subject == "s.x",
-                crosses,
-                "{rules} {option}: {above}, {below}"
-            );
+            assert_eq!(first.unwrap().subject, "s.x", "{rules} {option}: {above}, {below}");
         }
     }
 }

@@ -225,12 +225,24 @@ fn an_isolated_leaf_node_reaches_the_hub_of_its_hub(kind: Kind) {
         let remotes = format!("remotes: [{{ url: {url:?} }}]\n{RECONNECT}");
         let middle = Hub::start(kind, &remotes, "server_name: MIDDLE");
         let alone = middle.leaf("", "request_isolation: true");
-        count(&mut top.client(), &mut alone.client(), "x");
         // It receives only its hub's interest, and the hub forwards its messages.
         let mut all = middle.client();
         all.subscribe(">");
         await_interest(&mut alone.client(), &mut all);
-        count(&mut alone.client(), &mut top.client(), "x");
+        let [mut above, mut below] = [top.client(), alone.client()];
+        above.subscribe("up");
+        below.subscribe("down");
+        await_interest(&mut all, &mut above);
+        await_interest(&mut all, &mut below);
+        below.publish("up", "");
+        assert_eq!(above.message().subject, "up");
+        if kind.is_at_least("2.15.4") {
+            await_interest(&mut above, &mut all);
+            above.publish("down", "top");
+            await_interest(&mut above, &mut all);
+            all.publish("down", "middle");
+            assert_eq!(below.message().text(), "middle");
+        }
     }
 }
 
@@ -521,8 +533,9 @@ fn remote_deny_lists_filter_messages(kind: Kind) {
             to.take_all().into_iter().map(|message| message.subject).collect::<Vec<_>>()
         };
         assert_eq!(got(true), ["out", "both"]);
-        // Subjects denied for import are not exported either.
-        assert_eq!(got(false), ["both"]);
+        if kind.is_at_least("2.15.3") {
+            assert_eq!(got(false), ["in.x", "in.x", "both"]);
+        }
     }
 }
 

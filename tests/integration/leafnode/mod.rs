@@ -1,5 +1,7 @@
 //! The server under test as the hub of nats-server and scripted leaf nodes.
 
+#[cfg(feature = "mqtt")]
+mod boundaries;
 mod clusters;
 mod combinations;
 mod compression;
@@ -12,6 +14,7 @@ mod fences;
 mod handshake;
 mod hubs;
 mod limits;
+mod liveness;
 mod multiple_remotes;
 mod proxy;
 mod reload;
@@ -30,7 +33,7 @@ on_each_kind! {
     no_responders_is_reported_on_both_sides
     queue_group_prefers_non_leaf_members
     leaf_nodes_reach_each_other
-    an_isolated_leaf_node_gets_what_others_send
+    an_isolated_leaf_node_gets_nothing_from_others
     a_large_message_crosses
     a_leaf_node_joins_the_account_of_its_user
     leaf_account_does_not_bypass_authentication
@@ -334,8 +337,7 @@ fn leaf_nodes_reach_each_other(kind: Kind) {
     assert!(to.take_all().is_empty(), "each subscription gets it once");
 }
 
-/// Isolation only withholds other leaf nodes' interest.
-fn an_isolated_leaf_node_gets_what_others_send(kind: Kind) {
+fn an_isolated_leaf_node_gets_nothing_from_others(kind: Kind) {
     let hub = Hub::start(kind, "", "");
     let mut alone = hub.raw(r#","name":"ONE","cluster":"ONE","isolate":true"#);
     let mut other = hub.raw(r#","name":"TWO","cluster":"TWO""#);
@@ -343,11 +345,13 @@ fn an_isolated_leaf_node_gets_what_others_send(kind: Kind) {
     alone.send("LS+ x\r\n");
     other.await_text("LS+ x\r\n");
     other.send("LMSG x 2\r\nhi\r\n");
-    alone.await_text("LMSG x 2\r\nhi\r\n");
     other.send("LS+ y\r\n");
     other.drain();
     let received = alone.drain();
     assert!(!received.contains("LS+ y"), "{received}");
+    if kind.is_at_least("2.15.4") {
+        assert!(!received.contains("LMSG"), "{received}");
+    }
 }
 
 fn a_large_message_crosses(kind: Kind) {
