@@ -108,7 +108,7 @@ impl Monitor {
         };
         let code = first.status;
         // The first problem decides the status of the whole response.
-        let is_unavailable = code == 503 || (code == 404 && !params.details);
+        let is_unavailable = matches!(code, 404 | 503) && !params.details;
         let status = if is_unavailable { "unavailable" } else { "error" };
         let mut errors = problems.into_iter().map(|problem| problem.describe(params));
         let error = if params.details { None } else { errors.next().map(|first| first.error) };
