@@ -53,8 +53,6 @@ pub(super) enum Purpose {
     Statistics(ReplyTo),
     /// Respond with the result as `data`.
     Data(EncodedReply),
-    /// Respond to HEALTHZ, with `code` if unhealthy.
-    Health { reply: EncodedReply, code: u16 },
     /// Acknowledge a command, if it has a reply subject.
     Done(Option<EncodedReply>),
     /// Publish the connection counts of `accounts`. With `all`, also publish every other count that
@@ -93,7 +91,6 @@ impl Purpose {
             | Self::Claims(Some(reply))
             | Self::Subscribers(reply) => Some(reply),
             Self::Data(reply)
-            | Self::Health { reply, .. }
             | Self::Done(Some(reply))
             | Self::AccountStats(reply)
             | Self::AccountDetail(reply)

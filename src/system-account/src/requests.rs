@@ -37,8 +37,6 @@ use super::topic::{self, ACCOUNT_TOKEN, AccountTopic, INBOX_TOKEN, SERVER_TOKEN,
 
 /// The status of a malformed request.
 const BAD_REQUEST: u16 = 400;
-/// The status of a health check of something that does not exist.
-const NOT_FOUND: u16 = 404;
 /// The status of a request for which a queue has no room.
 const TOO_MANY_REQUESTS: u16 = 429;
 /// The status of a request that cannot be served.
@@ -317,15 +315,7 @@ impl Events {
         reply: EncodedReply,
         out: &mut Vec<Action>,
     ) {
-        let purpose = if body == Body::Healthz {
-            // A failed check of a specific stream or consumer is a bad request.
-            let named = options.get("stream").is_some() || options.get("consumer").is_some();
-            let code = if named { BAD_REQUEST } else { INTERNAL_ERROR };
-            Purpose::Health { reply, code }
-        } else {
-            Purpose::Data(reply)
-        };
-        self.submit(account, Query::Body { body, options }, purpose, out);
+        self.submit(account, Query::Body { body, options }, Purpose::Data(reply), out);
     }
 
     fn query_stats(
@@ -457,9 +447,6 @@ impl Events {
                 let total = body.ok().and_then(|body| body.get("total").and_then(Value::as_u64));
                 publish(&reply, total.unwrap_or(0).to_string().into_bytes(), out);
             }
-            (Purpose::Health { reply, code }, QueryResult::Body(Ok(health))) => {
-                self.respond_encoded(now, &reply, &with_status_code(health, code), out);
-            }
             (Purpose::Data(reply), QueryResult::Body(Ok(data))) => {
                 self.respond_encoded(now, &reply, &data, out)
             }
@@ -478,7 +465,6 @@ impl Events {
             (
                 Purpose::Data(reply)
                 | Purpose::AccountJetStream { reply, .. }
-                | Purpose::Health { reply, .. }
                 | Purpose::AccountStats(reply)
                 | Purpose::AccountDetail(reply),
                 QueryResult::Body(Err(refused)),
@@ -572,7 +558,6 @@ impl Events {
             Purpose::Heartbeat
             | Purpose::Statistics(_)
             | Purpose::Data(_)
-            | Purpose::Health { .. }
             | Purpose::Done(_)
             | Purpose::Claims(_)
             | Purpose::ResolverSync(_)
@@ -629,16 +614,6 @@ impl Events {
 fn overflow_error(bound: Bound) -> ApiError {
     let description = format!("the limit on {} is reached", bound.name());
     ApiError { code: TOO_MANY_REQUESTS, description }
-}
-
-/// Sets the status code of a health report. A failure gets `code`, unless it is the 404 for
-/// something that does not exist.
-fn with_status_code(mut health: Value, code: u16) -> Value {
-    if health["status_code"] != NOT_FOUND {
-        let code = if health["status"] == "ok" { 200 } else { code };
-        request::set(&mut health, "status_code", code);
-    }
-    health
 }
 
 fn publish_encoded(reply: &EncodedReply, payload: Vec<u8>, out: &mut Vec<Action>) {

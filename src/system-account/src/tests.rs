@@ -398,9 +398,9 @@ fn serves_monitoring_endpoints() {
     let found = world.request("$SYS.REQ.SERVER.PING.CONNZ", r#"{"sort":"nope"}"#, refused);
     assert_eq!(found[0]["error"]["code"], 500);
     assert_eq!(found[0].get("data"), Some(&Value::Null));
-    let well = |_| QueryResult::Body(Ok(json!({"status": "ok"})));
-    let found = world.request("$SYS.REQ.SERVER.PING.HEALTHZ", "", well);
-    assert_eq!(found[0]["data"], json!({"status": "ok", "status_code": 200}));
+    let unwell = |_| QueryResult::Body(Ok(json!({"status": "unavailable", "status_code": 503})));
+    let found = world.request("$SYS.REQ.SERVER.PING.HEALTHZ", "", unwell);
+    assert_eq!(found[0]["data"], json!({"status": "unavailable", "status_code": 503}));
 }
 
 #[test]
