@@ -163,7 +163,7 @@ impl Params {
         })
     }
 
-    /// Whether the connection passes the account filter and so counts towards `total`.
+    /// Whether the connection passes the account filter.
     fn matches_account(&self, connection: &ConnectionReport) -> bool {
         if self.account.is_empty() {
             return true;
@@ -173,7 +173,7 @@ impl Params {
         connection.account == self.account && !is_closed_global
     }
 
-    /// Whether the connection passes the search, which `total` reflects too.
+    /// Whether the connection passes the search.
     fn matches_search(&self, connection: &ConnectionReport) -> bool {
         let ConnectionReport { name, account, authorized_user, mqtt_client, peer, .. } = connection;
         let has_text = |text: &String| text.to_lowercase().contains(&self.search);
@@ -319,13 +319,14 @@ impl Page {
     }
 
     fn push(&mut self, connection: ConnectionReport) {
-        if !self.params.matches_account(&connection) || !self.params.matches_search(&connection) {
+        if !self.params.matches_account(&connection)
+            || !self.params.matches_search(&connection)
+            || !self.params.matches_filters(&connection)
+        {
             return;
         }
         self.total += 1;
-        if self.params.matches_filters(&connection) {
-            self.found.push(connection);
-        }
+        self.found.push(connection);
         if self.found.len() > self.params.page_end().saturating_mul(2).max(LIST_DEFAULT) {
             self.sort_and_truncate();
         }

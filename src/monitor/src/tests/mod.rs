@@ -685,15 +685,15 @@ fn connections_are_sorted_filtered_and_paged_over_all_shards() {
     check("state=all", &[5, 6, 7, 8, 9, 10], 6);
     check("offset=1&limit=2", &[6, 7], 4);
     check("offset=9", &[], 4);
-    check("user=bo", &[6, 8], 4);
-    check("cid=7", &[7], 4);
-    check("cid=9", &[], 4);
-    check("cid=9&state=any", &[9], 6);
-    check("cid=5&user=bo", &[], 4);
+    check("user=bo", &[6, 8], 2);
+    check("cid=7", &[7], 1);
+    check("cid=9", &[], 0);
+    check("cid=9&state=any", &[9], 1);
+    check("cid=5&user=bo", &[], 0);
     check("acc=$G", &[5, 6, 7, 8], 4);
     check("acc=A&state=all", &[9], 1);
     check("acc=$SYS", &[], 0);
-    check("mqtt_client=x", &[], 4);
+    check("mqtt_client=x", &[], 0);
 }
 
 #[test]
