@@ -124,3 +124,16 @@ fn an_oversized_subscription_of_a_leaf_node_is_explained() {
     leaf.subscribe(&("a.".repeat(1024) + "a"));
     hub.await_log("another server's subscription is ignored");
 }
+
+#[test]
+fn a_republished_message_cannot_pass_for_an_advisory() {
+    let broker = Broker::new("jetstream { store_dir: {dir} }");
+    let mut client = broker.client();
+    client.subscribe("$JS.EVENT.forged");
+    let republish = json!({"src": "S", "dest": "$JS.EVENT.forged"});
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S", "republish": republish}));
+    client.store("S", 1, "");
+    broker.await_log("not republished: the subject is reserved for servers");
+    client.flush();
+    assert_eq!(client.take_all(), []);
+}

@@ -11,7 +11,7 @@
 
 use ringmesh_auth::permissions::{Principal, Privilege};
 use ringmesh_base::subject::transform::Transform;
-use ringmesh_base::subject::{Subject, SubjectBuf, SubjectError};
+use ringmesh_base::subject::{Subject, SubjectBuf, SubjectError, is_reserved_reply};
 use ringmesh_proto::mqtt::record::StagedId;
 use ringmesh_ring::WallTime;
 
@@ -465,6 +465,18 @@ impl Appender<'_> {
             }
         });
         let Ok(Some(subject)) = subject else { return };
+        // The message would pass for an advisory, or for the response of a service. The shard cannot
+        // refuse it, because those have the same principal.
+        if subject.starts_with(b"$JS.EVENT.") || is_reserved_reply(&subject) {
+            if core.refusals.is_due(self.log().account, "republish", core.now) {
+                tracing::warn!(
+                    "Message {seq} of {} not republished: the subject is reserved for servers. \
+                     Change the destination",
+                    self.log().config.name
+                );
+            }
+            return;
+        }
         let headers_only =
             self.log().config.republish.as_ref().is_some_and(|rule| rule.headers_only);
         let (headers, payload) =
