@@ -146,7 +146,8 @@ class Session:
     def publish(self, client, subject, payload, headers=None):
         is_at_leaf = is_leaf(self.network.server(client))
         if "permissions" in self.plan.setup and is_at_leaf and subject == "ev.private":
-            # Earlier subscriptions decide whether it reaches the hub, so no barrier can await it.
+            # Before nats-server 2.15.3, earlier subscriptions decide whether it reaches the hub, so
+            # no barrier can await it.
             raise Skipped
         denied = self.deployment.config.denied_subject(self.network.account(client))
         is_denied = int(client[1]) == RESTRICTED_SITE and subject == denied
