@@ -27,7 +27,8 @@ const SHARING: &str = "accounts {
 const ALIASES: &str = r#"jetstream { store_dir: {dir}, domain: hub }
 accounts {
     A { jetstream: on, mappings { "own.>": "$JS.API.>" }
-        users: [{user: a, password: p}, {user: worker, password: p, permissions {allow_responses: true}}]
+        users: [{user: a, password: p}
+                {user: worker, password: p, permissions {allow_responses: true}}]
         imports: [{service: {account: B, subject: "$JS.API.>"}, to: "far.>"}
                   {service: {account: C, subject: "chain.>"}}] }
     B { jetstream: on, users: [{user: b, password: p}], exports: [{service: "$JS.API.>"}] }

@@ -465,8 +465,8 @@ impl Appender<'_> {
             }
         });
         let Ok(Some(subject)) = subject else { return };
-        // The message would pass for an advisory, or for the response of a service. The shard cannot
-        // refuse it, because those have the same principal.
+        // The message would pass for an advisory, or for the response of a service. The shard
+        // cannot refuse it, because those have the same principal.
         if subject.starts_with(b"$JS.EVENT.") || is_reserved_reply(&subject) {
             if core.refusals.is_due(self.log().account, "republish", core.now) {
                 tracing::warn!(

@@ -31,8 +31,8 @@ impl Authorizer<'_> {
         if guard.subscribe(filter, queue) {
             return true;
         }
-        // Before 2.15.4, nats-server took the filter literally, so that `a.*` allowed `a.>`. Tell an
-        // operator who has relied on that why the subscription fails.
+        // Before 2.15.4, nats-server took the filter literally, so that `a.*` allowed `a.>`. Tell
+        // an operator who has relied on that why the subscription fails.
         if guard.permissions().may_receive(filter, queue) {
             self.recorder().log_rule(slot, filter, Rule::WideSubscription);
         }

@@ -208,7 +208,7 @@ impl Authorizer<'_> {
         named: &Subject,
         message: &Message<'a>,
     ) -> Result<(), Denial<'a>> {
-        // A client's permissions apply to the mapped subject, so `allow_responses` opens no mapping.
+        // A client needs permission for the mapped subject, which `allow_responses` does not give.
         if sender.policy.trust != Trust::Client
             && Namespace::of(sender.account, message.subject).is_api()
             && !self.may_use_api_alias(sender.slot, &Message { subject: named, ..*message })
