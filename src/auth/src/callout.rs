@@ -20,6 +20,7 @@ use std::time::Duration;
 use data_encoding::{BASE32_NOPAD, BASE64};
 use nkeys::{KeyPair, XKey};
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::subject;
 use ringmesh_proto::quote::Quoted;
 use ringmesh_proto::redact;
 use ringmesh_ring::WallTime;
@@ -36,6 +37,8 @@ use crate::permissions::{Permissions, Rules};
 /// The subject on which the server sends its requests. Clients of the service's account may not
 /// publish to it, or they could forge requests.
 pub const SUBJECT: &str = "$SYS.REQ.USER.AUTH";
+/// The subjects on which the service responds.
+const RESPONSES: &str = "$SYS._INBOX.>";
 /// The header with the server's public xkey.
 const KEY_HEADER: &str = "Nats-Server-Xkey";
 /// The prefix of an encrypted payload.
@@ -52,6 +55,16 @@ pub struct Delegation {
     pub accounts: Vec<AccountId>,
     /// The accounts that the service may assign.
     pub target_accounts: BTreeSet<AccountId>,
+}
+
+/// What a user of the service's account has to do with the callout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// The user is in `auth_users`, and may receive requests and respond to them.
+    Service,
+    /// Any other user. It could read passwords in the requests, and lock a client out by responding
+    /// before the service does.
+    Bystander,
 }
 
 /// The server's signing nkey and encryption xkey.
@@ -210,22 +223,54 @@ impl Delegation {
         account == AccountId::GLOBAL || self.accounts.is_empty() || self.accounts.contains(&account)
     }
 
-    /// Denies publishing to [`SUBJECT`] for clients of the service's account.
+    /// The role of a configured user, by its name or nkey.
+    #[must_use]
+    pub fn role_of(&self, user: &str) -> Role {
+        Role::of(user, &self.exempt)
+    }
+
+    /// Adds the deny entries of `role` if `account` is the service's account.
     #[must_use]
     pub fn limit(
         &self,
         account: AccountId,
+        role: Role,
         permissions: Option<Arc<Permissions>>,
     ) -> Option<Arc<Permissions>> {
-        if account == self.account { limited(permissions) } else { permissions }
+        if account == self.account { Some(role.limit(permissions)) } else { permissions }
     }
 }
 
-/// Adds [`SUBJECT`] to the publish deny list.
-pub(super) fn limited(permissions: Option<Arc<Permissions>>) -> Option<Arc<Permissions>> {
-    let mut rules = permissions.map_or_else(Rules::default, |own| own.rules().clone());
-    rules.publish.deny.push(SUBJECT.to_owned());
-    Some(Arc::new(Permissions::new(rules)))
+impl Role {
+    pub(super) fn of(user: &str, auth_users: &[Box<str>]) -> Self {
+        if auth_users.iter().any(|name| **name == *user) { Self::Service } else { Self::Bystander }
+    }
+
+    /// Denies the parts of the exchange between server and service that are not for this role.
+    pub(super) fn limit(self, permissions: Option<Arc<Permissions>>) -> Arc<Permissions> {
+        let mut rules = permissions.map_or_else(Rules::default, |own| own.rules().clone());
+        let deny = |list: &mut Vec<String>, filter: &str| {
+            if !list.iter().any(|entry| entry == filter) {
+                list.push(filter.to_owned());
+            }
+        };
+        deny(&mut rules.publish.deny, SUBJECT);
+        if self == Self::Bystander {
+            deny(&mut rules.publish.deny, RESPONSES);
+            deny(&mut rules.subscribe.deny, SUBJECT);
+            deny(&mut rules.subscribe.deny, RESPONSES);
+        }
+        Arc::new(Permissions::new(rules))
+    }
+}
+
+/// Whether `permissions` have the deny entries of a [`Role::Bystander`], and those cover `filter`.
+#[must_use]
+pub fn is_denied_to_bystander(permissions: &Permissions, filter: &[u8]) -> bool {
+    let denied = &permissions.rules().subscribe.deny;
+    let exchange = [SUBJECT, RESPONSES];
+    exchange.iter().any(|part| subject::covers(part.as_bytes(), filter))
+        && exchange.iter().all(|part| denied.iter().any(|entry| entry == part))
 }
 
 impl Default for ServerKeys {

@@ -61,7 +61,7 @@ use ringmesh_transport::tls::VerifiedCertificate;
 use subtle::ConstantTimeEq;
 
 use crate::permissions::Permissions;
-use callout::Delegation;
+use callout::{Delegation, Role};
 pub use certificate::{CertificateError, CertificatePolicy};
 pub use connection_types::ConnectionTypes;
 pub use nkey::{SignatureError, is_public_user_key, nonce};
@@ -427,7 +427,7 @@ impl Authenticator {
         presented: &Credentials<'_>,
         verdict: &Verdict,
     ) -> bool {
-        let is_exempt = |name: &str| delegation.exempt.iter().any(|exempt| **exempt == *name);
+        let is_exempt = |name: &str| delegation.role_of(name) == Role::Service;
         if self.known_user(presented).is_some_and(is_exempt) {
             return false;
         }

@@ -20,7 +20,7 @@ use ringmesh_base::subject::is_valid_filter;
 use ringmesh_ring::WallTime;
 
 use super::account::{Accounts, Discovery};
-use super::callout;
+use super::callout::Role;
 use super::connect_times;
 use super::nkey::{self, SignatureError};
 use super::template::TemplateContext;
@@ -286,10 +286,14 @@ impl Trust {
         let user_rate = RateLimit::from_tags(&user.claims.tags).map_err(JwtRejection::User)?;
         let account_rate =
             RateLimit::from_tags(&account.jwt.claims.tags).map_err(JwtRejection::Account)?;
-        let has_service = !account.jwt.claims.authorization.auth_users.is_empty();
+        let auth_users = &account.jwt.claims.authorization.auth_users;
+        let permissions = if auth_users.is_empty() {
+            permissions
+        } else {
+            Some(Role::of(&user.subject, auth_users).limit(permissions))
+        };
         Ok(Identity {
-            // If the account has an auth callout, its users must not publish callout requests.
-            permissions: if has_service { callout::limited(permissions) } else { permissions },
+            permissions,
             has_dropped_allow_entry,
             limits: SessionLimits {
                 payload: least(rights.payload, limits.payload),

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use ringmesh_auth::account::Accounts;
-use ringmesh_auth::callout::Delegation;
+use ringmesh_auth::callout::{Delegation, Role};
 use ringmesh_auth::{
     AuthConfig, AuthMethod, Authenticator, CertificatePolicy, ConnectionTypes, Trust, User,
 };
@@ -115,11 +115,10 @@ fn for_clients(
     let timeout = own.and_then(|own| own.timeout);
     let delegation = delegation(options, accounts);
     let permissions = authorization.permissions.clone();
-    // Clients of the callout service's account must not publish authorization requests. `users` has
-    // denied that to the listed users. These permissions are for the other clients, which are in
-    // the global account.
+    // These permissions are for the clients that are in no user list, and so in the global account.
+    // The callout decides on all of them but a single `user` that is in `auth_users`.
     let permissions = match &delegation {
-        Some(delegation) => delegation.limit(AccountId::GLOBAL, permissions),
+        Some(delegation) => delegation.limit(AccountId::GLOBAL, Role::Service, permissions),
         None => permissions,
     };
     let auth = Authenticator::new(AuthConfig {
@@ -161,12 +160,14 @@ fn only_user(name: &str, password: Option<&String>) -> AuthMethod {
     AuthMethod::User(User { name: name.to_owned(), password, ..User::default() })
 }
 
-/// The users of all accounts. Those in the auth callout service's account are denied publishing
-/// authorization requests.
+/// The users of all accounts. Those in the auth callout service's account get the deny entries of
+/// their [`Role`].
 fn users(options: &Options, accounts: &Accounts, no_auth_user: Option<&str>) -> Vec<User> {
     let delegation = delegation(options, accounts);
     let permissions = |account, user: &ringmesh_config::User| match &delegation {
-        Some(delegation) => delegation.limit(account, user.permissions.clone()),
+        Some(delegation) => {
+            delegation.limit(account, delegation.role_of(&user.user), user.permissions.clone())
+        }
         None => user.permissions.clone(),
     };
     let number = |account: &str| accounts.find(account.as_bytes()).unwrap_or_default();

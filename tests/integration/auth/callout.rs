@@ -402,6 +402,7 @@ fn callout_responses_are_handled_like_nats_server() {
 }
 
 on_each_kind! {
+    other_users_of_its_account_neither_read_nor_answer_for_the_service
     callout_authenticates_leaf_nodes
     a_leaf_node_keeps_its_configured_permissions_if_the_service_issues_none
     a_user_of_a_full_account_causes_no_callout
@@ -435,6 +436,30 @@ fn unresponsive_callout_service_does_not_delay_other_clients(kind: Kind) {
     let shown = ["account", "authorized_user", "name_tag", "issuer_key"];
     let shown = shown.map(|key| connz["connections"][0][key].as_str());
     assert_eq!(shown, [Some("APP"), Some("dyn"), Some("APP"), Some("APP")], "{connz}");
+}
+
+fn other_users_of_its_account_neither_read_nor_answer_for_the_service(kind: Kind) {
+    if !kind.is_at_least("2.15.3") {
+        return;
+    }
+    let server = Broker::with_config(kind, &Keys::PLAINTEXT.config(60, ""));
+    let mut service = ManualService::start(&server);
+    let [mut spy, mut victim] = [(); 2].map(|()| server.connect(Listener::Client));
+    spy.send_lines(TOKEN_CONNECT);
+    service.respond_to_next("to auth");
+    assert_eq!(spy.exchange("SUB $SYS.*.*.* 1\nSUB $SYS.REQ.> q 2"), "");
+    assert!(spy.exchange("SUB $SYS.REQ.USER.AUTH 3").contains("Permissions Violation"));
+    victim.send_lines(TOKEN_CONNECT);
+    let request = service.request();
+    let refusal = spy.exchange(&format!("PUB {} 2\nno", request.reply.as_ref().unwrap()));
+    assert!(refusal.starts_with("-ERR 'Permissions Violation for Publish"), "{refusal}");
+    service.respond(request, "ok");
+    victim.flush();
+    service.0.flush();
+    assert!(!spy.ping().contains("$SYS._INBOX"));
+    if kind != Kind::NatsServer {
+        server.await_log("only auth_users may use");
+    }
 }
 
 fn callout_authenticates_leaf_nodes(kind: Kind) {

@@ -16,6 +16,8 @@ pub enum Rule {
     ApiRepublish,
     /// A client has addressed the state of MQTT sessions.
     MqttState,
+    /// A user that is not in `auth_users` has addressed an auth callout's requests or responses.
+    CalloutExchange,
     /// A request reaches subjects of the exporter that are not imported.
     BeyondImport,
     /// A leaf node has sent or confirmed a dead letter, a message that a consumer has given up on,
@@ -102,6 +104,10 @@ impl Rule {
             Self::MqttState => {
                 "below $MQTT, clients may publish only to $MQTT.msgs and $MQTT.rmsgs: use the \
                  MQTT protocol to change a session"
+            }
+            Self::CalloutExchange => {
+                "only auth_users may use the requests and responses of an auth callout: list the \
+                 service's user there, and the user of a leaf node that leads to the service"
             }
             Self::BeyondImport => {
                 "its wildcard, schedule or roll-up reaches subjects that are not imported: export \

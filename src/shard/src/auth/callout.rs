@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use ringmesh_auth::callout::{Admission, CalloutClient, CalloutClientTls};
+use ringmesh_auth::callout::{Admission, CalloutClient, CalloutClientTls, Role};
 use ringmesh_auth::permissions::{Permissions, Rule};
 use ringmesh_auth::{Credentials, Identity, JwtRejection, Recheck, Verdict};
 use ringmesh_base::close::CloseReason;
@@ -179,10 +179,9 @@ impl LoginDriver<'_> {
         let Admission { user, permissions, limits, expiry, .. } = admission;
         let permissions = permissions.or_else(|| self.configured_leaf_permissions(slot));
         let Some(client) = self.conns.sessions.known_mut(slot) else { return Verdict::Rejected };
-        // `delegation` is the callout configuration. A client in the service's own account is
-        // denied publishing to `$SYS.REQ.USER.AUTH`, or it could forge authorization requests.
+        // A user that the service has admitted is a bystander, even under a name in `auth_users`.
         let permissions = match self.cx.options.auth_of(client).delegation() {
-            Some(delegation) => delegation.limit(account, permissions),
+            Some(delegation) => delegation.limit(account, Role::Bystander, permissions),
             None => permissions,
         };
         let metadata = client.metadata.get_or_insert_default();

@@ -11,6 +11,7 @@ use std::fmt;
 use std::time::Duration;
 
 use ringmesh_auth::Identity;
+use ringmesh_auth::callout::is_denied_to_bystander;
 use ringmesh_auth::permissions::Rule;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot};
@@ -200,6 +201,14 @@ impl<'a> Log<'a> {
 
     /// Logs a permissions violation. `sid` applies to subscriptions.
     pub(crate) fn violation(self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]) {
+        // The configuration does not show the deny entries that an auth callout adds.
+        if let Violation::Publish(subject) | Violation::Subscription { subject, .. } = violation
+            && let Some(session) = self.sessions.get(slot)
+            && let Some(permissions) = &session.permissions
+            && is_denied_to_bystander(permissions, subject)
+        {
+            self.rule(slot, subject, Rule::CalloutExchange);
+        }
         let sid = Unquoted(sid);
         let is_leaf = self.sessions.get(slot).is_some_and(|session| session.kind.is_leaf());
         match violation {
