@@ -124,13 +124,51 @@ fn an_operator_outside_its_validity_period_admits_no_user() {
 }
 
 #[test]
+fn an_account_that_becomes_strict_loses_the_users_of_its_identity_key() {
+    let mut fixture = Fixture::new("");
+    fixture.push(&account(0), &json!({}));
+    let mut client = serve(&fixture.broker);
+    let keys = [0, 1].map(|number| account(number).public_key());
+    let strict = json!({"nats": {"strict_signing_key_usage": true, "signing_keys": keys}});
+    fixture.push(&account(0), &strict);
+    client.read_to_end();
+    assert!(login(&fixture.broker, &account(0)).is_err());
+    fixture.broker.await_log("issue the user with a signing key");
+}
+
+#[test]
+fn a_strict_operator_restricts_itself_and_only_its_own_accounts() {
+    let [lax, strict, signer] = [1, 2, 3].map(|number| key(KeyPairType::Operator, number));
+    let mut nats = json!({"type": "operator", "version": 2});
+    let first = jwt(&lax, &lax, "lax", &json!({}), &nats);
+    nats["strict_signing_key_usage"] = json!(true);
+    nats["signing_keys"] = json!([signer.public_key(), strict.public_key()]);
+    let second = jwt(&strict, &strict, "strict", &json!({}), &nats);
+    // Who signs the account, and whether its identity key and its signing key can sign users.
+    for (operator, expected) in [(lax, [true; 2]), (signer, [false, true]), (strict, [false; 2])] {
+        let keys = Operator { operator, ..Operator::new() };
+        let (name, token) = (keys.account.public_key(), keys.usual_account(&json!({})));
+        let broker = Broker::new(&format!(
+            "operator: [{first}, {second}]\n resolver: MEMORY\n resolver_preload {{ {name}: {token} }}"
+        ));
+        let admitted = [&keys.account, &keys.signer].map(|signer| {
+            let user = keys.user_jwt(signer, &json!({}), &json!({}));
+            broker.connect(Listener::Client).jwt_handshake(&user, &keys.user).is_ok()
+        });
+        assert_eq!(admitted, expected);
+    }
+}
+
+#[test]
 fn only_a_valid_activation_opens_a_private_export() {
     let mut fixture = Fixture::new("");
     let (signer, stranger, mut exports) = (account(50), account(51), service_export());
+    let scoped = account(52);
+    let scope = json!({"kind": "user_scope", "key": scoped.public_key()});
     exports[0]["revocations"] = json!({"*": 100});
     fixture.push(
         &account(0),
-        &json!({"nats": {"exports": exports, "signing_keys": [signer.public_key()]}}),
+        &json!({"nats": {"exports": exports, "signing_keys": [signer.public_key(), scope]}}),
     );
     let mut service = serve(&fixture.broker);
     let cases = [
@@ -145,6 +183,7 @@ fn only_a_valid_activation_opens_a_private_export() {
         (&signer, json!({"exp": now() + 999}), true),
         (&signer, json!({"iat": 100}), false),
         (&stranger, json!({}), false),
+        (&scoped, json!({}), false),
     ];
     for (number, (signer, claims, is_valid)) in (1..).zip(cases) {
         let importer = account(number);

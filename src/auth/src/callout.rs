@@ -93,7 +93,7 @@ pub struct ServerDetails {
 pub struct Callout {
     /// The name of the service's account.
     pub account: String,
-    /// The service's public signing keys. The first is the `sub` claim of each request's JWT.
+    /// The public keys that may sign a response. Outside operator mode, that is only `issuer`.
     pub signers: Vec<String>,
     /// In operator mode, the accounts that the service may assign, where `*` stands for all. `None`
     /// outside operator mode.
@@ -333,7 +333,7 @@ impl Callout {
             "exp": seconds(now + timeout),
             "iat": seconds(now),
             "iss": id,
-            "sub": self.signers.first(),
+            "sub": if self.has_operator() { Some(&self.account) } else { self.signers.first() },
             "nats": nats,
         });
         claims["jti"] =
@@ -394,20 +394,23 @@ impl Callout {
         if *response.audience != *self.keys.id() {
             return Err(Denial::Misdirected("server"));
         }
-        // Only the service can encrypt with its xkey, so an encrypted response needs no check of
-        // its signer.
-        if opened.is_none() {
-            if !self.has_signer(&response.issuer) {
-                return Err(Denial::Signer);
-            }
-            if !self.has_signer(response.issuer_account()) {
-                return Err(Denial::ResponseAccount(response.issuer_account().into()));
-            }
+        let named = &*response.claims.issuer_account;
+        if self.has_operator() && !named.is_empty() && named != self.account {
+            return Err(Denial::ResponseAccount(named.into()));
+        }
+        // Encryption does not replace this check: a service whose signing key has been withdrawn
+        // still has the xkey.
+        if !self.has_signer(&response.issuer) {
+            return Err(Denial::Signer);
         }
         if !response.claims.error.is_empty() {
             return Err(Denial::Refused(response.claims.error));
         }
         self.admit(pending, callout_client, &response.claims.jwt, now)
+    }
+
+    const fn has_operator(&self) -> bool {
+        self.target_accounts.is_some()
     }
 
     fn has_signer(&self, key: &str) -> bool {
@@ -528,7 +531,17 @@ impl Callout {
             Denial::Misdirected(expected) => {
                 format!("Auth callout violation: auth callout response is not for {expected}")
             }
-            Denial::Signer => "Auth callout signing key is unknown".to_owned(),
+            Denial::Signer => {
+                let key = if self.has_operator() {
+                    "an unscoped signing key of the service's account"
+                } else {
+                    "the configured issuer"
+                };
+                format!(
+                    "Auth callout signing key is unknown: sign every response, encrypted or not, \
+                     with {key}"
+                )
+            }
             Denial::ResponseAccount(key) => {
                 let key: String = key.chars().take(64).collect();
                 format!("Auth callout response issuer account {key:?} is not the callout account")

@@ -35,9 +35,6 @@ use crate::permissions::{self, Permissions, Responses, Rules};
 pub struct Trust {
     /// All accounts. Only those with a JWT are trusted.
     accounts: Arc<Accounts>,
-    /// Users must be signed with one of their account's signing keys, and not with its identity
-    /// key.
-    is_strict: bool,
     /// The only accounts, beside the system account, whose users may log in. Empty for all.
     pinned: BTreeSet<Box<str>>,
     /// The user JWT that is assumed for clients that send no JWT.
@@ -72,6 +69,8 @@ pub enum JwtRejection {
     ConnectTimes(&'static str),
     /// The account did not sign the JWT.
     UnknownIssuer,
+    /// The account's identity key has signed the JWT, despite `strict_signing_key_usage`.
+    IdentityKey,
     /// The JWT sets permissions or limits although its signing key is scoped.
     HasOwnRights,
     /// The JWT of the user's account or operator is outside its validity period.
@@ -100,7 +99,7 @@ impl fmt::Display for JwtRejection {
             Self::UnknownAccount => "Account JWT lookup error: account missing",
             Self::NotPinned => "Account not listed as operator pinned account",
             Self::ConnectTimes(reason) => return write!(f, "User JWT is refused: {reason}"),
-            Self::UnknownIssuer => "User JWT issuer is not known",
+            Self::UnknownIssuer | Self::IdentityKey => "User JWT issuer is not known",
             Self::HasOwnRights => {
                 "User JWT is not valid: scoped users require no permissions or limits set"
             }
@@ -124,19 +123,21 @@ enum Signatures {
 
 impl PartialEq for JwtAccount {
     /// Compares signatures rather than claims, because a reload compares the account of every
-    /// client.
+    /// client. The validity and the strictness also depend on the operator.
     fn eq(&self, other: &Self) -> bool {
-        self.jwt.signature == other.jwt.signature && self.validity == other.validity
+        self.jwt.signature == other.jwt.signature
+            && self.validity == other.validity
+            && self.jwt.claims.strict_signing_key_usage == other.jwt.claims.strict_signing_key_usage
     }
 }
 
 impl Eq for JwtAccount {}
 
 impl Trust {
-    /// Trusts these accounts. With `is_strict`, their identity keys may not sign users.
+    /// Trusts these accounts.
     #[must_use]
-    pub fn new(accounts: Arc<Accounts>, is_strict: bool) -> Self {
-        Self { accounts, is_strict, pinned: BTreeSet::new(), sentinel: None }
+    pub fn new(accounts: Arc<Accounts>) -> Self {
+        Self { accounts, pinned: BTreeSet::new(), sentinel: None }
     }
 
     fn account(&self, id: AccountId) -> Option<&JwtAccount> {
@@ -212,8 +213,7 @@ impl Trust {
         id: AccountId,
     ) -> Recheck {
         let now = self.account(id).filter(|account| self.is_pinned(id, account));
-        let is_same = now.is_some() && now == earlier.account(id);
-        if is_same && self.is_strict == earlier.is_strict {
+        if now.is_some() && now == earlier.account(id) {
             return Recheck::Unchanged;
         }
         match self.identity(credentials, Signatures::Checked) {
@@ -226,7 +226,7 @@ impl Trust {
             }
             // The user's account or template has changed, or the account has dropped the key that
             // signed the user.
-            Ok(_) | Err(JwtRejection::UnknownIssuer) => Recheck::Moved,
+            Ok(_) | Err(JwtRejection::UnknownIssuer | JwtRejection::IdentityKey) => Recheck::Moved,
             Err(JwtRejection::Revoked) => Recheck::Revoked,
             Err(JwtRejection::User(Invalid::Expired)) => Recheck::Expired { is_account: false },
             Err(JwtRejection::Account(Invalid::Expired)) => Recheck::Expired { is_account: true },
@@ -264,7 +264,7 @@ impl Trust {
         if !self.is_pinned(id, account) {
             return Err(JwtRejection::NotPinned);
         }
-        let rights = account.rights_of(&user, self.is_strict)?;
+        let rights = account.rights_of(&user)?;
         let limits = &account.jwt.claims.limits;
         account.validity.check(now).map_err(JwtRejection::Account)?;
         if rights.bearer_token && limits.disallow_bearer {
@@ -323,12 +323,13 @@ impl JwtAccount {
     }
 
     /// The rights of a user: its own, or the template of the scoped key that has signed it.
-    fn rights_of<'a>(
-        &'a self,
-        user: &'a Jwt<User>,
-        is_strict: bool,
-    ) -> Result<&'a Rights, JwtRejection> {
-        match self.jwt.signer_of(user, is_strict).ok_or(JwtRejection::UnknownIssuer)? {
+    fn rights_of<'a>(&'a self, user: &'a Jwt<User>) -> Result<&'a Rights, JwtRejection> {
+        let rejection = if user.issuer == self.jwt.subject {
+            JwtRejection::IdentityKey
+        } else {
+            JwtRejection::UnknownIssuer
+        };
+        match self.jwt.signer_of(user).ok_or(rejection)? {
             Signer::Unscoped => Ok(&user.claims.rights),
             Signer::Scoped(_) if user.claims.rights != Rights::default() => {
                 Err(JwtRejection::HasOwnRights)

@@ -21,7 +21,7 @@ use ringmesh_auth::JwtAccount;
 use ringmesh_auth::account::imports::{LatencyTracking, ResponsePolicy};
 use ringmesh_auth::account::mapping::{Mapping, WeightedDestination};
 use ringmesh_auth::account::{AccountLimits, MsgTrace, StorageLimits};
-use ringmesh_auth::jwt::{self, Activation, Claims as _, Jwt, Operator, Validity};
+use ringmesh_auth::jwt::{self, Activation, Claims as _, Jwt, Operator, Signer, Validity};
 use ringmesh_base::duration::quote;
 use ringmesh_base::subject;
 
@@ -68,8 +68,9 @@ pub(super) struct OperatorSettings {
 /// Operator mode options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OperatorOptions {
-    /// Whether an operator sets `strict_signing_key_usage`, so that only signing keys may sign.
-    pub is_strict: bool,
+    /// Those `signers` whose operator has `strict_signing_key_usage`. The accounts that they sign
+    /// inherit that claim.
+    pub strict_signers: BTreeSet<Box<str>>,
     /// The public keys that may sign accounts, with the validity period of their operator.
     pub signers: BTreeMap<Box<str>, Validity>,
     /// The source of account JWTs.
@@ -116,7 +117,6 @@ pub struct ResolvedAccounts {
 
 /// The state of one run of [`OperatorOptions::update`].
 struct Resolution<'a> {
-    operator: &'a OperatorOptions,
     system_account: &'a str,
     now: i64,
     result: &'a mut ResolvedAccounts,
@@ -201,13 +201,15 @@ impl ConfigReader {
         let resolver = keys.resolver.or_else(|| account_server(&operators));
         // nats-server starts with `trusted_keys` alone, although it then knows no account.
         let has_only_keys = resolver.is_none() && operators.is_empty() && accounts.is_empty();
+        let strict =
+            || operators.iter().filter(|operator| operator.claims.strict_signing_key_usage);
         let mut settings = OperatorSettings {
             lacks_resolver: resolver.is_none() && !has_only_keys,
             options: OperatorOptions {
-                is_strict: operators
+                strict_signers: strict().flat_map(signers).map(|(key, _)| key).collect(),
+                signers: operators
                     .iter()
-                    .any(|operator| operator.claims.strict_signing_key_usage),
-                signers: signers(&operators)
+                    .flat_map(signers)
                     .chain(keys.trusted.into_iter().map(|key| (key, Validity::default())))
                     .collect(),
                 resolver: resolver.unwrap_or_default(),
@@ -224,6 +226,11 @@ impl ConfigReader {
             notices: operators.iter().flat_map(log_lines).collect(),
             ..OperatorSettings::default()
         };
+        if strict().any(|operator| operator.claims.signing_keys.contains(&operator.subject)) {
+            let text = "With strict_signing_key_usage, an operator's identity key signs no account, \
+                        although it is listed as a signing key: use another signing key";
+            settings.notices.push(text.into());
+        }
         if has_only_keys {
             let text = "No resolver is configured for trusted_keys, so no user can log in";
             settings.notices.push(text.into());
@@ -292,7 +299,7 @@ impl OperatorOptions {
         system_account: &str,
         now: i64,
     ) -> Vec<usize> {
-        let mut resolution = Resolution { operator: self, system_account, now, result };
+        let mut resolution = Resolution { system_account, now, result };
         let indices: Vec<usize> =
             checked.clone().map(|account| resolution.insert(account)).collect();
         // All accounts are inserted first, because activation tokens are checked against exporters.
@@ -308,9 +315,11 @@ impl OperatorOptions {
         let bare = || AccountOptions { name: jwt.subject.to_string(), ..Default::default() };
         let mut options = options_of(jwt).unwrap_or_else(|_| bare());
         let validity = self.check(jwt).and_then(|validity| {
+            let mut jwt = jwt.clone();
+            jwt.claims.strict_signing_key_usage |= self.strict_signers.contains(&jwt.issuer);
             // Keep the JWT even outside its validity period. A login checks the period itself, and
             // can then tell the client that the account has expired.
-            options.jwt = Some(Arc::new(JwtAccount::new(jwt.clone(), validity)?));
+            options.jwt = Some(Arc::new(JwtAccount::new(jwt, validity)?));
             Ok(validity)
         });
         let activations = if validity.is_ok() {
@@ -329,8 +338,8 @@ impl OperatorOptions {
     #[must_use]
     pub fn bootstrap_account(&self, key: &str) -> Option<CheckedAccount> {
         // The JWT that we make up below has no signature. `check_account` only requires a trusted
-        // issuer, so any signer will do.
-        let issuer = self.signers.keys().next()?;
+        // issuer. The real JWT may turn out to be a strict operator's, so assume that it is.
+        let issuer = self.strict_signers.iter().chain(self.signers.keys()).next()?;
         if !jwt::is_public_key(key, &['A']) {
             return None;
         }
@@ -432,9 +441,17 @@ impl Resolution<'_> {
                 && export.revocations.contains(token)
                 && subject::overlap(export.subject.as_bytes(), import.remote_subject().as_bytes())
         };
-        token.validate(self.now).is_ok()
-            && exporter.signer_of(token, self.operator.is_strict).is_some()
-            && !exporter.claims.exports.iter().any(revokes)
+        if !matches!(exporter.signer_of(token), Some(Signer::Unscoped)) {
+            self.result.notices.push(format!(
+                "Account {}: the key {} cannot activate the import of {}: issue the token with an \
+                 unscoped signing key of the exporter",
+                token.subject,
+                token.issuer,
+                quote(import.remote_subject())
+            ));
+            return false;
+        }
+        token.validate(self.now).is_ok() && !exporter.claims.exports.iter().any(revokes)
     }
 }
 
@@ -591,13 +608,11 @@ fn account(name: &str, node: &Node) -> Result<Jwt<jwt::Account>, ConfigError> {
     Err(node.error(format!("invalid account JWT: its subject is {}", jwt.subject)))
 }
 
-/// The keys that may sign accounts.
-fn signers(operators: &[Jwt<Operator>]) -> impl Iterator<Item = (Box<str>, Validity)> {
-    operators.iter().flat_map(|operator| {
-        let own = (!operator.claims.strict_signing_key_usage).then_some(&operator.subject);
-        let keys = operator.claims.signing_keys.iter().chain(own);
-        keys.map(|key| (key.clone(), operator.validity))
-    })
+/// The keys that may sign an operator's accounts.
+fn signers(operator: &Jwt<Operator>) -> impl Iterator<Item = (Box<str>, Validity)> {
+    let keys = operator.claims.signing_keys.iter().chain([&operator.subject]);
+    keys.filter(|key| !operator.claims.strict_signing_key_usage || **key != operator.subject)
+        .map(|key| (key.clone(), operator.validity))
 }
 
 /// The startup log lines for an operator, in nats-server's format.

@@ -150,7 +150,7 @@ fn delegation(options: &Options, accounts: &Accounts) -> Option<Delegation> {
 /// The accounts whose users log in by JWT.
 fn trust(options: &Options, accounts: &Arc<Accounts>) -> Trust {
     let Some(operator) = &options.operator else { return Trust::default() };
-    Trust::new(Arc::clone(accounts), operator.is_strict)
+    Trust::new(Arc::clone(accounts))
         .with_pinned_accounts(operator.pinned_accounts.clone())
         .with_sentinel(operator.sentinel.clone())
 }

@@ -211,7 +211,7 @@ impl Control {
             });
         }
         // In operator mode the account's JWT configures the callout, and the account's name is its
-        // public key. That key or one of the account's signing keys must sign the response.
+        // public key.
         let jwt = options.accounts.iter().find(|account| account.name == name)?.jwt.as_ref()?;
         let claims = &jwt.jwt.claims;
         // The account may have dropped its callout since the client logged in. Its users must then
@@ -219,12 +219,11 @@ impl Control {
         if claims.authorization.auth_users.is_empty() {
             return None;
         }
-        let signing = claims.signing_keys.iter().map(|key| key.key().to_owned());
         let target_accounts = claims.authorization.allowed_accounts.iter().cloned();
         let xkey = Some(&claims.authorization.xkey).filter(|key| !key.is_empty());
         Some(Callout {
             account: name.to_owned(),
-            signers: [name.to_owned()].into_iter().chain(signing).collect(),
+            signers: jwt.jwt.unscoped_keys().map(str::to_owned).collect(),
             target_accounts: Some(target_accounts.chain([name.into()]).collect()),
             xkey: xkey.map(|key| key.to_string()),
             keys,
@@ -268,6 +267,8 @@ impl Control {
             body,
         }));
         let response = receiver.await.map_err(|_| FAILED)?;
+        // The account may have withdrawn a signing key or an allowed account during the wait.
+        let callout = Callout { xkey: callout.xkey, ..self.service(account).ok_or(FAILED)? };
         let verified = self.callouts.compute(source, move || {
             let verified = callout.verify_response(
                 &pending,

@@ -101,7 +101,7 @@ fn authenticator(jwts: &[Jwt<jwt::Account>]) -> Authenticator {
         ids.set_jwt(id, account.jwt);
     }
     Authenticator::new(AuthConfig {
-        method: AuthMethod::Jwts(Trust::new(ids.into(), false)),
+        method: AuthMethod::Jwts(Trust::new(ids.into())),
         no_auth_user: None,
         allows_anonymous: false,
         permissions: None,

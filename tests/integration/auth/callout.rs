@@ -305,7 +305,7 @@ pub(crate) fn run_scenario(broker: &Broker, fields: &str) -> String {
                 // The response is asynchronous and may follow the PONG.
                 output += &client.await_text("}}\r\n");
             }
-            let output = output.replace("\r\n", " ");
+            let output = output.replace("\r\n", " ").replace("\\u003e", ">");
             let output = output.split_once("\"data\":").map_or(&*output, |(_, data)| data);
             response.push_str(&format!(" / {output}"));
         }
@@ -370,8 +370,26 @@ pub(crate) fn without_keys(mut requests: Vec<Value>) -> Vec<Value> {
     requests
 }
 
-/// Cases that Ringmesh rejects for the JWT's connection restrictions, a deliberate difference.
-const STRICTER: [&str; 2] = ["by websocket: ", "elsewhere: "];
+/// Compares the lines of two runs of the scenarios. An older reference is not asked about the
+/// scenarios in `refused`, which Ringmesh must refuse, nor for what later releases have added.
+pub(crate) fn assert_same_responses(reference: &[String], ours: &[String], refused: &[&str]) {
+    let is_current = Kind::NatsServer.is_at_least("2.15.4");
+    let without_name = |line: &str| {
+        line.replace(r#","user_name":"dyn""#, "").replace(r#","user_name":"sentinel""#, "")
+    };
+    let mut wrong = Vec::new();
+    for (reference, ours) in reference.iter().zip(ours) {
+        let is_refused = refused.iter().any(|name| ours.starts_with(&format!("{name}: ")));
+        assert!(!is_refused || ours.ends_with("-ERR 'Authorization Violation' <closed>"), "{ours}");
+        let is_newer = is_refused
+            || ours.contains("$SYS._INBOX.")
+            || without_name(reference) == without_name(ours);
+        if reference != ours && (is_current || !is_newer) {
+            wrong.push(format!("nats-server {reference}\nringmesh    {ours}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{} of {} differ\n{}", wrong.len(), ours.len(), wrong.join("\n"));
+}
 
 #[test]
 #[ignore = "slow"]
@@ -381,22 +399,8 @@ fn callout_responses_are_handled_like_nats_server() {
     {
         let (reference, reference_requests) = run_scenarios(Kind::NatsServer, &keys, more);
         let (ours, our_requests) = run_scenarios(Kind::SHARDED, &keys, more);
-        let mut wrong = Vec::new();
-        for (reference, ours) in reference.iter().zip(&ours) {
-            let is_stricter = STRICTER.iter().any(|name| reference.starts_with(name));
-            if is_stricter {
-                assert!(ours.ends_with("-ERR 'Authorization Violation' <closed>"), "{ours}");
-            } else if reference != ours {
-                wrong.push(format!("nats-server {reference}\nringmesh    {ours}"));
-            }
-        }
-        assert!(
-            wrong.is_empty(),
-            "{} of {} differ\n{}",
-            wrong.len(),
-            reference.len(),
-            wrong.join("\n")
-        );
+        let refused = ["by websocket", "elsewhere", "answer by a stranger"];
+        assert_same_responses(&reference, &ours, &refused);
         assert_eq!(without_keys(our_requests), without_keys(reference_requests), "{more}");
     }
 }

@@ -4,7 +4,9 @@ use data_encoding::BASE64URL_NOPAD;
 use nkeys::{KeyPair, KeyPairType, XKey};
 use serde_json::{Value, json};
 
-use super::callout::{Service, decode, login, run_scenario, sign, without_keys};
+use super::callout::{
+    Service, assert_same_responses, decode, login, run_scenario, sign, without_keys,
+};
 use ringmesh_test_support::jwt::{Operator, jwt, key, merge, now};
 use ringmesh_test_support::{Broker, Kind, Listener, poll};
 
@@ -33,7 +35,8 @@ impl Fixture {
 
     fn config(&self) -> String {
         let xkey = self.sealing.map(|key| XKey::new_from_raw(key).public_key());
-        let authorization = json!({ "authorization": {
+        let scope = json!({"kind": "user_scope", "key": self.other.public_key()});
+        let authorization = json!({ "signing_keys": [scope], "authorization": {
             "auth_users": [self.service.public_key()],
             "allowed_accounts": [self.tree.account.public_key()],
             "xkey": xkey.unwrap_or_default(),
@@ -90,6 +93,7 @@ fn response(request: &Value, [auth, other, app, signing]: [&KeyPair; 4]) -> Opti
             rights["issuer_account"] = json!(app.public_key());
         }
         "answer of another" => signer = app,
+        "answer of a scoped key" => signer = other,
         "rights" => rights["pub"] = json!({"allow": ["may.>"]}),
         "over" => standard["exp"] = json!(now() - 9),
         "unnamed" => standard["name"] = json!(""),
@@ -113,7 +117,8 @@ fn response(request: &Value, [auth, other, app, signing]: [&KeyPair; 4]) -> Opti
     Some(sign(signer, &all))
 }
 
-const USERS: [&str; 14] = [
+const USERS: [&str; 15] = [
+    "answer of a scoped key",
     "ok",
     "unnamed",
     "rights",
@@ -138,8 +143,7 @@ fn run_scenarios(kind: Kind, fixture: &Fixture) -> (Vec<String>, Vec<Value>) {
     let mut responses = Vec::new();
     for name in USERS {
         let fields = format!("{sentinel}{}", login(name, "secret"));
-        // nats-server also reports the sentinel's name.
-        let response = run_scenario(&server, &fields).replace(",\"user_name\":\"sentinel\"", "");
+        let response = run_scenario(&server, &fields);
         responses.push(format!("{name}: {response}"));
     }
     if fixture.sealing.is_none() {
@@ -158,19 +162,9 @@ fn operator_mode_callout_responses_are_handled_like_nats_server() {
         let fixture = Fixture::new(sealing);
         let (reference, reference_requests) = run_scenarios(Kind::NatsServer, &fixture);
         let (ours, our_requests) = run_scenarios(Kind::SHARDED, &fixture);
-        let pairs = reference.iter().zip(&ours).filter(|(reference, ours)| reference != ours);
-        // Ringmesh rejects this connection type, a deliberate difference.
-        let pairs = pairs.filter(|(reference, _)| !reference.starts_with("by websocket"));
-        let wrong: Vec<_> = pairs
-            .map(|(reference, ours)| format!("nats-server {reference}\nringmesh    {ours}"))
-            .collect();
-        assert!(
-            wrong.is_empty(),
-            "{} of {} differ\n{}",
-            wrong.len(),
-            reference.len(),
-            wrong.join("\n")
-        );
+        let refused =
+            ["by websocket", "answer of another", "answer of a scoped key", "for another account"];
+        assert_same_responses(&reference, &ours, &refused);
         assert_eq!(without_keys(our_requests), without_keys(reference_requests));
     }
 }

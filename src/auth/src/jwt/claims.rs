@@ -36,6 +36,9 @@ pub struct Account {
     pub limits: AccountLimits,
     /// Further keys that may sign users.
     pub signing_keys: Vec<SigningKey>,
+    /// Only signing keys may sign; the identity key may not. Whoever trusts the account also sets
+    /// this if the account's operator has the claim of the same name.
+    pub strict_signing_key_usage: bool,
     /// Revoked users.
     pub revocations: Revocations,
     /// Permissions of users that have none.

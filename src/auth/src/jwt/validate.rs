@@ -142,18 +142,27 @@ impl<C: Claims> Jwt<C> {
 
 impl Jwt<Account> {
     /// The key of this account that has signed `token` on the account's behalf, if any.
-    ///
-    /// `is_strict` is the operator's `strict_signing_key_usage`, under which the identity key does
-    /// not qualify.
+    /// Under `strict_signing_key_usage`, the identity key does not qualify.
     #[must_use]
-    pub fn signer_of<C: Claims>(&self, token: &Jwt<C>, is_strict: bool) -> Option<Signer<'_>> {
+    pub fn signer_of<C: Claims>(&self, token: &Jwt<C>) -> Option<Signer<'_>> {
         if *token.issuer_account() != *self.subject {
             return None;
         }
-        if token.issuer == self.subject {
-            return (!is_strict).then_some(Signer::Unscoped);
+        self.signer(&token.issuer)
+    }
+
+    /// The keys that may sign more than users. A scoped key is handed to whoever issues the users
+    /// of one role, and must not open the account's exports or answer its auth callout.
+    pub fn unscoped_keys(&self) -> impl Iterator<Item = &str> {
+        let keys = self.claims.signing_keys.iter().map(SigningKey::key).chain([&*self.subject]);
+        keys.filter(|key| matches!(self.signer(key), Some(Signer::Unscoped)))
+    }
+
+    fn signer(&self, issuer: &str) -> Option<Signer<'_>> {
+        if *issuer == *self.subject {
+            return (!self.claims.strict_signing_key_usage).then_some(Signer::Unscoped);
         }
-        match self.claims.signing_keys.iter().find(|key| *key.key() == *token.issuer)? {
+        match self.claims.signing_keys.iter().find(|key| key.key() == issuer)? {
             SigningKey::Unscoped(_) => Some(Signer::Unscoped),
             SigningKey::Scoped { template, .. } => Some(Signer::Scoped(template)),
         }
@@ -227,6 +236,10 @@ pub(super) fn account(token: &Jwt<Account>) -> Result<(), Invalid> {
     require(
         limits.tiered_limits.is_empty() || limits.jetstream == JetStreamLimits::default(),
         "JetStream limits and tiered JetStream limits are mutually exclusive",
+    )?;
+    require(
+        !token.claims.strict_signing_key_usage || !token.claims.signing_keys.is_empty(),
+        "strict_signing_key_usage leaves no key that can sign: add a signing key",
     )?;
     if let Some(trace) = &token.claims.trace {
         require(subject::is_valid_literal(trace.dest.as_bytes()), "invalid trace destination")?;

@@ -65,6 +65,8 @@ pub enum Rule {
     TunnelCredentials,
     /// Login: the JWT of the account, or of its operator, is not valid now.
     AccountValidity,
+    /// Login: the account's identity key has signed the user, and only signing keys may.
+    IdentityKey,
     /// Login: the user's JWT has a restriction that this server cannot enforce.
     UserClaims,
     /// Login: a permission template cannot be expanded safely.
@@ -204,6 +206,10 @@ impl Rule {
             Self::AccountValidity => {
                 "the JWTs of the account and of its operator must both be valid now: renew the \
                  one that is not"
+            }
+            Self::IdentityKey => {
+                "the account or its operator has strict_signing_key_usage: issue the user with a \
+                 signing key of the account"
             }
             Self::UserClaims => {
                 "the user's JWT has proxy_required, a malformed rate limit tag or another invalid \

@@ -235,6 +235,7 @@ impl LoginDriver<'_> {
         match verdict {
             Verdict::Uncertified(CertificateError::Missing) => Some(Rule::Certificate),
             Verdict::Untrusted(JwtRejection::Account(_)) => Some(Rule::AccountValidity),
+            Verdict::Untrusted(JwtRejection::IdentityKey) => Some(Rule::IdentityKey),
             Verdict::Untrusted(JwtRejection::Permissions) => Some(Rule::Template),
             Verdict::Untrusted(JwtRejection::User(Invalid::ProxyRequired | Invalid::Claims(_))) => {
                 Some(Rule::UserClaims)
