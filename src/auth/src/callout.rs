@@ -163,6 +163,8 @@ pub struct Admission {
     pub user: Box<str>,
     /// Whether the service has chosen that name. Otherwise the client has claimed it.
     pub is_named: bool,
+    /// The tags in the user JWT.
+    pub tags: Vec<Box<str>>,
     /// The user's permissions; `None` allows everything.
     pub permissions: Option<Arc<Permissions>>,
     /// The user's payload, subscription and rate limits.
@@ -485,6 +487,7 @@ impl Callout {
                 rate,
             },
             expiry: Expiry::first(expires_at, None),
+            tags: user.claims.tags,
             jwt: None,
         })
     }
@@ -509,6 +512,7 @@ impl Callout {
             permissions: None,
             limits: SessionLimits::default(),
             expiry: None,
+            tags: user.claims.tags,
             jwt: Some(jwt.into()),
         })
     }

@@ -84,12 +84,6 @@ const DIFFERENCES: &[Difference] = &[
                unless their own block has some",
     },
     Difference {
-        path: "authorization.auth_callout|auth_hook",
-        applies: always,
-        text: "allowed_connection_types, src and the limits in the service's user JWTs are \
-               enforced: leave out those that should not apply",
-    },
-    Difference {
         path: "resolver|account_resolver|accounts_resolver.type",
         applies: |root, node| {
             text_of(node).eq_ignore_ascii_case("cache") && !has(root, "resolver_preload")

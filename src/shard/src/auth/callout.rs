@@ -176,7 +176,7 @@ impl LoginDriver<'_> {
         if admission.jwt.is_some() {
             return self.take_issued_jwt(slot, admission);
         }
-        let Admission { user, permissions, limits, expiry, .. } = admission;
+        let Admission { user, is_named, tags, permissions, limits, expiry, .. } = admission;
         let permissions = permissions.or_else(|| self.configured_leaf_permissions(slot));
         let Some(client) = self.conns.sessions.known_mut(slot) else { return Verdict::Rejected };
         // A user that the service has admitted is a bystander, even under a name in `auth_users`.
@@ -188,9 +188,18 @@ impl LoginDriver<'_> {
         metadata.claim = Some(Claim::User(user.clone()));
         // nats-server reports the account as the issuer of such users.
         metadata.issuer = self.cx.options.accounts.name(account).into();
+        let display_name = if is_named { user.clone() } else { Box::default() };
         let user = Some(user);
-        let identity =
-            Identity { user, account, permissions, limits, expiry, ..Identity::default() };
+        let identity = Identity {
+            user,
+            display_name,
+            tags,
+            account,
+            permissions,
+            limits,
+            expiry,
+            ..Identity::default()
+        };
         Verdict::Accepted(identity)
     }
 
@@ -234,9 +243,8 @@ impl LoginDriver<'_> {
         metadata.claim = Some(Claim::User(user.clone()));
         metadata.issuer = identity.issuer.unwrap_or_default();
         let user = Some(user);
-        let display_name = Box::default();
         // With an `issuer`, the login would overwrite the claim that we have just set.
-        Verdict::Accepted(Identity { user, display_name, issuer: None, ..identity })
+        Verdict::Accepted(Identity { user, issuer: None, ..identity })
     }
 }
 
