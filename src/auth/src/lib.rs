@@ -254,8 +254,8 @@ pub struct Login {
     /// The user JWT that an auth callout has issued for these credentials, in operator mode. It
     /// decides the client's rights, whereas `jwt` only leads to the service.
     pub issued_jwt: Option<Box<str>>,
-    /// The user name that an auth callout has issued for these credentials, if it has issued one.
-    pub issued_name: Option<Box<str>>,
+    /// Whether a JWT that an auth callout has issued for these credentials has named the user.
+    pub is_named_by_callout: bool,
 }
 
 /// The result of authentication.
@@ -365,34 +365,26 @@ impl Authenticator {
         self.is_delegated(delegation, presented, verdict).then_some(delegation.account)
     }
 
-    /// Whether a reload asks the callout service again about a client that the service has admitted
-    /// to `account`. Otherwise the reload closes the client.
+    /// Whether a reload asks the callout service again about a client that the service has
+    /// admitted, instead of closing the client. It does so only in operator mode.
     ///
     /// The request repeats the credentials of the login. If those were good for one use, the
     /// service may take the repetition for theft and block the user. Services are written for
     /// nats-server, so we repeat only the credentials that nats-server repeats.
     #[must_use]
-    pub fn repeats_callout(&self, client: &callout::CalloutClient, account: AccountId) -> bool {
-        let Login { user, pass, token, nkey, issued_name, .. } = &client.login;
+    pub fn repeats_callout(&self, client: &callout::CalloutClient) -> bool {
+        let Rule::Jwts(trust) = &self.rule else { return false };
+        let Login { pass, token, is_named_by_callout, .. } = &client.login;
         // nats-server forgets a client's token when the service names the user. Unless there is a
         // password too, as with MQTT, the service could then only refuse the client.
         let has = |secret: &Option<Box<str>>| secret.as_ref().is_some_and(|text| !text.is_empty());
-        if issued_name.is_some() && has(token) && !has(pass) {
+        if *is_named_by_callout && has(token) && !has(pass) {
             return false;
         }
         // nats-server also forgets the JWT that has led to the service, unless that JWT is an MQTT
         // client's password.
-        if let Rule::Jwts(trust) = &self.rule {
-            let is_mqtt =
-                [ConnectionTypes::MQTT, ConnectionTypes::MQTT_WS].contains(&client.connection);
-            return trust.sentinel.is_some() || is_mqtt;
-        }
-        let Some(delegation) = &self.delegation else { return false };
-        let name = [issued_name, nkey, user].into_iter().flatten().find(|name| !name.is_empty());
-        delegation.covers(account)
-            && name.is_none_or(|name| {
-                self.rule.has_user(name, account) && !delegation.exempt.contains(name)
-            })
+        trust.sentinel.is_some()
+            || [ConnectionTypes::MQTT, ConnectionTypes::MQTT_WS].contains(&client.connection)
     }
 
     /// The account that the resolver should look up before we reject this client, because its JWT

@@ -845,7 +845,9 @@ impl Control {
         self.refresh_details(crate::read_clocks().wall);
         let changes_info = changed(ChangedOption::ClientAdvertise) || store_dir.is_some();
         self.broadcast_options(true, changes_info);
-        self.send_to_each(|| ShardCommand::RecheckCalloutClients);
+        if loaded.options.operator.is_some() || changed(ChangedOption::CalloutInputs) {
+            self.send_to_each(|| ShardCommand::RecheckCalloutClients);
+        }
         if let Some(store_dir) = store_dir {
             self.shards.borrow_mut().start_jetstream(store_dir);
         }

@@ -118,7 +118,7 @@ class Session:
 
     def reload(self, server):
         self.reloaded.add(server)
-        if is_reference(self.deployment.servers[server].binary):
+        if is_reference(self.deployment.servers[server].binary) or not self.plan.has_operator:
             self.deployment.reload(server)
         elif self.reload_and_await_rechecks(server):
             # Ringmesh asks about a client once more only when it has applied the last response.

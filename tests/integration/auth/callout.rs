@@ -415,7 +415,7 @@ on_each_kind! {
     the_service_judges_a_certificate_that_maps_to_no_user
     unresponsive_callout_service_does_not_delay_other_clients
     client_is_disconnected_when_its_jwt_expires
-    a_reload_closes_the_clients_whose_credentials_it_does_not_repeat
+    a_reload_closes_clients_only_if_it_changes_the_inputs_of_the_callout
 }
 
 fn unresponsive_callout_service_does_not_delay_other_clients(kind: Kind) {
@@ -543,123 +543,47 @@ impl ManualService {
 
 const TOKEN_CONNECT: &str = r#"CONNECT {"verbose":false,"auth_token":"secret"}"#;
 
-/// nats-server cannot run this scenario: it ends a reload only once the service has responded, so
-/// a second reload never overlaps the first reload's request.
-#[test]
-fn a_reload_asks_the_service_again_on_the_open_connection() {
-    for kind in [Kind::DEFAULT, Kind::SHARDED] {
-        reload_twice_during_one_request(kind);
+fn a_reload_closes_clients_only_if_it_changes_the_inputs_of_the_callout(kind: Kind) {
+    if !kind.is_at_least("2.15.3") {
+        return;
     }
-}
-
-fn reload_twice_during_one_request(kind: Kind) {
-    let config = Keys::PLAINTEXT.config(60, "");
+    let mut config = Keys::PLAINTEXT.config(60, "");
     let server = Broker::with_config(kind, &config);
     let mut service = ManualService::start(&server);
-    for (listener, last) in [(Listener::Client, "refused"), (Listener::WebSocket, "global")] {
-        let mut client = service.admit(server.connect(listener));
+    for (old, new, is_kept) in [
+        ("timeout: 60", "timeout: 61", true),
+        ("user: app,", "user: app, permissions: { publish: a },", true),
+        ("accounts {", "accounts { NEW {},", true),
+        ("password: app", "password: changed", false),
+        ("user: app,", "user: app, allowed_connection_types: [MQTT],", false),
+        ("NEW {}", "NEW { users: [{user: new, password: new}] }", false),
+        ("accounts {", "server_tags: [a]\naccounts {", false),
+    ] {
+        let mut client = service.admit(server.connect(Listener::Client));
+        config = config.replace(old, new);
         server.reload(&config);
-        let request = service.request();
-        client.send_lines("SUB other 1\nSUB may.a 2\nPUB other 0\n");
-        assert_eq!(client.message().sid, 1);
-        // The response to the first reload's request does not settle this second reload.
-        server.reload(&config);
-        service.respond(request, "unnamed with rights");
-        client.await_text("Permissions Violation for Subscription to \"other\"");
-        client.await_text("\r\n");
-        client.publish("may.a", "");
-        assert_eq!(client.message().sid, 2);
-        service.respond_to_next(last);
-        assert_eq!(client.read_until_closed(), "<closed>");
-    }
-}
-
-fn a_reload_closes_the_clients_whose_credentials_it_does_not_repeat(kind: Kind) {
-    // The name that the client claims, the response that it gets, and whether it is asked about.
-    let covered = [
-        (None, "ok", false),
-        (None, "unnamed", true),
-        (Some("stranger"), "unnamed", false),
-        (Some("other"), "unnamed", false),
-        (Some("app"), "unnamed", true),
-        (Some("app"), "ok", false),
-        (Some("stranger"), "as app", true),
-    ];
-    let uncovered = [(None, "unnamed", false)];
-    for (more, cases) in [("", &covered[..]), ("allowed_accounts: [AUTH]", &uncovered)] {
-        let config = Keys::PLAINTEXT.config(60, more);
-        let server = Broker::with_config(kind, &config);
-        let mut service = ManualService::start(&server);
-        for case @ &(user, response, is_asked) in cases {
-            let mut client = server.connect(Listener::Client);
-            let with_password =
-                |user| format!(r#"CONNECT {{"verbose":false{}}}"#, login(user, "x"));
-            client.send_lines(&user.map_or_else(|| TOKEN_CONNECT.to_owned(), with_password));
-            service.respond_to_next(response);
+        // This login shows that the shards have applied the reload.
+        service.admit(server.connect(Listener::Client));
+        if is_kept {
             client.flush();
-            // nats-server reports the reload only when it has the service's response.
-            server.signal("HUP");
-            if is_asked {
-                service.respond_to_next("refused");
-            }
-            assert!(client.read_until_closed().ends_with("<closed>"), "{case:?}");
-            assert!(!service.0.ping().contains("MSG"), "{case:?}");
+        } else {
+            assert!(!client.read_until_closed().contains("-ERR"), "{new}");
         }
+        assert!(!service.0.ping().contains("MSG"), "{new}");
     }
 }
 
 #[test]
-fn a_reload_during_a_login_asks_the_service_again() {
+fn a_reload_that_changes_the_inputs_also_ends_a_login_in_progress() {
     let config = Keys::PLAINTEXT.config(60, "");
     let server = Broker::with_config(Kind::DEFAULT, &config);
     let mut service = ManualService::start(&server);
-    let mut client = service.admit(server.connect(Listener::Client));
-    server.reload(&config);
-    let outdated = service.request();
-    // A new login does not wait for the check of the earlier login, nor take its result.
+    let mut client = server.connect(Listener::Client);
     client.send_lines(TOKEN_CONNECT);
     let request = service.request();
-    server.reload(&config);
-    service.respond(outdated, "refused");
-    service.respond(request, "unnamed");
-    let recheck = service.request();
-    client.flush();
-    service.respond(recheck, "refused");
+    server.reload(&(config + "server_tags: [a]"));
+    service.respond(request, "ok");
     assert_eq!(client.read_until_closed(), "<closed>");
-}
-
-#[test]
-fn a_reload_closes_the_clients_of_a_silent_service_without_an_error() {
-    let config = Keys::PLAINTEXT.config(60, "");
-    let server = Broker::with_config(Kind::DEFAULT, &config);
-    let mut service = ManualService::start(&server);
-    let clients = [(); 2].map(|()| service.admit(server.connect(Listener::Client)));
-    server.reload(&config.replace("timeout: 60", "timeout: 0.1"));
-    for mut client in clients {
-        assert_eq!(client.read_until_closed(), "<closed>");
-    }
-}
-
-#[test]
-fn several_shards_ask_about_one_client_at_a_time_after_a_reload() {
-    let config = Keys::PLAINTEXT.config(600, "");
-    let server = Broker::with_config(Kind::SHARDED, &config);
-    let mut service = ManualService::start(&server);
-    let mut clients = [(); 4].map(|()| service.admit(server.connect(Listener::Client)));
-    server.reload(&config);
-    for _ in &clients {
-        let recheck = service.request();
-        // Another shard's check would arrive before the request for this login.
-        let mut newcomer = server.connect(Listener::Client);
-        newcomer.send_lines(&TOKEN_CONNECT.replace('}', r#","name":"new"}"#));
-        let login = service.request();
-        let claims = decode(std::str::from_utf8(&login.payload).unwrap());
-        assert_eq!(claims["nats"]["connect_opts"]["name"], "new");
-        service.respond(recheck, "unnamed");
-    }
-    for client in &mut clients {
-        client.flush();
-    }
 }
 
 #[test]
@@ -672,19 +596,10 @@ fn a_reload_keeps_the_connections_of_a_callout_while_their_account_exists() {
     let options = mqtt::Options { login: Some(("as app", "x")), ..mqtt::Options::new("a") };
     let mut device = mqtt::Client::connect(&server, &options);
     let mut leaf = server.leaf(&format!(r#""name":"L","server_id":"L"{}"#, login("ok", "x")));
-    let mut first = decode(&service.requests.lock().unwrap()[0]);
-    // An MQTT password is also the token, which is not repeated for a named user.
-    first["nats"]["connect_opts"].as_object_mut().unwrap().remove("auth_token").unwrap();
-    // The second request shows that the server has applied the response to the first.
-    for index in [2, 3] {
-        server.reload(&config);
-        let again = decode(&poll(|| service.requests.lock().unwrap().get(index).cloned()).unwrap());
-        for part in ["client_info", "connect_opts"] {
-            assert_eq!(again["nats"][part], first["nats"][part]);
-        }
-    }
+    server.reload(&config);
     device.expect_nothing();
     leaf.flush();
+    assert_eq!(service.requests.lock().unwrap().len(), 2);
     server.reload(&config.replace("APP {", "ELSE {"));
     device.expect("END");
     assert!(leaf.read_until_closed().ends_with("<closed>"));
@@ -816,21 +731,6 @@ fn the_service_judges_a_certificate_that_maps_to_no_user(kind: Kind) {
         let request = decode(&service.requests.lock().unwrap().pop().unwrap());
         assert!(request["nats"]["client_tls"]["verified_chains"][0][0].is_string());
     }
-}
-
-#[test]
-fn a_reload_does_not_ask_the_service_about_a_certificate_whose_ca_is_gone() {
-    let [before, after] = [(); 2].map(|()| Authority::new());
-    before.sign("device", Vec::new());
-    let tls = |ca: &Authority| ca.block("verify: true, timeout: 60");
-    let (server, service) = with_websocket_tls(Kind::DEFAULT, &tls(&before), "");
-    let client = server.connect_tls(Listener::WebSocket, &before.client(Some("device")));
-    let mut client = client.handshake(&login("as app", "x")[1..]).unwrap();
-    // An INFO follows the first PONG.
-    client.flush();
-    server.reload(&Keys::PLAINTEXT.config(60, "").replace("no_tls: true", &tls(&after)));
-    assert_eq!(client.read_until_closed(), "<closed>");
-    assert_eq!(service.requests.lock().unwrap().len(), 1);
 }
 
 /// The WebSocket listener trusts the certificate, or asks for none, but the leaf node listener has

@@ -8,7 +8,8 @@ use super::callout::{
     Service, assert_same_responses, decode, login, run_scenario, sign, without_keys,
 };
 use ringmesh_test_support::jwt::{Operator, jwt, key, merge, now};
-use ringmesh_test_support::{Broker, Kind, Listener, poll};
+use ringmesh_test_support::tls::Authority;
+use ringmesh_test_support::{Broker, Client, Kind, Listener, Message, poll};
 
 /// An operator with a callout service in `AUTH` that assigns clients to `APP`.
 struct Fixture {
@@ -95,6 +96,7 @@ fn response(request: &Value, [auth, other, app, signing]: [&KeyPair; 4]) -> Opti
         "answer of another" => signer = app,
         "answer of a scoped key" => signer = other,
         "rights" => rights["pub"] = json!({"allow": ["may.>"]}),
+        "narrowed" => rights["sub"] = json!({"allow": ["may.>"]}),
         "over" => standard["exp"] = json!(now() - 9),
         "unnamed" => standard["name"] = json!(""),
         "by websocket" => rights["allowed_connection_types"] = json!(["WEBSOCKET"]),
@@ -203,4 +205,158 @@ fn in_operator_mode_a_reload_asks_the_service_again_only_with_a_default_sentinel
     client.send_lines("CONNECT {}");
     client.flush();
     assert_eq!(service.requests.lock().unwrap().len(), 5);
+}
+
+/// A server with a `default_sentinel`, and a service whose test decides when and how it responds.
+struct ManualService {
+    fixture: Fixture,
+    config: String,
+    server: Broker,
+    client: Client,
+}
+
+const CONNECT: &str = r#"CONNECT {"verbose":false,"user":"ann","pass":"secret"}"#;
+
+impl ManualService {
+    fn start(kind: Kind, websocket: &str) -> Self {
+        let fixture = Fixture::new(None);
+        let bearer = fixture.user(&fixture.sentinel, "sentinel", &json!({"bearer_token": true}));
+        let config = fixture.config().replace("{ timeout: 1 }", "{ timeout: 600 }")
+            + &format!("default_sentinel: {bearer}\nwebsocket {{ port: -1, {websocket} }}\n");
+        let server = Broker::with_config(kind, &config);
+        let user = fixture.user(&fixture.service, "service", &json!({}));
+        let mut client =
+            server.connect(Listener::Client).jwt_handshake(&user, &fixture.service).unwrap();
+        client.subscribe("$SYS.REQ.USER.AUTH");
+        client.flush();
+        Self { fixture, config, server, client }
+    }
+
+    fn request(&mut self) -> Message {
+        self.client.message()
+    }
+
+    /// Sends the response that [`response`] has for the user `name`.
+    fn respond(&mut self, request: Message, name: &str) {
+        let mut claims = decode(std::str::from_utf8(&request.payload).unwrap());
+        claims["nats"]["connect_opts"]["user"] = name.into();
+        let Fixture { auth, other, tree, .. } = &self.fixture;
+        let response = response(&claims, [auth, other, &tree.account, &tree.signer]);
+        self.client.publish(&request.reply.unwrap(), response.unwrap());
+    }
+
+    fn respond_to_next(&mut self, name: &str) {
+        let request = self.request();
+        self.respond(request, name);
+    }
+
+    fn admit(&mut self, mut client: Client) -> Client {
+        client.send_lines(CONNECT);
+        self.respond_to_next("ok");
+        client.flush();
+        client
+    }
+
+    fn connect(&mut self) -> Client {
+        self.admit(self.server.connect(Listener::Client))
+    }
+
+    fn reload(&self) {
+        self.server.reload(&self.config);
+    }
+}
+
+/// nats-server cannot run this scenario: it ends a reload only once the service has responded, so
+/// a second reload never overlaps the first reload's request.
+#[test]
+fn a_reload_asks_the_service_again_on_the_open_connection() {
+    for (kind, last) in [(Kind::DEFAULT, "refused"), (Kind::SHARDED, "at home")] {
+        let mut service = ManualService::start(kind, "no_tls: true");
+        let mut client = service.connect();
+        service.reload();
+        let request = service.request();
+        client.send_lines("SUB other 1\nSUB may.a 2\nPUB other 0\n");
+        assert_eq!(client.message().sid, 1);
+        // The response to the first reload's request does not settle this second reload.
+        service.reload();
+        service.respond(request, "narrowed");
+        client.await_text("Permissions Violation for Subscription to \"other\"");
+        client.await_text("\r\n");
+        client.publish("may.a", "");
+        assert_eq!(client.message().sid, 2);
+        service.respond_to_next(last);
+        assert_eq!(client.read_until_closed(), "<closed>");
+    }
+}
+
+#[test]
+fn a_reload_does_not_repeat_the_token_of_a_named_user() {
+    let mut service = ManualService::start(Kind::DEFAULT, "no_tls: true");
+    let mut client = service.server.connect(Listener::Client);
+    client.send_lines(r#"CONNECT {"verbose":false,"auth_token":"once"}"#);
+    service.respond_to_next("ok");
+    client.flush();
+    service.reload();
+    assert_eq!(client.read_until_closed(), "<closed>");
+    assert!(!service.client.ping().contains("MSG"));
+}
+
+#[test]
+fn a_reload_during_a_login_asks_the_service_again() {
+    let mut service = ManualService::start(Kind::DEFAULT, "no_tls: true");
+    let mut client = service.connect();
+    service.reload();
+    let outdated = service.request();
+    // A new login does not wait for the check of the earlier login, nor take its result.
+    client.send_lines(CONNECT);
+    let request = service.request();
+    service.reload();
+    service.respond(outdated, "refused");
+    service.respond(request, "ok");
+    let recheck = service.request();
+    client.flush();
+    service.respond(recheck, "refused");
+    assert_eq!(client.read_until_closed(), "<closed>");
+}
+
+#[test]
+fn a_reload_closes_the_clients_of_a_silent_service_without_an_error() {
+    let mut service = ManualService::start(Kind::DEFAULT, "no_tls: true");
+    let clients = [(); 2].map(|()| service.connect());
+    service.server.reload(&service.config.replace("timeout: 600", "timeout: 0.1"));
+    for mut client in clients {
+        assert_eq!(client.read_until_closed(), "<closed>");
+    }
+}
+
+#[test]
+fn several_shards_ask_about_one_client_at_a_time_after_a_reload() {
+    let mut service = ManualService::start(Kind::SHARDED, "no_tls: true");
+    let mut clients = [(); 4].map(|()| service.connect());
+    service.reload();
+    for _ in &clients {
+        let recheck = service.request();
+        // Another shard's check would arrive before the request for this login.
+        let mut newcomer = service.server.connect(Listener::Client);
+        newcomer.send_lines(&CONNECT.replace('}', r#","name":"new"}"#));
+        let claims = decode(std::str::from_utf8(&service.request().payload).unwrap());
+        assert_eq!(claims["nats"]["connect_opts"]["name"], "new");
+        service.respond(recheck, "ok");
+    }
+    for client in &mut clients {
+        client.flush();
+    }
+}
+
+#[test]
+fn a_reload_does_not_ask_the_service_about_a_certificate_whose_ca_is_gone() {
+    let [before, after] = [(); 2].map(|()| Authority::new());
+    before.sign("device", Vec::new());
+    let tls = |ca: &Authority| ca.block("verify: true, timeout: 60");
+    let mut service = ManualService::start(Kind::DEFAULT, &tls(&before));
+    let client = service.server.connect_tls(Listener::WebSocket, &before.client(Some("device")));
+    let mut client = service.admit(client);
+    service.server.reload(&service.config.replace(&tls(&before), &tls(&after)));
+    assert_eq!(client.read_until_closed(), "<closed>");
+    assert!(!service.client.ping().contains("MSG"));
 }

@@ -5,6 +5,7 @@
 
 mod blocks;
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use ringmesh_base::duration::show;
@@ -74,6 +75,8 @@ pub enum ChangedOption {
     PingInterval,
     /// `ping_max`
     PingMax,
+    /// A setting that selects the clients of `auth_callout`, or that its service is told.
+    CalloutInputs,
     /// `authorization.timeout`
     AuthTimeout,
     /// `tls`. Always reported when TLS is enabled, because files may have been replaced.
@@ -311,6 +314,10 @@ impl Changes {
         let is = &new.authorization;
         if was.callout != is.callout {
             return Err(needs_restart("AuthCallout", "authorization.auth_callout"));
+        }
+        if is.callout.is_some() && callout_inputs(old) != callout_inputs(new) {
+            let line = "Reloaded: users or server_tags, so the auth callout's clients log in again";
+            self.add(O::CalloutInputs, line);
         }
         if was.user != is.user {
             self.add(O::Username, "Reloaded: authorization username");
@@ -593,6 +600,18 @@ fn require_unchanged<T: PartialEq + fmt::Display>(
         return Ok(());
     }
     Err(format!("config reload not supported for {field}: old={old}, new={new}"))
+}
+
+/// The settings of [`ChangedOption::CalloutInputs`], as in nats-server. The permissions of
+/// configured users are not among them, because the service issues the permissions of its clients.
+fn callout_inputs(options: &Options) -> impl PartialEq {
+    let users = options.users().map(|(account, user)| {
+        (&user.user, (account, &user.password, user.has_nkey, user.connection_types))
+    });
+    let users: BTreeMap<_, _> = users.collect();
+    let single = &options.authorization;
+    let secrets = [&single.user, &single.password, &single.token];
+    (users, secrets, &options.no_auth_user, &options.server_tags)
 }
 
 /// Rejects a reload that enters or leaves operator mode. `has_operator` says whether the new

@@ -161,17 +161,12 @@ impl LoginDriver<'_> {
 
     /// Records the user that the service has issued, and returns the verdict with its identity.
     /// Only in operator mode can that be a refusal.
-    pub(super) fn take_admission(
+    fn take_admission(
         &mut self,
         slot: ConnSlot,
         account: AccountId,
         admission: Admission,
     ) -> Verdict {
-        if admission.is_named
-            && let Some(client) = self.conns.sessions.known_mut(slot)
-        {
-            client.login.get_or_insert_default().issued_name = Some(admission.user.clone());
-        }
         // The admission has a JWT only in operator mode.
         if admission.jwt.is_some() {
             return self.take_issued_jwt(slot, admission);
@@ -223,9 +218,9 @@ impl LoginDriver<'_> {
 
     /// Checks the JWT that the service has issued. The session keeps that JWT, so that a new
     /// account JWT affects the client like any other JWT user.
-    fn take_issued_jwt(&mut self, slot: ConnSlot, admission: Admission) -> Verdict {
+    pub(super) fn take_issued_jwt(&mut self, slot: ConnSlot, admission: Admission) -> Verdict {
         let Some(client) = self.conns.sessions.known_mut(slot) else { return Verdict::Rejected };
-        let Admission { user, jwt, .. } = admission;
+        let Admission { user, is_named, jwt, .. } = admission;
         let issued = Credentials { jwt: jwt.as_deref(), ..client.credentials(None, self.cx.wall) };
         let verdict = self.cx.options.auth_of(client).check_signed(&issued);
         let identity = match verdict {
@@ -238,7 +233,9 @@ impl LoginDriver<'_> {
                 return refused;
             }
         };
-        client.login.get_or_insert_default().issued_jwt = jwt;
+        let login = client.login.get_or_insert_default();
+        login.issued_jwt = jwt;
+        login.is_named_by_callout |= is_named;
         let metadata = client.metadata.get_or_insert_default();
         metadata.claim = Some(Claim::User(user.clone()));
         metadata.issuer = identity.issuer.unwrap_or_default();

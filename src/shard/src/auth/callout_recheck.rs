@@ -1,10 +1,12 @@
 //! What a reload does to the clients that an auth service has admitted.
 //!
-//! The service cannot tell the server that it has removed a user, so operators reload to disconnect
-//! such a user. As in nats-server, the reload closes some clients at once, which then log in anew,
-//! and asks the service again about the others; `Authenticator::repeats_callout` tells them apart.
-//! A client is served while it waits for that request, and stays connected if the service admits it
-//! to the same account. Leaf nodes are neither closed nor asked about.
+//! Outside operator mode, a reload gets here only if it has changed what the service's decisions
+//! rest on (`ChangedOption::CalloutInputs`). It closes the clients, which then log in anew.
+//!
+//! In operator mode every reload gets here. As in nats-server, it closes some clients, and asks the
+//! service again about the others; `Authenticator::repeats_callout` tells them apart. A client is
+//! served while it waits for that request, and stays connected if the service admits it to the same
+//! account. In both modes, leaf nodes are neither closed nor asked about.
 //!
 //! Each request waits for the response or timeout of the previous request. If 10,000 requests went
 //! at once to a service that takes 10 ms for each, all but 200 would miss a timeout of two seconds,
@@ -109,11 +111,8 @@ impl Reloader<'_> {
     }
 
     fn close_or_queue(&mut self, slot: ConnSlot) {
-        let account = self.conns.sessions.get(slot).map(|client| client.account);
-        let client = self.login().callout_client(slot).zip(account);
-        // The users of the client listener count for the clients of every listener.
-        let auth = &self.cx.options.auth;
-        if client.is_some_and(|(client, account)| auth.repeats_callout(&client, account)) {
+        let client = self.login().callout_client(slot);
+        if client.is_some_and(|client| self.cx.options.auth.repeats_callout(&client)) {
             self.logins.callout_rechecks.waiting.insert(slot);
         } else {
             self.closer().close(slot, CloseReason::ClientClosed.into());
@@ -125,7 +124,7 @@ impl Reloader<'_> {
         let account = self.conns.sessions.known(slot).and_then(|client| client.callout_account);
         let (account, mut callout_client) = (account.zip(self.login().callout_client(slot)))
             .expect("a client leaves the queue when its login ends");
-        if callout_client.login.issued_name.is_some() {
+        if callout_client.login.is_named_by_callout {
             // The token may be spent, and nats-server would not repeat it.
             callout_client.login.token = None;
         }
@@ -169,7 +168,7 @@ impl Reloader<'_> {
         if client.ok_or(CloseReason::AuthenticationFailure)?.account != account {
             return Err(CloseReason::ClientClosed);
         }
-        let Verdict::Accepted(identity) = login.take_admission(slot, account, admission) else {
+        let Verdict::Accepted(identity) = login.take_issued_jwt(slot, admission) else {
             return Err(CloseReason::AuthenticationFailure);
         };
         Ok(identity)
