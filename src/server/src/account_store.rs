@@ -16,15 +16,18 @@
 //!
 //! An older JWT must not undo a revocation or a deletion by accident. For example, the operator
 //! deletes account A, whose JWT was issued at 10:00, while server 2 is down. Server 2 returns and
-//! offers its old copy in a sync. The store remembers "deleted, issued at 10:00", and refuses the
-//! copy. [`AccountStore::judge`] decides on every JWT that is offered. Only the files that a start
-//! or a reload finds are loaded whatever their age, which is how an operator rolls an account back.
+//! offers its old copy in a sync. The store has a [`Tombstone`], and refuses the copy. Its own pack
+//! has the operator's request, from which server 2 learns of the deletion.
+//!
+//! [`AccountStore::judge`] decides on every JWT that is offered. Only the files that a start or a
+//! reload finds are loaded whatever their age, which is how an operator rolls an account back.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -39,10 +42,17 @@ use ringmesh_ring::file::{Disk as _, FileOp, FileOutcome, LocalDisk};
 use ringmesh_system_account::{ClaimsRequest, ClaimsResponse, ResolverApi, ResolverSyncOptions};
 use sha2::{Digest as _, Sha256};
 
+use super::delete_requests::{DeleteRequest, DeleteRequests};
+
 /// The extension of an account's file.
 const EXTENSION: &str = "jwt";
-/// The extension after a soft delete.
+/// The extension of the file in which a soft delete keeps the operator's request.
 const DELETED: &str = "jwt.deleted";
+/// Marks the line of a deleted account in a pack: `-<public key>|<request>`, as in nats-server.
+const DELETED_PREFIX: char = '-';
+/// The bytes of deletions after which a pack leaves the rest to later packs. Each line has the whole
+/// request, so the lines of one request for 1,000 accounts have 80 MB, and would overflow a link.
+const PACK_DELETED_BYTES_MAX: usize = 4 << 20;
 
 /// The loaded account JWTs, and their directory.
 #[derive(Debug, Default)]
@@ -52,9 +62,11 @@ pub(super) struct AccountStore {
     accounts: BTreeMap<Box<str>, Stored>,
     /// The XOR of the SHA-256 hashes of the loaded JWTs, which resolvers compare in a sync.
     digest: [u8; 32],
-    /// The tombstones of deleted accounts: the recency of the last JWT, and its signature if the
-    /// deletion was since startup.
-    deleted: BTreeMap<Box<str>, (Recency, Option<Signature>)>,
+    /// The tombstones of deleted accounts. A tombstone has no effect while its account is loaded.
+    deleted: BTreeMap<Box<str>, Tombstone>,
+    delete_requests: DeleteRequests,
+    /// Shuffles the deletions of a pack.
+    packs_sent: u64,
     /// Accounts deleted since startup, kept as expired JWTs so that their clients get an expiry
     /// error.
     expired: BTreeMap<Box<str>, CheckedAccount>,
@@ -88,6 +100,16 @@ impl Stored {
     }
 }
 
+/// What the store remembers of a deleted account.
+#[derive(Clone, Debug)]
+enum Tombstone {
+    /// The request of a soft delete, which other servers accept as proof.
+    Signed(Arc<DeleteRequest>),
+    /// The recency of the last JWT, and its signature if the deletion was since startup. A hard
+    /// delete leaves this, and so does the file of a nats-server before 2.15.4.
+    Local(Recency, Option<Signature>),
+}
+
 /// The result of [`recency`].
 type Recency = (i64, Option<i64>, usize);
 type Signature = Box<[u8]>;
@@ -111,6 +133,8 @@ pub(super) enum Outcome {
     Unchanged,
     /// The store has, or has deleted, a more recent JWT that was issued at this Unix second.
     Outdated(i64),
+    /// The operator has deleted the account at this Unix second, and the JWT is no later.
+    Deleted(i64),
 }
 
 impl AccountStore {
@@ -149,7 +173,8 @@ impl AccountStore {
     /// leaves no file, and the JWTs that were loaded on demand. A preloaded account that has lost
     /// its file gets the file back, or the preloaded JWT would replace a more recent JWT.
     fn inherit(&mut self, operator: &OperatorOptions, earlier: &Self) -> Result<(), String> {
-        self.deleted.extend(earlier.deleted.clone());
+        let local = earlier.deleted.iter().filter(|(_, kept)| matches!(kept, Tombstone::Local(..)));
+        self.deleted.extend(local.map(|(account, kept)| (account.clone(), kept.clone())));
         for (account, Stored { jwt, text, .. }) in &earlier.accounts {
             let is_preloaded = self.preloaded.contains(account);
             if !self.contains(account) && (is_preloaded || earlier.resolver.is_on_demand()) {
@@ -167,8 +192,11 @@ impl AccountStore {
         let loaded = self.accounts.get(&jwt.subject);
         let (known, signature) = match (loaded, self.deleted.get(&jwt.subject)) {
             (Some(loaded), _) => (recency(&loaded.jwt), Some(&loaded.jwt.signature)),
-            (None, Some((recency, signature))) => (*recency, signature.as_ref()),
-            (None, None) => return Outcome::Stored,
+            (None, Some(Tombstone::Local(recency, signature))) => (*recency, signature.as_ref()),
+            (None, Some(Tombstone::Signed(request))) if jwt.issued_at <= request.issued_at => {
+                return Outcome::Deleted(request.issued_at);
+            }
+            (None, Some(Tombstone::Signed(_)) | None) => return Outcome::Stored,
         };
         // This also keeps a script that pushes all accounts from undoing a deletion.
         if signature == Some(&jwt.signature) {
@@ -197,21 +225,39 @@ impl AccountStore {
             let Some((account, extension @ (EXTENSION | DELETED))) = name.split_once('.') else {
                 continue;
             };
-            match read(operator, &path, account) {
-                Ok(stored) if extension == DELETED => {
-                    self.deleted.insert(account.into(), (recency(&stored.jwt), None));
-                }
-                Ok(stored) => {
+            let loaded = if extension == DELETED {
+                self.load_tombstone(&path, account)
+            } else {
+                read(operator, &path, account).map(|stored| {
                     let modified_at = fs::metadata(&path).and_then(|file| file.modified()).ok();
                     found.extend(self.may_evict(account).then(|| (modified_at, account.into())));
                     self.insert(stored);
-                }
-                Err(reason) => tracing::error!("{} is not used: {reason}", path.display()),
+                })
+            };
+            if let Err(reason) = loaded {
+                tracing::error!("{} is not used: {reason}", path.display());
             }
         }
         found.sort();
         let now = unix_now();
         self.cached = found.into_iter().map(|(_, account)| (now, account)).collect();
+        Ok(())
+    }
+
+    /// Reads the file of a deleted account. Its signer need not be trusted any more, or the
+    /// rotation of a signing key would undo the deletion.
+    fn load_tombstone(&mut self, path: &Path, account: &str) -> Result<(), String> {
+        let text = fs::read_to_string(path).map_err(|error| files::os_error(&error))?;
+        let tombstone = match self.delete_requests.decode(&text) {
+            Ok(request) => {
+                self.delete_requests.insert(&request);
+                Tombstone::Signed(request)
+            }
+            Err(reason) => {
+                Tombstone::Local(recency(&Jwt::decode_again(&text).map_err(|_| reason)?), None)
+            }
+        };
+        self.deleted.insert(account.into(), tombstone);
         Ok(())
     }
 
@@ -326,6 +372,7 @@ impl AccountStore {
                 // differs, we send it a pack.
                 if digest != self.digest {
                     pack.extend(self.accounts.iter().map(line));
+                    pack.extend(self.pack_deletions(operator, system_account));
                 }
                 // An empty message terminates the pack.
                 pack.push(Vec::new());
@@ -339,7 +386,10 @@ impl AccountStore {
                 // A peer with another operator offers nothing but untrusted JWTs, at each sync.
                 let failures: Vec<_> = accounts
                     .iter()
-                    .filter_map(|packed| self.merge(operator, packed).err())
+                    .filter_map(|packed| match packed.strip_prefix(DELETED_PREFIX) {
+                        Some(packed) => self.merge_deletion(operator, system_account, packed).err(),
+                        None => self.merge(operator, packed).err(),
+                    })
                     .collect();
                 if let Some(reason) = failures.first() {
                     let count = failures.len();
@@ -374,9 +424,9 @@ impl AccountStore {
         // The cache and URL resolvers ignore a push for an account that they do not have. They
         // look it up when it is needed.
         if (!self.resolver.is_on_demand() || is_known || is_loading || self.has_file(&account))
-            && let Outcome::Outdated(known_at) = self.save(operator, jwt, text, Origin::Push)?
+            && let outcome = self.save(operator, jwt, text, Origin::Push)?
+            && let Some(reason) = self.explain_refusal(&account, issued_at, outcome)
         {
-            let reason = self.explain_outdated(&account, issued_at, known_at);
             tracing::warn!("A push for account {account} is refused: {reason}");
             return Err(reason);
         }
@@ -388,19 +438,29 @@ impl AccountStore {
         })
     }
 
-    /// Why a push has no effect, and what the operator can do. The times are in Unix seconds.
-    fn explain_outdated(&self, account: &str, issued_at: i64, known_at: i64) -> String {
-        let date = |at| Timestamp::from_second(at).unwrap_or(Timestamp::MAX);
-        let [issued_at, known_at] = [issued_at, known_at].map(|at| format!("{} ({at})", date(at)));
+    /// Why a push has failed, if it has, and what the operator can do.
+    fn explain_refusal(&self, account: &str, issued_at: i64, outcome: Outcome) -> Option<String> {
+        let issued_at = date(issued_at);
+        let known_at = match outcome {
+            Outcome::Stored | Outcome::Unchanged => return None,
+            Outcome::Outdated(known_at) => date(known_at),
+            Outcome::Deleted(deleted_at) => {
+                return Some(format!(
+                    "the JWT was issued at {issued_at}, and its account was deleted at {}. Issue \
+                     it again after that time",
+                    date(deleted_at)
+                ));
+            }
+        };
         let which = if self.contains(account) { "stored" } else { "deleted" };
         let remedy = match self.path(account) {
             Some(path) => format!("write it to {} and reload", path.display()),
             None => "put it on the account server and restart".to_owned(),
         };
-        format!(
+        Some(format!(
             "the JWT was issued at {issued_at}, and is older than the {which} JWT of {known_at}. \
              Issue it again after that time, or roll back: {remedy}, on all servers at once"
-        )
+        ))
     }
 
     /// Stores a JWT from another server if it is newer.
@@ -411,6 +471,54 @@ impl AccountStore {
             return Ok(Outcome::Unchanged);
         }
         self.save(operator, decode_for(account, text)?, text, Origin::Sync)
+    }
+
+    /// The lines of a pack that prove deletions. If they do not all fit, each pack has another
+    /// sample. A server that still has a deleted account has another digest, and gets more packs.
+    fn pack_deletions(&mut self, operator: &OperatorOptions, system_account: &str) -> Vec<Vec<u8>> {
+        self.packs_sent += 1;
+        let now = unix_now();
+        let mut proofs = Vec::new();
+        for (account, tombstone) in &self.deleted {
+            if let Tombstone::Signed(request) = tombstone
+                && !self.contains(account)
+                && request.check(operator, system_account, now).is_ok()
+            {
+                proofs.push((account, &request.text));
+            }
+        }
+        fastrand::Rng::with_seed(self.packs_sent).shuffle(&mut proofs);
+        let mut bytes = 0;
+        let fitting = proofs.into_iter().take_while(|(_, text)| {
+            bytes += text.len();
+            bytes <= PACK_DELETED_BYTES_MAX
+        });
+        fitting.map(|(account, text)| format!("{DELETED_PREFIX}{account}|{text}").into()).collect()
+    }
+
+    /// Applies a deletion that another server has proof of, unless this server allows none.
+    fn merge_deletion(
+        &mut self,
+        operator: &OperatorOptions,
+        system_account: &str,
+        packed: &str,
+    ) -> Result<(), String> {
+        if self.deletion() == AccountDeletion::Refused {
+            return Ok(());
+        }
+        let (account, text) = packed.split_once('|').ok_or("its name is missing")?;
+        let request = self.delete_requests.decode(text)?;
+        request.check(operator, system_account, unix_now())?;
+        if !request.accounts.contains(account) {
+            return Err("the request to delete it is for other accounts".into());
+        }
+        let was_loaded = self.contains(account);
+        self.delete_one(operator, account, &request)?;
+        if was_loaded && !self.contains(account) {
+            let at = date(request.issued_at);
+            tracing::info!("Deleted account {account}, as its operator requested at {at}");
+        }
+        Ok(())
     }
 
     /// Deletes the accounts that an operator-signed request lists. Returns the number of listed
@@ -431,46 +539,72 @@ impl AccountStore {
         }
         let now = unix_now();
         jwt.validate(now).map_err(|error| failed(error.as_str()))?;
-        if operator.signers.get(&jwt.issuer).is_none_or(|validity| validity.check(now).is_err()) {
-            return Err(failed("not trusted"));
-        }
-        let named = jwt.claims.accounts.ok_or_else(|| failed("malformed request"))?;
-        if !named.iter().all(|account| jwt::is_public_key(account, &['A'])) {
-            return Err(failed("malformed request"));
-        }
-        if named.iter().any(|account| **account == *system_account) {
-            return Err(failed("not allowed to delete system account"));
-        }
-        for account in &named {
-            self.delete_one(operator, account)?;
+        let request = self.delete_requests.decode(text).map_err(|why| failed(&why))?;
+        request.check(operator, system_account, now).map_err(failed)?;
+        for account in &request.accounts {
+            self.delete_one(operator, account, &request)?;
             // The JWT that is on its way is unknown, but it was issued before this request.
             if is_loading(account) {
-                self.deleted.entry(account.clone()).or_insert(((jwt.issued_at, None, 0), None));
+                let tombstone = Tombstone::Local((jwt.issued_at, None, 0), None);
+                self.deleted.entry(account.clone()).or_insert(tombstone);
             }
         }
-        Ok(named.len())
+        let kept: Vec<_> =
+            request.accounts.iter().filter_map(|key| self.accounts.get(key)).collect();
+        let deleted = request.accounts.len() - kept.len();
+        let Some(latest) = kept.iter().max_by_key(|stored| stored.jwt.issued_at) else {
+            return Ok(deleted);
+        };
+        let reason = format!(
+            "deleted {deleted} accounts, failed for {} - the JWT of {} was issued at {}, later than \
+             the request. Sign the request again after that time",
+            kept.len(),
+            latest.jwt.subject,
+            date(latest.jwt.issued_at)
+        );
+        tracing::warn!("A deletion is incomplete: {reason}");
+        Err(reason)
     }
 
-    fn delete_one(&mut self, operator: &OperatorOptions, account: &str) -> Result<(), String> {
+    /// Deletes an account, unless its JWT is later than the request.
+    fn delete_one(
+        &mut self,
+        operator: &OperatorOptions,
+        account: &str,
+        request: &Arc<DeleteRequest>,
+    ) -> Result<(), String> {
+        self.delete_requests.insert(request);
         // The next login would find a file that has not been loaded yet.
         if !self.contains(account)
             && let Some(Ok(stored)) = self.path(account).map(|path| read(operator, &path, account))
         {
             self.insert(stored);
         }
-        let Some(stored) = self.accounts.get(account) else { return Ok(()) };
-        if let Some(path) = self.path(account) {
-            if self.deletion() == AccountDeletion::Soft {
-                write(&path.with_extension(DELETED), &stored.text)?;
-            }
-            remove(&path)?;
+        let is_superseded = match (self.accounts.get(account), self.deleted.get(account)) {
+            (Some(stored), _) => stored.jwt.issued_at > request.issued_at,
+            (None, Some(Tombstone::Signed(known))) => known.issued_at >= request.issued_at,
+            (None, Some(Tombstone::Local((known_at, ..), _))) => *known_at > request.issued_at,
+            (None, None) => false,
+        };
+        let Some(path) = self.path(account).filter(|_| !is_superseded) else { return Ok(()) };
+        let is_soft = self.deletion() == AccountDeletion::Soft;
+        // Even without the account, the tombstone is needed: a third server may still offer it.
+        if is_soft {
+            write(&path.with_extension(DELETED), &request.text)?;
+            self.deleted.insert(account.into(), Tombstone::Signed(Arc::clone(request)));
         }
+        if !self.contains(account) {
+            return Ok(());
+        }
+        remove(&path)?;
         self.cached.retain(|(_, cached)| **cached != *account);
         if let Some((account, Stored { mut jwt, text, .. })) = self.accounts.remove_entry(account) {
             self.toggle_digest(&text);
             // Clear the signature so that shards see the JWT as changed.
             let signature = Some(std::mem::take(&mut jwt.signature));
-            self.deleted.insert(account.clone(), (recency(&jwt), signature));
+            if !is_soft {
+                self.deleted.insert(account.clone(), Tombstone::Local(recency(&jwt), signature));
+            }
             // Keep the account as an expired JWT, so that its clients get an expiry error. Any time
             // in the past will do.
             jwt.validity.expires_at = Some(1);
@@ -666,6 +800,11 @@ fn define<'a>(
     (resolved.notices, resolved.positions)
 }
 
+/// A Unix second as messages show it.
+fn date(at: i64) -> String {
+    format!("{} ({at})", Timestamp::from_second(at).unwrap_or(Timestamp::MAX))
+}
+
 /// The time since the Unix second `at`.
 fn age(at: i64) -> Duration {
     Duration::from_secs(u64::try_from(unix_now() - at).unwrap_or(0))
@@ -786,6 +925,90 @@ mod tests {
         store.update(operator, decode(text)?, text, false).map(drop)
     }
 
+    /// A request to delete the accounts with these numbers.
+    fn deletion(signer: &KeyPair, numbers: &[u8], time: i64) -> Arc<DeleteRequest> {
+        let names: Vec<_> = numbers.iter().map(|number| name(*number)).collect();
+        let iss = signer.public_key();
+        let claims = json!({"version": 2, "accounts": names});
+        let claims = json!({"iss": iss, "sub": iss, "iat": time, "nbf": time, "nats": claims});
+        DeleteRequests::default().decode(&sign(signer, &claims)).unwrap()
+    }
+
+    fn name(number: u8) -> String {
+        key(KeyPairType::Account, number).public_key()
+    }
+
+    /// A full resolver that allows deletions, and preloads account 1 with a JWT from second 10.
+    fn deleting(signer: &KeyPair, home: &Path) -> (OperatorOptions, AccountStore) {
+        let deletion = AccountDeletion::Soft;
+        let directory = AccountDirectory { path: home.into(), deletion, ..Default::default() };
+        let mut operator = trusting(signer, Resolver::Full(directory));
+        operator.preload.push(account(1, signer, 10));
+        let store = AccountStore::open(&operator, None).unwrap().unwrap();
+        (operator, store)
+    }
+
+    #[test]
+    fn a_synchronized_deletion_needs_the_operators_request() {
+        let home = tempfile::tempdir().unwrap();
+        let [signer, stranger] = [1, 2].map(|number| key(KeyPairType::Operator, number));
+        let (operator, mut store) = deleting(&signer, home.path());
+        let valid = deletion(&signer, &[1], 10);
+        for (case, proof) in [
+            ("unsigned", &valid.text[..=valid.text.rfind('.').unwrap()]),
+            ("the account's JWT", &account(1, &signer, 20)),
+            ("untrusted", &deletion(&stranger, &[1], 20).text),
+            ("another account", &deletion(&signer, &[2], 20).text),
+            ("with the system account", &deletion(&signer, &[1, 9], 20).text),
+            ("not yet valid", &deletion(&signer, &[1], unix_now() + 999).text),
+            ("older than the JWT", &deletion(&signer, &[1], 9).text),
+            ("valid", &valid.text),
+        ] {
+            let accounts = vec![format!("-{}|{proof}", name(1))];
+            store.handle(&operator, &name(9), ClaimsRequest::Merge { accounts }, &|_| false);
+            assert_eq!(store.contains(&name(1)), case != "valid", "{case}");
+            assert_eq!(store.deleted.is_empty(), case != "valid", "{case}");
+        }
+    }
+
+    #[test]
+    fn a_deletion_outlives_a_restart_but_not_a_later_jwt() {
+        let home = tempfile::tempdir().unwrap();
+        let signer = key(KeyPairType::Operator, 1);
+        let (operator, mut store) = deleting(&signer, home.path());
+        let request = deletion(&signer, &[1, 2], 20);
+        assert_eq!(store.delete(&operator, "", &request.text, &|_| false), Ok(2));
+        let (_, mut store) = deleting(&signer, home.path());
+        assert_eq!((store.names().len(), store.pack_deletions(&operator, "").len()), (0, 2));
+        for number in [1, 2] {
+            let error = push(&mut store, &operator, &account(number, &signer, 20)).unwrap_err();
+            assert!(error.contains("was deleted at 1970-01-01T00:00:20Z"), "{error}");
+        }
+        push(&mut store, &operator, &account(1, &signer, 21)).unwrap();
+        let error = store.delete(&operator, "", &request.text, &|_| false).unwrap_err();
+        assert!(error.starts_with("deleted 1 accounts, failed for 1"), "{error}");
+        let (_, mut store) = deleting(&signer, home.path());
+        assert_eq!((store.names().len(), store.pack_deletions(&operator, "").len()), (1, 1));
+    }
+
+    #[test]
+    fn packs_share_the_lines_of_a_large_deletion() {
+        let home = tempfile::tempdir().unwrap();
+        let signer = key(KeyPairType::Operator, 1);
+        let (operator, mut store) = deleting(&signer, home.path());
+        let request = deletion(&signer, &(2..=255).collect::<Vec<_>>(), 20);
+        for account in &request.accounts {
+            store.deleted.insert(account.clone(), Tombstone::Signed(Arc::clone(&request)));
+        }
+        let mut sent = BTreeSet::new();
+        for _ in 0..10 {
+            let pack = store.pack_deletions(&operator, "");
+            assert!(pack.len() < request.accounts.len());
+            sent.extend(pack);
+        }
+        assert_eq!(sent.len(), request.accounts.len());
+    }
+
     #[test]
     fn an_outdated_push_fails_and_names_a_way_to_roll_back() {
         let signer = key(KeyPairType::Operator, 1);
@@ -800,7 +1023,7 @@ mod tests {
                 let mut store = AccountStore::open(&operator, None).unwrap().unwrap();
                 push(&mut store, &operator, &new).unwrap();
                 if is_deleted {
-                    store.delete_one(&operator, &name).unwrap();
+                    store.delete_one(&operator, &name, &deletion(&signer, &[1], 120)).unwrap();
                 }
                 assert_eq!(push(&mut store, &operator, &new), Ok(()), "a repetition is no error");
                 let error = push(&mut store, &operator, &old).unwrap_err();
@@ -908,7 +1131,7 @@ mod tests {
             assert!(store.newer_file(&operator, name).is_some());
         }
         push(&mut store, &operator, &account(1, &signer, 2)).unwrap();
-        store.delete_one(&operator, &names[1]).unwrap();
+        store.delete_one(&operator, &names[1], &deletion(&signer, &[2], 1)).unwrap();
         assert!(names.iter().all(|name| store.newer_file(&operator, name).is_none()));
     }
 

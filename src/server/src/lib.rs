@@ -53,6 +53,7 @@ mod certificate_watch;
 mod cluster;
 mod control;
 mod dedicated;
+mod delete_requests;
 mod derived;
 mod descriptors;
 pub mod doctor;

@@ -476,8 +476,14 @@ fn accounts_are_deleted_where_that_is_allowed(kind: Kind) {
         assert_eq!(home.path().join(format!("{account}.jwt.deleted")).exists(), !is_hard);
         assert!(!home.path().join(format!("{account}.jwt")).exists());
         assert_eq!(send_request(good), done.to_string(), "a repeated request");
-        let changed = tree.usual_account(&json!({"description": "back"}));
+        let mut later = super::callout::decode(&pushed);
+        later["iat"] = json!(now());
+        let changed = super::callout::sign(&tree.operator, &later);
         for (token, is_enabled) in [(pushed, false), (changed, true)] {
+            // After a hard delete, nats-server takes the deleted JWT back.
+            if is_hard && !is_enabled && kind == Kind::NatsServer {
+                continue;
+            }
             request(&mut tool, "$SYS.REQ.CLAIMS.UPDATE", &token);
             let session = server.connect(Listener::Client).jwt_handshake(&user, &tree.user);
             assert_eq!(session.is_ok(), is_enabled);

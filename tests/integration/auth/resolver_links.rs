@@ -123,6 +123,34 @@ fn a_missed_revocation_arrives_over_a_leaf_node_connection() {
 }
 
 #[test]
+fn a_missed_deletion_arrives_over_a_route() {
+    let (ours, theirs) = (Kind::DEFAULT, Kind::NatsServer);
+    let resolver = r#"resolver { type: full, dir: {dir}, interval: "200ms", allow_delete: true }"#;
+    for kinds in [[ours, ours], [ours, theirs], [theirs, ours]] {
+        if !kinds.iter().all(|kind| kind.is_at_least("2.15.4")) {
+            continue;
+        }
+        let world = World::new();
+        let tree = &world.tree;
+        let [known, _] = world.jwts();
+        let ends = world.ends(Listener::Route);
+        let servers =
+            [0, 1].map(|end| world.server(kinds[end], resolver, Some(&known), &ends[end]));
+        let mut client = login(&servers[1], &tree.account, &json!({})).unwrap();
+        let claims = json!({"version": 2, "accounts": [tree.account.public_key()]});
+        let request = jwt(&tree.operator, &tree.operator, "D", &json!({}), &claims);
+        let mut tool = login(&servers[0], &tree.system, &json!({})).unwrap();
+        assert_eq!(tool.request("$SYS.REQ.CLAIMS.DELETE", &request).json()["data"]["code"], 200);
+        world.relay.forward_to(&servers[0].address(Listener::Route));
+        client.await_text("Account Authentication Expired");
+        let name = format!("{}.jwt.deleted", tree.account.public_key());
+        for server in &servers {
+            assert_eq!(std::fs::read_to_string(server.dir().join(&name)).unwrap(), request);
+        }
+    }
+}
+
+#[test]
 fn a_cache_learns_of_a_missed_revocation() {
     catches_up(Listener::Leaf, CACHE, Kind::DEFAULT, Kind::DEFAULT);
 }
