@@ -92,11 +92,14 @@ struct Stored {
     text: Box<str>,
     jwt: Jwt<jwt::Account>,
     checked: CheckedAccount,
+    /// Whether the operator still has the key that signed the JWT.
+    is_trusted: bool,
 }
 
 impl Stored {
     fn new(operator: &OperatorOptions, jwt: Jwt<jwt::Account>, text: &str) -> Self {
-        Self { text: text.trim().into(), checked: operator.check_account(&jwt), jwt }
+        let is_trusted = operator.signers.contains_key(&jwt.issuer);
+        Self { text: text.trim().into(), checked: operator.check_account(&jwt), jwt, is_trusted }
     }
 }
 
@@ -189,7 +192,9 @@ impl AccountStore {
 
     /// Decides whether a JWT replaces the JWT that its account has, or had when it was deleted.
     fn judge(&self, jwt: &Jwt<jwt::Account>, text: &str, origin: Origin) -> Outcome {
-        let loaded = self.accounts.get(&jwt.subject);
+        // The thief of a signing key can date a JWT years ahead. Once the operator has withdrawn
+        // that key, the JWT must not keep the genuine JWTs out.
+        let loaded = self.accounts.get(&jwt.subject).filter(|loaded| loaded.is_trusted);
         let (known, signature) = match (loaded, self.deleted.get(&jwt.subject)) {
             (Some(loaded), _) => (recency(&loaded.jwt), Some(&loaded.jwt.signature)),
             (None, Some(Tombstone::Local(recency, signature))) => (*recency, signature.as_ref()),
@@ -581,7 +586,7 @@ impl AccountStore {
             self.insert(stored);
         }
         let is_superseded = match (self.accounts.get(account), self.deleted.get(account)) {
-            (Some(stored), _) => stored.jwt.issued_at > request.issued_at,
+            (Some(stored), _) => stored.is_trusted && stored.jwt.issued_at > request.issued_at,
             (None, Some(Tombstone::Signed(known))) => known.issued_at >= request.issued_at,
             (None, Some(Tombstone::Local((known_at, ..), _))) => *known_at > request.issued_at,
             (None, None) => false,
@@ -1007,6 +1012,16 @@ mod tests {
             sent.extend(pack);
         }
         assert_eq!(sent.len(), request.accounts.len());
+    }
+
+    #[test]
+    fn an_older_jwt_replaces_the_jwt_of_a_withdrawn_key() {
+        let home = tempfile::tempdir().unwrap();
+        let [withdrawn, signer] = [1, 2].map(|number| key(KeyPairType::Operator, number));
+        let (operator, mut store) = deleting(&withdrawn, home.path());
+        push(&mut store, &operator, &account(1, &withdrawn, 99)).unwrap();
+        let (_, store) = deleting(&signer, home.path());
+        assert_eq!(store.token(&name(1)), Some(account(1, &signer, 10)));
     }
 
     #[test]
