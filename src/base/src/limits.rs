@@ -5,6 +5,10 @@
 /// The longest argument list of a control line, in bytes, unless `max_control_line` says otherwise.
 pub const MAX_CONTROL_LINE_DEFAULT: usize = 4096;
 
+/// The longest argument of a client's CONNECT, in bytes, on a server with an operator or an auth
+/// callout, unless `max_connect_line` says otherwise.
+pub const MAX_CONNECT_LINE_DEFAULT: u32 = 64 * 1024;
+
 /// The largest message (headers and payload), in bytes, unless `max_payload` says otherwise.
 pub const MAX_PAYLOAD_DEFAULT: u32 = 1024 * 1024;
 

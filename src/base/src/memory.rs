@@ -29,7 +29,7 @@ impl ProcessMemory {
             | Bound::ServiceRequests
             | Bound::ResponsePermissions
             | Bound::LatencySamples => 16,
-            Bound::Queries | Bound::Relays | Bound::ClosedSubscriptions => 32,
+            Bound::Queries | Bound::Relays | Bound::ClosedSubscriptions | Bound::LongLogins => 32,
         };
         usize::try_from(self.0 / divisor).unwrap_or(usize::MAX)
     }
@@ -60,6 +60,8 @@ pub enum Bound {
     Relays,
     /// The subscriptions that `/connz` lists for closed connections.
     ClosedSubscriptions,
+    /// The logins of more than 4 KiB that are still arriving, or wait for a decision.
+    LongLogins,
 }
 
 impl Bound {
@@ -75,6 +77,7 @@ impl Bound {
             Self::Queries => "waiting system requests",
             Self::Relays => "relayed system requests",
             Self::ClosedSubscriptions => "subscriptions of closed connections",
+            Self::LongLogins => "long logins",
         }
     }
 }

@@ -123,6 +123,9 @@ impl ConfigReader {
             "max_sub_tokens" | "max_subscription_tokens" => {
                 self.settings.max_sub_tokens = self.take(tokens_max(key, node));
             }
+            "max_connect_line" => {
+                self.settings.max_connect_line = self.take(small_number(key, node));
+            }
             "max_control_line" => {
                 self.settings.max_control_line = self.take(small_number(key, node));
             }

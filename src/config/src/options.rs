@@ -13,6 +13,7 @@ use ringmesh_auth::permissions::{Enforcement, Permissions};
 use ringmesh_auth::{ConnectionTypes, is_bcrypt};
 use ringmesh_base::duration;
 use ringmesh_base::jetstream::AckFormat;
+use ringmesh_base::limits::{MAX_CONNECT_LINE_DEFAULT, MAX_CONTROL_LINE_DEFAULT};
 use ringmesh_base::memory::ProcessMemory;
 
 use super::accounts::{AccountOptions, GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT};
@@ -108,6 +109,8 @@ pub struct Options {
     pub monitoring: MonitoringOptions,
     /// `max_control_line` in bytes.
     pub max_control_line: u32,
+    /// `max_connect_line` in bytes, if it is set; see [`Self::effective_max_connect_line`].
+    pub max_connect_line: Option<u32>,
     /// `max_payload` in bytes, headers included.
     pub max_payload: u32,
     /// `max_pending`: maximum pending bytes per client; at least `max_payload`.
@@ -288,6 +291,21 @@ impl Options {
         .fold(C::NONE, |all, (_, types)| all.with(types))
     }
 
+    /// The longest argument of a client's CONNECT, in bytes. As in nats-server, the default leaves
+    /// room for large JWTs and tokens where they are in use, unless `max_control_line` is lowered.
+    #[must_use]
+    pub fn effective_max_connect_line(&self) -> u32 {
+        let has_tokens = self.operator.is_some() || self.authorization.callout.is_some();
+        let is_lowered = (self.max_control_line as usize) < MAX_CONTROL_LINE_DEFAULT;
+        match self.max_connect_line {
+            Some(max) => max,
+            None if has_tokens && !is_lowered => {
+                self.max_control_line.max(MAX_CONNECT_LINE_DEFAULT)
+            }
+            None => self.max_control_line,
+        }
+    }
+
     /// Whether some listener may map a certificate to this user.
     #[must_use]
     pub fn maps_certificates_to(&self, user: &User) -> bool {
@@ -365,6 +383,7 @@ impl Default for Options {
             http_base_path: "/".into(),
             monitoring: MonitoringOptions::default(),
             max_control_line: 4096,
+            max_connect_line: None,
             max_payload: 1 << 20,
             max_pending: 64 << 20,
             no_fast_producer_stall: false,

@@ -91,6 +91,7 @@ pub(super) struct Settings {
     pub(super) http_base_path: Option<String>,
     pub(super) monitoring: MonitoringOptions,
     pub(super) max_control_line: Option<i64>,
+    pub(super) max_connect_line: Option<i64>,
     pub(super) max_payload: Option<i64>,
     pub(super) max_pending: Option<i64>,
     pub(super) no_fast_producer_stall: Option<bool>,
@@ -248,6 +249,9 @@ impl Settings {
 
     fn limits(&self, mut options: Options) -> Result<Options, String> {
         set_number(&mut options.max_control_line, "max_control_line", self.max_control_line)?;
+        let mut max_connect_line = 0;
+        set_number(&mut max_connect_line, "max_connect_line", self.max_connect_line)?;
+        options.max_connect_line = (max_connect_line > 0).then_some(max_connect_line);
         set_number(&mut options.max_payload, "max_payload", self.max_payload)?;
         // nats-server uses this error for negative values too.
         if self.max_pending.is_some_and(|max| max < 0) {

@@ -11,6 +11,7 @@ use ringmesh_auth::{AuthConfig, AuthMethod, Authenticator};
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::jetstream::JetStreamOptions;
 use ringmesh_base::memory::{MemoryShare, ProcessMemory};
+use ringmesh_proto::client::may_be_connect;
 use ringmesh_proto::info::{InfoTemplate, ServerInfo};
 use ringmesh_routing::outbound::OutboundLimits;
 use ringmesh_transport::tls::{HandshakeFirst, TlsAcceptor};
@@ -30,12 +31,23 @@ pub struct ClientLimits {
     pub max_payload: u32,
     /// Maximum bytes of arguments per control line.
     pub max_control_line: usize,
+    /// Replaces `max_control_line` for a client's CONNECT.
+    pub max_connect_line: usize,
     /// Maximum client connections across all shards.
     pub max_connections: usize,
     /// Maximum subscriptions per client; 0 is unlimited.
     pub max_subscriptions: usize,
     /// Maximum tokens in a subscription subject; 0 is unlimited.
     pub max_sub_tokens: usize,
+}
+
+impl ClientLimits {
+    /// The limit for the client's control line at the start of `bytes`.
+    #[inline]
+    #[must_use]
+    pub const fn line_max(&self, bytes: &[u8]) -> usize {
+        if may_be_connect(bytes) { self.max_connect_line } else { self.max_control_line }
+    }
 }
 
 /// The write deadline of one connection kind.
@@ -143,6 +155,7 @@ impl Default for EngineOptions {
             limits: ClientLimits {
                 max_payload: 1 << 20,
                 max_control_line: 4096,
+                max_connect_line: 4096,
                 max_connections: 1024,
                 max_subscriptions: 0,
                 max_sub_tokens: 0,

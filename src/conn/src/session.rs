@@ -84,6 +84,16 @@ pub struct ClientMetadata {
 }
 
 impl ClientMetadata {
+    /// Cuts each text that the client has chosen for its report to 256 characters.
+    pub fn shorten(&mut self) {
+        const CHARS_MAX: usize = 256;
+        for text in [&mut self.name, &mut self.lang, &mut self.version, &mut self.user] {
+            if let Some((end, _)) = text.char_indices().nth(CHARS_MAX) {
+                *text = text[..end].into();
+            }
+        }
+    }
+
     /// The user as monitoring and events show it. A token is shown as `[REDACTED]`.
     #[must_use]
     pub fn reported_user(&self) -> &str {

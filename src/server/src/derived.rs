@@ -296,6 +296,7 @@ pub(super) fn engine(
         limits: ClientLimits {
             max_payload: options.max_payload,
             max_control_line: count(options.max_control_line),
+            max_connect_line: count(options.effective_max_connect_line()),
             max_connections: count(options.max_connections),
             max_subscriptions: options.max_subscriptions.map_or(0, count),
             max_sub_tokens: options.max_sub_tokens.map_or(0, usize::from),

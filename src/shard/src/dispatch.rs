@@ -71,8 +71,11 @@ impl Reader<'_> {
         let is_limited = client.rate_limiter.is_some()
             && (client.publisher.in_msgs > 0 || !bytes.starts_with(b"PING\r\n"));
         // Before its login, a connection may send only the operations of its handshake.
-        if !client.is_open() && !self.login().screen_input(slot, bytes)? {
-            return Ok(0);
+        if !client.is_open() {
+            self.make_room_for_login(slot, bytes.len());
+            if !self.login().screen_input(slot, bytes)? {
+                return Ok(0);
+            }
         }
         if is_limited && self.flow_control().pause_if_over_rate(slot) {
             return Ok(0);
@@ -112,7 +115,7 @@ impl Reader<'_> {
                 }
                 route::Step::Op { .. } | route::Step::Failed(_) => return 0,
             },
-            None => match client::next(waiting, self.cx.options.limits.max_control_line) {
+            None => match client::next(waiting, self.cx.options.limits.line_max(waiting)) {
                 client::Step::Incomplete => None,
                 client::Step::Op { op: ClientOp::Publish(publish), line_len } => {
                     Some(line_len + publish.size as usize + CRLF.len())

@@ -22,6 +22,7 @@ use ringmesh_routing::outbound::LinkTable;
 use ringmesh_routing::router::Router;
 
 use crate::auth::callout_recheck::CalloutRechecks;
+use crate::auth::long_logins::LongLogins;
 use crate::auth::reload::Rechecks;
 use crate::control::events::PendingEvents;
 use crate::control::resolvers::ResolverLinks;
@@ -176,6 +177,7 @@ pub(crate) struct Logins {
     pub(crate) proxied: Proxied,
     pub(crate) handshakes: Handshakes,
     pub(crate) upgrades: Upgrades,
+    pub(crate) long: LongLogins,
     /// The bcrypt checks that worker threads have yet to finish.
     pub(crate) rechecks: Rechecks,
     pub(crate) callout_rechecks: CalloutRechecks,
@@ -187,6 +189,7 @@ impl Logins {
             proxied: Proxied::default(),
             handshakes: Handshakes::new(cx.seed),
             upgrades: Upgrades::new(cx.seed),
+            long: LongLogins::default(),
             rechecks: Rechecks::new(cx.seed, hashing),
             callout_rechecks: CalloutRechecks::default(),
         }

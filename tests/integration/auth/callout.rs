@@ -414,6 +414,7 @@ on_each_kind! {
     the_verified_chain_has_only_the_certification_path
     the_service_judges_a_certificate_that_maps_to_no_user
     unresponsive_callout_service_does_not_delay_other_clients
+    only_connect_may_exceed_the_control_line
     client_is_disconnected_when_its_jwt_expires
     a_reload_closes_clients_only_if_it_changes_the_inputs_of_the_callout
 }
@@ -750,6 +751,47 @@ fn the_service_is_not_asked_about_an_untrusted_certificate() {
         server.await_log("present a trusted certificate");
         assert!(service.requests.lock().unwrap().is_empty());
     }
+}
+
+fn only_connect_may_exceed_the_control_line(kind: Kind) {
+    const TOO_LONG: &str = "maximum control line exceeded";
+    if !kind.is_at_least("2.15.4") {
+        return;
+    }
+    let config = Keys::PLAINTEXT.config(60, "");
+    let server = Broker::with_config(kind, &config);
+    let _service = admit_everyone(&server);
+    let connect =
+        |listener, len| server.connect(listener).handshake(&login("ok", &"x".repeat(len))[1..]);
+    for listener in [Listener::Client, Listener::WebSocket] {
+        let mut client = connect(listener, 65_000).unwrap();
+        client.send_lines(&format!("SUB {} 1", "x".repeat(5000)));
+        client.await_text(TOO_LONG);
+    }
+    for (setting, max) in [
+        ("max_connect_line: 0", 65_536),
+        ("max_connect_line: 100000", 100_000),
+        ("max_connect_line: 1000", 1000),
+        ("max_control_line: 2000", 2000),
+    ] {
+        server.reload(&(config.clone() + setting));
+        connect(Listener::Client, max - 500).unwrap();
+        let mut client = server.connect(Listener::Client);
+        client.send(format!("CONNECT {}", "x".repeat(max + 1)));
+        client.await_text(TOO_LONG);
+    }
+}
+
+#[test]
+fn the_report_of_a_refused_login_is_short() {
+    let server = Broker::new(&Keys::PLAINTEXT.config(60, ""));
+    let _service = admit_everyone(&server);
+    let fields = format!(r#""name":"{}"{}"#, "n".repeat(60_000), login("refused", "x"));
+    assert!(server.connect(Listener::Client).handshake(&fields).is_err());
+    let name = poll(|| {
+        server.monitor("/connz?state=closed")["connections"][0]["name"].as_str().map(str::len)
+    });
+    assert_eq!(name, Some(256));
 }
 
 fn a_user_of_a_full_account_causes_no_callout(kind: Kind) {

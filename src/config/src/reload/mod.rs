@@ -91,6 +91,8 @@ pub enum ChangedOption {
     OcspCache,
     /// `max_control_line`
     MaxControlLine,
+    /// `max_connect_line`
+    MaxConnectLine,
     /// `max_payload`
     MaxPayload,
     /// `no_fast_producer_stall`
@@ -358,6 +360,10 @@ impl Changes {
             old.max_control_line,
             new.max_control_line,
         );
+        if old.max_connect_line != new.max_connect_line {
+            let max = new.effective_max_connect_line();
+            self.add(O::MaxConnectLine, format!("Reloaded: max_connect_line = {max}"));
+        }
         self.record(O::MaxPayload, "max_payload", old.max_payload, new.max_payload);
         require_unchanged("MaxPending", old.max_pending, new.max_pending)?;
         if old.no_fast_producer_stall != new.no_fast_producer_stall {

@@ -80,9 +80,12 @@ impl LoginDriver<'_> {
         let Connect { user, pass, auth_token: token, nkey, sig: signature, jwt, .. } = connect;
         let jwt = auth.login_jwt(jwt);
         // Checking these credentials will verify a signature, which is slow. Count that towards the
-        // work that the shard does in this iteration of its event loop.
+        // work that the shard does in this iteration of its event loop. Decoding 4 KiB of a JWT
+        // counts as much again.
         if jwt.is_some() || (signature.is_some() && auth.wants_nonce()) {
-            self.flow.budget.spend(work::SIGNATURE);
+            for _ in 0..=jwt.as_ref().map_or(0, |jwt| jwt.len() / 4096) {
+                self.flow.budget.spend(work::SIGNATURE);
+            }
         }
         client.login = Login { user, pass, token, nkey, signature, jwt, ..Login::default() }.kept();
         client.callout_account = None;
@@ -332,6 +335,7 @@ impl LoginDriver<'_> {
         }
         let Some(client) = self.conns.sessions.known_mut(slot) else { return };
         client.open(identity);
+        self.logins.long.remove(client.cid);
         let account = self.cx.options.accounts.get(client.account);
         let was_limited = client.rate_limiter.is_some();
         client.apply_account_limits(account.session_limits, self.cx.now);

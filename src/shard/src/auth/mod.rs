@@ -3,6 +3,7 @@
 //! | step | module | function |
 //! |---|---|---|
 //! | restrict the input before the login | `login` | `screen_input` |
+//! | bound the memory of that input | `long_logins` | `make_room_for_login` |
 //! | check the credentials of CONNECT | `login` | `check_credentials` |
 //! | ask the auth service, if there is one | `callout` | `request_callout` |
 //! | bind the account, permissions and expiry | `login` | `open_session` |
@@ -22,6 +23,7 @@ pub(super) mod callout_recheck;
 pub(super) mod domains;
 pub(super) mod expiry;
 pub(super) mod login;
+pub(super) mod long_logins;
 pub(super) mod lookup;
 pub(super) mod permissions;
 pub(super) mod reload;

@@ -171,6 +171,7 @@ impl Closer<'_> {
         }
         self.logins.rechecks.remove(slot);
         self.logins.callout_rechecks.remove(slot);
+        self.logins.long.remove(client.cid);
         self.logins.handshakes.remove(slot);
         self.logins.proxied.remove(slot);
         self.logins.upgrades.remove(slot);
@@ -189,6 +190,12 @@ impl Closer<'_> {
 
     /// Logs a closed connection and, unless it is a gateway, keeps its report for `/connz`.
     pub(crate) fn record_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
+        // Strangers could otherwise leave 64 KiB in each of the 10,000 reports that are kept.
+        if let Some(client) = self.conns.sessions.get_mut(slot).filter(|client| !client.is_open())
+            && let Some(metadata) = &mut client.metadata
+        {
+            metadata.shorten();
+        }
         // `/connz` does not list closed routes.
         let (Some(link), Some(client)) = (self.conns.links.at(slot), self.conns.sessions.get(slot))
         else {

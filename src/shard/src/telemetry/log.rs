@@ -114,6 +114,7 @@ impl Telemetry {
             Bound::ControlBacklog => (&mut counters.unheard, "requests and traces are dropped"),
             Bound::ClientEvents => (&mut counters.unheard, "events are dropped"),
             Bound::ClosedSubscriptions => (&mut counters.unheard, "/connz omits some"),
+            Bound::LongLogins => (&mut counters.unheard, "the oldest time out early"),
             Bound::Queries | Bound::Relays => (&mut counters.unheard, "requests are refused"),
         };
         *counter += 1;

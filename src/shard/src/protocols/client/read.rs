@@ -17,7 +17,7 @@ impl ClientDriver<'_> {
         slot: ConnSlot,
         bytes: &[u8],
     ) -> Result<usize, Disconnect> {
-        match client::next(bytes, self.cx.options.limits.max_control_line) {
+        match client::next(bytes, self.cx.options.limits.line_max(bytes)) {
             client::Step::Incomplete => Ok(0),
             client::Step::Failed(error) => Err(self.conns.reject_line(self.cx, slot, error, bytes)),
             client::Step::Op { op: ClientOp::Publish(publish), line_len } => {
