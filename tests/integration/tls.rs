@@ -204,6 +204,21 @@ fn verify_requires_client_certificates(kind: Kind) {
     assert!(connect_tls(&broker, &ca.client(Some("bob")), "").is_err());
 }
 
+#[test]
+fn an_optional_certificate_is_verified_if_it_is_presented() {
+    let [ca, untrusted] = [(); 2].map(|()| Authority::new());
+    ca.sign("ann", Vec::new());
+    untrusted.sign("bob", Vec::new());
+    for file in ["bob.pem", "bob.key"] {
+        std::fs::copy(untrusted.path(file), ca.path(file)).unwrap();
+    }
+    let broker = start(&ca, Kind::DEFAULT, "verify: optional", "");
+    assert!(!line(&mut connect(&broker)).unwrap().contains("tls_verify"));
+    for (name, is_admitted) in [(None, true), (Some("ann"), true), (Some("bob"), false)] {
+        assert_eq!(connect_tls(&broker, &ca.client(name), "").is_ok(), is_admitted, "{name:?}");
+    }
+}
+
 fn certificate_is_mapped_to_a_user(kind: Kind) {
     let ca = Authority::new();
     ca.sign("cn1", vec![SanType::Rfc822Name("ann@x.test".try_into().unwrap())]);

@@ -72,7 +72,7 @@ const DIFFERENCES: &[Difference] = &[
     Difference {
         path: "mqtt|leafnodes|leaf.tls.verify|verify_and_map|pinned_certs",
         applies: |root, node| {
-            !matches!(node.value, Value::Bool(false)) && has(root, "websocket|ws")
+            !matches!(node.value, Value::Bool(false) | Value::Text(_)) && has(root, "websocket|ws")
         },
         text: "this also applies to connections by WebSocket: if there are any, set verify in the \
                tls block of websocket",

@@ -108,7 +108,9 @@ pub use pings::PingOptions;
 pub use reload::{Change, ChangedOption, Reloaded, reload};
 pub use resolver::{AccountDeletion, AccountDirectory, Resolver};
 pub use signal::{ServerSignal, SignalRequest, SignalTarget};
-pub use tls::{CertificateFiles, HandshakeFirst, TLS_TIMEOUT_DEFAULT, TlsOptions, TlsVersion};
+pub use tls::{
+    CertificateFiles, ClientAuth, HandshakeFirst, TLS_TIMEOUT_DEFAULT, TlsOptions, TlsVersion,
+};
 pub use unix_socket::UnixSocket;
 pub use websocket::WebSocketOptions;
 

@@ -15,6 +15,7 @@ use ringmesh_base::duration;
 use ringmesh_base::jetstream::AckFormat;
 use ringmesh_base::limits::{MAX_CONNECT_LINE_DEFAULT, MAX_CONTROL_LINE_DEFAULT};
 use ringmesh_base::memory::ProcessMemory;
+use ringmesh_transport::tls::ClientAuth;
 
 use super::accounts::{AccountOptions, GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT};
 use super::authorization::callout::CalloutOptions;
@@ -313,7 +314,7 @@ impl Options {
         let websocket = self.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
         // MQTT and leaf node connections over WebSocket use the TLS of the WebSocket listener, so
         // they have a certificate only if that listener asks for a certificate.
-        let tunnels = websocket.is_some_and(|tls| tls.verify || tls.verify_and_map);
+        let tunnels = websocket.is_some_and(|tls| tls.verify != ClientAuth::Off);
         // If the `leafnodes` block has its own users, the certificates of leaf nodes are mapped to
         // those users, and not to this user.
         let leafs = self.leafnodes.as_ref().is_some_and(|leafnodes| leafnodes.users.is_empty());

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use ringmesh_base::duration::{self, quote};
 use ringmesh_transport::tls;
-pub use ringmesh_transport::tls::HandshakeFirst;
 use ringmesh_transport::tls::names::{self, AlgorithmSupport};
 use ringmesh_transport::tls::ocsp::OcspPolicy;
+pub use ringmesh_transport::tls::{ClientAuth, HandshakeFirst};
 
 use super::authorization::timeout_seconds;
 use super::syntax::parser::read_file;
@@ -23,8 +23,8 @@ pub struct TlsOptions {
     pub certificates: Vec<CertificateFiles>,
     /// `ca_file`: the roots to trust, as PEM; `None` trusts the system's.
     pub ca_file: Option<String>,
-    /// `verify`: require a peer certificate. Always on for routes.
-    pub verify: bool,
+    /// `verify`: whether peers present a certificate. Routes and gateways always need one.
+    pub verify: ClientAuth,
     /// `insecure`: do not check the certificate of the server that is dialled.
     pub insecure: bool,
     /// `timeout`: how long the handshake may take.
@@ -72,7 +72,7 @@ impl Default for TlsOptions {
         Self {
             certificates: Vec::new(),
             ca_file: None,
-            verify: false,
+            verify: ClientAuth::Off,
             insecure: false,
             timeout: TLS_TIMEOUT_DEFAULT,
             min_version: TlsVersion::Tls12,
@@ -158,7 +158,7 @@ pub(super) fn read(
             "key_file" => single.key_file = filename("key_file", value)?,
             "ca_file" => options.ca_file = Some(filename("ca_file", value)?),
             "certs" | "certificates" => options.certificates = certificates(value)?,
-            "verify" => options.verify = boolean("verify", value)?,
+            "verify" => options.verify = client_auth(value)?,
             "insecure" => options.insecure = boolean("insecure", value)?,
             "timeout" => options.timeout = timeout(value)?,
             "min_version" => options.min_version = version(value)?,
@@ -196,7 +196,7 @@ pub(super) fn read(
             name => other(key, name, value, warnings)?,
         }
     }
-    options.verify |= options.verify_and_map;
+    require_mapped_certificate(&mut options).map_err(|text| node.error(text))?;
     check_ocsp_peer(&options, side).map_err(|text| node.error(text))?;
     names.finish(&mut options).map_err(|text| node.error(text))?;
     options.ca_file = options.ca_file.filter(|path| !path.is_empty());
@@ -210,11 +210,34 @@ pub(super) fn read(
     Ok(options)
 }
 
+fn client_auth(node: &Node) -> Result<ClientAuth, ConfigError> {
+    match &node.value {
+        Value::Bool(verify) => Ok((*verify).into()),
+        Value::Text(text) if text.eq_ignore_ascii_case("optional") => Ok(ClientAuth::Optional),
+        _ => {
+            let text = "error parsing tls config, expected 'verify' to be a boolean or 'optional'";
+            Err(node.error(text))
+        }
+    }
+}
+
+/// Turns `verify` on for `verify_and_map`. A certificate that identifies the peer is not optional.
+fn require_mapped_certificate(options: &mut TlsOptions) -> Result<(), &'static str> {
+    if options.verify == ClientAuth::Optional && options.maps_servers() {
+        return Err("error parsing tls config, cannot combine 'verify: optional' with an option \
+                    that identifies peers by their certificates: remove either");
+    }
+    if options.verify_and_map {
+        options.verify = ClientAuth::Required;
+    }
+    Ok(())
+}
+
 /// Rejects `ocsp_peer` where no certificate is verified, and so none could be checked.
 fn check_ocsp_peer(options: &TlsOptions, side: Side) -> Result<(), &'static str> {
     if options.ocsp_peer.is_none() {
         Ok(())
-    } else if side == Side::Clients && !options.verify {
+    } else if side == Side::Clients && !options.verify.is_required() {
         Err("OCSP peer verification for client connections requires TLS verify (mTLS) to be \
              enabled")
     } else if side == Side::Hubs && options.insecure {
@@ -352,7 +375,7 @@ pub(super) struct TlsFlags<'a> {
     pub(super) cert_file: Option<&'a str>,
     pub(super) key_file: Option<&'a str>,
     pub(super) ca_file: Option<&'a str>,
-    pub(super) verify: Option<bool>,
+    pub(super) verify: Option<ClientAuth>,
 }
 
 impl TlsFlags<'_> {
@@ -378,7 +401,8 @@ impl TlsFlags<'_> {
             options.certificates = vec![CertificateFiles { cert_file, key_file }];
         }
         options.ca_file = given(self.ca_file).or(options.ca_file);
-        options.verify = self.verify.unwrap_or(options.verify) || options.verify_and_map;
+        options.verify = self.verify.unwrap_or(options.verify);
+        require_mapped_certificate(&mut options)?;
         check_ocsp_peer(&options, Side::Clients)?;
         check_files(&options, false)?;
         Ok(options)

@@ -16,7 +16,8 @@ use ringmesh_auth::{
 };
 use ringmesh_base::ids::AccountId;
 use ringmesh_config::{
-    GLOBAL_ACCOUNT, LeafnodeOptions, ListenerAuth, ListenerCredentials, Options,
+    ClientAuth, GLOBAL_ACCOUNT, LeafnodeOptions, ListenerAuth, ListenerCredentials, Options,
+    TlsOptions,
 };
 
 /// The authenticator for one connection type.
@@ -51,9 +52,18 @@ pub(super) fn authenticator(
         auth
     };
     auth.with_certificates(CertificatePolicy {
-        is_required: is_tunnelled && tls.is_some_and(|tls| tls.verify),
+        is_required: is_tunnelled && tls.is_some_and(requires_certificate),
         maps_users: options.mapped_connection_types().allow(connection),
     })
+}
+
+/// Whether a listener admits only clients with a certificate. No pin matches a client without one.
+const fn requires_certificate(tls: &TlsOptions) -> bool {
+    match tls.verify {
+        ClientAuth::Off => false,
+        ClientAuth::Optional => !tls.pinned_certs.is_empty(),
+        ClientAuth::Required => true,
+    }
 }
 
 /// Leaf nodes log in with the users of the `leafnodes` block. If that block has no users, they log

@@ -94,7 +94,7 @@ impl Identity {
             headers: !options.no_header_support,
             auth_required,
             tls_required: options.tls.is_some() && !is_tls_optional(options),
-            tls_verify: options.tls.as_ref().is_some_and(|tls| tls.verify),
+            tls_verify: options.tls.as_ref().is_some_and(|tls| tls.verify.is_required()),
             tls_available: options.tls.is_some() && options.allow_non_tls,
             max_payload: options.max_payload,
             jetstream: options.jetstream.is_some(),

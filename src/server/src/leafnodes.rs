@@ -48,7 +48,7 @@ pub(super) fn rules(
         // Always set, because a leaf node must send CONNECT even without credentials.
         auth_required: true,
         tls_required: tls.is_some(),
-        tls_verify: leafnodes.tls.as_ref().is_some_and(|tls| tls.verify),
+        tls_verify: leafnodes.tls.as_ref().is_some_and(|tls| tls.verify.is_required()),
         max_payload: info.max_payload,
         jetstream: info.jetstream,
         cluster: derived.cluster.name.clone(),

@@ -146,8 +146,9 @@ fn monitor(options: &Options) -> Result<Option<TlsAcceptor>, String> {
     let files = options.tls.as_ref().and_then(for_transport);
     let files = files.ok_or("Can't start monitoring: TLS cert and key required for HTTPS")?;
     // nats-server asks for a client certificate here only if some block has `ocsp_peer`.
-    let verify = checks_revocation(options) && options.tls.as_ref().is_some_and(|tls| tls.verify);
-    TlsAcceptor::for_clients(&files, verify).map(Some).map_err(|error| error.to_string())
+    let verify = checks_revocation(options)
+        && options.tls.as_ref().is_some_and(|tls| tls.verify.is_required());
+    TlsAcceptor::for_clients(&files, verify.into()).map(Some).map_err(|error| error.to_string())
 }
 
 /// Whether any `tls` block has `ocsp_peer`.

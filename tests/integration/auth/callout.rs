@@ -720,6 +720,20 @@ fn with_websocket_tls(kind: Kind, tls: &str, more: &str) -> (Broker, Service) {
     (server, service)
 }
 
+#[test]
+fn the_service_learns_whether_a_client_has_an_optional_certificate() {
+    let ca = Authority::new();
+    ca.sign("device", Vec::new());
+    let tls = ca.block("verify: optional, timeout: 60");
+    let (server, service) = with_websocket_tls(Kind::DEFAULT, &tls, "");
+    for name in [None, Some("device")] {
+        let client = server.connect_tls(Listener::WebSocket, &ca.client(name));
+        client.handshake(&login("ok", "x")[1..]).unwrap();
+        let request = decode(&service.requests.lock().unwrap().pop().unwrap());
+        assert_eq!(request["nats"]["client_tls"]["verified_chains"].is_array(), name.is_some());
+    }
+}
+
 fn the_service_judges_a_certificate_that_maps_to_no_user(kind: Kind) {
     let ca = Authority::new();
     ca.sign("device", Vec::new());

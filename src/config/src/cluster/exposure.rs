@@ -31,7 +31,7 @@ pub(crate) const WITHHELD: &str = "the cluster block has no port, and routes wou
 /// That is also the case if some clients may stay anonymous, as with `no_auth_user`. An anonymous
 /// client reaches only one account, whereas a route reaches all accounts.
 pub(crate) fn bypasses_login(options: &Options, cluster: &ClusterOptions) -> bool {
-    let verifies_clients = options.tls.as_ref().is_some_and(|tls| tls.verify);
+    let verifies_clients = options.tls.as_ref().is_some_and(|tls| tls.verify.is_required());
     (options.auth_required() || verifies_clients) && admits_anyone(cluster)
 }
 

@@ -7,10 +7,11 @@
 use clap::{Args, Parser, ValueHint};
 use clap_complete::Shell;
 
-use crate::Feature;
+use super::go_syntax::client_auth;
 use crate::io::Io;
 use crate::log_format::LogFormat;
 use crate::options::{BusyPoll, Shards};
+use crate::{ClientAuth, Feature};
 
 const SERVER: &str = "Server";
 const LOGGING: &str = "Logging";
@@ -185,9 +186,9 @@ pub struct Flags {
     /// The certificate's private key
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = TLS)]
     pub(super) tlskey: Option<String>,
-    /// Require client certificates
-    #[arg(long, help_heading = TLS)]
-    pub(super) tlsverify: Option<bool>,
+    /// Require client certificates; =optional: verify if given
+    #[arg(long, value_parser = client_auth, help_heading = TLS)]
+    pub(super) tlsverify: Option<ClientAuth>,
     /// CA for verifying client certificates
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = TLS)]
     pub(super) tlscacert: Option<String>,

@@ -9,6 +9,8 @@ use std::error::Error as _;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use ringmesh_base::duration::quote;
 
+use crate::ClientAuth;
+
 /// Parses `args`, which exclude the program name. Also returns the first positional argument.
 ///
 /// # Errors
@@ -34,12 +36,21 @@ pub(super) fn parse(
 }
 
 pub(super) fn is_switch(arg: &Arg) -> bool {
-    arg.get_value_parser().type_id() == TypeId::of::<bool>()
+    let parsed = arg.get_value_parser().type_id();
+    parsed == TypeId::of::<bool>() || parsed == TypeId::of::<ClientAuth>()
+}
+
+/// Parses the value of `--tlsverify`, a switch with a third position.
+pub(super) fn client_auth(text: &str) -> Result<ClientAuth, &'static str> {
+    if text.eq_ignore_ascii_case("optional") {
+        return Ok(ClientAuth::Optional);
+    }
+    go_bool(text).map(ClientAuth::from).map_err(|_| "use true, false or optional")
 }
 
 /// Makes a boolean or integer flag accept the values that Go accepts, such as `T` and `0x1f`.
 fn with_go_values(arg: Arg) -> Arg {
-    if is_switch(&arg) {
+    if arg.get_value_parser().type_id() == TypeId::of::<bool>() {
         // `normalise` passes every switch as `--name=value`, which needs `ArgAction::Set`. That
         // action has no implicit default. clap derives `SetTrue` for a field of type `bool`, which
         // needs "false" when its flag is absent. An `Option<bool>` must stay `None`.

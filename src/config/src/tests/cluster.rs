@@ -321,7 +321,7 @@ fn tls_files_must_be_readable() {
         );
     }
     assert_eq!(tls(&format!("ca_file: \"{path}\"")).ca_file, Some(path.clone()));
-    assert!(tls("verify: true").verify);
+    assert!(tls("verify: true").verify.is_required());
     assert!(tls("insecure: true").insecure);
     assert_eq!(tls("timeout: 0.5").timeout, Duration::from_millis(500));
     assert_eq!(tls("timeout: \"3s\"").timeout, Duration::from_secs(3));

@@ -51,6 +51,7 @@ const PAIRS: &[(&str, &str)] = &[
     ("--jetstream", "jetstream: on"),
     ("--jetstream --store_dir d", "jetstream { store_dir: d }"),
     ("--tlscert CERT --tlskey KEY", "tls { PAIR }"),
+    ("--tlscert CERT --tlskey KEY --tlsverify=optional", "tls { PAIR, verify: Optional }"),
     ("--tls --tlscert CERT --tlskey KEY --tlsverify", "tls { PAIR, verify: true }"),
     (
         "--tlscert CERT --tlskey KEY --tlsverify --tlscacert CERT",
@@ -127,6 +128,6 @@ fn tls_flags_preserve_other_tls_options() {
         assert_eq!(started(flags, Some(&strict), home.path()).tls, file, "{flags}");
     }
     let open = started("--tlsverify=false", Some(&strict), home.path()).tls.unwrap();
-    assert!(!open.verify && open.min_version == TlsVersion::Tls13);
+    assert!(!open.verify.is_required() && open.min_version == TlsVersion::Tls13);
     assert_eq!(started("--tls=false", Some(&strict), home.path()).tls, None);
 }

@@ -42,7 +42,8 @@ pub use chain::{Chain, ChainError};
 pub use verify::is_pinned;
 
 pub use options::{
-    HandshakeFirst, TlsAcceptor, TlsConnector, TlsFileError, TlsOptions, TlsVersion, check_pair,
+    ClientAuth, HandshakeFirst, TlsAcceptor, TlsConnector, TlsFileError, TlsOptions, TlsVersion,
+    check_pair,
 };
 
 /// Maximum buffered partial input: the largest handshake message.

@@ -77,11 +77,37 @@ pub enum HandshakeFirst {
     Within(Duration),
 }
 
+/// The `verify` option: whether a listener asks its clients for certificates.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ClientAuth {
+    /// The listener asks for no certificate.
+    #[default]
+    Off,
+    /// A client may present no certificate, but an untrusted certificate fails the handshake.
+    Optional,
+    /// Every client needs a trusted certificate.
+    Required,
+}
+
+impl ClientAuth {
+    /// Whether a client without a certificate is refused.
+    #[must_use]
+    pub const fn is_required(self) -> bool {
+        matches!(self, Self::Required)
+    }
+}
+
+impl From<bool> for ClientAuth {
+    fn from(verify: bool) -> Self {
+        if verify { Self::Required } else { Self::Off }
+    }
+}
+
 /// The TLS configuration for inbound connections.
 #[derive(Clone)]
 pub struct TlsAcceptor {
     config: Arc<ServerConfig>,
-    /// `None` if clients need no certificate.
+    /// `None` if clients are asked for no certificate.
     verifier: Option<Arc<ClientVerifier>>,
     pub(super) checker: Option<Arc<Checker>>,
 }
@@ -277,14 +303,14 @@ impl TlsAcceptor {
     /// # Errors
     /// If a file is unreadable or invalid.
     pub fn new(options: &TlsOptions) -> Result<Self, TlsFileError> {
-        Self::for_clients(options, true)
+        Self::for_clients(options, ClientAuth::Required)
     }
 
-    /// Loads an acceptor that requests and requires client certificates only if `verify` is set.
+    /// Loads an acceptor that treats client certificates as `verify` says.
     ///
     /// # Errors
     /// If a file is unreadable or invalid.
-    pub fn for_clients(options: &TlsOptions, verify: bool) -> Result<Self, TlsFileError> {
+    pub fn for_clients(options: &TlsOptions, verify: ClientAuth) -> Result<Self, TlsFileError> {
         let provider = names::provider(&options.cipher_suites, &options.curves);
         let certified = options.certified(&provider)?;
         let pins = Pins::parse(&options.pinned_certs)?;
@@ -292,14 +318,19 @@ impl TlsAcceptor {
             .with_protocol_versions(options.versions())
             .map_err(|error| options.bad_pair(&error))?;
         let mut checker = None;
-        let verifier = if verify {
+        let verifier = if verify == ClientAuth::Off {
+            None
+        } else {
             let (roots, anchors) = options.roots()?;
             checker = options.checker(Role::Client, &roots, &anchors);
             let paths =
                 ClientPaths::new(roots, provider).map_err(|error| options.bad_ca(&error))?;
-            Some(Arc::new(ClientVerifier { paths, anchors, pins }))
-        } else {
-            None
+            Some(Arc::new(ClientVerifier {
+                paths,
+                anchors,
+                pins,
+                is_required: verify.is_required(),
+            }))
         };
         let builder = match verifier.clone() {
             Some(verifier) => builder.with_client_cert_verifier(verifier),
@@ -319,13 +350,12 @@ impl TlsAcceptor {
     pub fn accepts(&self, chain: &[CertificateDer<'_>], now: Duration) -> bool {
         let now = UnixTime::since_unix_epoch(now);
         let Some(verifier) = &self.verifier else { return true };
-        chain
-            .split_first()
-            .is_some_and(|(own, rest)| verifier.verify_client_cert(own, rest, now).is_ok())
+        let Some((own, rest)) = chain.split_first() else { return !verifier.is_required };
+        verifier.verify_client_cert(own, rest, now).is_ok()
     }
 
     /// The certification path within a client's chain, in DER, from the client's certificate to its
-    /// CA. The path is empty if the listener asks for no certificate, and `None` unless the
+    /// CA. The path is empty if no certificate has been verified, and `None` unless the
     /// listener [`accepts`](Self::accepts) the chain at `now`. This verifies many signatures, and
     /// must not run on a shard.
     #[must_use]
@@ -335,7 +365,9 @@ impl TlsAcceptor {
         now: Duration,
     ) -> Option<Vec<Vec<u8>>> {
         let Some(verifier) = &self.verifier else { return Some(Vec::new()) };
-        let (own, rest) = chain.split_first()?;
+        let Some((own, rest)) = chain.split_first() else {
+            return (!verifier.is_required).then(Vec::new);
+        };
         self.accepts(chain, now).then(|| verifier.path(own, rest, UnixTime::since_unix_epoch(now)))
     }
 

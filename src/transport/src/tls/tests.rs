@@ -311,7 +311,7 @@ fn record(bytes: &[u8]) -> Vec<u8> {
 fn corrupt_handshakes_fail_cleanly() {
     let ca = TestCa::new();
     let options = ca.options(&["a.test"]);
-    let acceptor = TlsAcceptor::for_clients(&options, false).unwrap();
+    let acceptor = TlsAcceptor::for_clients(&options, super::ClientAuth::Off).unwrap();
     let connector = TlsConnector::new(&options).unwrap();
     let mut hello = Vec::new();
     Tls::connect(&connector, "a.test").unwrap().take_output(&mut hello);

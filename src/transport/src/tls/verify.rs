@@ -260,6 +260,8 @@ pub(super) struct ClientVerifier {
     pub(super) paths: ClientPaths,
     pub(super) anchors: Anchors,
     pub(super) pins: Pins,
+    /// Whether a client without a certificate is refused.
+    pub(super) is_required: bool,
 }
 
 impl ClientVerifier {
@@ -320,6 +322,10 @@ fn names(certificate: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
 }
 
 impl ClientCertVerifier for ClientVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        self.is_required
+    }
+
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.paths.regular.root_hint_subjects()
     }
