@@ -98,6 +98,11 @@ fn an_invalid_account_admits_no_user() {
             false,
         ),
         (json!({"nats": {"limits": {"imports": 0}, "imports": imports}}), false),
+        (json!({"nats": {"public_key": "APQ2"}}), false),
+        (
+            json!({"nats": {"exports": [{"subject": "{{account-hash()}}", "type": "stream"}]}}),
+            false,
+        ),
         (json!({"nats": {"limits": {"data": 100}}}), true),
         (json!({"nats": {"limits": {"disallow_bearer": true}}}), false),
         (json!({"nats": {"exports": [{"subject": "a", "type": "Service"}]}}), false),

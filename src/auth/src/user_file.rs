@@ -18,7 +18,7 @@ pub struct NoUserKey;
 
 impl fmt::Display for NoUserKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("no seed of a user in it")
+        f.write_str("no seed of a user in it; a post-quantum key is not supported yet")
     }
 }
 

@@ -51,6 +51,11 @@ pub(super) struct ConfigReader {
 /// Applies all keys of a file on top of `settings`.
 pub(super) fn read(root: &Map, settings: Settings) -> ConfigReader {
     let mut reader = ConfigReader { settings, ..ConfigReader::default() };
+    // The parser of such a value would call it malformed, or accept it with another meaning.
+    reader.errors = unsupported::values(root);
+    if !reader.errors.is_empty() {
+        return reader;
+    }
     for (key, node) in in_file_order(root) {
         reader.top_level(key, node);
     }

@@ -33,6 +33,7 @@ use super::resolver::Resolver;
 use super::syntax::parser::Inputs;
 use super::syntax::tree::{ConfigError, Node, Value};
 use super::tls::{Side, TlsOptions};
+use super::unsupported;
 
 /// The raw operator mode keys.
 #[derive(Debug, Default)]
@@ -568,7 +569,9 @@ fn sentinel(node: &Node) -> Result<Option<Box<str>>, ConfigError> {
         return Ok(None);
     }
     let user = Jwt::<jwt::User>::decode(&text);
-    let user = user.map_err(|_| node.error("default sentinel JWT not valid"))?.claims;
+    let user = user
+        .map_err(|error| node.error(format!("default sentinel JWT not valid: {error}")))?
+        .claims;
     let may_be_scoped = !user.issuer_account.is_empty() && user.rights == jwt::Rights::default();
     if !user.rights.bearer_token && !may_be_scoped {
         return Err(node.error("default sentinel must be a bearer token"));
@@ -655,6 +658,15 @@ fn version_error(operator: &Jwt<Operator>) -> Option<String> {
 /// The account without its users and imports.
 fn options_of(jwt: &Jwt<jwt::Account>) -> Result<AccountOptions, String> {
     let claims = &jwt.claims;
+    let exported = claims.exports.iter().map(|export| &export.subject);
+    let imported = claims
+        .imports
+        .iter()
+        .flat_map(|import| [&import.subject, &import.to, &import.local_subject]);
+    let mapped = claims.mappings.values().flatten().map(|destination| &destination.subject);
+    for subject in exported.chain(imported).chain(claims.mappings.keys()).chain(mapped) {
+        unsupported::check_subject(subject)?;
+    }
     let is_wrong = |export: &&jwt::Export| !subject::is_valid_filter(export.subject.as_bytes());
     if let Some(export) = claims.exports.iter().find(is_wrong) {
         return Err(format!("invalid subject {} in an export", quote(&export.subject)));

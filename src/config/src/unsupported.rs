@@ -5,9 +5,10 @@
 //! `jetstream.tpm` would store messages unencrypted although the operator expects encryption. A
 //! value that turns the feature off, such as `false`, is always accepted.
 
+use ringmesh_auth::jwt;
 use ringmesh_base::duration::quote;
 
-use super::syntax::tree::{ConfigError, Node, Value};
+use super::syntax::tree::{ConfigError, Map, Node, Value, in_file_order};
 
 /// The classification of an unhandled key.
 pub(super) enum KeyStatus {
@@ -36,6 +37,42 @@ pub(super) fn classify(list: &[Unsupported], key: &str, name: &str, node: &Node)
             KeyStatus::Refused(node.error(text))
         }
     }
+}
+
+/// The errors for post-quantum keys and account hashes, wherever in `map` they are.
+pub(super) fn values(map: &Map) -> Vec<ConfigError> {
+    let mut errors = Vec::new();
+    for (key, node) in in_file_order(map) {
+        // The source of a mapping and the account of a preloaded JWT are keys.
+        errors.extend(check_text(key).err().map(|text| node.error(text)));
+        errors.extend(values_of(node));
+    }
+    errors
+}
+
+fn values_of(node: &Node) -> Vec<ConfigError> {
+    match &node.value {
+        Value::Text(text) => {
+            check_text(text).err().into_iter().map(|why| node.error(why)).collect()
+        }
+        Value::Array(items) => items.iter().flat_map(values_of).collect(),
+        Value::Map(map) => values(map),
+        Value::Bool(_) | Value::Integer(_) | Value::Float(_) | Value::Date(_) => Vec::new(),
+    }
+}
+
+fn check_text(text: &str) -> Result<(), String> {
+    if jwt::is_post_quantum(text) { Err(jwt::POST_QUANTUM.into()) } else { check_subject(text) }
+}
+
+/// Rejects `{{account-hash()}}` and its relatives. They are valid as literal tokens, so a deny entry
+/// that has such a function would silently deny nothing.
+pub(super) fn check_subject(subject: &str) -> Result<(), String> {
+    let mut calls = subject.split("{{").skip(1).filter_map(|rest| rest.split_once('('));
+    let found = calls.find(|(name, _)| name.trim().to_lowercase().starts_with("account-hash"));
+    let Some((name, _)) = found else { return Ok(()) };
+    let name = quote(name.trim());
+    Err(format!("{name} is not supported yet: write the account's hash into the subject"))
 }
 
 /// Unsupported keys and their remedy.
@@ -93,6 +130,7 @@ pub(super) const TOP_LEVEL: &[Unsupported] = &[
     ),
     ignored(&["prof_port", "prof_block_rate"], "remove it, and use perf"),
     not_yet(&["proxies"], "remove it, trusted proxies are not enforced"),
+    not_yet(&["allowed_algorithms"], "remove it, only Ed25519 keys are accepted"),
 ];
 
 pub(super) const AUTHORIZATION: &[Unsupported] =

@@ -32,6 +32,8 @@ pub struct Operator {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Account {
+    /// The post-quantum key that has replaced the identity key; empty if none has.
+    pub public_key: Box<str>,
     /// The account's limits.
     pub limits: AccountLimits,
     /// Further keys that may sign users.

@@ -12,8 +12,8 @@ use ringmesh_base::subject;
 use serde::Deserialize;
 
 use super::{
-    Account, Activation, AuthorizationResponse, Claims, Import, JetStreamLimits, Jwt, Rights,
-    SigningKey, is_public_key,
+    Account, Activation, AuthorizationResponse, Claims, Import, JetStreamLimits, Jwt, POST_QUANTUM,
+    Rights, SigningKey, is_post_quantum, is_public_key,
 };
 
 /// Why a correctly signed token is invalid.
@@ -222,6 +222,9 @@ impl Rights {
 
 pub(super) fn account(token: &Jwt<Account>) -> Result<(), Invalid> {
     let Account { limits, imports, exports, .. } = &token.claims;
+    // If `public_key` were ignored, the identity key that it has retired could still sign users.
+    require(token.claims.public_key.is_empty(), POST_QUANTUM)?;
+    require(!is_post_quantum(&token.claims.authorization.xkey), POST_QUANTUM)?;
     // A negative limit means unlimited.
     let allows =
         |limit: i64, count: usize| usize::try_from(limit).ok().is_none_or(|max| count <= max);

@@ -69,6 +69,8 @@ pub enum Rule {
     IdentityKey,
     /// Login: the user's JWT has a restriction that this server cannot enforce.
     UserClaims,
+    /// Login: the user or the key that has signed it is a post-quantum key.
+    PostQuantum,
     /// Login: a permission template cannot be expanded safely.
     Template,
     /// A user has logged in without an allow entry whose template cannot be expanded safely.
@@ -215,6 +217,7 @@ impl Rule {
                 "the user's JWT has proxy_required, a malformed rate limit tag or another invalid \
                  claim, which the debug log names: issue it without that claim"
             }
+            Self::PostQuantum => crate::jwt::POST_QUANTUM,
             Self::Template => {
                 "a permission template must expand to valid subjects of at most 2 MiB in all, \
                  with no wildcard in the user's name or tags: issue the user anew"

@@ -84,6 +84,8 @@ pub(super) struct Cli {
     pub(super) remote_syslog: Option<String>,
     #[arg(long, hide = true)]
     pub(super) profile: Option<i64>,
+    #[arg(long = "test_reload", hide = true)]
+    pub(super) test_reload: Option<String>,
 }
 
 /// Command-line settings. They override the file at startup and on every reload.

@@ -213,6 +213,9 @@ pub(super) fn parse(program: &'static str, args: &[String]) -> CommandLine {
         CommandLine::Help
     } else if cli.help_tls {
         CommandLine::Print(TLS_HELP.to_owned())
+    } else if cli.test_reload.as_ref().is_some_and(|path| !path.is_empty()) {
+        let remedy = "check the new file with -t, a reload that is refused changes nothing";
+        CommandLine::Failed(format!("flag -test_reload is not supported yet: {remedy}"))
     } else if cli.doctor {
         CommandLine::Doctor(Box::new(cli.flags), cli.config.filter(|path| !path.is_empty()))
     } else if cli.man {

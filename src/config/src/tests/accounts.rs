@@ -316,3 +316,21 @@ const WRONG_VALUES: &[(&str, &str)] = &[
         "x.conf:1:23: Expected user entry to be a map/struct, got 5",
     ),
 ];
+
+#[test]
+fn post_quantum_keys_and_account_hashes_are_named_as_unsupported() {
+    for text in [
+        "authorization { users: [{ nkey: UPQ2@ }] }",
+        "authorization { auth_callout { issuer: APQ3@ } }",
+        "authorization { auth_callout { xkey: XPQW@ } }",
+        "trusted_keys: [OPQ5@]",
+        "leafnodes { remotes: [{ url: 'nats://hub', nkey: SUPQ2@ }] }",
+        "leafnodes { remotes: [{ deny_exports: 'a.{{account-hash-leaf-remote()}}' }] }",
+        "accounts { A { exports: [{ service: 'a.{{ Account-Hash() }}' }] } }",
+        "mappings { 'a.{{account-hash()}}': b }",
+    ] {
+        let error = diagnostics(&text.replace('@', &"A".repeat(56)));
+        assert!(error.starts_with("x.conf:1:") && error.contains("not supported yet: "), "{error}");
+        assert!(!error.contains("AAAA"), "a seed is a secret: {error}");
+    }
+}

@@ -132,7 +132,10 @@ fn options_conflicting_with_operator_mode_are_rejected() {
             "text:1:0: error parsing operators: expected a string or a list, got a number",
         ),
         (defaults(), "text:3:2: resolver_preload has no effect without an operator"),
-        (minimal() + "default_sentinel: x", "text:2:1: default sentinel JWT not valid"),
+        (
+            minimal() + "default_sentinel: x",
+            "text:2:1: default sentinel JWT not valid: expected 3 chunks",
+        ),
         (minimal() + "resolver_pinned_accounts: x", "text:2:1: pinned account key \"x\" is not a"),
         (minimal() + "resolver_preload { A: b }", "text:2:20: invalid account JWT: "),
         (

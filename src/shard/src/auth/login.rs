@@ -9,7 +9,7 @@
 //! thread, an auth callout, and the lookup of an unknown account. Where no credentials are
 //! required, a client may also skip CONNECT, and is logged in anonymously.
 
-use ringmesh_auth::jwt::Invalid;
+use ringmesh_auth::jwt::{Invalid, JwtError};
 use ringmesh_auth::permissions::Rule;
 use ringmesh_auth::{
     Authenticator, CertificateError, Credentials, HashJob, Identity, JwtRejection, Login, Verdict,
@@ -239,6 +239,9 @@ impl LoginDriver<'_> {
             Verdict::Uncertified(CertificateError::Missing) => Some(Rule::Certificate),
             Verdict::Untrusted(JwtRejection::Account(_)) => Some(Rule::AccountValidity),
             Verdict::Untrusted(JwtRejection::IdentityKey) => Some(Rule::IdentityKey),
+            Verdict::Untrusted(JwtRejection::Invalid(JwtError::PostQuantum)) => {
+                Some(Rule::PostQuantum)
+            }
             Verdict::Untrusted(JwtRejection::Permissions) => Some(Rule::Template),
             Verdict::Untrusted(JwtRejection::User(Invalid::ProxyRequired | Invalid::Claims(_))) => {
                 Some(Rule::UserClaims)
