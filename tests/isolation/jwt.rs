@@ -165,6 +165,25 @@ fn a_strict_operator_restricts_itself_and_only_its_own_accounts() {
 }
 
 #[test]
+fn a_reload_with_an_outdated_preload_does_not_undo_a_revocation() {
+    let keys = Operator::new();
+    let config = |issued_at: i64, revoked_until: i64| {
+        let nats = json!({
+            "type": "account", "version": 2, "limits": {"conn": -1, "subs": -1},
+            "revocations": {"*": revoked_until},
+        });
+        let token = jwt(&keys.operator, &keys.account, "A", &json!({"iat": issued_at}), &nats);
+        keys.config(&[(&keys.account, token)])
+    };
+    let broker = Broker::new(&config(3, now() + 999));
+    for (issued_at, is_admitted) in [(1, false), (2, false), (3, true)] {
+        broker.reload(&config(issued_at, 0));
+        assert_eq!(login(&broker, &keys.account).is_ok(), is_admitted, "{issued_at}");
+    }
+    broker.await_log("restart to roll back");
+}
+
+#[test]
 fn only_a_valid_activation_opens_a_private_export() {
     let mut fixture = Fixture::new("");
     let (signer, stranger, mut exports) = (account(50), account(51), service_export());

@@ -764,6 +764,41 @@ fn recency(jwt: &Jwt<jwt::Account>) -> Recency {
     (jwt.issued_at, revocations().max(), revocations().count())
 }
 
+/// Keeps each JWT of the memory resolver that a reload would replace with an older JWT, unless its
+/// signing key is withdrawn. A reload with an outdated file would otherwise undo a revocation.
+pub(super) fn keep_later_preloads(options: &mut Options, earlier: &Options) {
+    let (Some(operator), Some(earlier)) = (&mut options.operator, &earlier.operator) else {
+        return;
+    };
+    if operator.resolver != Resolver::Memory || operator.preload == earlier.preload {
+        return;
+    }
+    let decode = |text: &str| Jwt::<jwt::Account>::decode_again(text).ok();
+    let in_force: BTreeMap<_, _> = (earlier.preload.iter())
+        .filter_map(|text| decode(text).map(|jwt| (jwt.subject.clone(), (jwt, text))))
+        .collect();
+    let mut preload = operator.preload.clone();
+    for text in &mut preload {
+        if let Some(offered) = decode(text)
+            && let Some((known, known_text)) = in_force.get(&offered.subject)
+            && known.issued_at > offered.issued_at
+            && operator.check(known).is_ok()
+        {
+            tracing::warn!(
+                "Account {} keeps its JWT of {}, because resolver_preload has an older JWT: issue \
+                 that JWT again, or restart to roll back",
+                known.subject,
+                date(known.issued_at)
+            );
+            text.clone_from(known_text);
+        }
+    }
+    if preload != operator.preload {
+        operator.preload = preload;
+        define_preloaded_accounts(options);
+    }
+}
+
 /// Resolves the accounts of the memory resolver again.
 pub(super) fn define_preloaded_accounts(options: &mut Options) {
     let Some(operator) = &options.operator else { return };

@@ -777,6 +777,7 @@ impl Control {
                 .tls
                 .renew(options, crate::read_clocks().wall)
                 .map_err(|rejection| rejection.reason)?;
+            account_store::keep_later_preloads(options, &self.options());
             let store = AccountStore::apply(options, self.accounts.borrow().as_ref())?;
             let accounts = derived::accounts_after(options, &self.derived.borrow().accounts)?;
             let store_dir = self.open_store_if_enabled(options)?;
