@@ -474,8 +474,10 @@ impl Callout {
                 .map_err(Denial::User)?;
         let rate = RateLimit::from_tags(&user.claims.tags)
             .map_err(|invalid| Denial::User(invalid.as_str()))?;
-        // Services commonly omit the limits, so zero means unlimited here.
-        let limit = |value: i64| u32::try_from(value).ok().filter(|value| *value > 0);
+        // A JWT omits a limit of zero. But services that were written for a nats-server that ignored
+        // the limits commonly omit them all, and do not mean to admit a client that can do nothing.
+        let has_limits = [rights.subs, rights.data, rights.payload] != [0; 3];
+        let limit = |value: i64| u32::try_from(value).ok().filter(|_| has_limits);
         Ok(Admission {
             account: user.audience,
             is_named: !user.name.is_empty(),
@@ -781,7 +783,10 @@ mod tests {
         let admission =
             callout.verify_response(&pending, &callout_client, payload.as_bytes(), NOW).unwrap();
         assert_eq!((&*admission.account, &*admission.user), ("APP", "ann"));
-        assert_eq!(admission.limits, SessionLimits { payload: Some(3), ..Default::default() });
+        assert_eq!(
+            admission.limits,
+            SessionLimits { payload: Some(3), subscriptions: Some(0), ..Default::default() }
+        );
         assert!(!admission.permissions.unwrap().may_publish(b"y"));
         assert_eq!(admission.expiry.unwrap().at, WallTime::from_unix_nanos(2_000_000_000_000));
 

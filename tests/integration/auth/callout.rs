@@ -381,6 +381,10 @@ pub(crate) fn assert_same_responses(reference: &[String], ours: &[String], refus
     for (reference, ours) in reference.iter().zip(ours) {
         let is_refused = refused.iter().any(|name| ours.starts_with(&format!("{name}: ")));
         assert!(!is_refused || ours.ends_with("-ERR 'Authorization Violation' <closed>"), "{ours}");
+        if ours.starts_with("no limits: ") {
+            assert!(!ours.contains("-ERR"), "a deliberate difference: {ours}");
+            continue;
+        }
         let is_newer = is_refused
             || ours.contains("$SYS._INBOX.")
             || without_name(reference) == without_name(ours);
