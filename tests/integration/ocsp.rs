@@ -266,8 +266,8 @@ fn only_authentic_responses_count(kind: Kind) {
     }
     pki.set(Mode::Replay);
     assert!(pki.admits(&broker, "good"));
-    // Not every version of nats-server compares the serial number.
-    if kind != Kind::NatsServer {
+    // The replayed response is for another serial number.
+    if kind.is_at_least("2.15.2") {
         assert!(!pki.admits(&broker, "revoked"));
     }
 }

@@ -68,9 +68,9 @@ class Case:
     @property
     def is_admitted_again(self):
         """Whether the callout service would admit the same login to the visitor's account."""
-        # nats-server ignores the connection types in a JWT that the service issues.
+        # Before 2.15.2, nats-server ignores the connection types in a JWT that the service issues.
         is_barred = self.registry.users[self.user.name].barred_from == self.login.listener
-        if is_barred and self.plan.has_operator:
+        if is_barred:
             return False
         anew = self.new_login
         return bool(anew["callout"]) and anew.get("account") == self.visitor.account
@@ -126,6 +126,8 @@ class Intended:
     quotation: str
     applies: Callable  # takes a `Case`
     since: str = None  # see `in_force`
+    # The visitor may keep rights on which both sides have agreed, even if a new login lacks them.
+    outlasts_credentials: bool = False
 
 
 INTENDED = (
@@ -136,11 +138,26 @@ INTENDED = (
             and case.ours["status"] == "refused"
             and case.user.barred_from == case.login.listener
         ),
+        since="2.15.2",
+    ),
+    Intended(
+        "a reload closes a callout's clients only if it changes the configured users",
+        lambda case: (
+            case.is_rechecked
+            and not case.plan.has_operator
+            and (
+                case.is_unaffected
+                or (case.step.action != "reload" and case.ours.get("error") == [])
+            )
+        ),
+        since="2.15.3",
+        outlasts_credentials=True,
     ),
     Intended(
         "A client that a reload does not keep is closed without an error",
         lambda case: (
             case.is_rechecked
+            and case.plan.has_operator
             and case.ours["status"] == "disconnected"
             and not case.ours["error"]
             and (case.reference["status"] == "disconnected" or not case.is_admitted_again)
@@ -190,6 +207,7 @@ INTENDED = (
             and (case.user.account, case.user.signer) == (BEARER_SCOPE_ACCOUNT, "scoped")
             and case.registry.accounts[case.user.account].disallow_bearer
         ),
+        since="2.15.4",
     ),
     Intended(
         "An account outside its validity period has no users",
@@ -245,6 +263,7 @@ INTENDED = (
             and case.reference["status"] == "refused"
             and case.stored_issues()[0] == 0
         ),
+        since="2.15.4",
     ),
     Intended(
         "The users of a scoped key that is removed are closed without an error",
@@ -270,7 +289,8 @@ def explain(reference, case):
     entry = next((entry for entry in in_force(INTENDED, reference) if entry.applies(case)), None)
     if not entry:
         return None
-    if not case.allows_more_than(case.reference):
+    is_kept = entry.outlasts_credentials and case.is_unaffected
+    if is_kept or not case.allows_more_than(case.reference):
         return f"documented: {entry.quotation}"
     # No document excuses access that nats-server would not grant to the same credentials.
     if case.allows_more_than(case.new_login):
