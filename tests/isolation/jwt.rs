@@ -154,7 +154,8 @@ fn a_strict_operator_restricts_itself_and_only_its_own_accounts() {
         let keys = Operator { operator, ..Operator::new() };
         let (name, token) = (keys.account.public_key(), keys.usual_account(&json!({})));
         let broker = Broker::new(&format!(
-            "operator: [{first}, {second}]\n resolver: MEMORY\n resolver_preload {{ {name}: {token} }}"
+            "operator: [{first}, {second}]\n resolver: MEMORY
+             resolver_preload {{ {name}: {token} }}"
         ));
         let admitted = [&keys.account, &keys.signer].map(|signer| {
             let user = keys.user_jwt(signer, &json!({}), &json!({}));

@@ -474,7 +474,7 @@ impl Callout {
                 .map_err(Denial::User)?;
         let rate = RateLimit::from_tags(&user.claims.tags)
             .map_err(|invalid| Denial::User(invalid.as_str()))?;
-        // A JWT omits a limit of zero. But services that were written for a nats-server that ignored
+        // A JWT omits a limit of zero. But services written for a nats-server that ignored
         // the limits commonly omit them all, and do not mean to admit a client that can do nothing.
         let has_limits = [rights.subs, rights.data, rights.payload] != [0; 3];
         let limit = |value: i64| u32::try_from(value).ok().filter(|_| has_limits);

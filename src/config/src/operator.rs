@@ -228,7 +228,7 @@ impl ConfigReader {
             ..OperatorSettings::default()
         };
         if strict().any(|operator| operator.claims.signing_keys.contains(&operator.subject)) {
-            let text = "With strict_signing_key_usage, an operator's identity key signs no account, \
+            let text = "With strict_signing_key_usage, an operator's own key signs no account, \
                         although it is listed as a signing key: use another signing key";
             settings.notices.push(text.into());
         }

@@ -65,7 +65,7 @@ fn check_text(text: &str) -> Result<(), String> {
     if jwt::is_post_quantum(text) { Err(jwt::POST_QUANTUM.into()) } else { check_subject(text) }
 }
 
-/// Rejects `{{account-hash()}}` and its relatives. They are valid as literal tokens, so a deny entry
+/// Rejects `{{account-hash()}}` and its relatives. They are valid literal tokens, so a deny entry
 /// that has such a function would silently deny nothing.
 pub(super) fn check_subject(subject: &str) -> Result<(), String> {
     let mut calls = subject.split("{{").skip(1).filter_map(|rest| rest.split_once('('));

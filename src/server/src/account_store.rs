@@ -50,8 +50,8 @@ const EXTENSION: &str = "jwt";
 const DELETED: &str = "jwt.deleted";
 /// Marks the line of a deleted account in a pack: `-<public key>|<request>`, as in nats-server.
 const DELETED_PREFIX: char = '-';
-/// The bytes of deletions after which a pack leaves the rest to later packs. Each line has the whole
-/// request, so the lines of one request for 1,000 accounts have 80 MB, and would overflow a link.
+/// The bytes of deletions after which a pack leaves the rest to later packs. Each line has the
+/// whole request, so one request for 1,000 accounts takes 80 MB, which would overflow a link.
 const PACK_DELETED_BYTES_MAX: usize = 4 << 20;
 
 /// The loaded account JWTs, and their directory.
@@ -561,7 +561,7 @@ impl AccountStore {
             return Ok(deleted);
         };
         let reason = format!(
-            "deleted {deleted} accounts, failed for {} - the JWT of {} was issued at {}, later than \
+            "deleted {deleted} accounts, failed for {} - the JWT of {} was issued at {}, after \
              the request. Sign the request again after that time",
             kept.len(),
             latest.jwt.subject,

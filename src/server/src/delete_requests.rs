@@ -24,7 +24,7 @@ pub(super) struct DeleteRequest {
 }
 
 impl DeleteRequest {
-    /// Checks that the request is in force at `now`, in Unix seconds. Its expiry is ignored, because
+    /// Checks that the request is in force at `now`, in Unix seconds. Its expiry is ignored:
     /// a deletion lasts longer than the time in which it may be requested.
     pub(super) fn check(
         &self,

@@ -199,7 +199,7 @@ pub fn is_public_key(text: &str, prefixes: &[char]) -> bool {
     text.starts_with(prefixes) && KeyPair::from_public_key(text).is_ok()
 }
 
-/// Whether `text` has the form of a post-quantum nkey, or of its id or seed: the letter of the key's
+/// Whether `text` has the form of a post-quantum nkey, or of its id or seed: the letter of its
 /// kind, `PQ`, the algorithm, and more base32 than an Ed25519 key has.
 #[must_use]
 pub fn is_post_quantum(text: &str) -> bool {
