@@ -358,7 +358,7 @@ pub(crate) fn without_keys(mut requests: Vec<Value>) -> Vec<Value> {
         }
         let nats = &mut request["nats"];
         assert!(nats["user_nkey"].take().as_str().unwrap().starts_with('U'));
-        for own in ["id", "name", "xkey"] {
+        for own in ["id", "name", "version", "xkey"] {
             nats["server_id"].get_mut(own).map(Value::take);
         }
         for own in ["id", "nonce"] {
