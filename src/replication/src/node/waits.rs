@@ -152,8 +152,7 @@ impl WaitLog {
             let Some(wait) = node.wait(group) else { continue };
             let earlier = self.previous.remove(&group).filter(|(earlier, _)| *earlier == wait);
             let passes = earlier.map_or(1, |(_, passes)| passes.saturating_add(1));
-            // What only one pass has found may be an ordinary election.
-            if passes == 2 {
+            if passes == PASSES_BEFORE_LOG {
                 tracing::warn!("JetStream stream {assignment} {wait}");
             }
             self.current.insert(group, (wait, passes));
@@ -168,6 +167,10 @@ impl WaitLog {
     }
 }
 
+/// A wait is logged once it has lasted for 3 s. A shorter wait may end by itself: with an election,
+/// or because the controller gives up a removed server. An operator who then followed the advice
+/// and removed that server again could give up the only copy of another stream.
+const PASSES_BEFORE_LOG: u8 = 4;
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// With [`BATCH_INTERVAL`], this spreads the work and the log lines for 10,000 groups over 1.6 s.
 const GROUPS_PER_TURN: usize = 64;
