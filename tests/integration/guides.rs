@@ -119,39 +119,24 @@ fn hub_and_edge() {
 }
 
 fn run_guide(page: &str, hosts: &[&str]) {
-    if !ringmesh_test_support::has_program("curl") {
-        return;
-    }
-    let Some(cli) = nats_cli() else { return };
-    let text = std::fs::read_to_string(root().join("docs").join(page)).unwrap();
-    let addresses =
-        hosts.iter().flat_map(|host| [4222, 6222, 7422, 8222].map(|port| format!("{host}:{port}")));
-    let mut site = Site {
-        servers: BTreeMap::new(),
-        configs: blocks(&text, "conf"),
-        ports: addresses.map(|address| (address, Port::reserve())).collect(),
-        home: tempfile::tempdir().unwrap(),
-        cli,
-    };
-    let script = blocks(&text, "sh").concat().replace("\\\n", "");
-    assert!(!script.is_empty());
-    for line in script.lines() {
-        match line.strip_prefix("ssh ").and_then(|rest| rest.split_once(' ')) {
-            Some((host, command)) => site.run_on_host(host, command),
-            None => site.run_until_success(line),
-        }
-    }
+    let text = read_page(page);
+    let Some(mut site) = Site::new(&text, hosts) else { return };
+    site.run(&blocks(&text, "sh").concat());
 }
 
-fn blocks(text: &str, language: &str) -> Vec<String> {
+pub(crate) fn read_page(page: &str) -> String {
+    std::fs::read_to_string(root().join("docs").join(page)).unwrap()
+}
+
+pub(crate) fn blocks(text: &str, language: &str) -> Vec<String> {
     let fence = format!("```{language}\n");
     let blocks = text.split(fence.as_str()).skip(1);
     blocks.map(|rest| rest.split_once("```").unwrap().0.to_owned()).collect()
 }
 
 /// The hosts of a guide, and the operator's workstation.
-struct Site {
-    servers: BTreeMap<String, Broker>,
+pub(crate) struct Site {
+    pub(crate) servers: BTreeMap<String, Broker>,
     configs: Vec<String>,
     /// By the `host:port` of the guide.
     ports: Vec<(String, Port)>,
@@ -160,6 +145,31 @@ struct Site {
 }
 
 impl Site {
+    /// Hosts with the configurations in `text`. `None` if a program is missing.
+    pub(crate) fn new(text: &str, hosts: &[&str]) -> Option<Self> {
+        let cli = ringmesh_test_support::has_program("curl").then(nats_cli)??;
+        let addresses = hosts
+            .iter()
+            .flat_map(|host| [4222, 6222, 7422, 8222].map(|port| format!("{host}:{port}")));
+        Some(Self {
+            servers: BTreeMap::new(),
+            configs: blocks(text, "conf"),
+            ports: addresses.map(|address| (address, Port::reserve())).collect(),
+            home: tempfile::tempdir().unwrap(),
+            cli,
+        })
+    }
+
+    pub(crate) fn run(&mut self, script: &str) {
+        assert!(!script.is_empty());
+        for line in script.replace("\\\n", "").lines().map(str::trim) {
+            match line.strip_prefix("ssh ").and_then(|rest| rest.split_once(' ')) {
+                Some((host, command)) => self.run_on_host(host, command),
+                None => self.run_until_success(line),
+            }
+        }
+    }
+
     fn localize(&self, text: &str) -> String {
         let replace =
             |text: String, (address, port): &(String, Port)| text.replace(address, &port.address());
@@ -179,10 +189,13 @@ impl Site {
                 self.start(host);
             }
             "systemctl kill --signal KILL ringmesh" => self.servers.remove(host).unwrap().kill(),
-            "rm -r /var/lib/ringmesh/jetstream" => {
-                std::fs::remove_dir_all(self.store_dir(host).join("jetstream")).unwrap();
+            _ => {
+                assert!(command.contains(STORE_DIR), "unknown command: {command}");
+                let command = command
+                    .replace(STORE_DIR, self.store_dir(host).to_str().unwrap())
+                    .replace("sudo -u ringmesh ringmesh", Kind::DEFAULT.binary().to_str().unwrap());
+                self.run_until_success(&command);
             }
-            _ => panic!("unknown command: {command}"),
         }
     }
 

@@ -31,6 +31,7 @@ mod older_peers;
 mod process;
 mod protocol;
 mod queue_groups;
+mod remedies;
 mod resumption;
 mod service_latency;
 mod shards;
