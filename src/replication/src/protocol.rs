@@ -216,7 +216,8 @@ pub(crate) struct Position {
     /// The term and the index of the replica's last entry.
     pub(crate) last: (u64, u64),
     pub(crate) applied: u64,
-    /// The voters, as the replica knows them. There are none if the replica is not running.
+    /// The voters, as the replica knows them. There are none if the replica is not running, or
+    /// needs a snapshot.
     pub(crate) voters: Voters,
 }
 

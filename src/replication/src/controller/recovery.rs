@@ -16,6 +16,9 @@
 //! For example, a file stream with two replicas loses one. Every commit needed both, so the other
 //! has everything, and the stream continues. A file stream with three replicas that loses two is
 //! blocked: those two may have committed a write that the third has never seen.
+//!
+//! Forcing destroys no intact copy. The other replicas rejoin the group with the messages that they
+//! have, except for complete copies on disk, which are abandoned until the group is rebuilt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,7 +28,7 @@ use ringmesh_ring::Time;
 use super::Controller;
 use super::plan::target_nodes;
 use crate::catalog::{Assignment, DataLoss, Loss, Replica, Seed, Stage, Standing, shard_of};
-use crate::group::{Address, GroupId, NodeId, ReplicaId};
+use crate::group::{Address, GroupId, Member, NodeId, ReplicaId};
 use crate::node::{Wait, WaitCause};
 use crate::protocol::Position;
 
@@ -195,15 +198,20 @@ impl Controller<'_> {
                 "JetStream stream {assignment} has lost its only replica, and restarts empty. If \
                  its volume is only missing, start its server with that volume"
             );
+        } else if !assignment.is_unreplicated() {
+            tracing::error!(
+                "JetStream stream {assignment} has lost all its copies in memory, and restarts \
+                 empty. In a rolling restart, wait for /healthz before stopping the next server"
+            );
         }
-        self.abandon_replicas(assignment, false);
+        self.abandon_replicas(assignment, false, &[]);
         self.found(assignment, nodes);
         assignment.is_blank = assignment.spec.durable;
         assignment.data_loss = assignment.spec.durable.then_some(DataLoss::Emptied);
     }
 
-    /// Makes `survivor` the only voter of a new epoch, under a new id. The other servers that
-    /// should have a replica join it with empty replicas.
+    /// Makes `survivor` the only voter of a new epoch, under a new id. The other intact replicas
+    /// rejoin under new ids, and the servers that then lack a replica get an empty replica.
     fn force_onto(&mut self, assignment: &mut Assignment, survivor: ReplicaId, is_lossless: bool) {
         let mut replica = assignment.replica(survivor).expect("it has responded").clone();
         let mut nodes = target_nodes(assignment);
@@ -211,7 +219,20 @@ impl Controller<'_> {
             nodes.push(replica.member.node);
         }
         assignment.replicas.retain(|other| other.member.replica != survivor);
-        self.abandon_replicas(assignment, is_lossless);
+        // A durable replica is unusable while it installs a snapshot, and has no fallback. So a
+        // complete copy on disk stays as it is, and its server gets a second partition.
+        let positions = &self.state.recoveries.rounds[&assignment.group].positions;
+        let is_durable = assignment.spec.durable;
+        let rejoins = |other: &mut Replica| {
+            let is_partial = positions.get(&other.member.replica) == Some(&None);
+            other.loss.is_none() && (!is_durable || (is_partial && other.stage != Stage::Leaving))
+        };
+        let rejoining: Vec<_> = assignment.replicas.extract_if(.., rejoins).collect();
+        let copies = assignment.replicas.iter().filter(|other| {
+            other.loss.is_none() && matches!(positions.get(&other.member.replica), Some(Some(_)))
+        });
+        let copies: Vec<_> = copies.map(|other| other.member).collect();
+        self.abandon_replicas(assignment, is_lossless, &copies);
         if assignment.spec.durable && !is_lossless {
             tracing::error!(
                 "JetStream stream {assignment} continues from one replica, and may have lost messages"
@@ -223,6 +244,11 @@ impl Controller<'_> {
         replica.loss = None;
         assignment.seed = Seed::Survivor(replica.member.replica);
         assignment.replicas = vec![replica];
+        for mut other in rejoining {
+            other.member.replica = ReplicaId(self.allocate(0));
+            other.stage = Stage::Joining;
+            assignment.replicas.push(other);
+        }
         self.retarget(assignment, &nodes);
     }
 
@@ -230,9 +256,9 @@ impl Controller<'_> {
     ///
     /// - replicas that we could not ask, because they are offline or were removed;
     /// - damaged replicas that were passed over, for a better survivor or by an operator;
-    /// - after a lossless recovery, also the intact replicas, because the survivor may fail or turn
-    ///   out corrupt before the group is rebuilt.
-    fn abandon_replicas(&self, assignment: &mut Assignment, is_lossless: bool) {
+    /// - the intact and complete `copies` besides the survivor, because the survivor may fail or
+    ///   turn out corrupt before the group is rebuilt.
+    fn abandon_replicas(&self, assignment: &mut Assignment, is_lossless: bool, copies: &[Member]) {
         let standing = match (is_lossless, assignment.may_force) {
             (true, _) => Standing::Copied,
             (false, true) => Standing::GivenUp,
@@ -243,8 +269,14 @@ impl Controller<'_> {
             // begins only if the damaged replicas have no data left, so they need not be kept.
             let is_passed_over =
                 standing != Standing::Awaited && replica.loss == Some(Loss::Damaged);
-            is_passed_over || (is_lossless && replica.loss.is_none()) || self.is_away(replica)
+            is_passed_over || copies.contains(&replica.member) || self.is_away(replica)
         });
+        // Whatever else is lost, the survivor's log is at least as recent as these copies.
+        for record in &mut assignment.abandoned {
+            if record.standing == Standing::GivenUp && copies.contains(&record.member) {
+                record.standing = Standing::Copied;
+            }
+        }
     }
 }
 
@@ -276,7 +308,9 @@ fn judge(assignment: &Assignment, positions: &Positions, lost_servers: usize) ->
         };
     };
     let intact = |voters: &[ReplicaId]| voters.iter().filter(|id| is_intact(id)).count();
-    let survivors = || states().filter(|(id, _)| is_intact(id));
+    // A replica that reports no voters needs a snapshot, and has only its fallback.
+    let survivors =
+        || states().filter(|(id, position)| is_intact(id) && !position.voters.incoming.is_empty());
     // The intact replica that has applied the most entries knows the most recent set of voters.
     let latest = survivors().max_by_key(|(_, position)| position.applied);
     if let Some((_, Position { voters, .. })) = latest {

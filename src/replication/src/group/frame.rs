@@ -98,6 +98,24 @@ impl Queue {
         self.bytes += length;
     }
 
+    /// Drops the messages whose first part satisfies `is_obsolete`, unless they are partly sent.
+    pub(super) fn discard(&mut self, is_obsolete: impl Fn(&[u8]) -> bool) {
+        let Self { mut parts, lengths, is_mid_message, .. } = std::mem::take(self);
+        self.is_mid_message = is_mid_message;
+        for (at, mut length) in lengths.into_iter().enumerate() {
+            let mut count = 0;
+            while length > 0 {
+                length -= parts[count].len();
+                count += 1;
+            }
+            let is_kept = (at == 0 && is_mid_message) || count == 0 || !is_obsolete(&parts[0]);
+            let message = parts.drain(..count);
+            if is_kept {
+                self.push(message);
+            }
+        }
+    }
+
     /// Moves messages into `frame` until it has `frame_bytes`.
     pub(super) fn fill(&mut self, priority: Priority, frame: &mut Gather, frame_bytes: usize) {
         while let Some(&length) = self.lengths.front() {

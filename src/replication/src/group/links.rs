@@ -196,6 +196,13 @@ impl Links {
         }
     }
 
+    /// Drops queued messages of transfers to a member's shard; see [`Queue::discard`].
+    pub(super) fn discard_bulk(&mut self, to: &Member, is_obsolete: impl Fn(&[u8]) -> bool) {
+        if let Some(link) = self.links.get_mut(&self.address(to)) {
+            link.queues[Priority::Bulk as usize].discard(is_obsolete);
+        }
+    }
+
     pub(super) fn watch(&mut self, address: Address) {
         let link = self.links.entry(address).or_default();
         if !link.is_watched {

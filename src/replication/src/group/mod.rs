@@ -133,11 +133,26 @@ impl Groups {
 
     /// Makes the local replica the only member of its group, after the group has lost its quorum
     /// for good. The replica continues in the higher `epoch` and under the id `replica`, which may
-    /// be new. Its whole log commits. Entries that only other replicas had are lost, and those
-    /// replicas can rejoin only with empty partitions. Does nothing if the replica already has that
-    /// epoch.
+    /// be new. Its whole log commits. Entries that only other replicas had are lost. Does
+    /// nothing if the replica already has that epoch.
     pub fn force(&mut self, group: GroupId, replica: ReplicaId, epoch: u64) {
         self.update(group, |local, shard| local.force(replica, epoch, shard));
+    }
+
+    /// Moves the local replica into the `epoch` that another replica has been
+    /// [forced](Self::force) into. It joins under the new id `replica`, and keeps its messages. If
+    /// they are not provably the survivor's history, it reports [`Failure::Superseded`].
+    pub fn rejoin(&mut self, group: GroupId, replica: ReplicaId, epoch: u64) {
+        self.update(group, |local, shard| local.rejoin(replica, epoch, shard));
+    }
+
+    /// The last term and index of the log with which a [joining](Role::Joining) replica can still
+    /// be forced. `None` if the replica is durable, or has never had a complete state.
+    ///
+    /// Terms of different epochs cannot be compared. A log from an earlier epoch therefore reports
+    /// term 0 and its commit index, and ranks below every log of the current epoch.
+    pub fn fallback(&self, group: GroupId) -> Option<(u64, u64)> {
+        self.replicas.get(&group)?.fallback()
     }
 
     /// Sets the membership that this replica works toward whenever it leads. It is not persisted:

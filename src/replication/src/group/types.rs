@@ -227,6 +227,10 @@ pub enum Failure {
     /// split.
     #[error("the replica's history differs from its leader's")]
     Diverged,
+    /// The group was forced onto a survivor, and this replica has data of entries that the survivor
+    /// may never have had.
+    #[error("the stream continues from another replica, so this copy has to be transferred again")]
+    Superseded,
 }
 
 /// The role of a replica.

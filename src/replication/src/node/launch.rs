@@ -103,10 +103,13 @@ pub(super) fn config(identity: Identity, founders: Vec<Member>) -> ReplicaConfig
     ReplicaConfig { group, replica, epoch, founders }
 }
 
-/// How much of the log a running replica has. `None` if it is still waiting for its snapshot.
+/// How much of the log a running replica has. `None` if it is of no use without a snapshot.
 pub(super) fn running_position(shard: &Shard, assignment: &Assignment) -> Option<Position> {
-    let status =
-        shard.groups.status(assignment.group).filter(|status| status.role != Role::Joining)?;
+    let status = shard.groups.status(assignment.group)?;
+    if status.role == Role::Joining {
+        let last = shard.groups.fallback(assignment.group)?;
+        return Some(Position { last, ..Position::default() });
+    }
     let last = (status.last_term, status.last_index);
     Some(Position { last, applied: status.applied, voters: status.voters })
 }

@@ -340,7 +340,7 @@ impl Replicas {
     /// Keeps, stops or starts the local replica, so that it matches the assignment.
     ///
     /// If the group has lost its quorum and this replica was chosen as the survivor, the replica is
-    /// forced.
+    /// forced. Any other replica that keeps its partition in the new epoch rejoins.
     fn transition(
         &mut self,
         shard: &mut Shard,
@@ -352,14 +352,25 @@ impl Replicas {
             .replica_on(shard.view.node)
             .filter(|replica| is_local(shard, &replica.member));
         let is_survivor = |member: Member| assignment.seed == Seed::Survivor(member.replica);
+        // A rescued catalog can go back to an earlier epoch.
+        let is_later_epoch = |shard: &Shard| {
+            shard
+                .groups
+                .status(group)
+                .is_some_and(|status| status.identity.epoch < assignment.epoch)
+        };
         match (current, wanted.map(|replica| replica.member)) {
             (Some((old, run @ (Run::Running(_) | Run::Lost(_)))), Some(new)) if old == new => {
                 Some((new, run))
             }
             (Some((old, run @ Run::Running(_))), Some(new))
-                if old.partition == new.partition && is_survivor(new) =>
+                if old.partition == new.partition
+                    && (is_survivor(new) || is_later_epoch(shard)) =>
             {
-                shard.groups.force(group, new.replica, assignment.epoch);
+                match is_survivor(new) {
+                    true => shard.groups.force(group, new.replica, assignment.epoch),
+                    false => shard.groups.rejoin(group, new.replica, assignment.epoch),
+                }
                 Some((new, run))
             }
             (current, _) => {

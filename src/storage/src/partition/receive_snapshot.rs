@@ -107,6 +107,19 @@ impl Partition {
         self.state().partial_snapshot.is_some()
     }
 
+    /// Gives up a partly installed snapshot, and returns to the state at
+    /// [`committed`](Self::committed). The messages that the snapshot has removed stay removed.
+    ///
+    /// # Panics
+    /// If the partition is durable. A checkpoint may have replaced its earlier state.
+    pub fn revert_snapshot(&self) {
+        let state = &mut *self.state_mut();
+        assert!(!state.messages.is_durable(), "only a volatile partition reverts a snapshot");
+        if state.partial_snapshot.take().is_some() {
+            state.return_to_committed();
+        }
+    }
+
     /// Whether the state is exactly the state at one log index. This is false while a snapshot is
     /// partly installed. A transfer can also include removals from later entries, and then it stays
     /// false until those entries are applied, or [given up](Self::expect_no_removals_after).

@@ -187,9 +187,12 @@ impl PartitionData {
     }
 
     pub(super) fn roll_back(&mut self) {
-        if !self.has_uncommitted() {
-            return;
+        if self.has_uncommitted() {
+            self.return_to_committed();
         }
+    }
+
+    pub(super) fn return_to_committed(&mut self) {
         let committed = self.history.committed;
         self.generation += 1;
         self.table.roll_back();

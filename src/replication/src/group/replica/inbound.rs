@@ -64,7 +64,7 @@ impl Replica {
             }
             // The leader has found that our log is not part of its history.
             Body::Diverged if is_from_leader && term == self.consensus.term() => {
-                self.fail(Failure::Diverged, shard);
+                self.fail(self.mismatch(), shard);
             }
             Body::Hibernate { .. } | Body::NotLeader | Body::Diverged => {}
             Body::Wake => self.handle_wake(&from, shard),

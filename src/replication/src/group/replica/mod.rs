@@ -9,6 +9,7 @@
 //! - `election`, `leader` and `reconfigure`: who leads, and who is a member.
 //! - `service`: when the host may change the partition.
 //! - `send_snapshot`, `receive_snapshot` and `repair`: catching up without the log.
+//! - `rejoin`: following a forced group into its new epoch.
 //! - `follower_reads`, `divergence` and `status`.
 //!
 //! A leader's partition is *speculative*: it already has the changes of entries that have not
@@ -22,12 +23,13 @@ mod leader;
 mod pipeline;
 mod receive_snapshot;
 mod reconfigure;
+mod rejoin;
 mod repair;
 mod send_snapshot;
 mod service;
 mod status;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::mem;
 
 use bytes::Bytes;
@@ -42,7 +44,7 @@ use super::membership::Membership;
 use super::shard::Shard;
 use super::wire::{Body, Envelope};
 use super::{
-    DiskHealth, Event, Failure, GroupId, Identity, Member, ReplicaConfig, ReplicaId, Target,
+    DiskHealth, Event, Failure, GroupId, Identity, Member, NodeId, ReplicaConfig, ReplicaId, Target,
 };
 use election::Election;
 use follower_reads::FollowerReads;
@@ -86,11 +88,16 @@ pub(super) struct Replica {
     leadership: Leadership,
     /// The snapshots that this replica is sending.
     outgoing: Vec<Outgoing>,
+    /// The servers to which a transfer has begun and not finished. Their links may still have its
+    /// chunks queued, even if the transfer has been dropped.
+    unfinished_transfers: BTreeSet<NodeId>,
     /// The snapshot that this replica is receiving.
     incoming: Option<Box<Incoming>>,
     repair: Option<Box<Repair>>,
     /// Senders that are not in our membership. We remember where they are, so that we can respond.
     guests: Vec<Member>,
+    /// Whether the replica has come from an earlier epoch with its data.
+    has_rejoined: bool,
     /// Whether the group is idle, and the replica has stopped its timers.
     is_hibernating: bool,
     /// Whether the host reads this group's followers too, as for the metadata group. Commits are
@@ -138,9 +145,11 @@ impl Replica {
             election: Election::default(),
             leadership: Leadership::default(),
             outgoing: Vec::new(),
+            unfinished_transfers: BTreeSet::new(),
             incoming: None,
             repair: None,
             guests: Vec::new(),
+            has_rejoined: false,
             is_hibernating: false,
             is_watched: false,
             is_active: false,
@@ -170,6 +179,9 @@ impl Replica {
         if epoch <= self.hard.identity.epoch || replica.0 == 0 {
             return;
         }
+        if self.has_fallback() {
+            self.partition.revert_snapshot();
+        }
         // A partly installed snapshot matches no log index, so the group cannot continue from it.
         if self.partition.has_partial_snapshot() {
             return self.fail(Failure::InvalidState, shard);
@@ -196,6 +208,11 @@ impl Replica {
             term: self.consensus.term() + 1,
             ..HardState::new(identity, self.membership.clone())
         };
+        self.enter_epoch(shard);
+    }
+
+    /// Restarts Raft with the hard state and the membership of a new epoch, and the same log.
+    fn enter_epoch(&mut self, shard: &mut Shard) {
         self.target = None;
         self.failure = None;
         self.incoming = None;

@@ -322,7 +322,11 @@ impl Replica {
         self.hard.commit = self.applied;
         // The membership in the snapshot supersedes the membership with which the group began.
         self.hard.membership = Membership::default();
-        self.hard.snapshot_position = None;
+        // The chunks may have brought removals from entries that our log lacks so far. A volatile
+        // replica must be able to name their history if it has to rejoin.
+        if self.partition.is_durable() {
+            self.hard.snapshot_position = None;
+        }
         // A damaged log may have lost entries. The snapshot has replaced that log.
         if self.partition.is_damaged() {
             self.partition.clear_damage();

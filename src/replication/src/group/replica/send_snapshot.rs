@@ -28,7 +28,7 @@ use crate::group::frame::Priority;
 use crate::group::history::{self, Position};
 use crate::group::meter::Charge;
 use crate::group::shard::Shard;
-use crate::group::wire::{Body, Source, Transfer};
+use crate::group::wire::{Body, Envelope, Source, Transfer};
 
 /// A snapshot or repair that this replica is sending.
 pub(super) struct Outgoing {
@@ -77,6 +77,7 @@ impl Replica {
             (Transfer::Request { index_min, is_repair, position }, _) => {
                 // A new request replaces any earlier transfer to that replica.
                 self.outgoing.retain(|transfer| transfer.to != from);
+                self.discard_queued_chunks(&from, shard);
                 let may_send = is_repair || (self.is_leader() && term == self.consensus.term());
                 if !may_send || self.membership.member(from.replica.0).is_none() {
                     return self.send(&from, Body::Transfer(id, Transfer::Abort), shard);
@@ -140,6 +141,7 @@ impl Replica {
             }
             (Transfer::Done, Some(at)) => {
                 let done = self.outgoing.remove(at);
+                self.unfinished_transfers.remove(&from.node);
                 if !done.is_repair {
                     self.consensus.end_snapshot(from.replica.0, true);
                 }
@@ -151,6 +153,16 @@ impl Replica {
     /// Drops a transfer that its receiver has given up, so that other groups can use its slot.
     pub(super) fn cancel_outgoing(&mut self, to: &Member, id: u64) {
         self.outgoing.retain(|transfer| transfer.to != *to || transfer.id != id);
+    }
+
+    /// Drops the unsent chunks of an earlier transfer, which the receiver would ignore. A window of
+    /// 4 MiB would delay the next transfer by more than 3 s on a link of 10 Mbit/s.
+    fn discard_queued_chunks(&mut self, to: &Member, shard: &mut Shard) {
+        if self.unfinished_transfers.remove(&to.node) {
+            shard.links.discard_bulk(to, |mut head| {
+                Envelope::parse(&mut head).is_some_and(|envelope| envelope.group == self.group())
+            });
+        }
     }
 
     fn queue_transfer(&mut self, transfer: Outgoing) {
@@ -262,6 +274,7 @@ impl Replica {
                 snapshot_hash = self.consensus.hash(sender.index())?;
                 self.consensus.begin_snapshot(outgoing.to.replica.0, sender.index());
             }
+            self.unfinished_transfers.insert(outgoing.to.node);
             outgoing.stage =
                 Stage::Running { sender: Box::new(sender), snapshot_hash, _slot: slot };
         }

@@ -25,6 +25,8 @@ pub(super) struct Cluster {
     pub(super) now: Time,
     /// A server whose shard 0 receives nothing, so that its catalog goes stale.
     pub(super) deaf: Option<usize>,
+    /// Whether the nodes are told of a backlog in the network, as a slow network requires.
+    pub(super) has_flow_control: bool,
     links: BTreeSet<(usize, usize)>,
     mutations: u64,
 }
@@ -39,6 +41,7 @@ impl Cluster {
             rng: fastrand::Rng::with_seed(seed),
             now: Time::from_nanos(1),
             deaf: None,
+            has_flow_control: false,
             links: BTreeSet::new(),
             mutations: 0,
         };
@@ -398,11 +401,27 @@ impl Cluster {
             }
         }
         for server in self.up() {
+            if self.has_flow_control {
+                self.grant_credit(server);
+            }
             for frame in self.servers[server].turn(self.now, &mut self.model) {
                 self.route(server, &frame);
             }
         }
         true
+    }
+
+    fn grant_credit(&mut self, from: usize) {
+        if self.servers[from].next_deadline().is_none_or(|due| due > self.now) {
+            return;
+        }
+        for to in self.up() {
+            let id = self.id(to);
+            let is_backlogged = self.network.is_backlogged(self.now, host(from), host(to));
+            for shard in &mut self.servers[from].shards {
+                shard.node.set_credit(id, if is_backlogged { 0 } else { 4096 });
+            }
+        }
     }
 
     fn route(&mut self, from: usize, frame: &Frame) {

@@ -18,6 +18,7 @@ pub(super) struct Server {
     pub(super) routes: Option<Vec<usize>>,
     /// The server is a leaf node, whose frames reach other clusters only while it is an observer.
     pub(super) is_leaf: bool,
+    pub(super) limits: Limits,
     pub(super) drive: Drive,
     /// Empty while it is down.
     pub(super) shards: Vec<Host>,
@@ -58,6 +59,7 @@ impl Server {
             shard_count,
             routes,
             is_leaf,
+            limits: Limits::default(),
             drive,
             shards: Default::default(),
             discovered: Default::default(),
@@ -89,7 +91,7 @@ impl Server {
                 clustered,
                 may_observe: self.is_leaf,
                 profile: Profile { cluster: cluster.clone(), ..self.profile.clone() },
-                limits: Limits::default(),
+                limits: self.limits.clone(),
             };
             let store = Store::open(&directory, shard as usize, now).unwrap();
             let node = Node::open(options, store, now)?;
