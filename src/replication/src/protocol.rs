@@ -15,7 +15,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::{self, Assignment, Catalog, FORMAT, Ids, Loss, Phase, Profile};
-use crate::group::{Address, GroupId, Member, NodeId, ReplicaId, Voters};
+use crate::group::{Address, Evidence, GroupId, Member, NodeId, ReplicaId, Voters};
 use crate::node::{Create, FRAME_HEADER_BYTES};
 
 /// The start of every frame.
@@ -133,6 +133,18 @@ pub(crate) enum Control {
     Reports(Vec<(GroupId, Report)>),
     /// A request from the controller at this address for a [`Report::Position`] of each replica.
     Probes(Address, Vec<(GroupId, ReplicaId)>),
+    /// A request from the controller at this address for a [`Report::Evidence`] about each group,
+    /// if the group's assignment has the given revision. A server that does not know this message
+    /// ignores it, and the group then waits for its offline replicas.
+    Inquiries(Address, Vec<(GroupId, u64, Inquiry)>),
+}
+
+/// The two steps of a takeover; see `controller::takeover`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Inquiry {
+    Evidence,
+    /// The replica pauses before it gives its evidence.
+    Pause,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -156,6 +168,10 @@ pub(crate) enum Report {
     /// acknowledged any entry to it. While the group is being founded, only they may still start
     /// empty after a restart of their server.
     Unheard { epoch: u64, replicas: Vec<ReplicaId> },
+    /// The response to an [`Inquiry`].
+    Evidence { replica: ReplicaId, revision: u64, evidence: Evidence },
+    /// A replica is still paused, and resumes when the assignment gets a later revision.
+    Paused { revision: u64 },
 }
 
 /// What an abandoned partition holds.

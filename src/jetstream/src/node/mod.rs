@@ -694,6 +694,8 @@ impl JetStream {
     pub fn stop(&mut self, bus: &mut dyn MessageBus) {
         self.subscriptions.clear(bus);
         self.handlers.replicas.stop_all(&mut self.ctx, bus);
+        self.ctx.node.retire();
+        self.needs_turn = true;
     }
 
     /// Starts the final checkpoint. Keep running turns until [`has_ended`](Self::has_ended).

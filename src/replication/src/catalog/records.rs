@@ -36,7 +36,7 @@ pub struct Assignment {
     pub cluster: String,
     /// Every replica that may hold data. Outside a reconfiguration all are [`Stage::Member`].
     pub replicas: Vec<Replica>,
-    /// Increases whenever the target membership changes.
+    /// Increases whenever the target membership changes, and when paused replicas are to resume.
     pub revision: u64,
     /// Increases whenever the group is forced onto a survivor or restarted empty.
     pub epoch: u64,

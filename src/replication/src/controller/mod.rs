@@ -22,6 +22,7 @@ mod plan;
 mod recovery;
 mod registry;
 mod review;
+mod takeover;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -33,7 +34,7 @@ use crate::catalog::{Assignment, Catalog, Spec, Stage, Standing, Table};
 use crate::group::{Address, GroupId, NodeId, ReplicaId};
 use crate::peers::Peers;
 use crate::placement::Placement;
-use crate::protocol::Report;
+use crate::protocol::{Inquiry, Report};
 use recovery::Recoveries;
 pub(crate) use registry::VOTERS_MAX;
 
@@ -68,6 +69,8 @@ pub(crate) struct LeaderTerm {
     /// By shard, the replicas that have yet to be asked how much of their log they have, because
     /// their groups have lost other replicas.
     probes: BTreeMap<Address, Vec<(GroupId, ReplicaId)>>,
+    /// By shard, the inquiries to send, each with its group and the assignment's revision.
+    inquiries: BTreeMap<Address, Vec<(GroupId, u64, Inquiry)>>,
 }
 
 impl LeaderTerm {
@@ -86,6 +89,7 @@ impl LeaderTerm {
             slots: BTreeMap::new(),
             recoveries: Recoveries::default(),
             probes: BTreeMap::new(),
+            inquiries: BTreeMap::new(),
         }
     }
 
@@ -96,7 +100,12 @@ impl LeaderTerm {
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         let scan = (self.is_scanning() || self.peers_version.is_none()).then_some(Time::ZERO);
         let tick = self.is_clustered.then_some(self.next_tick);
-        [scan, tick, self.recoveries.next_deadline()].into_iter().flatten().min()
+        let inquiries = (!self.inquiries.is_empty()).then_some(Time::ZERO);
+        [scan, tick, inquiries, self.recoveries.next_deadline()].into_iter().flatten().min()
+    }
+
+    pub(crate) fn take_inquiries(&mut self) -> BTreeMap<Address, Vec<(GroupId, u64, Inquiry)>> {
+        std::mem::take(&mut self.inquiries)
     }
 
     pub(crate) fn take_probes(&mut self) -> BTreeMap<Address, Vec<(GroupId, ReplicaId)>> {
@@ -170,6 +179,15 @@ impl Controller<'_> {
             // of their server.
             Report::Unheard { epoch, .. } if epoch != assignment.epoch => return,
             Report::Unheard { replicas, .. } => assignment.update_permits(&replicas),
+            Report::Evidence { revision, .. } | Report::Paused { revision }
+                if revision != assignment.revision =>
+            {
+                return;
+            }
+            Report::Evidence { replica, evidence, .. } => {
+                return self.on_evidence(assignment, replica, evidence);
+            }
+            Report::Paused { revision } => assignment.revision = self.next_version(revision),
             Report::Written { epoch } => abandoned::on_written(&mut assignment, epoch),
             Report::Found { partition, epoch, finding } => {
                 abandoned::on_finding(&mut assignment, partition, epoch, finding);

@@ -6,6 +6,7 @@
 //! target.
 
 use super::Controller;
+use super::takeover::may_need_takeover;
 use crate::catalog::{Assignment, Replica, Seed, Stage, StartPermit};
 use crate::group::{Member, NodeId, ReplicaId};
 
@@ -48,6 +49,9 @@ impl Controller<'_> {
         let old = self.catalog().get(assignment.group);
         if old.is_none_or(|old| members(old) != members(&assignment)) {
             assignment.revision = self.next_version(assignment.revision);
+        }
+        if may_need_takeover(&assignment) && !self.state.recoveries.is_scheduled(assignment.group) {
+            self.track_recovery(&assignment);
         }
         self.table.put_assignment(assignment);
     }

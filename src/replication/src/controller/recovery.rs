@@ -17,6 +17,9 @@
 //! has everything, and the stream continues. A file stream with three replicas that loses two is
 //! blocked: those two may have committed a write that the third has never seen.
 //!
+//! A replica that does not respond is awaited, unless it has never started, or `takeover` can prove
+//! that a volatile group does not need it.
+//!
 //! Forcing destroys no intact copy. The other replicas rejoin the group with the messages that they
 //! have, except for complete copies on disk, which are abandoned until the group is rebuilt.
 
@@ -27,8 +30,11 @@ use ringmesh_ring::Time;
 
 use super::Controller;
 use super::plan::target_nodes;
-use crate::catalog::{Assignment, DataLoss, Loss, Replica, Seed, Stage, Standing, shard_of};
-use crate::group::{Address, GroupId, Member, NodeId, ReplicaId};
+use super::takeover::may_need_takeover;
+use crate::catalog::{
+    Assignment, DataLoss, Loss, Replica, Seed, Stage, Standing, StartPermit, shard_of,
+};
+use crate::group::{Address, Evidence, GroupId, Member, NodeId, ReplicaId};
 use crate::node::{Wait, WaitCause};
 use crate::protocol::Position;
 
@@ -44,6 +50,9 @@ pub(super) struct Recoveries {
 struct Round {
     due: Time,
     positions: Positions,
+    /// The responses to inquiries, which hold only for the assignment's `revision`.
+    evidence: BTreeMap<ReplicaId, Evidence>,
+    revision: u64,
 }
 
 /// How much of the log each replica has reported; `None` if it has no usable state. A replica that
@@ -71,15 +80,33 @@ impl Recoveries {
 
     /// Discards the responses so far, and probes again at `due`.
     fn schedule(&mut self, group: GroupId, due: Time) {
-        let new = || Round { due, positions: Positions::new() };
+        let new =
+            || Round { due, positions: Positions::new(), evidence: BTreeMap::new(), revision: 0 };
         let round = self.rounds.entry(group).or_insert_with(new);
         self.timers.remove(&(round.due, group));
         self.timers.insert((due, group));
         round.due = due;
         round.positions.clear();
+        round.evidence.clear();
     }
 
-    fn cancel(&mut self, group: GroupId) {
+    /// The evidence that this round has collected under the assignment's revision.
+    pub(super) fn evidence(
+        &mut self,
+        assignment: &Assignment,
+    ) -> Option<&mut BTreeMap<ReplicaId, Evidence>> {
+        let round = self.rounds.get_mut(&assignment.group)?;
+        if std::mem::replace(&mut round.revision, assignment.revision) != assignment.revision {
+            round.evidence.clear();
+        }
+        Some(&mut round.evidence)
+    }
+
+    pub(super) fn is_scheduled(&self, group: GroupId) -> bool {
+        self.rounds.contains_key(&group)
+    }
+
+    pub(super) fn cancel(&mut self, group: GroupId) {
         if let Some(round) = self.rounds.remove(&group) {
             self.timers.remove(&(round.due, group));
         }
@@ -87,13 +114,12 @@ impl Recoveries {
 }
 
 impl Controller<'_> {
-    /// Schedules probes if the assignment has lost replicas or awaits a departed server, and
-    /// cancels them otherwise.
+    /// Schedules probes if the group may need a recovery, and cancels them otherwise.
     pub(super) fn track_recovery(&mut self, assignment: &Assignment) {
         let lost = assignment.replicas.iter().filter(|replica| replica.loss.is_some()).count();
         let former =
             assignment.replicas.iter().filter(|replica| replica.stage != Stage::Joining).count();
-        if lost == 0 && !self.awaits_departed(assignment) {
+        if !self.may_need_recovery(assignment) {
             return self.state.recoveries.cancel(assignment.group);
         }
         // If only a minority is lost, Raft normally replaces it before the first probe is due.
@@ -102,16 +128,18 @@ impl Controller<'_> {
         self.state.recoveries.schedule(assignment.group, self.now + delay);
     }
 
+    fn may_need_recovery(&self, assignment: &Assignment) -> bool {
+        assignment.has_losses() || self.awaits_departed(assignment) || may_need_takeover(assignment)
+    }
+
     /// Queues the probes that are due, and schedules their repetition.
     pub(super) fn poll_recoveries(&mut self) {
         for _ in 0..PROBES_PER_TURN {
             let next = self.state.recoveries.timers.first().copied();
             let Some((_, group)) = next.filter(|(due, _)| *due <= self.now) else { return };
             // No review follows if a departed server returns and its replica can stay.
-            let assignment = self
-                .catalog()
-                .get(group)
-                .filter(|assignment| assignment.has_losses() || self.awaits_departed(assignment));
+            let assignment =
+                self.catalog().get(group).filter(|assignment| self.may_need_recovery(assignment));
             let Some(assignment) = assignment.cloned() else {
                 self.state.recoveries.cancel(group);
                 continue;
@@ -128,6 +156,7 @@ impl Controller<'_> {
                     Address { node: member.node, shard: shard_of(member.partition, server.shards) };
                 self.state.probes.entry(to).or_default().push((group, member.replica));
             }
+            self.begin_takeover(&assignment);
         }
     }
 
@@ -140,6 +169,7 @@ impl Controller<'_> {
         position: Option<Position>,
     ) {
         let lost_servers = self.lost_servers(current);
+        let unstarted = self.unstarted_replicas(current);
         let Some(round) = self.state.recoveries.rounds.get_mut(&current.group) else { return };
         if !current.replica(id).is_some_and(Replica::may_have_data) {
             return;
@@ -147,7 +177,7 @@ impl Controller<'_> {
         round.positions.insert(id, position);
         let mut assignment = current.clone();
         let nodes = target_nodes(current);
-        match judge(current, &round.positions, lost_servers) {
+        match judge(current, &round.positions, &unstarted, lost_servers) {
             Verdict::Wait => return,
             Verdict::Blocked if current.is_blocked => return,
             Verdict::Blocked => {
@@ -172,6 +202,18 @@ impl Controller<'_> {
         }
         self.state.recoveries.cancel(current.group);
         self.save(assignment);
+    }
+
+    /// The replicas whose servers have been offline since their placement, so that they have no
+    /// data. A restored survivor has data without a permit, and a rescued catalog may have
+    /// forgotten a permit.
+    fn unstarted_replicas(&self, assignment: &Assignment) -> Vec<ReplicaId> {
+        let unstarted = assignment.replicas.iter().filter(|replica| {
+            replica.permit == StartPermit::Deferred
+                && assignment.seed != Seed::Survivor(replica.member.replica)
+                && self.catalog().header().ids.is_current(replica.member.partition)
+        });
+        unstarted.map(|replica| replica.member.replica).collect()
     }
 
     /// The number of servers that have lost a replica. A server that was wiped twice has had
@@ -212,7 +254,12 @@ impl Controller<'_> {
 
     /// Makes `survivor` the only voter of a new epoch, under a new id. The other intact replicas
     /// rejoin under new ids, and the servers that then lack a replica get an empty replica.
-    fn force_onto(&mut self, assignment: &mut Assignment, survivor: ReplicaId, is_lossless: bool) {
+    pub(super) fn force_onto(
+        &mut self,
+        assignment: &mut Assignment,
+        survivor: ReplicaId,
+        is_lossless: bool,
+    ) {
         let mut replica = assignment.replica(survivor).expect("it has responded").clone();
         let mut nodes = target_nodes(assignment);
         if nodes.is_empty() {
@@ -282,12 +329,18 @@ impl Controller<'_> {
 
 /// Decides how a group with lost replicas continues, given the responses to the probes.
 /// `lost_servers` is the number of servers that have lost a replica of it.
-fn judge(assignment: &Assignment, positions: &Positions, lost_servers: usize) -> Verdict {
+fn judge(
+    assignment: &Assignment,
+    positions: &Positions,
+    unstarted: &[ReplicaId],
+    lost_servers: usize,
+) -> Verdict {
     let replicas = &assignment.replicas;
     // We wait for every response. A silent replica may be the only replica with an acknowledged
     // write.
     if replicas
         .iter()
+        .filter(|replica| !unstarted.contains(&replica.member.replica))
         .any(|replica| replica.may_have_data() && !positions.contains_key(&replica.member.replica))
     {
         return Verdict::Wait;
@@ -307,7 +360,11 @@ fn judge(assignment: &Assignment, positions: &Positions, lost_servers: usize) ->
             Verdict::Blocked
         };
     };
-    let intact = |voters: &[ReplicaId]| voters.iter().filter(|id| is_intact(id)).count();
+    // A founder is a voter even before it has started. A durable group waits for its vote, because
+    // the alternative needs an operator.
+    let can_vote =
+        |id: &&ReplicaId| is_intact(id) && (assignment.spec.durable || !unstarted.contains(id));
+    let intact = |voters: &[ReplicaId]| voters.iter().filter(can_vote).count();
     // A replica that reports no voters needs a snapshot, and has only its fallback.
     let survivors =
         || states().filter(|(id, position)| is_intact(id) && !position.voters.incoming.is_empty());

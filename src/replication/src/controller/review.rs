@@ -15,6 +15,7 @@
 //! If too many replicas are lost for Raft to go on, `recovery` takes over.
 
 use super::Controller;
+use super::takeover::may_need_takeover;
 use crate::catalog::{Assignment, Loss, Record, Replica, ServerState, Stage, StartPermit};
 use crate::group::NodeId;
 
@@ -33,6 +34,7 @@ impl Controller<'_> {
         assignment.target().count() < assignment.spec.replicas
             || !assignment.replicas.iter().all(is_healthy)
             || self.has_returned(assignment)
+            || may_need_takeover(assignment)
     }
 
     /// Brings an assignment in line with the registry, and saves it.

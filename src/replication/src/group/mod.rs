@@ -155,6 +155,28 @@ impl Groups {
         self.replicas.get(&group)?.fallback()
     }
 
+    /// `None` unless the replica is volatile and complete, and an election is overdue.
+    pub(crate) fn evidence(&self, group: GroupId) -> Option<Evidence> {
+        self.replicas.get(&group)?.evidence()
+    }
+
+    /// Makes a replica that has [evidence](Self::evidence) ignore its peers, until it gets another
+    /// [target](Self::set_target).
+    pub(crate) fn pause(&mut self, group: GroupId) {
+        self.update(group, Replica::pause);
+    }
+
+    pub(crate) fn is_paused(&self, group: GroupId) -> bool {
+        self.replicas.get(&group).is_some_and(|replica| replica.is_paused())
+    }
+
+    /// Stops the volatile replicas for good, and tells their peers where their logs end.
+    pub(crate) fn retire(&mut self) {
+        for replica in self.replicas.values_mut() {
+            replica.retire(&mut self.shard);
+        }
+    }
+
     /// Sets the membership that this replica works toward whenever it leads. It is not persisted:
     /// set it on every replica, and again after a restart. [`Event::TargetReached`] follows on the
     /// leader, once per target and term, even if nothing had to change.

@@ -294,6 +294,11 @@ pub struct Voters {
 }
 
 impl Voters {
+    /// The voters from before the membership change under way, or else the current voters.
+    pub(crate) fn old(&self) -> &[ReplicaId] {
+        if self.outgoing.is_empty() { &self.incoming } else { &self.outgoing }
+    }
+
     /// The halves that are not empty. A quorum needs a majority of each.
     pub(crate) fn halves(&self) -> impl Iterator<Item = &[ReplicaId]> {
         [self.incoming.as_slice(), self.outgoing.as_slice()]
@@ -316,4 +321,19 @@ pub struct MemberStatus {
     pub current: bool,
     /// The time since the last frame from the member's shard; `None` if none was received.
     pub silence: Option<Duration>,
+}
+
+/// What a leaderless volatile replica knows about the commits that it could lack.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Evidence {
+    /// The term and the index of the replica's last entry.
+    pub(crate) last: (u64, u64),
+    /// Whether the replica is [paused](super::Groups::pause).
+    pub(crate) is_paused: bool,
+    /// The voters and learners of the membership that the replica has applied.
+    pub(crate) members: Vec<ReplicaId>,
+    /// The voters of that membership, and of each later membership in the replica's log.
+    pub(crate) memberships: Vec<Voters>,
+    /// The members that have [retired](super::Groups::retire), and whose whole log the replica has.
+    pub(crate) retired: Vec<ReplicaId>,
 }

@@ -60,6 +60,10 @@ pub(super) enum Body {
     },
     /// The receiver has reported a position that is not in the leader's history, and must stop.
     Diverged,
+    /// The sender is volatile, and its server is shutting down. Its log ends at `last` for good.
+    Retired {
+        last: Position,
+    },
 }
 
 /// A message of a snapshot transfer or a repair. It travels with the transfer's id, which the

@@ -201,6 +201,12 @@ impl Node {
         self.shard.groups.is_shut_down()
     }
 
+    /// Stops the replicas in memory for good, just before the server exits. The next frames tell
+    /// their peers where their logs end, which can spare a group the wait for an offline server.
+    pub fn retire(&mut self) {
+        self.shard.groups.retire();
+    }
+
     /// The node id, once [`Event::Identified`] has been emitted.
     pub fn id(&self) -> Option<NodeId> {
         self.shard.id()
@@ -335,6 +341,9 @@ impl Node {
         match (catalog::decode(body), &mut self.metadata) {
             (Some(Control::Probes(from, probes)), _) => {
                 self.replicas.handle_probes(shard, from, probes)
+            }
+            (Some(Control::Inquiries(from, inquiries)), _) => {
+                self.replicas.handle_inquiries(shard, from, inquiries)
             }
             (Some(Control::Reports(reports)), Some(metadata)) => {
                 metadata.handle_reports(shard, reports)

@@ -27,7 +27,7 @@ use super::shard::Shard;
 use super::{Event, StopReason, Unhealthy};
 use crate::catalog::{Assignment, Loss, Replica, Seed, Stage, StartPermit, is_managed, shard_of};
 use crate::group::{self, Address, GroupId, Member, ReplicaId, Role, Target};
-use crate::protocol::{Control, FeedState, Kind, Position, Report, Update};
+use crate::protocol::{Control, FeedState, Inquiry, Kind, Position, Report, Update};
 
 /// The assignments that mention this shard.
 #[derive(Debug)]
@@ -194,6 +194,30 @@ impl Replicas {
         let respond =
             |(group, id)| Some((group, Report::Position(id, self.position(shard, group, id)?)));
         let reports: Vec<_> = probes.into_iter().filter_map(respond).collect();
+        if !reports.is_empty() {
+            shard.send(from, Kind::Control, &Control::Reports(reports));
+        }
+    }
+
+    /// Responds to a controller that prepares takeovers. A replica without evidence is left out.
+    pub(super) fn handle_inquiries(
+        &mut self,
+        shard: &mut Shard,
+        from: Address,
+        inquiries: Vec<(GroupId, u64, Inquiry)>,
+    ) {
+        let respond = |(group, revision, inquiry)| {
+            let entry =
+                self.entries.get(&group).filter(|entry| entry.assignment.revision == revision)?;
+            let replica = entry.replica.as_ref().map(|(member, _)| member.replica)?;
+            if inquiry == Inquiry::Pause {
+                shard.groups.pause(group);
+                self.report(shard, group);
+            }
+            let evidence = shard.groups.evidence(group)?;
+            Some((group, Report::Evidence { replica, revision, evidence }))
+        };
+        let reports: Vec<_> = inquiries.into_iter().filter_map(respond).collect();
         if !reports.is_empty() {
             shard.send(from, Kind::Control, &Control::Reports(reports));
         }
@@ -516,6 +540,11 @@ impl Entry {
         let (member, run) = self.replica.as_ref()?;
         if let Run::Lost(loss) = run {
             return Some((Report::Lost(member.replica, *loss), true));
+        }
+        // This report ends the pause, so it waits for the next retry. The takeover has usually
+        // committed by then.
+        if shard.groups.is_paused(assignment.group) {
+            return Some((Report::Paused { revision: assignment.revision }, false));
         }
         if assignment.is_blank
             && matches!(run, Run::Running(partition) if abandoned::was_written(partition))

@@ -345,6 +345,7 @@ impl Replica {
         };
         is_fit
             && !shard.is_leaving
+            && self.takeover.is_active()
             && self.membership.is_voter(self.id())
             && !self.needs_snapshot()
             && self.consensus.log().applied() == self.committed()

@@ -31,6 +31,9 @@ impl Replica {
         if self.failure.is_some() || to.0 != self.id() || epoch != self.hard.identity.epoch {
             return;
         }
+        if !self.takeover.is_active() {
+            return;
+        }
         // If we gave up on our leader when its link went down, and the link is back, follow that
         // leader again.
         self.recall_leader(shard);
@@ -67,6 +70,7 @@ impl Replica {
                 self.fail(self.mismatch(), shard);
             }
             Body::Hibernate { .. } | Body::NotLeader | Body::Diverged => {}
+            Body::Retired { last } => self.handle_retirement(from.replica, last),
             Body::Wake => self.handle_wake(&from, shard),
             Body::ReadRequest { token } => self.handle_read_request(from, term, token),
             Body::ReadIndex { token, index, position } => {

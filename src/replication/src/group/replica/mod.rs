@@ -10,6 +10,7 @@
 //! - `service`: when the host may change the partition.
 //! - `send_snapshot`, `receive_snapshot` and `repair`: catching up without the log.
 //! - `rejoin`: following a forced group into its new epoch.
+//! - `takeover`: showing that a volatile group can be forced without a loss.
 //! - `follower_reads`, `divergence` and `status`.
 //!
 //! A leader's partition is *speculative*: it already has the changes of entries that have not
@@ -28,6 +29,7 @@ mod repair;
 mod send_snapshot;
 mod service;
 mod status;
+mod takeover;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
@@ -54,6 +56,7 @@ use receive_snapshot::Incoming;
 use repair::Repair;
 use send_snapshot::Outgoing;
 use service::{Reads, Service};
+use takeover::Takeover;
 
 pub(super) struct Replica {
     consensus: Consensus,
@@ -86,6 +89,7 @@ pub(super) struct Replica {
     follower_reads: FollowerReads,
     election: Election,
     leadership: Leadership,
+    takeover: Takeover,
     /// The snapshots that this replica is sending.
     outgoing: Vec<Outgoing>,
     /// The servers to which a transfer has begun and not finished. Their links may still have its
@@ -144,6 +148,7 @@ impl Replica {
             follower_reads: FollowerReads::default(),
             election: Election::default(),
             leadership: Leadership::default(),
+            takeover: Takeover::default(),
             outgoing: Vec::new(),
             unfinished_transfers: BTreeSet::new(),
             incoming: None,
@@ -337,6 +342,7 @@ impl Replica {
     pub(super) fn set_target(&mut self, target: Target) {
         if self.target.as_ref() != Some(&target) && !target.voters.is_empty() {
             self.target = Some(target);
+            self.resume();
             self.leadership.has_reached_target = false;
             if self.is_leader() {
                 self.wake();

@@ -302,6 +302,9 @@ impl Metadata {
         for (to, probes) in leadership.controller.take_probes() {
             shard.send(to, Kind::Control, &Control::Probes(shard.address(), probes));
         }
+        for (to, inquiries) in leadership.controller.take_inquiries() {
+            shard.send(to, Kind::Control, &Control::Inquiries(shard.address(), inquiries));
+        }
         // A standalone server waits for the controller's first scan, which deletes the memory
         // streams of its previous run.
         let is_ready =

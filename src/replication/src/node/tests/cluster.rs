@@ -82,6 +82,18 @@ impl Cluster {
         self.connect();
     }
 
+    /// Shuts a server down in good order.
+    pub(super) fn stop(&mut self, server: usize) {
+        for step in [Node::resign, Node::retire] {
+            for host in &mut self.servers[server].shards {
+                step(&mut host.node);
+                host.is_touched = true;
+            }
+            self.run_for(Duration::from_millis(100));
+        }
+        self.kill(server);
+    }
+
     pub(super) fn kill_all(&mut self) {
         self.up().into_iter().for_each(|server| self.kill(server));
     }

@@ -14,6 +14,7 @@ mod random;
 mod recovery;
 mod server;
 mod standalone;
+mod takeover;
 mod transfers;
 mod upgrades;
 mod volumes;

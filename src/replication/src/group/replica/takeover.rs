@@ -1,0 +1,102 @@
+//! A volatile replica's part in a takeover, which `controller::takeover` describes and proves.
+//!
+//! The proof needs logs that have stopped growing. A replica that is *paused* or *retired*
+//! therefore ignores its peers, and does not campaign. To Raft, that is a network partition.
+
+use std::collections::BTreeMap;
+
+use super::Replica;
+use crate::group::consensus::{KIND_MEMBERSHIP, NO_LEADER};
+use crate::group::history::Position;
+use crate::group::membership::Membership;
+use crate::group::shard::Shard;
+use crate::group::wire::Body;
+use crate::group::{Evidence, ReplicaId};
+
+#[derive(Default)]
+pub(super) struct Takeover {
+    participation: Participation,
+    /// The last entry of each member that has retired.
+    retired: BTreeMap<ReplicaId, Position>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Participation {
+    #[default]
+    Active,
+    /// The controller relies on the end of our log, until the group gets another target.
+    Paused,
+    /// The server is shutting down, and the other replicas rely on the end of our log.
+    Retired,
+}
+
+impl Takeover {
+    pub(super) fn is_active(&self) -> bool {
+        self.participation == Participation::Active
+    }
+}
+
+impl Replica {
+    /// See [`Groups::evidence`](crate::group::Groups::evidence).
+    pub(in crate::group) fn evidence(&self) -> Option<Evidence> {
+        let is_leaderless = self.consensus.leader() == NO_LEADER && self.election.is_overdue();
+        let is_usable = self.failure.is_none() && !self.needs_snapshot();
+        if self.partition.is_durable() || !is_leaderless || !is_usable {
+            return None;
+        }
+        let mut memberships = vec![self.membership.halves()];
+        for index in self.applied.max(self.membership.index) + 1..=self.last_index() {
+            // An entry that has arrived in this turn is not cached yet.
+            let entry = self.consensus.log().cached(index)?;
+            if entry.kind == KIND_MEMBERSHIP {
+                memberships.push(Membership::parse(&entry.data)?.halves());
+            }
+        }
+        let retired = (self.takeover.retired.iter())
+            .filter(|(_, last)| !self.lacks(**last) && !self.has_forgotten(**last));
+        Some(Evidence {
+            last: (self.consensus.last_term(), self.last_index()),
+            is_paused: self.is_paused(),
+            members: self.membership.members().map(|member| member.replica).collect(),
+            memberships,
+            retired: retired.map(|(id, _)| *id).collect(),
+        })
+    }
+
+    pub(in crate::group) fn pause(&mut self, shard: &mut Shard) {
+        if self.takeover.is_active() && self.evidence().is_some() {
+            self.takeover.participation = Participation::Paused;
+            self.resign(shard);
+        }
+    }
+
+    pub(in crate::group) fn is_paused(&self) -> bool {
+        self.takeover.participation == Participation::Paused
+    }
+
+    pub(super) fn resume(&mut self) {
+        if self.is_paused() {
+            self.takeover.participation = Participation::Active;
+            self.wake();
+        }
+    }
+
+    /// Stops a volatile replica for good, and tells the other members where its log ends.
+    pub(in crate::group) fn retire(&mut self, shard: &mut Shard) {
+        if self.partition.is_durable() || self.is_alone() || self.failure.is_some() {
+            return;
+        }
+        self.takeover.participation = Participation::Retired;
+        self.resign(shard);
+        if let Some(last) = self.consensus.position(self.last_index()) {
+            self.broadcast(|| Body::Retired { last }, shard);
+        }
+        // Chunks that have arrived already could complete a snapshot, and so extend the log.
+        self.incoming = None;
+    }
+
+    pub(super) fn handle_retirement(&mut self, from: ReplicaId, last: Position) {
+        self.takeover.retired.insert(from, last);
+        self.takeover.retired.retain(|id, _| self.membership.member(id.0).is_some());
+    }
+}
