@@ -202,62 +202,68 @@ fn full_disks_still_elect_a_leader_and_commit() {
 
 #[test]
 fn a_follower_with_a_full_disk_gets_removals_but_no_messages() {
-    let mut cluster = cluster(0, 1, true, false);
-    cluster.messages_max = 15;
-    (0..10).for_each(|_| _ = commit(&mut cluster, 0, 100));
-    cluster.converge(0);
-    let before = cluster.partition(2, 0).totals();
-    assert!(before.messages > 0);
-    cluster.servers[2].health = Some(DiskHealth::Full);
-    cluster.run(500);
-    (0..2).for_each(|_| _ = commit(&mut cluster, 0, 100));
-    cluster.run(6000);
-    assert!(cluster.partition(2, 0).is_consistent(), "nothing has been removed");
-    // The second round of removals comes when the follower already has a partial snapshot.
-    for rounds in [6, 40] {
-        let messages = cluster.partition(2, 0).totals().messages;
-        (0..rounds).for_each(|_| _ = commit(&mut cluster, 0, 100));
-        cluster.run_until(|cluster| cluster.partition(2, 0).totals().messages < messages);
-    }
-    cluster.run_until(|cluster| cluster.partition(2, 0).totals().messages == 0);
-    assert_eq!(cluster.partition(2, 0).totals().last_seq, before.last_seq);
-    // A quorum that needs the follower completes its snapshot.
-    cluster.crash(0, false);
-    cluster.run_until(|cluster| cluster.serving(0) == [1]);
-    commit(&mut cluster, 0, 100);
-    assert!(!cluster.partition(2, 0).has_partial_snapshot());
+    for_each_seed(1, |seed| {
+        let mut cluster = cluster(seed, 1, true, false);
+        cluster.messages_max = 15;
+        (0..10).for_each(|_| _ = commit(&mut cluster, 0, 100));
+        cluster.converge(0);
+        let before = cluster.partition(2, 0).totals();
+        assert!(before.messages > 0);
+        cluster.servers[2].health = Some(DiskHealth::Full);
+        cluster.run(500);
+        (0..2).for_each(|_| _ = commit(&mut cluster, 0, 100));
+        cluster.run(6000);
+        assert!(cluster.partition(2, 0).is_consistent(), "nothing has been removed");
+        // The second round of removals comes when the follower already has a partial snapshot.
+        for rounds in [6, 40] {
+            let messages = cluster.partition(2, 0).totals().messages;
+            (0..rounds).for_each(|_| _ = commit(&mut cluster, 0, 100));
+            cluster.run_until(|cluster| cluster.partition(2, 0).totals().messages < messages);
+        }
+        cluster.run_until(|cluster| cluster.partition(2, 0).totals().messages == 0);
+        assert_eq!(cluster.partition(2, 0).totals().last_seq, before.last_seq);
+        // A quorum that needs the follower completes its snapshot.
+        cluster.crash(0, false);
+        cluster.run_until(|cluster| cluster.serving(0) == [1]);
+        commit(&mut cluster, 0, 100);
+        assert!(!cluster.partition(2, 0).has_partial_snapshot());
+    });
 }
 
 #[test]
 fn entries_in_flight_leave_the_margin_of_a_followers_disk() {
-    let mut cluster = cluster(0, 1, true, false);
-    restart_on_small_disk(&mut cluster, 2);
-    commit(&mut cluster, 0, 10);
-    cluster.converge(0);
-    cluster.run(2000);
-    (0..12).for_each(|_| cluster.write(0, 500_000));
-    cluster.run(3000);
-    let store = &cluster.process(2).store;
-    assert_eq!(store.health(), ringmesh_storage::Health::Full);
-    assert!(!store.is_tight());
-    assert!(cluster.partition(2, 0).totals().messages < 5);
-    cluster.servers[2].drive.disk.set_free_space(None);
-    cluster.converge(0);
+    for_each_seed(1, |seed| {
+        let mut cluster = cluster(seed, 1, true, false);
+        restart_on_small_disk(&mut cluster, 2);
+        commit(&mut cluster, 0, 10);
+        cluster.converge(0);
+        cluster.run(2000);
+        (0..12).for_each(|_| cluster.write(0, 500_000));
+        cluster.run(3000);
+        let store = &cluster.process(2).store;
+        assert_eq!(store.health(), ringmesh_storage::Health::Full);
+        assert!(!store.is_tight());
+        assert!(cluster.partition(2, 0).totals().messages < 5);
+        cluster.servers[2].drive.disk.set_free_space(None);
+        cluster.converge(0);
+    });
 }
 
 #[test]
 fn a_snapshot_leaves_the_margin_of_a_followers_disk() {
-    let mut cluster = cluster(0, 1, true, false);
-    cluster.crash(2, false);
-    (0..12).for_each(|_| _ = commit(&mut cluster, 0, 500_000));
-    // The leader forgets its log when it has been idle.
-    cluster.run(20_000);
-    restart_on_small_disk(&mut cluster, 2);
-    cluster.run(3000);
-    assert!(cluster.partition(2, 0).has_partial_snapshot());
-    assert!(!cluster.process(2).store.is_tight());
-    cluster.servers[2].drive.disk.set_free_space(None);
-    cluster.converge(0);
+    for_each_seed(1, |seed| {
+        let mut cluster = cluster(seed, 1, true, false);
+        cluster.crash(2, false);
+        (0..12).for_each(|_| _ = commit(&mut cluster, 0, 500_000));
+        // The leader forgets its log when it has been idle.
+        cluster.run(20_000);
+        restart_on_small_disk(&mut cluster, 2);
+        cluster.run(3000);
+        assert!(cluster.partition(2, 0).has_partial_snapshot());
+        assert!(!cluster.process(2).store.is_tight());
+        cluster.servers[2].drive.disk.set_free_space(None);
+        cluster.converge(0);
+    });
 }
 
 /// Restarts a server on a disk with 4 MiB free.
@@ -290,79 +296,87 @@ fn is_empty_everywhere(cluster: &Cluster) -> bool {
 
 #[test]
 fn a_full_follower_keeps_its_margin_when_the_quorum_needs_it() {
-    // After an idle time the leader has forgotten its log, and sends a snapshot.
-    for idle_millis in [0, 20_000] {
-        let mut cluster = cluster(0, 1, true, false);
-        cluster.crash(2, false);
-        (0..12).for_each(|_| _ = commit(&mut cluster, 0, 500_000));
-        cluster.run(idle_millis);
-        restart_on_small_disk(&mut cluster, 2);
-        cluster.run(1000);
-        cluster.crash(1, false);
-        cluster.run(20_000);
-        assert!(!cluster.process(2).store.is_tight(), "after {idle_millis} ms");
-        cluster.boot(1);
-        cluster.run(5000);
-        purge(&mut cluster);
-        cluster.run_until(is_empty_everywhere);
-        cluster.run_until(|cluster| cluster.status(2, 0).unwrap().current);
-    }
+    for_each_seed(1, |seed| {
+        // After an idle time the leader has forgotten its log, and sends a snapshot.
+        for idle_millis in [0, 20_000] {
+            let mut cluster = cluster(seed, 1, true, false);
+            cluster.crash(2, false);
+            (0..12).for_each(|_| _ = commit(&mut cluster, 0, 500_000));
+            cluster.run(idle_millis);
+            restart_on_small_disk(&mut cluster, 2);
+            cluster.run(1000);
+            cluster.crash(1, false);
+            cluster.run(20_000);
+            assert!(!cluster.process(2).store.is_tight(), "after {idle_millis} ms");
+            cluster.boot(1);
+            cluster.run(5000);
+            purge(&mut cluster);
+            cluster.run_until(is_empty_everywhere);
+            cluster.run_until(|cluster| cluster.status(2, 0).unwrap().current);
+        }
+    });
 }
 
 #[test]
 fn uncommitted_messages_that_fit_on_no_quorum_do_not_block_a_purge() {
-    for (replicas, small) in [(2, 1..2), (3, 1..3), (4, 2..4), (5, 2..5)] {
-        let mut cluster = Cluster::new(0, replicas, false);
-        cluster.create(&Vec::from_iter(0..replicas), true);
-        assert_eq!(cluster.converge(0), 0);
-        for follower in small.clone() {
-            restart_on_small_disk(&mut cluster, follower);
-            cluster.run(1000);
+    for_each_seed(1, |seed| {
+        for (replicas, small) in [(2, 1..2), (3, 1..3), (4, 2..4), (5, 2..5)] {
+            let mut cluster = Cluster::new(seed, replicas, false);
+            cluster.create(&Vec::from_iter(0..replicas), true);
+            assert_eq!(cluster.converge(0), 0);
+            for follower in small.clone() {
+                restart_on_small_disk(&mut cluster, follower);
+                cluster.run(1000);
+            }
+            cluster.converge(0);
+            commit(&mut cluster, 0, 10);
+            cluster.run(2000);
+            for _ in 0..12 {
+                cluster.write(0, 500_000);
+                cluster.turn(0);
+            }
+            cluster.run(10_000);
+            for follower in small {
+                assert!(!cluster.process(follower).store.is_tight(), "of {replicas} replicas");
+            }
+            assert_eq!(cluster.serving(0).len(), 1, "of {replicas} replicas");
+            assert!(cluster.events.iter().any(|event| matches!(event, (0, Event::Yielding(..)))));
+            purge(&mut cluster);
+            cluster.run_until(is_empty_everywhere);
         }
-        cluster.converge(0);
-        commit(&mut cluster, 0, 10);
-        cluster.run(2000);
-        for _ in 0..12 {
-            cluster.write(0, 500_000);
-            cluster.turn(0);
-        }
-        cluster.run(10_000);
-        for follower in small {
-            assert!(!cluster.process(follower).store.is_tight(), "of {replicas} replicas");
-        }
-        assert_eq!(cluster.serving(0).len(), 1, "of {replicas} replicas");
-        assert!(cluster.events.iter().any(|event| matches!(event, (0, Event::Yielding(..)))));
-        purge(&mut cluster);
-        cluster.run_until(is_empty_everywhere);
-    }
+    });
 }
 
 #[test]
 fn a_follower_that_refuses_entries_gets_the_removals_that_other_full_disks_commit() {
-    let mut cluster = cluster(0, 1, true, false);
-    restart_on_small_disk(&mut cluster, 2);
-    cluster.converge(0);
-    (0..12).for_each(|_| _ = commit(&mut cluster, 0, 500_000));
-    cluster.servers[1].health = Some(DiskHealth::Full);
-    cluster.run(500);
-    purge(&mut cluster);
-    cluster.run_until(is_empty_everywhere);
+    for_each_seed(1, |seed| {
+        let mut cluster = cluster(seed, 1, true, false);
+        restart_on_small_disk(&mut cluster, 2);
+        cluster.converge(0);
+        (0..12).for_each(|_| _ = commit(&mut cluster, 0, 500_000));
+        cluster.servers[1].health = Some(DiskHealth::Full);
+        cluster.run(500);
+        purge(&mut cluster);
+        cluster.run_until(is_empty_everywhere);
+    });
 }
 
 #[test]
 fn followers_on_tight_disks_accept_removals() {
-    let mut cluster = cluster(0, 1, true, false);
-    (0..4).for_each(|_| _ = commit(&mut cluster, 0, 100_000));
-    cluster.run(20_000);
-    for follower in [1, 2] {
-        cluster.servers[follower].drive.disk.set_free_space(Some(400 << 10));
-    }
-    // A store measures its disk after a write.
-    commit(&mut cluster, 0, 10);
-    cluster.run(2000);
-    assert!([1, 2].iter().all(|follower| cluster.process(*follower).store.is_tight()));
-    purge(&mut cluster);
-    cluster.run_until(is_empty_everywhere);
+    for_each_seed(1, |seed| {
+        let mut cluster = cluster(seed, 1, true, false);
+        (0..4).for_each(|_| _ = commit(&mut cluster, 0, 100_000));
+        cluster.run(20_000);
+        for follower in [1, 2] {
+            cluster.servers[follower].drive.disk.set_free_space(Some(400 << 10));
+        }
+        // A store measures its disk after a write.
+        commit(&mut cluster, 0, 10);
+        cluster.run(2000);
+        assert!([1, 2].iter().all(|follower| cluster.process(*follower).store.is_tight()));
+        purge(&mut cluster);
+        cluster.run_until(is_empty_everywhere);
+    });
 }
 
 #[test]
