@@ -77,6 +77,9 @@ impl Replica {
     ///
     /// Without a defunct voter, the step is taken only if another learner is absent. A group that
     /// grows from 1 to 3 replicas would otherwise have two voters for a while, and need both.
+    ///
+    /// The sole voter of a volatile group does not wait, though. It acknowledges writes that no
+    /// learner has yet, and the next restart of a rollout would lose them.
     fn partial_promotion(&self, target: &Target, shard: &Shard) -> Option<Membership> {
         let (promoted, waiting): (Vec<Member>, Vec<Member>) = (target.voters.iter())
             .filter(|member| !self.membership.is_voter(member.replica.0))
@@ -88,7 +91,11 @@ impl Replica {
                 !target.voters.contains(voter)
                     && (shares_server(voter, &target.voters) || self.peer(voter, shard).is_down)
             });
-        if defunct.is_empty() && !waiting.iter().any(|learner| self.is_absent(learner, shard)) {
+        let is_exposed = !self.partition.is_durable() && self.is_sole_voter();
+        if defunct.is_empty()
+            && !is_exposed
+            && !waiting.iter().any(|learner| self.is_absent(learner, shard))
+        {
             return None;
         }
         // A learner replaces its own predecessor first, so that no server has two votes.
