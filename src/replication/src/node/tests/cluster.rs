@@ -189,7 +189,8 @@ impl Cluster {
 
     pub(super) fn run_for(&mut self, duration: Duration) {
         let end = self.now + duration;
-        while self.step(end) {}
+        let mut deadlines = self.deadlines();
+        while self.step(end, &mut deadlines) {}
     }
 
     /// Runs until `condition` returns `Ok`, and fails with its last error if that takes a minute.
@@ -221,7 +222,10 @@ impl Cluster {
         self.mutations += 1;
         self.servers[server].shards[0].mutations.push((change_id, self.mutations));
         let end = self.now + seconds(3);
-        while !self.servers[server].outcomes.contains_key(&self.mutations) && self.step(end) {}
+        let mut deadlines = self.deadlines();
+        while !self.servers[server].outcomes.contains_key(&self.mutations)
+            && self.step(end, &mut deadlines)
+        {}
         Ok(self.servers[server].outcomes.remove(&self.mutations) == Some(true))
     }
 
@@ -370,7 +374,7 @@ impl Cluster {
         (last_seqs.len() == 1).then_some(()).ok_or_else(|| "the replicas differ".into())
     }
 
-    fn describe(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         let hosts = self
             .up()
             .into_iter()
@@ -394,9 +398,14 @@ impl Cluster {
         lines.collect()
     }
 
-    /// Advances to the next thing that happens. Returns false if that is after `end`.
-    fn step(&mut self, end: Time) -> bool {
-        let servers = self.servers.iter().filter_map(Server::next_deadline);
+    fn deadlines(&self) -> Vec<Option<Time>> {
+        self.servers.iter().map(Server::next_deadline).collect()
+    }
+
+    /// Advances to the next thing that happens, and updates the servers' `deadlines`. Returns false
+    /// if that is after `end`.
+    fn step(&mut self, end: Time, deadlines: &mut [Option<Time>]) -> bool {
+        let servers = deadlines.iter().copied().flatten();
         let Some(next) = servers
             .chain(self.network.next_deadline())
             .min()
@@ -407,26 +416,28 @@ impl Cluster {
         };
         self.now = next.max(self.now + TURN);
         while let Some((_, to, frame)) = self.network.receive(self.now) {
-            let server = &mut self.servers[usize::try_from(to.node.0).unwrap()];
-            if let Some(host) = server.shards.get_mut(to.shard as usize) {
+            let server = usize::try_from(to.node.0).unwrap();
+            if let Some(host) = self.servers[server].shards.get_mut(to.shard as usize) {
                 host.inbox.push(frame);
+                deadlines[server] = Some(Time::ZERO);
             }
         }
-        for server in self.up() {
+        for (server, deadline) in deadlines.iter_mut().enumerate() {
+            if deadline.is_none_or(|due| due > self.now) {
+                continue;
+            }
             if self.has_flow_control {
                 self.grant_credit(server);
             }
             for frame in self.servers[server].turn(self.now, &mut self.model) {
                 self.route(server, &frame);
             }
+            *deadline = self.servers[server].next_deadline();
         }
         true
     }
 
     fn grant_credit(&mut self, from: usize) {
-        if self.servers[from].next_deadline().is_none_or(|due| due > self.now) {
-            return;
-        }
         for to in self.up() {
             let id = self.id(to);
             let is_backlogged = self.network.is_backlogged(self.now, host(from), host(to));

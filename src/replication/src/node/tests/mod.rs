@@ -12,6 +12,7 @@ mod observers;
 mod placement;
 mod random;
 mod recovery;
+mod rollouts;
 mod server;
 mod standalone;
 mod takeover;

@@ -13,10 +13,18 @@ impl Cluster {
     /// Like [`started`](Self::started), with transfers in small chunks.
     pub(super) fn for_transfers(seed: u64, count: usize) -> Self {
         let mut cluster = Self::new(seed, count, Some(&Vec::from_iter(0..count)));
-        cluster.servers.iter_mut().for_each(|server| server.limits.chunk_bytes = CHUNK_BYTES);
+        (0..count).for_each(|server| cluster.configure_transfers(server));
         cluster.start_all();
         cluster.converge();
         cluster
+    }
+
+    /// The heartbeats between shards dominate a long run, so only one server has several shards.
+    pub(super) fn configure_transfers(&mut self, server: usize) {
+        self.servers[server].limits.chunk_bytes = 8 << 10;
+        if server > 0 {
+            self.servers[server].shard_count = 1;
+        }
     }
 
     /// Creates a stream that begins with [`BALLAST`] large messages, which the model ignores.
@@ -99,7 +107,6 @@ pub(super) fn body(partition: &Partition, seq: u64) -> Option<Vec<u8>> {
 }
 
 pub(super) const BALLAST: u64 = 100;
-pub(super) const CHUNK_BYTES: u64 = 8 << 10;
 
 #[test]
 fn memory_stream_outlasts_a_rollout_whose_pauses_are_shorter_than_a_transfer() {
@@ -199,4 +206,24 @@ fn forced_file_stream_resumes_a_transfer_and_keeps_a_second_copy() {
         cluster.run_for(seconds(2));
         assert_eq!(copied(&cluster), 0);
     });
+}
+
+#[test]
+#[ignore = "slow"]
+fn second_copy_votes_before_the_other_transfers_end() {
+    let mut cluster = Cluster::for_transfers(0, 5);
+    let group = cluster.create_large("M", &volatile(5));
+    let [_, second, others @ ..] = cluster.cast::<5>(group);
+    cluster.slow_down();
+    others.into_iter().for_each(|server| cluster.restart(server));
+    cluster.await_new_epoch(second, group);
+    cluster.run_for(seconds(2));
+    // A sole voter would acknowledge this write, although no other server gets it.
+    let survivor = cluster.leader(group).unwrap();
+    cluster.partition(&[survivor]);
+    cluster.write(group);
+    cluster.run_for(Duration::from_millis(10));
+    cluster.restart(survivor);
+    cluster.network.heal();
+    cluster.converge();
 }
