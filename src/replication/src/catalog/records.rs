@@ -35,6 +35,7 @@ pub struct Assignment {
     /// The cluster of the replicas that are not leaving.
     pub cluster: String,
     /// Every replica that may hold data. Outside a reconfiguration all are [`Stage::Member`].
+    /// A lost replica comes before its replacement, which `controller::takeover` relies on.
     pub replicas: Vec<Replica>,
     /// Increases whenever the target membership changes, and when paused replicas are to resume.
     pub revision: u64,

@@ -34,7 +34,7 @@ use super::takeover::may_need_takeover;
 use crate::catalog::{
     Assignment, DataLoss, Loss, Replica, Seed, Stage, Standing, StartPermit, shard_of,
 };
-use crate::group::{Address, Evidence, GroupId, Member, NodeId, ReplicaId};
+use crate::group::{Address, Evidence, GroupId, LAST_RESORT, Member, NodeId, ReplicaId};
 use crate::node::{Wait, WaitCause};
 use crate::protocol::Position;
 
@@ -270,6 +270,18 @@ impl Controller<'_> {
         // complete copy on disk stays as it is, and its server gets a second partition.
         let positions = &self.state.recoveries.rounds[&assignment.group].positions;
         let is_durable = assignment.spec.durable;
+        if !is_durable && !is_lossless {
+            match positions.get(&survivor) {
+                Some(Some(Position { last: LAST_RESORT, .. })) => tracing::error!(
+                    "JetStream stream {assignment} continues from an incomplete copy in memory, \
+                     and may have lost any of its messages"
+                ),
+                Some(_) | None => tracing::warn!(
+                    "JetStream stream {assignment} continues from one copy in memory, and may have \
+                     lost its last messages"
+                ),
+            }
+        }
         let rejoins = |other: &mut Replica| {
             let is_partial = positions.get(&other.member.replica) == Some(&None);
             other.loss.is_none() && (!is_durable || (is_partial && other.stage != Stage::Leaving))

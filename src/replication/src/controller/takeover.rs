@@ -78,7 +78,8 @@ impl Controller<'_> {
         if is_paused {
             tracing::warn!(
                 "JetStream stream {assignment} continues without its offline replicas, from a \
-                 replica that has every acknowledged write"
+                 replica that has every acknowledged write. New writes have one copy until \
+                 another replica has caught up"
             );
             self.force_onto(&mut assignment, survivor, true);
             self.state.recoveries.cancel(assignment.group);

@@ -337,3 +337,8 @@ pub(crate) struct Evidence {
     /// The members that have [retired](super::Groups::retire), and whose whole log the replica has.
     pub(crate) retired: Vec<ReplicaId>,
 }
+
+/// The [fallback](super::Groups::fallback) of a replica from which a partial snapshot has removed
+/// messages. A key may have lost its old value without getting the new value, so this ranks below
+/// every log.
+pub(crate) const LAST_RESORT: (u64, u64) = (0, 0);

@@ -486,7 +486,7 @@ impl Replicas {
     fn position(&self, shard: &Shard, group: GroupId, id: ReplicaId) -> Option<Option<Position>> {
         let Entry { assignment, replica: local } = self.entries.get(&group)?;
         let replica = assignment.replica(id).filter(|replica| is_local(shard, &replica.member))?;
-        // The controller probes a group without losses because it misses a removed server, and a
+        // The controller may probe a group without losses because it misses a removed server. A
         // response would give up that server's replica. But a group with a leader needs no help.
         // The server may even be that leader, and be cut off from the controller alone.
         if !assignment.has_losses() && shard.groups.leader(group).is_some() {

@@ -67,7 +67,7 @@ impl Replica {
             }
             // The leader has found that our log is not part of its history.
             Body::Diverged if is_from_leader && term == self.consensus.term() => {
-                self.fail(self.mismatch(), shard);
+                self.handle_mismatch(shard);
             }
             Body::Hibernate { .. } | Body::NotLeader | Body::Diverged => {}
             Body::Retired { last } => self.handle_retirement(from.replica, last),

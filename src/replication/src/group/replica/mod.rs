@@ -102,6 +102,8 @@ pub(super) struct Replica {
     guests: Vec<Member>,
     /// Whether the replica has come from an earlier epoch with its data.
     has_rejoined: bool,
+    /// [`Replica::removed_count`] before the partial snapshot of a volatile replica began.
+    removed_before_snapshot: u64,
     /// Whether the group is idle, and the replica has stopped its timers.
     is_hibernating: bool,
     /// Whether the host reads this group's followers too, as for the metadata group. Commits are
@@ -155,6 +157,7 @@ impl Replica {
             repair: None,
             guests: Vec::new(),
             has_rejoined: false,
+            removed_before_snapshot: 0,
             is_hibernating: false,
             is_watched: false,
             is_active: false,

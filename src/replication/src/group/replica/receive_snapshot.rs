@@ -204,6 +204,9 @@ impl Replica {
         // The snapshot replaces the log, so it must include everything that the log has committed.
         self.raise_snapshot_index(self.committed());
         let receiver = self.partition.begin_snapshot();
+        if self.has_fallback() && !self.partition.has_partial_snapshot() {
+            self.removed_before_snapshot = self.removed_count();
+        }
         self.applied = self.partition.committed();
         self.replay.clear();
         self.request(leader, receiver, false, shard);

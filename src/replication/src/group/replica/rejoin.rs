@@ -20,7 +20,7 @@ use super::Replica;
 use crate::group::hard_state::HardState;
 use crate::group::membership::Membership;
 use crate::group::shard::Shard;
-use crate::group::{Failure, Identity, ReplicaId};
+use crate::group::{Failure, Identity, LAST_RESORT, ReplicaId};
 
 impl Replica {
     pub(in crate::group) fn rejoin(&mut self, replica: ReplicaId, epoch: u64, shard: &mut Shard) {
@@ -51,13 +51,31 @@ impl Replica {
         self.enter_epoch(shard);
     }
 
-    /// Why the replica stops if its position is not in its leader's history.
-    pub(super) const fn mismatch(&self) -> Failure {
-        if self.has_rejoined && !self.hard.has_joined {
-            Failure::Superseded
-        } else {
-            Failure::Diverged
+    /// Reacts to a leader whose history lacks our position.
+    pub(super) fn handle_mismatch(&mut self, shard: &mut Shard) {
+        if !self.has_rejoined || self.hard.has_joined {
+            return self.fail(Failure::Diverged, shard);
         }
+        // The position may be from the chunks of a survivor that has failed since. The state from
+        // before those chunks can still be this leader's history, so we ask again with that state.
+        let can_revert = self.has_fallback()
+            && self.partition.has_partial_snapshot()
+            && !self.has_snapshot_removals()
+            && self.partition.removals_index() <= self.committed();
+        if !can_revert {
+            return self.fail(Failure::Superseded, shard);
+        }
+        self.partition.revert_snapshot();
+        self.hard.snapshot_position = None;
+        self.hard.snapshot_index_min = self.committed();
+        self.incoming = None;
+    }
+
+    /// Whether a partial snapshot may have removed messages. Reverting does not bring them back:
+    /// keeping them meanwhile could take twice the stream's memory.
+    fn has_snapshot_removals(&self) -> bool {
+        self.partition.has_partial_snapshot()
+            && self.removed_count() != self.removed_before_snapshot
     }
 
     /// Whether the replica can be forced although it needs a snapshot.
@@ -68,6 +86,7 @@ impl Replica {
     /// See [`Groups::fallback`](crate::group::Groups::fallback).
     pub(in crate::group) fn fallback(&self) -> Option<(u64, u64)> {
         self.has_fallback().then(|| match self.hard.has_joined {
+            _ if self.has_snapshot_removals() => LAST_RESORT,
             true => (self.consensus.last_term(), self.last_index()),
             false => (0, self.committed()),
         })

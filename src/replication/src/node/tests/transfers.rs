@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ringmesh_storage::{Message, Partition, blocking};
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, host};
 use super::{durable, seconds, volatile};
 use crate::sim::for_each_seed;
 use crate::{GroupId, Role, Spec, Standing};
@@ -226,4 +226,41 @@ fn second_copy_votes_before_the_other_transfers_end() {
     cluster.restart(survivor);
     cluster.network.heal();
     cluster.converge();
+}
+
+#[test]
+#[ignore = "slow"]
+fn copies_outlast_the_chunks_of_a_survivor_that_restarts() {
+    for has_removal in [false, true] {
+        let mut cluster = Cluster::for_transfers(0, 7);
+        let group = cluster.create_large("M", &volatile(7));
+        let [survivor, second, third, others @ ..] = cluster.cast::<7>(group);
+        let before = cluster.messages(second, group);
+        others.into_iter().for_each(|server| cluster.kill(server));
+        cluster.partition(&[survivor]);
+        if has_removal {
+            cluster.copy(survivor, group).unwrap().remove(2);
+        }
+        (0..3000).for_each(|_| cluster.write(group));
+        cluster.run_for(seconds(3));
+        cluster.network.heal();
+        cluster.slow_down();
+        cluster.start_all();
+        if has_removal {
+            // The third copy gets no chunk, and so is the better survivor.
+            cluster.await_new_epoch(third, group);
+            cluster.network.cut(host(survivor), host(third));
+        }
+        for server in &[second, third][..if has_removal { 1 } else { 2 }] {
+            cluster.await_messages(*server, group, before + 1);
+        }
+        cluster.restart(survivor);
+        cluster.network.heal();
+        cluster.fill(group);
+        for server in &[third, second][..if has_removal { 1 } else { 2 }] {
+            cluster.run_for(Duration::from_millis(500));
+            assert!(cluster.messages(*server, group) >= before);
+            assert!(body(cluster.copy(*server, group).unwrap(), 2).is_some());
+        }
+    }
 }
