@@ -11,6 +11,7 @@ on_each_kind! {
     isolated_leaf_nodes_reach_each_other_through_a_service_import
     allow_lists_hold_below_mqtt
     only_requests_enter_an_api_through_an_alias
+    an_import_on_the_way_does_not_make_a_delivery_a_request
     a_permission_to_respond_opens_no_alias
     a_mirror_deletes_its_consumer_through_an_alias
     a_hub_speaks_only_for_the_account_of_its_connection
@@ -202,6 +203,31 @@ fn only_requests_enter_an_api_through_an_alias(kind: Kind) {
         assert_eq!(site.message().json()["purged"], 1, "{alias}");
     }
     await_remedy(kind, &hub, "a mapping or import does not lead a response");
+}
+
+fn an_import_on_the_way_does_not_make_a_delivery_a_request(kind: Kind) {
+    if !kind.is_at_least("2.15.3") {
+        return;
+    }
+    let top = hub(kind, ALIASES);
+    stock(&top, "b", "S");
+    let url = format!("nats://a:p@{}", top.address(Listener::Leaf));
+    let config = format!(
+        r#"leafnodes {{ listen: {{leaf}}, compression: off
+                        remotes: [{{ url: {url:?}, account: UP }}] }}
+        accounts {{
+            UP {{ users: [{{user: up, password: p}}], exports: [{{service: "far.>"}}] }}
+            DOWN {{ users: [{{user: down, password: p}}]
+                    imports: [{{service: {{account: UP, subject: "far.>"}}}}] }}
+        }}"#
+    );
+    let middle = Broker::with_config(kind, &config);
+    await_interest(&mut middle.login("up", "p"), &mut top.login("a", "p"));
+    let mut site = middle.leaf(&credentials("down", "p"));
+    site.subscribe("inbox");
+    site.publish_with_reply("far.STREAM.PURGE.S", "$JS.ACK.S.C.1.1.1.1.0", "");
+    site.publish_with_reply("far.STREAM.PURGE.S", "inbox", "");
+    assert_eq!(site.message().json()["purged"], 1);
 }
 
 fn a_permission_to_respond_opens_no_alias(kind: Kind) {

@@ -135,10 +135,18 @@ pub fn bucket_filter(subject: &[u8]) -> Option<Vec<u8>> {
     Some([&subject[..subject.len() - key.len()], b">"].concat())
 }
 
-/// Whether a reply subject is one that JetStream sets, such as the subject for an acknowledgement.
+/// The last token of the `_R_.` subject with which a service import replaces a reply subject of
+/// JetStream. Without it, the next server would take a delivery for a request.
+pub const JETSTREAM_REPLY_MARK: &[u8] = b"$JS";
+
+/// Whether JetStream has set a reply subject, such as the subject for an acknowledgement, or the
+/// reply subject that it stands for.
 #[must_use]
 pub fn is_jetstream_reply(reply: &[u8]) -> bool {
-    strip_gateway_prefix(reply).starts_with(b"$JS.")
+    let reply = strip_gateway_prefix(reply);
+    reply.starts_with(b"$JS.")
+        || (reply.starts_with(b"_R_.")
+            && reply.split(|byte| *byte == b'.').any(|token| token == JETSTREAM_REPLY_MARK))
 }
 
 /// Whether a subject or filter lies below `$MQTT.`.

@@ -228,7 +228,8 @@ impl Authorizer<'_> {
         // Only a route has no session, and its server has applied the aliases.
         let Some(session) = self.conns.sessions.get(slot) else { return true };
         if session.kind.is_leaf() {
-            // Responses and deliveries have no reply subject, or have JetStream's.
+            // A server's responses and deliveries have no reply subject, or have JetStream's. If a
+            // client responds with an inbox, we cannot tell that from a request.
             return message.reply.is_some_and(|reply| !namespace::is_jetstream_reply(reply));
         }
         session.permissions.as_ref().is_none_or(|permissions| {

@@ -11,6 +11,7 @@
 
 use ringmesh_auth::account::Accounts;
 use ringmesh_auth::account::imports::ResponsePolicy;
+use ringmesh_auth::permissions::namespace::{JETSTREAM_REPLY_MARK, is_jetstream_reply};
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::memory::Bound;
 use ringmesh_base::subject::{Subject, SubjectBuf};
@@ -36,6 +37,11 @@ impl Pipeline<'_> {
     ) -> SubjectBuf {
         if pulls::is_pull(exporter, subject) {
             return self.expect_pulled_messages(exporter, responses, request);
+        }
+        if is_jetstream_reply(&request.reply) {
+            let reply = self.expect_response(exporter, responses, request);
+            return SubjectBuf::new([reply.as_bytes(), b".", JETSTREAM_REPLY_MARK].concat())
+                .expect("a generated reply subject is short");
         }
         let Some(batch) = ringmesh_base::api::fast_batch_tokens(&request.reply).map(<[u8]>::to_vec)
         else {
