@@ -209,8 +209,12 @@ impl Authorizer<'_> {
         message: &Message<'a>,
     ) -> Result<(), Denial<'a>> {
         // A client needs permission for the mapped subject, which `allow_responses` does not give.
+        // Acknowledgements have no reply subject, so a mapping to `$JS.ACK` must take any message.
         if sender.policy.trust != Trust::Client
-            && Namespace::of(sender.account, message.subject).is_api()
+            && matches!(
+                Namespace::of(sender.account, message.subject),
+                Namespace::JetStreamApi(_) | Namespace::System
+            )
             && !self.may_use_api_alias(sender.slot, &Message { subject: named, ..*message })
         {
             return Err(Denial::Rule(Violation::Publish(message.subject), Rule::AliasedResponse));
