@@ -182,9 +182,9 @@ impl Rule {
                  cover >: end the entry with >, or the filter with *"
             }
             Self::LeafMqtt => {
-                "a leaf node's permissions also apply below $MQTT: if sessions or QoS and \
-                 retained messages are to cross, allow its user $MQTT.> or $MQTT.*.<topic> in \
-                 both directions"
+                "a leaf node's permissions also apply below $MQTT: only if it needs QoS or \
+                 retained messages, allow its user $MQTT.*.<topic>; sessions at the hub need \
+                 $MQTT.>, which opens all topics"
             }
             Self::IsolatedLeaf => {
                 "an isolated leaf node connection gets no messages from other leaf nodes or hubs: \

@@ -3,6 +3,7 @@
 //! For example, a route usually wants the account's name in each `RMSG`, a leaf node never does,
 //! and only some servers understand Ringmesh's protocol extensions.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 
 use ringmesh_base::subject::{Name, SharedName};
@@ -170,6 +171,8 @@ pub struct LeafLink {
     pub hub_cluster: Option<SharedName>,
     /// Whether the remote gets no messages that came from other leaf nodes or hubs.
     pub is_isolated: bool,
+    /// Whether isolation has withheld a message. That is its purpose, so only the first is logged.
+    pub has_withheld: Cell<bool>,
     /// Subject filters that must not be sent to the remote.
     pub denied: Vec<String>,
     /// The remote's `max_payload`, if it advertised one.

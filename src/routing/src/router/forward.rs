@@ -332,7 +332,7 @@ pub(super) fn may_go_to_leaf(
     // their messages here, where they match the subscriptions of all the others.
     if leaf.is_isolated && message.origin.provenance().is_from_leaf_connection() {
         // In the system account, these are the servers' own messages, which no user misses.
-        if message.account != AccountId::SYSTEM {
+        if message.account != AccountId::SYSTEM && !leaf.has_withheld.replace(true) {
             links.withheld_by.set(Some(Rule::IsolatedLeaf));
         }
         return false;
