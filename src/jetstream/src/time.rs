@@ -53,27 +53,8 @@ pub(crate) mod unix_nanos {
     }
 }
 
-/// Parses a Go-style duration.
+/// Parses a duration in Go's notation; `None` if it is malformed or negative.
 pub(crate) fn duration(text: &str) -> Option<Duration> {
-    let (mut rest, mut sum) = (text, 0.0_f64);
-    if rest.is_empty() {
-        return None;
-    }
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (number, unit) = rest.split_at(digits);
-        let (unit_len, nanos) = match unit.as_bytes() {
-            [b'n', b's', ..] => (2, 1.0),
-            [b'u', b's', ..] => (2, 1e3),
-            [b'm', b's', ..] => (2, 1e6),
-            [b's', ..] => (1, 1e9),
-            [b'm', ..] => (1, 60e9),
-            [b'h', ..] => (1, 3600e9),
-            _ => return None,
-        };
-        sum += number.parse::<f64>().ok()? * nanos;
-        rest = &unit[unit_len..];
-    }
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is in range")]
-    (0.0..1e19).contains(&sum).then_some(Duration::from_nanos(sum as u64))
+    let nanos = ringmesh_base::duration::parse(text).ok()?;
+    u64::try_from(nanos).ok().map(Duration::from_nanos)
 }

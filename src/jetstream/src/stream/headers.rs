@@ -226,6 +226,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_ttl_is_any_positive_duration_in_the_notation_of_go() {
+        for text in ["5", "+5s", "5000000µs", "0m5.5s"] {
+            let found = ttl(text.as_bytes());
+            assert!(matches!(found, Ok(Ttl::After(span)) if span.as_secs() == 5), "{text}");
+        }
+        for text in ["-5s", "5x", "0s"] {
+            assert!(ttl(text.as_bytes()).is_err(), "{text}");
+        }
+    }
+
+    #[test]
     fn header_names_are_case_sensitive_and_the_first_wins() {
         let block = b"NATS/1.0\r\nNats-Msg-Id:  a b \r\nNats-Msg-Id: c\r\nnats-ttl: 1\r\n\
                       Nats-Rollup:sub\r\n\r\n";
