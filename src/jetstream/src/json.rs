@@ -68,7 +68,9 @@ pub(crate) fn parse_stored(body: &[u8]) -> Result<Value, ApiError> {
         if error.is_eof() {
             return ApiError::json("unexpected EOF");
         }
-        let at = error.column().saturating_sub(1);
+        let lines = body.split_inclusive(|byte| *byte == b'\n');
+        let line_start: usize = lines.take(error.line().saturating_sub(1)).map(<[u8]>::len).sum();
+        let at = (line_start + error.column()).saturating_sub(1);
         let character = char::from(body.get(at).copied().unwrap_or(b'?'));
         ApiError::json(format!(
             "invalid character '{character}' looking for beginning of value at offset {}",
@@ -282,6 +284,10 @@ mod tests {
         check(r#"{"foo":1}"#, Err(r#"invalid JSON: json: unknown field "foo""#));
         check(r#"{"name":"A","#, Err("invalid JSON: unexpected EOF"));
         check("", Err("bad request"));
+        check(
+            "{\n\"seq\":\n x}",
+            Err("invalid JSON: invalid character 'x' looking for beginning of value at offset 11"),
+        );
         check(
             "xx",
             Err("invalid JSON: invalid character 'x' looking for beginning of value at offset 1"),
