@@ -296,14 +296,10 @@ impl Schedules {
         let headers = PublishHeaders::of(&body[..header_len as usize]);
         let scheduler = headers.scheduler.unwrap_or_default();
         let pattern = Pattern::of(&headers).ok().flatten();
-        // A new schedule replaces the subject's old schedule. An ordinary message cancels it too,
-        // but a message with `Nats-Scheduler`, such as one that another schedule has fired, does
-        // not.
+        // Only a subject's last message can be a schedule, so any message ends the old schedule.
+        self.cancel(log, subject);
         if let Some(at) = pattern.and_then(|pattern| pattern.next(time, time)) {
-            self.cancel(log, subject);
             self.set(log, subject, Schedule { seq, at });
-        } else if scheduler.is_empty() {
-            self.cancel(log, subject);
         }
         // Advance the schedule that produced this message. A backup does not contain firing times,
         // so during a restore this header is the only record of how far the schedule has got.

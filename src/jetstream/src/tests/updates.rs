@@ -109,3 +109,18 @@ fn nothing_expires_during_a_restore() {
     server.advance(10 * SECOND);
     assert_eq!(server.process.seqs(0), [1]);
 }
+
+#[test]
+fn a_fired_message_ends_the_schedule_on_its_target() {
+    let mut server = Server::new(&json!({"allow_msg_schedules": true}));
+    for (name, seconds, target) in [("s.a", 1, "s.b"), ("s.b", 3, "s.c")] {
+        let schedule =
+            format!("Nats-Schedule: @every {seconds}s\r\nNats-Schedule-Target: {target}");
+        server.process.send_with(name.as_bytes(), &format!("NATS/1.0\r\n{schedule}\r\n\r\n"), "");
+    }
+    server.run_until_idle();
+    (0..5).for_each(|_| server.advance(SECOND));
+    let info = server.call("STREAM.INFO.S", &json!({"subjects_filter": ">"}));
+    let subjects = &info["state"]["subjects"];
+    assert!(subjects["s.b"].as_u64() > Some(1) && subjects["s.c"].is_null(), "{subjects}");
+}
