@@ -12,7 +12,7 @@ use ringmesh_auth::account::StorageLimits;
 use ringmesh_auth::permissions::{Principal, Privilege};
 use ringmesh_storage::Health;
 
-use super::consumer::config::{ConsumerConfig, DeliverPolicy};
+use super::consumer::config::ConsumerConfig;
 use super::consumer::table::Consumers;
 use super::core::Core;
 use super::error::{ACCOUNT_MAX, ApiError, CONSUMERS_MAX, INSUFFICIENT, STORAGE_MAX};
@@ -210,6 +210,22 @@ impl MessageLog {
     }
 }
 
+/// Checks that a consumer may build its list of each subject's last sequence, if it needs a list.
+///
+/// The list's length is known only after a scan, so this checks just that some quota is left. The
+/// last list that is admitted may therefore exceed the quota.
+pub(crate) fn admit_start_list(
+    core: &Core,
+    log: &MessageLog,
+    config: &ConsumerConfig,
+) -> Result<(), ApiError> {
+    if config.needs_start_list(log) && !core.quotas.allows(log.account, Resource::StartListBytes, 1)
+    {
+        return Err(refusals::refuse(core, log.account, Resource::StartListBytes, &ACCOUNT_MAX));
+    }
+    Ok(())
+}
+
 impl Consumers {
     /// Checks one more consumer against the limits of the stream and of the account.
     pub(crate) fn admit(
@@ -244,19 +260,9 @@ impl Consumers {
                 return Err(CONSUMERS_MAX);
             }
         }
-        // A `LastPerSubject` consumer keeps a list of each subject's last sequence. The list's
-        // length is known only after a scan, so check just that some quota is left. The last
-        // consumer that is admitted may therefore exceed the quota. With one message per subject,
-        // the consumer can do without its list.
-        let needs_list = config.deliver_policy == DeliverPolicy::LastPerSubject
-            && log.config.max_msgs_per_subject != 1;
-        for (resource, amount) in [
-            (Resource::StartListBytes, usize::from(needs_list)),
-            (Resource::MetadataBytes, config.memory_size()),
-        ] {
-            if !core.quotas.allows(log.account, resource, amount) {
-                return Err(refusals::refuse(core, log.account, resource, &ACCOUNT_MAX));
-            }
+        admit_start_list(core, log, config)?;
+        if !core.quotas.allows(log.account, Resource::MetadataBytes, config.memory_size()) {
+            return Err(refusals::refuse(core, log.account, Resource::MetadataBytes, &ACCOUNT_MAX));
         }
         Ok(())
     }

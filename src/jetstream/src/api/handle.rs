@@ -27,6 +27,7 @@ use crate::error::{
     ApiError, CONSUMER_NAME_IN_USE, CONSUMER_NOT_FOUND, STREAM_NOT_FOUND, UNAVAILABLE,
 };
 use crate::jobs::Jobs;
+use crate::limits::admit_start_list;
 use crate::operation::GatedBus;
 use crate::stream::Stream;
 use crate::streams::Streams;
@@ -243,11 +244,13 @@ impl ConsumerHandle<'_> {
     ) -> ApiResult {
         let (stream, core, slot) = self.parts()?;
         let consumer = &mut stream.consumers[slot];
+        admit_start_list(core, &stream.log, &consumer.config)?;
+        let may_skip = seq > 0 || consumer.config.needs_start_list(&stream.log);
         let (reset_seq, old_pages) = consumer.reset(core, &stream.log.messages, seq);
         consumer.wake(core, stream.log.slot);
         stream.runner().delete_pages(core, old_pages);
-        stream.runner().recount(core, slot);
-        if seq > 0 {
+        stream.runner().seek_after_reset(core, slot);
+        if may_skip {
             // Under interest retention, remove the skipped messages that no other consumer needs.
             let filters = stream.consumers[slot].filters.clone();
             stream.runner().release_matching(core, filters);

@@ -12,7 +12,7 @@ use std::ops::ControlFlow;
 
 use ringmesh_storage::Pending;
 
-use super::config::DeliverPolicy;
+use super::config::{ConsumerConfig, DeliverPolicy};
 use super::start_list::StartList;
 use super::{Consumer, SequencePair};
 use crate::core::Core;
@@ -43,12 +43,12 @@ enum Goal {
     Count(u64),
     /// Find the last matching message. This is the highest sequence so far.
     Last(Option<u64>),
-    /// Build the start list.
-    LastPerSubject,
+    /// Build the start list, of the subjects whose last message has at least this sequence.
+    LastPerSubject(u64),
     /// Move the cursor back to the first matching message, in place of a start list. This is the
     /// number of matches so far.
     AllMatches(u64),
-    /// Persist the new consumer. A long start list takes a step for each of its pages.
+    /// Persist the consumer. A long start list takes a step for each of its pages.
     Persist,
 }
 
@@ -67,6 +67,18 @@ impl Seek {
     /// Positions a new consumer.
     pub(crate) fn start(consumer: &Consumer) -> Self {
         Self { goal: Goal::Start, is_new: true, ..Self::recount(consumer) }
+    }
+
+    /// Finds the pending messages of a consumer that was reset.
+    ///
+    /// If the consumer needs a start list, the list is built anew from the cursor on. Otherwise a
+    /// `last_per_subject` consumer would get every message from there on, outdated values included.
+    pub(crate) fn after_reset(consumer: &Consumer, log: &MessageLog) -> Self {
+        let mut seek = Self::recount(consumer);
+        if consumer.config.needs_start_list(log) {
+            seek.goal = Goal::LastPerSubject(consumer.state.cursor.next);
+        }
+        seek
     }
 
     /// Catches up on removals that the consumer was not notified of.
@@ -101,9 +113,9 @@ impl Seek {
             Goal::Persist => return Ok(persist(core, consumer)),
             Goal::Count(_) if needs_no_scan => {
                 self.goal = Goal::Count(messages.count_from(consumer.state.cursor.next)?);
-                return Ok(self.finish(core, consumer));
+                return Ok(self.finish(core, consumer, messages));
             }
-            Goal::Count(_) | Goal::Last(_) | Goal::LastPerSubject | Goal::AllMatches(_)
+            Goal::Count(_) | Goal::Last(_) | Goal::LastPerSubject(_) | Goal::AllMatches(_)
                 if self.scan.is_done() =>
             {
                 if self.is_new && consumer.config.deliver_policy == DeliverPolicy::ByStartTime {
@@ -113,9 +125,9 @@ impl Seek {
                     let first = self.first.filter(|first| *first < messages.last_seq());
                     consumer.state.cursor.next = consumer.state.cursor.next.max(first.unwrap_or(0));
                 }
-                return Ok(self.finish(core, consumer));
+                return Ok(self.finish(core, consumer, messages));
             }
-            Goal::Count(_) | Goal::Last(_) | Goal::LastPerSubject | Goal::AllMatches(_) => {
+            Goal::Count(_) | Goal::Last(_) | Goal::LastPerSubject(_) | Goal::AllMatches(_) => {
                 self.scan(consumer, messages)?;
                 if log.config.max_msgs_per_subject == 1 {
                     self.drop_costly_list(consumer, messages);
@@ -128,7 +140,7 @@ impl Seek {
     /// Continues without the start list, unless it is short and fits the account's quota.
     fn drop_costly_list(&mut self, consumer: &mut Consumer, messages: &Messages) {
         let cursor = &mut consumer.state.cursor;
-        let (Goal::LastPerSubject, Some(first)) = (self.goal, cursor.listed().first()) else {
+        let (Goal::LastPerSubject(_), Some(first)) = (self.goal, cursor.listed().first()) else {
             return;
         };
         let count = cursor.listed().len() as u64;
@@ -153,7 +165,8 @@ impl Seek {
                         Some(self.first.map_or(state.first, |first| first.min(state.first)));
                 }
                 Goal::Last(last) => *last = Some(state.last).max(*last),
-                Goal::LastPerSubject => {
+                Goal::LastPerSubject(from) if state.last < *from => {}
+                Goal::LastPerSubject(_) => {
                     messages.spend_work(LIST_VISITS);
                     consumer.state.cursor.edit_list(|listed| listed.insert(state.last));
                 }
@@ -170,7 +183,12 @@ impl Seek {
         result.map(drop)
     }
 
-    fn finish(&mut self, core: &Core, consumer: &mut Consumer) -> ControlFlow<()> {
+    fn finish(
+        &mut self,
+        core: &Core,
+        consumer: &mut Consumer,
+        messages: &Messages,
+    ) -> ControlFlow<()> {
         let count = match self.goal {
             Goal::Count(count) | Goal::AllMatches(count) => count,
             Goal::Last(Some(last)) => {
@@ -178,20 +196,24 @@ impl Seek {
                 1
             }
             Goal::Last(None)
-            | Goal::LastPerSubject
+            | Goal::LastPerSubject(_)
             | Goal::Start
             | Goal::Reconcile(_)
             | Goal::Persist => 0,
         };
         consumer.state.cursor.num_pending = consumer.state.cursor.listed().len() as u64 + count;
         consumer.state.cursor.is_counted = true;
-        if !self.is_new {
+        if self.is_new {
+            let start = consumer.state.cursor.start();
+            consumer.state.delivered =
+                SequencePair { stream_seq: start - 1, ..SequencePair::default() };
+            consumer.state.ack_floor = consumer.state.delivered;
+        } else if let Goal::LastPerSubject(from) = self.goal {
+            // After a reset, the complete list takes the place of the stored messages.
+            consumer.state.cursor.next = from.max(messages.last_seq() + 1);
+        } else {
             return ControlFlow::Break(());
         }
-        let start = consumer.state.cursor.start();
-        consumer.state.delivered =
-            SequencePair { stream_seq: start - 1, ..SequencePair::default() };
-        consumer.state.ack_floor = consumer.state.delivered;
         self.goal = Goal::Persist;
         persist(core, consumer)
     }
@@ -206,6 +228,13 @@ fn persist(core: &Core, consumer: &mut Consumer) -> ControlFlow<()> {
     }
     consumer.log_state(core);
     ControlFlow::Break(())
+}
+
+impl ConsumerConfig {
+    /// Whether the consumer cannot do without a start list in this stream.
+    pub(crate) fn needs_start_list(&self, log: &MessageLog) -> bool {
+        self.deliver_policy == DeliverPolicy::LastPerSubject && log.config.max_msgs_per_subject != 1
+    }
 }
 
 impl Consumer {
@@ -227,7 +256,7 @@ impl Consumer {
                 let time = self.config.opt_start_time.unwrap_or_default().wall();
                 (messages.first_at(time)?.max(first), Goal::Count(0))
             }
-            DeliverPolicy::LastPerSubject => (end, Goal::LastPerSubject),
+            DeliverPolicy::LastPerSubject => (end, Goal::LastPerSubject(first)),
         })
     }
 }

@@ -329,6 +329,12 @@ impl<'a> Runner<'a> {
         self.start(core, Task::Seek { slot, seek: Seek::start(&self.contents.consumers[slot]) });
     }
 
+    /// Finds the pending messages of a consumer that was reset.
+    pub(crate) fn seek_after_reset(&mut self, core: &mut Core, slot: u32) {
+        let seek = Seek::after_reset(&self.contents.consumers[slot], self.contents.log);
+        self.start(core, Task::Seek { slot, seek });
+    }
+
     /// Recomputes a consumer's `num_pending`.
     pub(crate) fn recount(&mut self, core: &mut Core, slot: u32) {
         self.start(core, Task::Seek { slot, seek: Seek::recount(&self.contents.consumers[slot]) });

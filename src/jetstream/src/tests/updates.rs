@@ -124,3 +124,23 @@ fn a_fired_message_ends_the_schedule_on_its_target() {
     let subjects = &info["state"]["subjects"];
     assert!(subjects["s.b"].as_u64() > Some(1) && subjects["s.c"].is_null(), "{subjects}");
 }
+
+#[test]
+fn a_reset_consumer_of_last_values_gets_no_outdated_values() {
+    // The longer start list is stored in pages.
+    for keys in [3, 4200] {
+        let mut server = Server::new(&json!({}));
+        server.publish((0..2 * keys).map(|index| format!("s.{}", index / 2)));
+        server
+            .consumer("C", &json!({"deliver_policy": "last_per_subject", "filter_subject": "s.*"}));
+        assert_eq!(server.pull("C", 2), [(2, 1), (4, 1)]);
+        server.ack("C", 2, "");
+        assert_eq!(server.call("CONSUMER.RESET.S.C", &Value::Null)["num_pending"], keys - 1);
+        let mut server = server.restart();
+        server.run_until_idle();
+        assert_eq!(server.pull("C", 2), [(4, 1), (6, 1)]);
+        server.publish(["s.1"]);
+        assert_eq!(server.call("CONSUMER.RESET.S.C", &Value::Null)["num_pending"], keys - 1);
+        assert_eq!(server.pull("C", 1), [(6, 1)], "message 4 is outdated by now");
+    }
+}
