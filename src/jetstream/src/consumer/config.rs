@@ -152,7 +152,10 @@ pub(crate) const MAX_ACK_PENDING: i64 = 1000;
 const MAX_WAITING: i64 = 512;
 const INACTIVE_THRESHOLD: i64 = 5_000_000_000;
 const PIN_TIMEOUT: i64 = 120_000_000_000;
-const HEARTBEAT_OF_FLOW_ACKS: i64 = 1_000_000_000;
+/// The default and the shortest `idle_heartbeat` under the `flow_control` ack policy.
+pub(super) const HEARTBEAT_OF_FLOW_ACKS: i64 = 1_000_000_000;
+/// The longest `idle_heartbeat` under that policy.
+pub(crate) const HEARTBEAT_OF_FLOW_ACKS_MAX: i64 = 60_000_000_000;
 const HEARTBEAT_MIN: i64 = 100_000_000;
 const MILLISECOND: i64 = 1_000_000;
 /// Every pull request searches the groups. nats-server accepts more, but reports only the first.
@@ -330,14 +333,19 @@ impl ConsumerConfig {
     fn check_flow_acks(&mut self, pedantic: bool) -> Result<(), ApiError> {
         if !pedantic {
             self.flow_control = true;
-            self.idle_heartbeat = HEARTBEAT_OF_FLOW_ACKS;
+            if self.idle_heartbeat == 0 {
+                self.idle_heartbeat = HEARTBEAT_OF_FLOW_ACKS;
+            }
         }
+        let heartbeats = HEARTBEAT_OF_FLOW_ACKS..=HEARTBEAT_OF_FLOW_ACKS_MAX;
         if !self.is_push() {
             Err(FLOW_ACKS_ON_PULL)
         } else if !self.flow_control {
             Err(FLOW_ACKS_WITHOUT_FLOW)
-        } else if self.idle_heartbeat != HEARTBEAT_OF_FLOW_ACKS {
-            Err(ApiError::config("flow control ack policy heartbeat needs to be 1s"))
+        } else if !heartbeats.contains(&self.idle_heartbeat) {
+            Err(ApiError::config(
+                "flow control ack policy heartbeat needs to be between 1s and 1m0s",
+            ))
         } else if self.max_ack_pending < 0 {
             Err(FLOW_ACKS_WITHOUT_LIMIT)
         } else if self.ack_wait != 0 || !self.backoff.is_empty() {

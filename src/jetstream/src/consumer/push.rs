@@ -17,7 +17,7 @@ use std::time::Duration;
 use ringmesh_base::ids::AccountId;
 use ringmesh_ring::Time;
 
-use super::config::AckPolicy;
+use super::config::{AckPolicy, HEARTBEAT_OF_FLOW_ACKS};
 use super::held::{CONFIRMATION_TIME_MAX, Needs};
 use super::{Consumer, StreamRef};
 use crate::bus::{Destination, MessageBus};
@@ -277,11 +277,15 @@ impl Consumer {
         let to = Destination::response(stream.account, self.config.deliver_subject.as_bytes());
         let status = ("100 Idle Heartbeat", &*(last + &stalled));
         self.window.send_status(core, bus, (to, None), status, needs);
-        // With this ack policy, the client acknowledges only by answering a flow control request.
-        // An idle consumer must ask, or its last messages would stay unacknowledged.
-        if self.config.ack_policy == AckPolicy::FlowControl && self.state.pending_count() > 0 {
+        if self.awaits_flow_ack() {
             self.request_flow_control(core, bus, stream);
         }
+    }
+
+    /// Whether messages are pending that the client acknowledges only by answering a flow control
+    /// request. An idle consumer must then ask, or its last messages would stay unacknowledged.
+    fn awaits_flow_ack(&self) -> bool {
+        self.config.ack_policy == AckPolicy::FlowControl && self.state.pending_count() > 0
     }
 
     /// The `Nats-Last-Consumer` and `Nats-Last-Stream` headers.
@@ -296,8 +300,13 @@ impl Consumer {
 
     /// When the next heartbeat is due.
     pub(crate) fn next_heartbeat(&self) -> Option<Time> {
-        let interval = span(self.config.idle_heartbeat);
-        let push = self.push.as_ref().filter(|push| !interval.is_zero() && push.is_bound)?;
+        let push =
+            self.push.as_ref().filter(|push| self.config.idle_heartbeat != 0 && push.is_bound)?;
+        // The request for the acknowledgement of a burst follows a heartbeat. With heartbeats a
+        // minute apart, a work queue would otherwise keep the burst for that minute.
+        let is_early = self.awaits_flow_ack() && push.flow_request.is_none();
+        let interval =
+            span(if is_early { HEARTBEAT_OF_FLOW_ACKS } else { self.config.idle_heartbeat });
         Some(if push.owes_heartbeat { push.last_sent } else { push.last_sent + interval })
     }
 }

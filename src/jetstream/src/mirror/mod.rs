@@ -55,8 +55,6 @@ use super::time::stored_at;
 
 /// The timeout of a consumer create request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The consumer is considered lost after five missed heartbeats.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A mirror starts serving its origin's direct gets below this lag, in messages.
 const DIRECT_GET_LAG_MAX: u64 = 10;
 /// The cost of requesting a consumer at the origin, in subject visits. It includes four changes of
@@ -242,7 +240,7 @@ impl Sources {
         if upstream.phase == Phase::Active
             && let Some(last_seen) = upstream.last_seen
         {
-            upstream.due = last_seen + HEARTBEAT_TIMEOUT;
+            upstream.due = last_seen + upstream.heartbeat_timeout;
         }
         if upstream.due <= core.now {
             match upstream.phase {
@@ -422,7 +420,8 @@ impl Sources {
         let start = if consumer_seq == 0 { stream_seq } else { 0 };
         upstream.seq = upstream.seq.max(start);
         upstream.delivered_seq = start;
-        upstream.due = core.now + HEARTBEAT_TIMEOUT;
+        upstream.heartbeat_timeout = config.heartbeat_timeout();
+        upstream.due = core.now + upstream.heartbeat_timeout;
         upstream.arm(core, log.slot);
         let early = upstream.take_early();
         if upstream.is_mirror {

@@ -20,7 +20,9 @@ use super::config::{External, Source};
 use super::origin::OriginApi;
 use crate::bus::Subscription;
 use crate::consumer::SequencePair;
-use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use crate::consumer::config::{
+    AckPolicy, ConsumerConfig, DeliverPolicy, HEARTBEAT_OF_FLOW_ACKS_MAX,
+};
 use crate::core::{Core, Timer};
 use crate::date::Date;
 use crate::error::{ApiError, STREAM_OFFLINE, UNAVAILABLE};
@@ -29,6 +31,7 @@ use crate::operation::GatedBus;
 use crate::quotas::{Permit, Resource};
 use crate::stream::config::SubjectTransform;
 use crate::stream::headers::line;
+use crate::time::span;
 
 /// The state of one link.
 pub(crate) struct Upstream {
@@ -87,6 +90,8 @@ pub(crate) struct Upstream {
     failures: u32,
     /// The consecutive heartbeats in which the origin has asked for flow control again.
     stalled_heartbeats: u32,
+    /// [`CreatedConfig::heartbeat_timeout`] of the consumer, once the link is active.
+    pub(crate) heartbeat_timeout: Duration,
     /// The next retry or timeout.
     pub(crate) due: Time,
 }
@@ -141,6 +146,16 @@ pub(crate) struct CreateResponse {
 #[serde(default)]
 pub(crate) struct CreatedConfig {
     pub(crate) ack_policy: AckPolicy,
+    idle_heartbeat: i64,
+}
+
+impl CreatedConfig {
+    /// The silence after which the consumer is considered lost: three heartbeats, and at least five
+    /// seconds. A consumer that the user has named can have heartbeats up to a minute apart.
+    pub(crate) fn heartbeat_timeout(&self) -> Duration {
+        let heartbeat = span(self.idle_heartbeat.clamp(0, HEARTBEAT_OF_FLOW_ACKS_MAX));
+        (3 * heartbeat).max(Duration::from_secs(5))
+    }
 }
 
 /// The metadata in a delivery's acknowledgement subject.
@@ -238,6 +253,7 @@ impl Upstream {
             early: Default::default(),
             failures: 0,
             stalled_heartbeats: 0,
+            heartbeat_timeout: Duration::ZERO,
             due: Time::ZERO,
         }
     }

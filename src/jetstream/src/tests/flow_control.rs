@@ -82,3 +82,19 @@ fn a_pull_request_ends_with_its_last_byte() {
     server.publish(["s.a"]);
     assert_eq!(server.take_sent("in.pull.").len(), 1, "a message, and no status");
 }
+
+#[test]
+fn rare_heartbeats_do_not_delay_the_acknowledgement_of_a_burst() {
+    let mut server = Server::new(&json!({"storage": "memory"}));
+    server.process.bus.add_interest("to.far");
+    let mut config = flow_controlled("to.far");
+    config["idle_heartbeat"] = json!(60 * SECOND);
+    server.consumer("C", &config);
+    server.advance(30 * SECOND);
+    assert!(server.take_sent("to.far").is_empty());
+    server.publish(["s.a"]);
+    server.advance(2 * SECOND);
+    assert!(server.take_sent("to.far").pop().unwrap().reply.starts_with("$JS.FC."));
+    server.advance(30 * SECOND);
+    assert!(server.take_sent("to.far").is_empty());
+}
