@@ -11,6 +11,7 @@ on_each_kind! {
     a_stream_stores_what_its_account_imports
     a_republished_message_passes_a_service_import
     a_pull_through_an_import_ends_with_its_subscription
+    a_pull_in_an_acknowledgement_ends_with_its_subscription
     jetstream_features_pass_a_service_import
     an_import_on_the_hub_connects_two_accounts_of_one_leaf_node
 }
@@ -191,6 +192,26 @@ fn a_pull_through_an_import_ends_with_its_subscription(kind: Kind) {
         a.request("s", "second");
         assert_eq!(a.request(PULL, "1").text(), "second");
     }
+}
+
+fn a_pull_in_an_acknowledgement_ends_with_its_subscription(kind: Kind) {
+    let imports = json!([PULL, "$JS.ACK.>"].map(service_import));
+    let broker = Broker::with_config(kind, &config(&imports));
+    let [mut a, mut b] = ["a", "b"].map(|user| broker.login(user, "p"));
+    create_stream(&mut a, "S", "s", &json!({}));
+    let config = json!({"durable_name": "C", "ack_policy": "explicit"});
+    api(&mut a, "CONSUMER.CREATE.S.C", &json!({"stream_name": "S", "config": config}));
+    let sid = b.subscribe("inbox");
+    b.publish_with_reply(PULL, "inbox", "1");
+    for _ in 0..3 {
+        a.request("s", "job");
+        let ack = b.message().reply.unwrap();
+        b.publish_with_reply(&ack, "inbox", "+NXT");
+    }
+    await_waiting(&mut a, 1);
+    b.unsubscribe(sid);
+    b.flush();
+    await_waiting(&mut a, 0);
 }
 
 #[test]

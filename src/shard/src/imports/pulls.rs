@@ -119,10 +119,22 @@ impl ImportedPulls {
     }
 }
 
-/// Whether a subject is a pull request to a consumer, in any domain.
-pub(super) fn is_pull(account: AccountId, subject: &[u8]) -> bool {
+/// Whether a request is a pull from a consumer, in any domain. The acknowledgement `+NXT` is also
+/// a pull.
+pub(super) fn is_pull(account: AccountId, subject: &[u8], payload: &[u8]) -> bool {
     let namespace = Namespace::of(account, subject);
     matches!(namespace, Namespace::JetStreamApi(call) if call.starts_with(b"CONSUMER.MSG.NEXT."))
+        || (namespace == Namespace::Ack && payload.starts_with(b"+NXT"))
+}
+
+/// The part of a pull's subject that names the consumer. The subject of a `+NXT` ends with five
+/// numbers that differ for each message.
+pub(super) fn consumer_of(request: &ImportedRequest) -> &[u8] {
+    let subject = request.subject.as_bytes();
+    if Namespace::of(request.account, subject) != Namespace::Ack {
+        return subject;
+    }
+    subject.rsplitn(6, |byte| *byte == b'.').nth(5).unwrap_or(subject)
 }
 
 fn key_of(request: &ImportedRequest, name: Name) -> Key {

@@ -27,7 +27,7 @@ use ringmesh_base::subject::{Subject, SubjectBuf};
 use ringmesh_ring::{Time, Token};
 use ringmesh_routing::router::{Delivered, Message};
 
-use super::pulls::ImportedPulls;
+use super::pulls::{ImportedPulls, consumer_of};
 
 /// The estimated size of a pending request, excluding its subject and reply subject.
 const PENDING_BYTES: usize = 256;
@@ -342,7 +342,7 @@ impl PendingResponses {
         let is_same = |other: &Pending| {
             other.from == from
                 && other.responses == responses
-                && other.request.subject == request.subject
+                && consumer_of(&other.request) == consumer_of(request)
         };
         let name = self
             .pulls

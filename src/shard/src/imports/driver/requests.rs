@@ -349,7 +349,8 @@ impl Pipeline<'_> {
         .export(slot, message, crossing.disclosure(), dest);
         let mut reply = message.reply.map(|reply| {
             let request = ImportedRequest::of(message, reply);
-            self.expect_service_response((exporter, subject), service.responses, request)
+            let payload = &message.body[message.headers().len()..];
+            self.expect_service_response((exporter, subject), payload, service.responses, request)
         });
         if let Some(slot) = slot
             && service.latency.is_some()

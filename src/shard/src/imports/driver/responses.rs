@@ -32,10 +32,11 @@ impl Pipeline<'_> {
     pub(super) fn expect_service_response(
         &mut self,
         (exporter, subject): (AccountId, &Subject),
+        payload: &[u8],
         responses: ResponsePolicy,
         request: ImportedRequest,
     ) -> SubjectBuf {
-        if pulls::is_pull(exporter, subject) {
+        if pulls::is_pull(exporter, subject, payload) {
             return self.expect_pulled_messages(exporter, responses, request);
         }
         if is_jetstream_reply(&request.reply) {
