@@ -23,6 +23,7 @@ on_each_kind! {
     messages_of_qos_2_arrive_once
     late_subscribers_receive_retained_messages
     will_is_published_on_connection_loss
+    wills_are_published_at_a_shutdown
     a_will_may_have_the_largest_size
     a_client_takes_its_session_over
     permissions_apply_to_converted_subjects
@@ -331,6 +332,26 @@ fn will_is_published_on_connection_loss(kind: Kind) {
     let mut late = server.connect("l");
     late.subscribe("will/2", 0);
     late.expect("PUBLISH will/2 yes qos 0 id 0 retained");
+}
+
+fn wills_are_published_at_a_shutdown(kind: Kind) {
+    if !kind.is_at_least("2.15.3") {
+        return;
+    }
+    let mut server = Server::start(kind, "js_api_timeout: \"50s\"", "");
+    let mut away = Client::connect(&server.broker, &Options::persistent("away"));
+    away.subscribe("will", 1);
+    away.disconnect();
+    let options = Options { will: Some(("will", "gone", 1, true)), ..Options::new("c") };
+    let _device = Client::connect(&server.broker, &options);
+    server.broker.stop();
+    assert!(!server.broker.log().contains("wills may be lost"));
+    server.broker = launch(kind, &server.home);
+    let mut back = Client::connect(&server.broker, &Options::persistent("away"));
+    assert!(back.receive().starts_with("PUBLISH will gone qos 1"));
+    let mut late = server.connect("l");
+    late.subscribe("will", 0);
+    late.expect("PUBLISH will gone qos 0 id 0 retained");
 }
 
 fn a_will_may_have_the_largest_size(kind: Kind) {

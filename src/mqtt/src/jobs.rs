@@ -187,6 +187,10 @@ impl Jobs {
         }
     }
 
+    pub(crate) fn count(&self, account: AccountId) -> usize {
+        self.bytes.get(&account).map_or(0, |bytes| bytes / OVERHEAD_BYTES)
+    }
+
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         self.schedule.first().map(|(due, _)| *due)
     }

@@ -74,6 +74,13 @@ impl Node {
         self.jobs.poll(now, timeout, &self.name)
     }
 
+    /// The number of an account's jobs that JetStream has yet to answer. A large job counts as
+    /// several, as it does towards the account's limit.
+    #[must_use]
+    pub fn job_count(&self, account: AccountId) -> usize {
+        self.jobs.count(account)
+    }
+
     /// When the next attempt of a job is due.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {

@@ -352,6 +352,7 @@ impl Control {
             }
         }
         tracing::info!("Initiating Shutdown...");
+        crate::mqtt::close_clients(self).await;
         self.publish_shutdown().await;
         let threads = self.shards.borrow_mut().end();
         self.revocations.cache.stop();

@@ -3,7 +3,7 @@
 use ringmesh_test_support::layout::{Layout, on_each};
 use ringmesh_test_support::mqtt::{Client, Options, dial};
 use ringmesh_test_support::{Cluster, Plan};
-use ringmesh_test_support::{Kind, eventually, poll, scaled};
+use ringmesh_test_support::{Kind, await_interest, eventually, poll, scaled};
 
 /// Connects once JetStream is available.
 #[track_caller]
@@ -76,4 +76,31 @@ fn streams_with_other_replicas_than_configured_are_logged() {
     let cluster = plan.start();
     let _clients = [connect(&cluster, 0, "a"), connect(&cluster, 1, "b")];
     cluster.nodes[1].await_log("replicas mismatch: current is 1 but configuration is 2");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_shutdown_publishes_wills_and_ends_even_without_a_quorum() {
+    let routes = ["nats://{0}", "nats://{1}", "nats://{2}"].map(str::to_owned);
+    let plan =
+        Plan::new(&Layout(vec![Kind::CONTAINER; 3])).each(|_, node| node.routes = routes.to_vec());
+    let mut cluster = plan.top("jetstream { store_dir: {dir} }\nmqtt { listen: {mqtt} }").start();
+    let _devices = [(0, "first"), (1, "last")].map(|(node, id)| {
+        let options = Options { will: Some((id, "gone", 1, true)), ..Options::new(id) };
+        let connected = poll(|| {
+            let mut client = Client { stream: dial(&cluster.nodes[node]) };
+            client.send(&options.packet());
+            client.receive().ends_with(" 0").then_some(client)
+        });
+        connected.expect("JetStream becomes available")
+    });
+    let mut watcher = cluster.client(2);
+    watcher.subscribe("first");
+    await_interest(&mut cluster.client(0), &mut watcher);
+    cluster.stop(0);
+    assert_eq!(watcher.message().text(), "gone");
+    cluster.kill(2);
+    cluster.nodes[1].signal("TERM");
+    cluster.nodes[1].await_log("MQTT wills may be lost");
+    cluster.nodes[1].wait_exit();
 }

@@ -57,6 +57,10 @@ impl Engine {
                 self.reloader().set_options(options, recheck, announce);
             }
             ShardCommand::StopAccepting(on_closed) => self.conns.accepting.stop(on_closed),
+            ShardCommand::CloseMqttClients { window, respond } => {
+                self.conns.accepting.stop_without_waiting();
+                respond(self.mqtt().close_clients(window));
+            }
             ShardCommand::StartJetStream(open) => self.jetstream().enable_jetstream(open),
             ShardCommand::ResignJetStream => self.jetstream().resign_jetstream(),
             ShardCommand::StopJetStream(done) => self.jetstream().stop_jetstream(done),

@@ -172,6 +172,14 @@ pub enum ShardCommand {
     Internal(InternalCommand),
     /// Stops accepting, and calls back once the client listener is closed.
     StopAccepting(Box<dyn FnOnce() + Send>),
+    /// Stops accepting, and closes MQTT clients for a shutdown, which publishes their wills.
+    CloseMqttClients {
+        /// How many clients of each account to close, less one for each request that JetStream has
+        /// yet to answer for earlier clients. `None` closes all.
+        window: Option<usize>,
+        /// Receives whether no client and no such request is left.
+        respond: Box<dyn FnOnce(bool) + Send>,
+    },
     /// Starts JetStream, which a reload has enabled.
     StartJetStream(JetStreamOpener),
     /// Hands JetStream's leaderships to other servers.

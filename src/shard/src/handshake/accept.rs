@@ -36,6 +36,11 @@ impl Accepting {
         self.on_closed = Some(on_closed);
     }
 
+    /// Like [`stop`](Self::stop), for a caller that does not wait for the listener.
+    pub(crate) const fn stop_without_waiting(&mut self) {
+        self.has_stopped = true;
+    }
+
     /// Reports that the client listener has been closed.
     pub(crate) fn on_listener_closed(&mut self) {
         if let Some(notify) = self.on_closed.take() {

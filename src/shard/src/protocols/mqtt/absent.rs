@@ -43,6 +43,10 @@ impl MqttDriver<'_> {
         Ok(())
     }
 
+    pub(crate) fn close_clients(&mut self, _: Option<usize>) -> bool {
+        true
+    }
+
     pub(crate) fn on_barrier_done(&mut self, _: ConnSlot) {}
     pub(crate) fn on_timer(&mut self, _: Token, _: Timer) {}
     pub(crate) fn replace_session(&mut self, _: ConnSlot) {}

@@ -5,6 +5,7 @@
 //! share, records which connection holds each client id. When a second connection uses the same id,
 //! it *takes over* the session, and the first connection is closed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ringmesh_base::close::{CloseReason, ErrorText};
@@ -100,6 +101,33 @@ impl MqttDriver<'_> {
             );
         }
         self.close_duplicate(slot);
+    }
+
+    /// Carries out [`CloseMqttClients`](crate::ShardCommand::CloseMqttClients), and returns its
+    /// response.
+    pub(crate) fn close_clients(&mut self, window: Option<usize>) -> bool {
+        // Each account has its own window, so that unavailable streams hold up no other account.
+        let mut used = BTreeMap::new();
+        let mut slots = Vec::new();
+        for (slot, client) in self.conns.sessions.iter() {
+            if client.state.mqtt().is_none() {
+                continue;
+            }
+            let jobs = || self.services.mqtt.node.job_count(client.account);
+            let used: &mut usize = used.entry(client.account).or_insert_with(jobs);
+            if window.is_none_or(|window| *used < window) {
+                *used += 1;
+                slots.push(slot);
+            }
+        }
+        for slot in &slots {
+            self.closer().close(*slot, CloseReason::ServerShutdown.into());
+        }
+        let mqtt = &self.services.mqtt;
+        slots.is_empty()
+            && mqtt.next_deadline().is_none()
+            && mqtt.held_naks.is_empty()
+            && mqtt.is_idle()
     }
 
     /// Publishes the wills and cleans up the sessions of the clients that disconnected in this
