@@ -371,7 +371,7 @@ def is_named_by_program(consumer):
 def summary(response):
     """A response without the state in it, which races with deliveries and is observed later."""
     return {
-        name: response[name]
+        name: normalise.document(response[name])
         for name in ("type", "error", "config", "did_create")
         if name in response
     }

@@ -14,6 +14,7 @@ VOLATILE_FIELDS = {
     "id",
     "cluster",
     "alternates",
+    "_nats.ver",  # the reference can be another release than Ringmesh announces
 }
 VOLATILE_HEADERS = {"Nats-Time-Stamp"}
 

@@ -187,7 +187,8 @@ class Messages(BrokerTest):
 
     async def test_info_reports_server_capabilities(self):
         client = await self.connect()
-        self.assertIn("v2.15.1", str(client.connected_server_version))
+        version = client.connected_server_version
+        self.assertGreaterEqual((version.major, version.minor), (2, 15))
         self.assertGreater(client.client_id, 0)
 
 

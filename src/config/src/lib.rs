@@ -220,7 +220,7 @@ pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
         CommandLine::Signal(request) => Invocation::Signal(request),
         // Client test suites run `nats-server -v`, and parse exactly nats-server's line.
         CommandLine::Version if program == NATS_SERVER => Invocation::Exit {
-            stdout: format!("{NATS_SERVER}: v{NATS_SERVER_VERSION}\n"),
+            stdout: format!("{NATS_SERVER}: v{}\n", ringmesh_proto::info::COMPATIBLE_VERSION),
             stderr: String::new(),
             code: 0,
         },
@@ -482,6 +482,3 @@ fn program_name(arg: Option<&str>) -> &'static str {
     let name = arg.and_then(|arg| Path::new(arg).file_name());
     if name.is_some_and(|name| name == NATS_SERVER) { NATS_SERVER } else { "ringmesh" }
 }
-
-/// The version of nats-server whose behaviour this server has.
-const NATS_SERVER_VERSION: &str = "2.15.1";

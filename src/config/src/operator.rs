@@ -644,7 +644,7 @@ fn version_error(operator: &Jwt<Operator>) -> Option<String> {
     let Some(numbers) = parts(wanted).filter(|numbers| numbers.len() == 3) else {
         return Some(format!("operator {} expects version {wanted}", operator.subject));
     };
-    let own = parts(super::NATS_SERVER_VERSION)?;
+    let own = parts(ringmesh_proto::info::COMPATIBLE_VERSION)?;
     let mut pairs = ["major", "minor", "update"].into_iter().zip(numbers.into_iter().zip(own));
     let (part, (wanted, own)) = pairs.find(|(_, (wanted, own))| wanted != own)?;
     (wanted > own).then(|| {

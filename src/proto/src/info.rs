@@ -12,7 +12,7 @@ use super::encode::decimal;
 
 /// The version that INFO advertises. Clients enable features by version, so this is the version of
 /// the nats-server with which we are compatible.
-pub const COMPATIBLE_VERSION: &str = "2.15.1";
+pub const COMPATIBLE_VERSION: &str = "2.15.4";
 
 /// This server's own version.
 pub const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -316,7 +316,7 @@ mod tests {
 
     #[test]
     fn the_first_info_has_the_fields_that_clients_expect_in_their_order() {
-        let expected = "INFO {\"server_id\":\"NID\",\"server_name\":\"n1\",\"version\":\"2.15.1\",\"proto\":1,\
+        let expected = "INFO {\"server_id\":\"NID\",\"server_name\":\"n1\",\"version\":\"2.15.4\",\"proto\":1,\
              \"git_commit\":\"abc\",\"go\":\"rust\",\"host\":\"0.0.0.0\",\"port\":4222,\"headers\":true,\
              \"max_payload\":1048576,\"client_id\":5,\"client_ip\":\"127.0.0.1\",\
              \"api_lvl\":5,\"xkey\":\"XKEY\"} \r\n";

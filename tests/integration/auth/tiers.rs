@@ -60,6 +60,7 @@ fn request(client: &mut Client, call: &str, body: &str) -> Value {
     for time in ["created", "ts"] {
         response.as_object_mut().unwrap().remove(time);
     }
+    response.pointer_mut("/config/metadata/_nats.ver").map(Value::take);
     response
 }
 

@@ -158,7 +158,6 @@ async fn draining_loses_nothing(broker: &Broker) {
 async fn info_reports_server_limits(broker: &Broker) {
     let client = connect(broker).await;
     let info = client.server_info();
-    assert_eq!(info.version, "2.15.1");
     assert_eq!(info.max_payload, 1024 * 1024);
     assert!(info.headers && !info.auth_required);
     assert!(client.is_server_compatible(2, 15, 0));

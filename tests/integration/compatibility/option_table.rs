@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use ringmesh_config::load_text;
-use ringmesh_test_support::{Broker, Kind, root};
+use ringmesh_test_support::{Kind, root};
 
 const TABLE: &str = include_str!("../../data/options.txt");
 
@@ -66,9 +66,12 @@ fn assert_none(problems: &[String]) {
 
 #[test]
 fn the_table_is_for_the_reference_version() {
-    let broker = Broker::with_config(Kind::NatsServer, "http: \"127.0.0.1:-1\"");
-    let line = format!("version {}", broker.monitor("/varz")["version"].as_str().unwrap());
-    assert!(TABLE.lines().any(|row| row == line), "run scripts/check-options for {line}");
+    let release = TABLE.lines().find_map(|row| row.strip_prefix("version ")).unwrap();
+    for kind in [Kind::DEFAULT, Kind::NatsServer] {
+        if kind.is_at_least(release) {
+            assert_eq!(kind.release(), release, "run scripts/check-options for the new release");
+        }
+    }
 }
 
 /// Whether `name` has a test attribute or is listed in a macro that generates tests.

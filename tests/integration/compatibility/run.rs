@@ -81,7 +81,9 @@ impl Server {
         if info["server_name"] == info["server_id"] {
             info.remove("server_name");
         }
-        for own in ["server_id", "port", "go", "git_commit", "client_id", "xkey", "nonce"] {
+        for own in
+            ["server_id", "version", "port", "go", "git_commit", "client_id", "xkey", "nonce"]
+        {
             info.remove(own);
         }
         let made_up = |name: &str| name.len() == 22 && !name.contains(['-', '.']);

@@ -529,6 +529,10 @@ fn varying(before: &str, rest: &str) -> usize {
     if fields.iter().any(|field| before.ends_with(field)) {
         return digits;
     }
+    // The reference can be another release than Ringmesh announces.
+    if before.ends_with("\"_nats.ver\":\"") {
+        return rest.find('"').unwrap_or(0);
+    }
     // A source's idle time, and its stream identity.
     if before.ends_with("\"active\":") {
         return digits;

@@ -600,7 +600,8 @@ fn leaf_node_identifies_itself_to_the_hub(kind: Kind) {
     let output = raw.await_text("\r\n");
     let (before, rest) = output.split_once("\"server_id\":\"").unwrap();
     let (_, tail) = rest.split_once('"').unwrap();
-    assert_eq!(before, "CONNECT {\"version\":\"2.15.1\",\"user\":\"a\",\"pass\":\"p\",");
+    let release = kind.release();
+    assert_eq!(before, format!(r#"CONNECT {{"version":"{release}","user":"a","pass":"p","#));
     let expected = ",\"name\":\"SP\",\"cluster\":\"SP\",\"headers\":true,\"deny_pub\":[\"in.\\u003e\"],\
                     \"compress_mode\":\"off\",\"remote_account\":\"$G\",\"protocol\":3";
     let extensions = match kind {

@@ -59,7 +59,7 @@ fn run_to_exit(kind: Kind, args: &[&str], dir: &Path) -> RunOutput {
     let _ = std::fs::remove_file(&link);
     symlink(kind.binary(), &link).unwrap();
     let output = ringmesh_test_support::run(&link, args, dir);
-    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    let stdout = String::from_utf8_lossy(&output.stdout).replace(&kind.release(), "RELEASE");
     RunOutput {
         exit_code: output.status.code(),
         stderr: sorted_lines(&String::from_utf8_lossy(&output.stderr)),
@@ -478,7 +478,7 @@ fn the_log_has_the_lines_that_tools_look_for() {
         let log = broker.log();
         let markers = [
             "[INF] Starting nats-server".to_owned(),
-            "[INF]   Version:  2.15.1".to_owned(),
+            format!("[INF]   Version:  {}", kind.release()),
             "[INF]   Cluster:  ring".to_owned(),
             "[INF]   Name:     ring-one".to_owned(),
             "[INF]   ID:       N".to_owned(),

@@ -1,11 +1,12 @@
 //! The test matrix: which servers a scenario runs on, and how many iterations it gets.
 
 use std::fmt;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::LazyLock;
 
-use crate::{nats_server, root, run};
+use crate::{nats_server, run};
 
 /// Whether `RINGMESH_TEST_FULL` is set, as by `scripts/test --full`.
 pub fn is_full() -> bool {
@@ -66,12 +67,19 @@ impl Kind {
     /// Ringmesh follows the newest release, so a test may always expect that of Ringmesh. The
     /// nats-server that the tests install can be older.
     pub fn is_at_least(self, release: &str) -> bool {
-        static REFERENCE: LazyLock<[u32; 3]> = LazyLock::new(|| {
-            let banner = String::from_utf8(Kind::NatsServer.run(&["-v"], root()).stdout).unwrap();
-            parse_release(banner.trim().trim_start_matches("nats-server: v"))
-        });
+        static REFERENCE: LazyLock<[u32; 3]> =
+            LazyLock::new(|| parse_release(&Kind::NatsServer.release()));
         let release = parse_release(release);
         self != Self::NatsServer || *REFERENCE >= release
+    }
+
+    /// The release of nats-server that this server announces, such as `2.15.4`.
+    pub fn release(self) -> String {
+        // Under its own name, Ringmesh would print its own version.
+        let output = Command::new(self.binary()).arg0("nats-server").arg("-v").output().unwrap();
+        let banner = String::from_utf8(output.stdout).unwrap();
+        let (_, rest) = banner.split_once("nats-server: v").expect("a version");
+        rest.split_whitespace().next().unwrap().to_owned()
     }
 
     /// The executable. `RINGMESH_BIN` overrides the one that Cargo built with the test.

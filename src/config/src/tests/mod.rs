@@ -541,11 +541,11 @@ fn commands_that_exit_match_go() {
     for (args, text, code) in [
         (&["-h"][..], "+ usage", 0),
         (&["help"], "+ usage", 0),
-        (&["-v"], "nats-server: v2.15.1", 0),
+        (&["-v"], "nats-server: v2.15.4", 0),
         // Not Go's: a container's command may begin with the program's name.
-        (&["nats-server", "-v"], "nats-server: v2.15.1", 0),
-        (&["-p", "0x1F", "--version=true", "bogus"], "nats-server: v2.15.1", 0),
-        (&["VERSION"], "nats-server: v2.15.1", 0),
+        (&["nats-server", "-v"], "nats-server: v2.15.4", 0),
+        (&["-p", "0x1F", "--version=true", "bogus"], "nats-server: v2.15.4", 0),
+        (&["VERSION"], "nats-server: v2.15.4", 0),
         (&["bogus", "-v"], "nats-server: unrecognized command: \"bogus\"|", 1),
         (&["--", "bogus"], "nats-server: unrecognized command: \"bogus\"|", 1),
         (
@@ -603,7 +603,7 @@ fn parses_signal_requests() {
 fn program_name_follows_argv0() {
     let run = |name: &str| command_line([name, "-v"].into_iter().map(OsString::from));
     let Invocation::Exit { stdout, .. } = run("nats-server") else { panic!("it must exit") };
-    assert_eq!(stdout, "nats-server: v2.15.1\n");
+    assert_eq!(stdout, "nats-server: v2.15.4\n");
     assert!(matches!(run("./ringmesh"), Invocation::Version));
 }
 

@@ -772,7 +772,7 @@ fn metrics_have_the_exporters_names_and_each_is_described_once() {
     check(r#"gnatsd_varz_start{server_id="NID"} 1700000000000"#);
     check(r#"gnatsd_varz_slow_consumer_stats_clients{server_id="NID"} 0"#);
     check(r#"gnatsd_varz_http_req_stats_metrics{server_id="NID"} 1"#);
-    check(r#"gnatsd_varz_version{server_id="NID",value="2.15.1"} 1"#);
+    check(r#"gnatsd_varz_version{server_id="NID",value="2.15.4"} 1"#);
     check(r#"gnatsd_connz_num_connections{server_id="NID"} 4"#);
     check(r#"gnatsd_subsz_num_matches{server_id="NID"} 12"#);
     check(r#"gnatsd_routez_num_routes{server_id="NID"} 0"#);
