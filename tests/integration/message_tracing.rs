@@ -215,7 +215,7 @@ fn streams_record_trace_events(kind: Kind) {
     listener.flush();
     for (name, more) in [
         ("S", r#""subjects":["s.>"],"subject_transform":{"src":"s.old","dest":"s.new"}"#),
-        ("I", r#""subjects":["i.>"],"retention":"interest""#),
+        ("I", r#""subjects":["i.>"],"retention":"interest","allow_atomic":true"#),
     ] {
         let config = format!("{{\"name\":\"{name}\",{more}}}");
         let response = a.request(&format!("$JS.API.STREAM.CREATE.{name}"), &config);
@@ -236,6 +236,11 @@ fn streams_record_trace_events(kind: Kind) {
             expected,
             "{subject} {headers:?}"
         );
+    }
+    if kind.is_at_least("2.15.4") {
+        let batch = [probe, "Nats-Batch-Id: b", "Nats-Batch-Sequence: 1"];
+        let refused = trace(&mut a, &mut listener, "i.a", &batch);
+        assert!(refused.ends_with("does not support trace-only messages"), "{refused}");
     }
     // The error text matches the response to the publisher.
     let refused = trace(&mut a, &mut listener, "s.a", &[wrong]);

@@ -8,6 +8,7 @@ use ringmesh_base::report::Step;
 use ringmesh_proto::headers::{self, TRACE_DEST, TRACE_DISABLED};
 use ringmesh_routing::router::Delivered;
 
+use super::fast_batch::is_fast;
 use super::headers::PublishHeaders;
 use super::publish::{Appender, Arrival, Origin};
 use super::validate::Validator;
@@ -25,6 +26,21 @@ pub(super) fn dry_run(
     is_trace_only: bool,
 ) -> Option<Delivered> {
     let Delivered { subject, header_len, body, .. } = &incoming;
+    // A batch would miss the message and see a gap, so a dry run alone would mislead.
+    let batch = PublishHeaders::of(&body[..*header_len as usize]).batch;
+    let config = &target.log().config;
+    let is_in_batch = (config.allow_atomic && batch.is_some_and(|id| !id.is_empty()))
+        || (config.allow_batched && is_fast(incoming.reply.as_deref()));
+    if is_trace_only && is_in_batch {
+        core.trace_event = Some(Step::Stream {
+            ts: core.date(),
+            stream: config.name.clone(),
+            subject: String::new(),
+            is_unwanted: false,
+            error: "batch publish does not support trace-only messages".to_owned(),
+        });
+        return None;
+    }
     let renamed = target.intake.stored_subject(core, subject).ok().flatten();
     let stored_as = renamed.as_ref().map_or(&**subject, |renamed| renamed.as_bytes());
     let stored_as = String::from_utf8_lossy(stored_as).into_owned();
