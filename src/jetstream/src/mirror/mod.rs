@@ -311,7 +311,7 @@ impl Sources {
             }
             Event::Repeated(delivery) => upstream.advance(delivery),
             Event::Gap => self.request_consumer(core, bus, log, number),
-            Event::FlowControl(to) => self.respond_to_flow_control(bus, number, to),
+            Event::FlowControl(to) => self.respond_to_flow_control(core, bus, number, to),
             Event::Message(delivery) => {
                 let copied = self.copy(core, bus, target, number, delivery, &message);
                 if let Some(upstream) = self.upstreams.get_mut(&number) {
@@ -477,19 +477,27 @@ impl Sources {
     }
 
     /// Responds to flow control. The origin may delete the messages that this acknowledges.
-    fn respond_to_flow_control(&self, bus: &mut GatedBus<'_>, number: u32, to: &[u8]) {
+    fn respond_to_flow_control(&self, core: &Core, bus: &mut GatedBus<'_>, number: u32, to: &[u8]) {
         let Some(upstream) = self.upstreams.get(&number) else { return };
+        // Whoever can publish to the deliver subject chooses `to`, and must not make the server
+        // publish anywhere else.
+        if Namespace::of(upstream.account, to) != Namespace::FlowControl {
+            if core.refusals.is_due(upstream.account, "flow control", core.now) {
+                tracing::warn!(
+                    "Ignored flow control from stream {:?}: its reply subject is not below $JS.FC. \
+                     Across accounts, import the deliver subject as a stream",
+                    upstream.source.name
+                );
+            }
+            return;
+        }
         let block = format!(
             "NATS/1.0\r\nNats-Last-Consumer: {}\r\nNats-Last-Stream: {}\r\n\r\n",
             upstream.consumer_seq, upstream.delivered_seq
         );
         let header_len = u32::try_from(block.len()).unwrap_or(0);
-        // The sender chose the reply subject. Respond with a source's privileges only to a real
-        // flow control subject, or the sender could reach the consumer API through this response.
-        let is_flow_control = Namespace::of(upstream.account, to) == Namespace::FlowControl;
-        let principal = if is_flow_control { Principal::Source } else { Principal::Response };
         let body = block + "\r\n";
-        let dest = Destination::new(principal, upstream.account, to);
+        let dest = Destination::new(Principal::Source, upstream.account, to);
         bus.send(dest, header_len, body.as_bytes());
     }
 
