@@ -138,7 +138,10 @@ fn deliveries_republishes_and_sources_do_not_reach_the_api() {
             .js_ok(&format!("STREAM.CREATE.{name}"), json!({"name": name, "republish": republish}));
         owner.request(name, "");
         let push = json!({"stream_name": name, "config": {"deliver_subject": target}});
-        owner.js_ok(&format!("CONSUMER.CREATE.{name}"), push);
+        assert_eq!(owner.js(&format!("CONSUMER.CREATE.{name}"), push)["error"]["err_code"], 10112);
+        let snapshot =
+            owner.js(&format!("STREAM.SNAPSHOT.{name}"), json!({"deliver_subject": target}));
+        assert_eq!(snapshot["error"]["err_code"], 10015);
         assert_vault_intact(&mut owner);
         observer.flush();
         assert_eq!(observer.take_all(), []);

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use ringmesh_base::backup::Record;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
-use ringmesh_base::subject;
 use ringmesh_ring::Time;
 use ringmesh_routing::router::Delivered;
 use ringmesh_transport::Level;
@@ -27,7 +26,7 @@ use crate::api::handle::ReadHandle;
 use crate::api::streams::StreamState;
 use crate::api::{ApiResult, Client, Request, json_response};
 use crate::bus::{Destination, PublishOutcome, Subscription};
-use crate::consumer::config::ConsumerConfig;
+use crate::consumer::config::{ConsumerConfig, is_valid_deliver_subject};
 use crate::consumer::table::Consumers;
 use crate::core::{Core, Job};
 use crate::error::{BAD_REQUEST, DELIVER_NOT_VALID, TOO_MANY_REQUESTS};
@@ -151,7 +150,7 @@ pub(crate) fn begin(
     }
     let (stream, core, jobs) = handle.for_snapshot()?;
     let params: SnapshotRequest = json::read(request.body, &core.options)?;
-    if !subject::is_valid_literal(params.deliver_subject.as_bytes()) {
+    if !is_valid_deliver_subject(params.deliver_subject.as_bytes()) {
         return Err(DELIVER_NOT_VALID);
     }
     // Check only that some quota is left. The copy of the consumers may overdraw it, so that even a

@@ -165,6 +165,19 @@ const SAMPLE_FREQ_MAX: usize = 64;
 /// The limit of nats-server.
 const METADATA_BYTES_MAX: usize = 128 << 10;
 
+/// Whether a consumer or a snapshot may deliver to a subject.
+///
+/// The subjects of JetStream itself and generated reply subjects are reserved: a delivery there
+/// would pass for a request, an advisory or a service's response.
+pub(crate) fn is_valid_deliver_subject(deliver: &[u8]) -> bool {
+    let mut tokens = deliver.split(|byte| *byte == b'.');
+    let is_jetstream = matches!(tokens.next(), Some(b"$JS"))
+        && (matches!(tokens.next(), Some(b"API" | b"ACK" | b"FC" | b"SNAPSHOT" | b"EVENT"))
+            // The second token was a domain.
+            || matches!(tokens.next(), Some(b"API")));
+    subject::is_valid_literal(deliver) && !is_jetstream && !subject::is_reserved_reply(deliver)
+}
+
 impl ConsumerConfig {
     /// Whether this is a push consumer.
     pub(crate) fn is_push(&self) -> bool {
@@ -364,7 +377,7 @@ impl ConsumerConfig {
             |filter: &String| subject::overlap(filter.as_bytes(), deliver) && filter != ">";
         if subject::has_wildcard(deliver) {
             Err(DELIVER_WILDCARD)
-        } else if !subject::is_valid_literal(deliver) {
+        } else if !is_valid_deliver_subject(deliver) {
             Err(DELIVER_INVALID)
         } else if stream.subjects.iter().any(is_captured) {
             Err(DELIVER_CYCLE)

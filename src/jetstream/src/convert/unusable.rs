@@ -12,7 +12,7 @@ use ringmesh_base::subject::{Filter, SubjectError};
 
 use super::{Error, Progress, Result};
 use crate::consumer::config::ConsumerConfig;
-use crate::error::{ApiError, DELIVER_CYCLE};
+use crate::error::{ApiError, DELIVER_CYCLE, DELIVER_INVALID};
 use crate::stream::config::StreamConfig;
 
 /// Turns an error that concerns only one stream or consumer into a report, and returns `None`.
@@ -46,8 +46,9 @@ pub(super) fn is_dead_stream(config: &StreamConfig) -> bool {
     is_missealed || has_counter_ttls || has_cycle || has_malformed_filter
 }
 
-/// Whether nats-server does not load a consumer that we reject with `error`, because an update of
-/// its stream has captured its deliver subject or has lowered the `consumer_limits`.
+/// Whether nats-server does not load a consumer that we reject with `error`, because its deliver
+/// subject is reserved, or an update of its stream has captured that subject or has lowered the
+/// `consumer_limits`.
 pub(super) fn is_dead_consumer(
     config: &ConsumerConfig,
     stream: &StreamConfig,
@@ -55,6 +56,7 @@ pub(super) fn is_dead_consumer(
 ) -> bool {
     let limits = &stream.consumer_limits;
     *error == DELIVER_CYCLE
+        || *error == DELIVER_INVALID
         || (1..config.max_ack_pending).contains(&limits.max_ack_pending)
         || (1..config.inactive_threshold).contains(&limits.inactive_threshold)
 }
