@@ -18,8 +18,8 @@ jobs:
       fail-fast: false
       matrix:
         step:
-          [full, epoll, older, features, simulations, mutants, differential, fuzz, soak, package,
-           image, kernels, crates, asan, loom, msrv, deny]
+          [full, epoll, older, newest, features, simulations, mutants, differential, fuzz, soak,
+           package, image, kernels, crates, asan, loom, msrv, deny]
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:
@@ -30,6 +30,11 @@ jobs:
         with:
           key: ${{ matrix.step }}
       - uses: ./.github/actions/tools
+      - if: matrix.step == 'newest'
+        uses: actions/setup-go@v6
+        with:
+          go-version: stable
+          cache: false
       - if: matrix.step == 'deny'
         uses: taiki-e/install-action@cargo-deny
       - if: matrix.step == 'package'
