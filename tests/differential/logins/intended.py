@@ -109,6 +109,16 @@ class Case:
         return any(step.arguments["server"] == self.login.server for step in reloads)
 
     @property
+    def follows_expired_login(self):
+        """Whether a user of the visitor's account has shown an expired JWT to the same server."""
+        return any(
+            step.arguments.get("flaw") == "expired"
+            and step.arguments["server"] == self.login.server
+            and self.registry.users[step.arguments["user"]].account == self.user.account
+            for step in self.steps[:-1]
+        )
+
+    @property
     def has_newer_jwt(self):
         reference, ours = self.stored_issues()
         # nats-server removes the file of an expired account.
@@ -254,6 +264,14 @@ INTENDED = (
     Intended(
         "its cache keeps a JWT whose update it has missed",
         lambda case: case.is_at_cache and case.has_newer_jwt,
+    ),
+    Intended(
+        "A login with an expired user JWT does not make a resolver load the account",
+        lambda case: (
+            case.plan.authority == "url"
+            and case.follows_expired_login
+            and case.ours == case.new_login
+        ),
     ),
     Intended(
         "A resolver still looks accounts up after a reload",
