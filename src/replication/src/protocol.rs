@@ -262,6 +262,8 @@ pub(crate) struct View {
     pub(crate) servers: Vec<(NodeId, String)>,
     /// The servers that are [absent](crate::peers::Peers::is_absent), and have not been given up.
     pub(crate) absent: Vec<NodeId>,
+    /// The servers that were removed while they were online.
+    pub(crate) removed: Vec<NodeId>,
 }
 
 /// Committed changes of the assignments that concern one shard.

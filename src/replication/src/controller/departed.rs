@@ -15,7 +15,7 @@
 
 use super::Controller;
 use super::commands::give_up;
-use crate::catalog::{Assignment, Loss, Replica, Server};
+use crate::catalog::{Assignment, Loss, Replica, Server, StartPermit};
 use crate::group::{NodeId, ReplicaId};
 use crate::protocol::Position;
 
@@ -53,8 +53,24 @@ impl Controller<'_> {
         let mut losses = current.replicas.iter().filter(remains).filter_map(|replica| replica.loss);
         let has_consent =
             !current.spec.durable || current.may_force || losses.all(|loss| loss == Loss::Removed);
-        if !(is_survivor && has_consent && self.awaits_departed(current)) {
+        // While another replica is offline, the recovery would wait for that replica anyway. The
+        // departed server may return first, but a copy in memory that was given up stays lost.
+        let awaits_others = current.replicas.iter().filter(remains).any(|replica| {
+            replica.may_have_data()
+                && replica.permit != StartPermit::Deferred
+                && !self.peers.is_online(replica.member.node)
+        });
+        if !is_survivor || !has_consent || awaits_others || !self.awaits_departed(current) {
             return false;
+        }
+        let departed =
+            current.replicas.iter().filter(|replica| replica.may_have_data() && !remains(replica));
+        for server in departed.filter_map(|replica| self.catalog().server(replica.member.node)) {
+            tracing::warn!(
+                "JetStream stream {current} gives up its replica on server '{}', which was \
+                 removed and is offline",
+                server.profile.name
+            );
         }
         let mut assignment = current.clone();
         give_up(&mut assignment, |node| self.has_departed(node));

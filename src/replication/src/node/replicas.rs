@@ -486,10 +486,16 @@ impl Replicas {
     fn position(&self, shard: &Shard, group: GroupId, id: ReplicaId) -> Option<Option<Position>> {
         let Entry { assignment, replica: local } = self.entries.get(&group)?;
         let replica = assignment.replica(id).filter(|replica| is_local(shard, &replica.member))?;
-        // The controller may probe a group without losses because it misses a removed server. A
-        // response would give up that server's replica. But a group with a leader needs no help.
-        // The server may even be that leader, and be cut off from the controller alone.
-        if !assignment.has_losses() && shard.groups.leader(group).is_some() {
+        // If the controller misses a removed server, a response gives up that server's replica. But
+        // a group with a leader needs no such help. The server may even be that leader, and be cut
+        // off from the controller alone. Nor does a group without losses respond, in case our
+        // catalog does not show the removal yet.
+        let is_on_removed_server = |replica: &Replica| {
+            replica.may_have_data() && shard.view.removed.contains(&replica.member.node)
+        };
+        let may_give_up =
+            !assignment.has_losses() || assignment.replicas.iter().any(is_on_removed_server);
+        if may_give_up && shard.groups.leader(group).is_some() {
             return None;
         }
         match local {

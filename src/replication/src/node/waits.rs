@@ -54,16 +54,20 @@ impl fmt::Display for Wait {
             [name] => (format!("server '{name}'"), "it", "it is", name.as_str()),
             names => (format!("servers '{}'", names.join("', '")), "them", "they are", "NAME"),
         };
-        let rescue = if self.needs_rescue { "send $JS.API.META.RESCUE and " } else { "" };
+        let rescue = if self.needs_rescue {
+            " (after $JS.API.META.RESCUE, if no server has a metadata leader)"
+        } else {
+            ""
+        };
         let way_out = format!(
-            "start or reconnect {them}, or if {they_are} gone for good, {rescue}run `nats server \
-             cluster peer-remove {name}`"
+            "start or reconnect {them}, or if {they_are} gone for good, run `nats server \
+             cluster peer-remove {name}`{rescue}"
         );
         match self.cause {
             WaitCause::Absent => write!(
                 f,
-                "waits for {servers}: {way_out}, which gives up the messages that no other server \
-                 has"
+                "waits for {servers}: {way_out}, which gives up, in every stream, the messages \
+                 that no other server has"
             ),
             WaitCause::Lost => {
                 write!(f, "waits for {servers}, because {}", Unhealthy::ReplicasLost)

@@ -332,6 +332,7 @@ impl Metadata {
         let absent = self.feed.servers.values().filter(|server| {
             shard.options.clustered && !server.is_gone && self.peers.is_absent(server.id, shard.now)
         });
+        let removed = self.feed.servers.values().filter(|server| server.is_leaving());
         let view = View {
             node: shard.view.node,
             cluster: membership.map_or(0, |membership| membership.cluster),
@@ -340,6 +341,7 @@ impl Metadata {
             is_observer: self.seat.is_observer(shard),
             servers: servers.collect(),
             absent: absent.map(|server| server.id).collect(),
+            removed: removed.map(|server| server.id).collect(),
         };
         if view.leader != shard.view.leader {
             shard.events.push(Event::MetadataLeaderChanged(view.leader));

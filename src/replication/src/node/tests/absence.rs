@@ -131,6 +131,34 @@ fn removed_servers_that_only_the_controller_misses_are_not_given_up() {
 }
 
 #[test]
+fn lost_replica_does_not_make_a_serving_group_give_up_a_removed_server() {
+    let (mut cluster, group) = start(0, &volatile(4));
+    // The new replica on `n1` gets no snapshot, so the lost replica stays in the assignment.
+    (2..5).for_each(|server| cluster.network.cut(host(server), host(1)));
+    cluster.restart(1);
+    cluster.run_for(seconds(2));
+    let id = cluster.id(4);
+    cluster.mutate(|node| node.remove_server(id)).unwrap();
+    cluster.network.cut(host(4), host(0));
+    cluster.run_for(seconds(10));
+    let assignment = cluster.assignment(group);
+    assert!(assignment.has_losses() && assignment.replica_on(id).is_some(), "{assignment:x?}");
+}
+
+#[test]
+fn copy_in_memory_is_not_given_up_while_the_group_also_awaits_another_server() {
+    let (mut cluster, group) = start(0, &volatile(3));
+    cluster.kill(3);
+    cluster.partition(&[4]);
+    let id = cluster.id(4);
+    cluster.mutate(|node| node.remove_server(id)).unwrap();
+    cluster.run_for(seconds(10));
+    cluster.network.heal();
+    cluster.fill(group);
+    assert_eq!(cluster.assignment(group).epoch, 0);
+}
+
+#[test]
 #[ignore = "slow"]
 fn absent_learner_does_not_keep_others_from_replacing_lost_voters() {
     for_each_seed(1, |seed| {
