@@ -5,7 +5,9 @@
 //!
 //! At the limit, the oldest long login times out early. Refusing the newest instead would let a few
 //! hundred idle connections lock out every user with a large JWT. To displace an honest client, a
-//! stranger has to send the whole limit within that client's login. Short logins are not affected.
+//! stranger has to send the whole limit within that client's login.
+//!
+//! Input that arrives together with a CONNECT counts as part of the login. Routes are not counted.
 
 use std::collections::BTreeMap;
 
