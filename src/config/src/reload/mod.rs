@@ -318,7 +318,8 @@ impl Changes {
             return Err(needs_restart("AuthCallout", "authorization.auth_callout"));
         }
         if is.callout.is_some() && callout_inputs(old) != callout_inputs(new) {
-            let line = "Reloaded: users or server_tags, so the auth callout's clients log in again";
+            let line =
+                "Reloaded: users, tls verify or server_tags, so callout clients log in again";
             self.add(O::CalloutInputs, line);
         }
         if was.user != is.user {
@@ -617,7 +618,8 @@ fn callout_inputs(options: &Options) -> impl PartialEq {
     let users: BTreeMap<_, _> = users.collect();
     let single = &options.authorization;
     let secrets = [&single.user, &single.password, &single.token];
-    (users, secrets, &options.no_auth_user, &options.server_tags)
+    let needs_certificate = options.tls.as_ref().is_some_and(|tls| tls.verify.is_required());
+    (users, secrets, needs_certificate, &options.no_auth_user, &options.server_tags)
 }
 
 /// Rejects a reload that enters or leaves operator mode. `has_operator` says whether the new
