@@ -579,6 +579,18 @@ fn a_reload_closes_clients_only_if_it_changes_the_inputs_of_the_callout(kind: Ki
 }
 
 #[test]
+fn a_reload_that_requires_certificates_closes_the_clients() {
+    let ca = Authority::new();
+    let tls = ca.block("verify: optional, timeout: 60");
+    let config = format!("{}allow_non_tls: true\n{tls}", Keys::PLAINTEXT.config(60, ""));
+    let server = Broker::new(&config);
+    let mut service = ManualService::start(&server);
+    let mut client = service.admit(server.connect(Listener::Client));
+    server.reload(&config.replace("verify: optional", "verify: true"));
+    assert!(client.read_until_closed().ends_with("<closed>"));
+}
+
+#[test]
 fn a_reload_that_changes_the_inputs_also_ends_a_login_in_progress() {
     let config = Keys::PLAINTEXT.config(60, "");
     let server = Broker::with_config(Kind::DEFAULT, &config);
