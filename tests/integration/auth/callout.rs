@@ -306,6 +306,11 @@ pub(crate) fn run_scenario(broker: &Broker, fields: &str) -> String {
                 output += &client.await_text("}}\r\n");
             }
             let output = output.replace("\r\n", " ").replace("\\u003e", ">");
+            // nats-server lists the entries of a deny list in a random order.
+            let output = output.replace(
+                r#""$SYS._INBOX.>","$SYS.REQ.USER.AUTH""#,
+                r#""$SYS.REQ.USER.AUTH","$SYS._INBOX.>""#,
+            );
             let output = output.split_once("\"data\":").map_or(&*output, |(_, data)| data);
             response.push_str(&format!(" / {output}"));
         }
