@@ -7,6 +7,7 @@ mod dates;
 mod deletion;
 mod durability;
 mod encryption;
+mod file_systems;
 #[cfg(feature = "migrate")]
 mod import;
 mod metrics;

@@ -278,8 +278,9 @@ impl SegmentList {
             && bitmap.serialized_size() > INLINE_BITMAP_BYTES_MAX
             && !self.shared.is_disk_full.get()
         {
-            let extent =
-                self.writer.append(&mut segment.summary, |appender| appender.bitmap(bitmap));
+            let extent = self
+                .writer
+                .append_to_sealed(&mut segment.summary, |appender| appender.bitmap(bitmap));
             let mut caches = self.shared.caches.borrow_mut();
             caches.bitmaps.offer((segment.key, extent.offset), bitmap.clone());
             segment.bitmap = Some(Part::Stored(extent));

@@ -319,6 +319,8 @@ impl Output {
         let directory = std::mem::take(&mut self.directory);
         let footer = self.appender().footer(&directory);
         self.write()?;
+        // Trim the file, for the reason that `Writer::append_to_sealed` gives.
+        self.file.truncate(self.summary.len)?;
         self.file.sync()?;
         self.reader.files.sync_directory()?;
         Ok((self.summary, footer))

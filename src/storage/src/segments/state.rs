@@ -264,8 +264,9 @@ impl SegmentList {
         let (Phase::Sealed, Part::Resident(directory)) = (segment.phase, &segment.directory) else {
             return;
         };
-        let extent =
-            self.writer.append(&mut segment.summary, |appender| appender.footer(directory));
+        let extent = self
+            .writer
+            .append_to_sealed(&mut segment.summary, |appender| appender.footer(directory));
         let mut caches = self.shared.caches.borrow_mut();
         caches.directories.offer((segment.key, extent.offset), directory.clone());
         segment.directory = Part::Stored(extent);

@@ -92,6 +92,7 @@ struct Buffer {
 enum Op {
     Write { file: u64, offset: u64, bytes: Bytes },
     Truncate { file: u64, len: u64 },
+    Trim { file: u64, len: u64 },
     Sync { files: Vec<u64>, with_directory: bool },
 }
 
@@ -154,6 +155,23 @@ impl Writer {
         } else if self.is_worth_writing() {
             self.shared.schedule(partition);
         }
+        result
+    }
+
+    /// Like [`append`](Self::append), for a sealed segment, whose file may never grow again.
+    ///
+    /// XFS allocates ahead of each append, up to as much as the file already has, and keeps that
+    /// space for minutes while the file is open. Segments of 64 MiB would then occupy 128 MiB each,
+    /// and a disk would count as full at 60 %. So the file is *trimmed*: truncated to its own
+    /// length, which returns the excess. No erasure waits for a trim.
+    pub(super) fn append_to_sealed<T>(
+        &mut self,
+        summary: &mut Summary,
+        encode: impl FnOnce(&mut Appender<'_>) -> T,
+    ) -> T {
+        let result = self.append(summary, encode);
+        self.flush();
+        self.push(Op::Trim { file: summary.file, len: summary.len });
         result
     }
 
@@ -266,7 +284,7 @@ impl Writer {
         let buffered = (self.buffer.file, self.buffer.offset, &self.buffer.bytes[..]);
         let queued = self.queue.iter().rev().filter_map(|(_, op)| match op {
             Op::Write { file, offset, bytes } => Some((*file, *offset, &bytes[..])),
-            Op::Truncate { .. } | Op::Sync { .. } => None,
+            Op::Truncate { .. } | Op::Trim { .. } | Op::Sync { .. } => None,
         });
         let mut writes = std::iter::once(buffered).chain(queued).filter(|write| write.0 == file);
         writes.find_map(|(_, offset, bytes)| {
@@ -286,7 +304,7 @@ impl Writer {
             Op::Write { offset, bytes, .. } if op.file() == Some(file) => {
                 Some((*offset, bytes.clone()))
             }
-            Op::Write { .. } | Op::Truncate { .. } | Op::Sync { .. } => None,
+            Op::Write { .. } | Op::Truncate { .. } | Op::Trim { .. } | Op::Sync { .. } => None,
         });
         let files = self.shared.files.clone();
         let partition = self.partition;
@@ -434,7 +452,9 @@ impl SyncMark {
 impl Op {
     const fn file(&self) -> Option<u64> {
         match self {
-            Self::Write { file, .. } | Self::Truncate { file, .. } => Some(*file),
+            Self::Write { file, .. } | Self::Truncate { file, .. } | Self::Trim { file, .. } => {
+                Some(*file)
+            }
             Self::Sync { .. } => None,
         }
     }
@@ -462,6 +482,11 @@ fn write(
                 open(file).and_then(|file| appended.insert(file).write(*offset, bytes))
             }
             Op::Truncate { file, len } => open(file).and_then(|file| file.truncate(*len)),
+            Op::Trim { file, len } => match open(file).and_then(|file| file.truncate(*len)) {
+                // On btrfs even this needs space. A checkpoint's sync must not wait behind it.
+                Err(error) if error.is_disk_full() => Ok(()),
+                result => result,
+            },
             Op::Sync { files, with_directory } => {
                 unsynced.extend(files);
                 has_new_file |= with_directory;
