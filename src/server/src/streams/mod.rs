@@ -89,7 +89,12 @@ fn lock(directory: &Path, domain: &str) -> Result<Lock, String> {
         .map_err(io_error)?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {
-            file.set_len(0).and_then(|()| file.write_all(domain.as_bytes())).map_err(io_error)?;
+            // Rewriting the same domain would free the file's block, and a full disk may not give
+            // the block back.
+            if std::fs::read(&path).map_err(io_error)? != domain.as_bytes() {
+                file.write_all(domain.as_bytes()).map_err(io_error)?;
+                file.set_len(domain.len() as u64).map_err(io_error)?;
+            }
             Ok(Lock::Acquired(StoreLock(file)))
         }
         Err(Errno::WOULDBLOCK) => {
@@ -346,6 +351,18 @@ mod tests {
             drop(first);
         }
         assert_eq!(acquire(home.path(), "hub").unwrap().0, home.path());
+    }
+
+    #[test]
+    fn lock_file_is_written_only_for_a_new_domain() {
+        let home = tempfile::tempdir().unwrap();
+        for (domain, is_new) in [("edge", true), ("edge", false), ("hub", true), ("", true)] {
+            let (_, held) = acquire(home.path(), domain).unwrap();
+            assert_eq!(std::fs::read_to_string(home.path().join(LOCK)).unwrap(), domain);
+            let modified = held.0.metadata().unwrap().modified().unwrap();
+            assert_eq!(modified != std::time::UNIX_EPOCH, is_new, "{domain}");
+            held.0.set_modified(std::time::UNIX_EPOCH).unwrap();
+        }
     }
 
     #[test]
