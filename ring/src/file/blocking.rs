@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{self, IoSliceMut};
 use std::mem::ManuallyDrop;
+use std::num::NonZero;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -11,7 +12,8 @@ use std::path::{Path, PathBuf};
 use rustix::io::{ReadWriteFlags, preadv2};
 
 use super::{
-    Access, Disk, Durable, File, FileOp, FileOutcome, OwnedFile, Pages, Preallocation, WriteBack,
+    Access, Disk, Durable, File, FileOp, FileOutcome, OwnedFile, PAGE, Pages, Preallocation,
+    WriteBack,
 };
 use crate::generation::Generation;
 use crate::{Errno, pacing};
@@ -19,6 +21,8 @@ use crate::{Errno, pacing};
 /// The most bytes that one system call copies or allocates, so that the thread can
 /// [offer its CPU](pacing) in between.
 const STEP: usize = 256 << 10;
+/// The kernel may cut a longer prefetch to the device's `read_ahead_kb`, and this is its default.
+const PREFETCH_STEP: usize = 128 << 10;
 
 /// The local file system.
 #[derive(Clone, Copy, Debug, Default)]
@@ -72,6 +76,19 @@ impl Disk for LocalDisk {
 
     fn read_cached(&self, file: File, at: u64, bytes: &mut [u8]) -> usize {
         read_cached(file, at, bytes)
+    }
+
+    fn prefetch(&self, file: File, range: Range<u64>) {
+        // The read that follows reports a closed file.
+        let Ok(file) = borrow(file) else { return };
+        // Each call asks for all the rest, so the disk gets requests as large as the kernel allows.
+        // The kernel counts whole pages, and skips those that an earlier call has covered.
+        let start = range.start - range.start % PAGE as u64;
+        for at in (start..range.end).step_by(PREFETCH_STEP) {
+            pacing::offer_cpu();
+            let len = NonZero::new(range.end - at);
+            let _ = rustix::fs::fadvise(&*file, at, len, rustix::fs::Advice::WillNeed);
+        }
     }
 
     fn write_at(&self, file: File, at: u64, bytes: &[u8]) -> Result<(), Errno> {

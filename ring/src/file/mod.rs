@@ -363,6 +363,10 @@ pub trait Disk: fmt::Debug + Send + Sync {
         0
     }
 
+    /// Asks the disk for all of `range` at once, without waiting for the data, so that later reads
+    /// find it in the page cache. This is only a hint: the reads report any error.
+    fn prefetch(&self, _file: File, _range: Range<u64>) {}
+
     /// Writes all bytes, not durably.
     ///
     /// # Errors

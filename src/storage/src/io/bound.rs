@@ -114,7 +114,7 @@ impl IoBound {
         Some(Permit { shared: &self.0, priority, bytes })
     }
 
-    /// A step that exceeds the bound by itself, such as the read of one large message, runs alone.
+    /// A step that exceeds the bound by itself runs alone.
     fn admits(&self, state: &State, priority: Priority, bytes: usize) -> bool {
         let ahead = match priority {
             Priority::Normal => state.wal.in_flight_bytes + state.normal.in_flight_bytes,

@@ -249,8 +249,20 @@ impl File {
     /// Like [`read_into`](Self::read_into), within the [`IoBound`]. Neither the shard
     /// nor a job of `Queue::Short` may call this, because clients would wait behind it.
     pub(crate) fn read_bounded(&self, at: u64, bytes: &mut [u8]) -> Result<usize> {
-        let _permit = self.acquire(bytes.len());
-        self.read_into(at, bytes)
+        let mut count = 0;
+        let offsets = (at..).step_by(IN_FLIGHT_BYTES_MAX);
+        for (step, at) in bytes.chunks_mut(IN_FLIGHT_BYTES_MAX).zip(offsets) {
+            let _permit = self.acquire(step.len());
+            // The read makes several system calls, each of which would wait for the disk in turn.
+            self.prefetch(at..at + step.len() as u64);
+            count += self.read_into(at, step)?;
+        }
+        Ok(count)
+    }
+
+    /// Starts to read `range` into the page cache, regardless of the [`IoBound`].
+    pub(crate) fn prefetch(&self, range: Range<u64>) {
+        self.0.fs.disk().prefetch(self.id(), range);
     }
 
     /// Fills `bytes` without waiting for the disk. Returns whether the page cache had them all.

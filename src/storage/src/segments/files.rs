@@ -46,8 +46,8 @@ pub(super) struct Spare {
     file: RefCell<Option<File>>,
 }
 
-/// A partition, a file number, and whether the descriptor has the kernel's read-ahead enabled.
-type Key = (PartitionId, u64, bool);
+/// A partition and a file number.
+type Key = (PartitionId, u64);
 
 impl Files {
     pub(super) fn new(fs: Fs, codec: Codec, options: &Options) -> Self {
@@ -65,51 +65,43 @@ impl Files {
 
     /// Opens a segment file through the descriptor cache. Returns `None` if the file does not
     /// exist.
-    pub(super) fn open(
-        &self,
-        partition: PartitionId,
-        file: u64,
-        is_sequential: bool,
-    ) -> Result<Option<File>> {
+    pub(super) fn open(&self, partition: PartitionId, file: u64) -> Result<Option<File>> {
         // We hold the lock while we open the file. Otherwise a concurrent removal could miss the
         // new descriptor, which would then keep the deleted file's space in use.
         let mut open = self.lock();
-        if let Some(handle) = open.get(&(partition, file, is_sequential)) {
+        if let Some(handle) = open.get(&(partition, file)) {
             return Ok(Some(handle.clone()));
         }
-        let access = if is_sequential { Access::Cached } else { Access::Random };
-        let handle = self.open_uncached(partition, file, access)?.map(|(handle, _)| handle);
+        let handle = self.open_uncached(partition, file)?.map(|(handle, _)| handle);
         if let Some(handle) = &handle {
-            open.insert((partition, file, is_sequential), handle.clone());
+            open.insert((partition, file), handle.clone());
         }
         Ok(handle)
     }
 
-    /// The descriptor for random reads of a file, if it is in the cache. This never blocks.
+    /// The descriptor of a file, if it is in the cache. This never blocks.
     pub(super) fn cached(&self, partition: PartitionId, file: u64) -> Option<File> {
         // A job may hold the lock while it waits for the disk.
-        self.open.try_lock().ok()?.get(&(partition, file, false)).cloned()
+        self.open.try_lock().ok()?.get(&(partition, file)).cloned()
     }
 
     pub(super) fn open_or_create(&self, partition: PartitionId, file: u64) -> Result<File> {
-        if let Some(handle) = self.open(partition, file, false)? {
+        if let Some(handle) = self.open(partition, file)? {
             return Ok(handle);
         }
         let handle = self.fs.create(&self.path(partition, file), Access::Random)?;
-        self.lock().insert((partition, file, false), handle.clone());
+        self.lock().insert((partition, file), handle.clone());
         Ok(handle)
     }
 
     /// The size of a file; 0 if it does not exist.
     pub(super) fn size(&self, partition: PartitionId, file: u64) -> Result<u64> {
-        Ok(self.open_uncached(partition, file, Access::Random)?.map_or(0, |(_, size)| size))
+        Ok(self.open_uncached(partition, file)?.map_or(0, |(_, size)| size))
     }
 
     pub(super) fn remove(&self, partition: PartitionId, file: u64) -> Result<()> {
         let result = self.fs.remove(&self.path(partition, file));
-        let mut open = self.lock();
-        open.remove(&(partition, file, false));
-        open.remove(&(partition, file, true));
+        self.lock().remove(&(partition, file));
         result
     }
 
@@ -143,13 +135,8 @@ impl Files {
         self.directory.parent().map_or(Ok(()), |parent| fs.sync_directory(parent))
     }
 
-    fn open_uncached(
-        &self,
-        partition: PartitionId,
-        file: u64,
-        access: Access,
-    ) -> Result<Option<(File, u64)>> {
-        match self.fs.open(&self.path(partition, file), access) {
+    fn open_uncached(&self, partition: PartitionId, file: u64) -> Result<Option<(File, u64)>> {
+        match self.fs.open(&self.path(partition, file), Access::Random) {
             Err(error) if error.is_not_found() => Ok(None),
             result => result.map(Some),
         }
@@ -174,8 +161,8 @@ impl Spare {
     pub(super) fn with_open<T>(&self, reader: &Reader, read: impl FnOnce() -> T) -> T {
         let Reader { files, partition, file, .. } = reader;
         let is_lent =
-            files.open(*partition, *file, false).is_err_and(|error| error.is_out_of_descriptors());
-        let key = (*partition, *file, false);
+            files.open(*partition, *file).is_err_and(|error| error.is_out_of_descriptors());
+        let key = (*partition, *file);
         if is_lent {
             self.file.take();
             if let Ok((handle, _)) = self.fs.open(&files.path(*partition, *file), Access::Random) {

@@ -232,7 +232,6 @@ impl SegmentList {
         {
             return task;
         }
-        let is_long = request.is_sequential(self.shared.options.batch_bytes as u64);
         let reader = self.writer.reader(&self.segments[index].summary);
         let request = request.clone();
         self.io.spawn(Queue::Short, move |fs| match request.read_ahead_end() {
@@ -240,8 +239,11 @@ impl SegmentList {
             Some(end) if fs.io_bound().is_in_force() && !reader.is_in_memory(end - 1)? => {
                 Ok(Response::Deferred(reader.with_pace(Pace::Background)))
             }
-            Some(_) if is_long && !fs.io_bound().is_in_force() => {
-                request.run(&reader.with_pace(Pace::Sequential))
+            Some(_) if !fs.io_bound().is_in_force() => {
+                if let Request::Batches { entries, with_bodies } = &request {
+                    reader.prefetch(entries, *with_bodies)?;
+                }
+                request.run(&reader)
             }
             Some(_) | None => request.run(&reader),
         })
@@ -331,7 +333,10 @@ impl SegmentList {
                 bytes += entry.len(with_bodies);
                 fits
             };
-            let count = directory[start..].iter().take(window / 2 + 1).take_while(fits).count();
+            // With more than half a window, a reader that waits for this load would not request the
+            // next, and the disk would idle in between. A single batch would count as a lookup.
+            let count_max = (window / 2).max(2);
+            let count = directory[start..].iter().take(count_max).take_while(fits).count();
             let entries = &directory[start..start + count];
             run.ahead = entries.last().map_or(run.ahead, |entry| entry.last);
             self.prefetch(index, entries, with_bodies);
@@ -454,13 +459,6 @@ impl Request {
         Some(last.offset + last.len(*with_bodies))
     }
 
-    /// Whether the request is part of a long run, and should use the kernel's read-ahead. For
-    /// random reads, that would multiply the amount read.
-    fn is_sequential(&self, batch_bytes: u64) -> bool {
-        matches!(self, Self::Batches { entries, with_bodies: true } if entries.len() > 1)
-            && self.len() >= batch_bytes * SEQUENTIAL_BATCHES_MIN
-    }
-
     fn len(&self) -> u64 {
         match self {
             Self::Footer(extent) | Self::Bitmap(extent) => extent.len.into(),
@@ -475,7 +473,5 @@ impl Request {
 const LOADS_MAX: usize = 64;
 /// Read-ahead starts with this batch of a run.
 const RUN_BATCHES_MIN: usize = 3;
-/// A request uses the kernel's read-ahead if it is at least as large as this many batches.
-const SEQUENTIAL_BATCHES_MIN: u64 = 64;
 /// A reader still counts as sequential if it advances by fewer than this many batches at a time.
 const SKIPPED_BATCHES_MAX: usize = 4;

@@ -5,6 +5,7 @@
 //! lays them over what it reads.
 
 use std::borrow::Cow;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,6 +20,7 @@ use super::segment::{Part, Segment};
 use crate::PartitionId;
 use crate::error::{Error, Result};
 use crate::frame::{FILE_HEADER, FileKind, Place};
+use crate::io::IN_FLIGHT_BYTES_MAX;
 
 /// A segment file as it will be once the writes queued so far have completed.
 #[derive(Clone, Debug)]
@@ -40,9 +42,6 @@ pub(super) enum Pace {
     Immediate,
     /// The reads keep to the store's bound on background I/O.
     Background,
-    /// Like `Immediate`, with the kernel's read-ahead. That is faster for a long run of batches,
-    /// but queues megabytes at the disk, so it is not for times when the bound is in force.
-    Sequential,
 }
 
 /// A batch that was read.
@@ -105,31 +104,33 @@ impl Reader {
         Ok(())
     }
 
-    /// Reads batches in order, with one system call for adjacent batches.
+    /// Reads batches in order, with one read for adjacent batches.
     pub(super) fn batches(
         &self,
-        mut entries: &[Entry],
+        entries: &[Entry],
         with_bodies: bool,
         mut visit: impl FnMut(Loaded) -> Result<()>,
     ) -> Result<()> {
-        let end = |entry: &Entry| entry.offset + entry.len(with_bodies);
-        while let Some(first) = entries.first() {
-            let is_close = |pair: &&[Entry]| {
-                // One read covers only batches that are directly adjacent. The space between other
-                // batches may include a bad sector, which would fail the read. Without
-                // `with_bodies`, the read also passes over the unwanted bodies of `pair[0]`, which
-                // the second condition limits.
-                pair[0].end() == pair[1].offset
-                    && pair[1].offset - end(&pair[0]) <= GAP_BYTES_MAX
-                    && end(&pair[1]) - first.offset <= READ_BYTES_MAX
-            };
-            let group;
-            (group, entries) =
-                entries.split_at(1 + entries.windows(2).take_while(is_close).count());
-            let mut bytes = self.read(first.offset, end(&group[group.len() - 1]) - first.offset)?;
+        let bytes_max = match self.pace {
+            Pace::Immediate => READ_BYTES_MAX,
+            Pace::Background => BACKGROUND_READ_BYTES_MAX,
+        };
+        for (range, group) in adjacent_groups(entries, with_bodies, bytes_max) {
+            let mut bytes = self.read(range.start, range.end - range.start)?;
             for entry in group {
-                let bytes = &mut bytes[to_usize(entry.offset - first.offset)..];
+                let bytes = &mut bytes[to_usize(entry.offset - range.start)..];
                 visit(self.batch(entry, with_bodies, bytes)?)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks the disk for all these batches at once, so that [`batches`](Self::batches) waits for one
+    /// round trip. That can queue megabytes, so it is not for times when the bound is in force.
+    pub(super) fn prefetch(&self, entries: &[Entry], with_bodies: bool) -> Result<()> {
+        if let Some(file) = self.files.open(self.partition, self.file)? {
+            for (range, _) in adjacent_groups(entries, with_bodies, READ_BYTES_MAX) {
+                file.prefetch(range);
             }
         }
         Ok(())
@@ -157,10 +158,9 @@ impl Reader {
     /// so a truncated or missing file fails its checksums.
     pub(super) fn read(&self, offset: u64, len: u64) -> Result<Vec<u8>> {
         let mut bytes = vec![0; to_usize(len)];
-        let is_sequential = self.pace == Pace::Sequential;
-        if let Some(file) = self.files.open(self.partition, self.file, is_sequential)? {
+        if let Some(file) = self.files.open(self.partition, self.file)? {
             match self.pace {
-                Pace::Immediate | Pace::Sequential => file.read_into(offset, &mut bytes)?,
+                Pace::Immediate => file.read_into(offset, &mut bytes)?,
                 Pace::Background => file.read_bounded(offset, &mut bytes)?,
             };
         }
@@ -180,7 +180,7 @@ impl Reader {
         if self.queued.iter().any(|(at, bytes)| (*at..at + bytes.len() as u64).contains(&offset)) {
             return Ok(true);
         }
-        let file = self.files.open(self.partition, self.file, false)?;
+        let file = self.files.open(self.partition, self.file)?;
         Ok(file.is_some_and(|file| file.read_cached(offset, &mut [0])))
     }
 
@@ -230,9 +230,38 @@ impl Loaded {
     }
 }
 
+/// Divides batches into groups that one read of up to `bytes_max` covers, each with its range in the
+/// file. A larger batch is a group by itself.
+fn adjacent_groups(
+    mut entries: &[Entry],
+    with_bodies: bool,
+    bytes_max: u64,
+) -> impl Iterator<Item = (Range<u64>, &[Entry])> {
+    let end = move |entry: &Entry| entry.offset + entry.len(with_bodies);
+    std::iter::from_fn(move || {
+        let start = entries.first()?.offset;
+        let is_close = |pair: &&[Entry]| {
+            // One read covers only batches that are directly adjacent. The space between other
+            // batches may include a bad sector, which would fail the read. Without `with_bodies`,
+            // the read also passes over the unwanted bodies of `pair[0]`, which the second
+            // condition limits.
+            pair[0].end() == pair[1].offset
+                && pair[1].offset - end(&pair[0]) <= GAP_BYTES_MAX
+                && end(&pair[1]) - start <= bytes_max
+        };
+        let group;
+        (group, entries) = entries.split_at(1 + entries.windows(2).take_while(is_close).count());
+        Some((start..end(&group[group.len() - 1]), group))
+    })
+}
+
 /// One read may include unwanted bodies of up to this size, because that is cheaper than a second
 /// read.
 const GAP_BYTES_MAX: u64 = 16 << 10;
 /// The largest read of several batches. Its buffer stays in the CPU cache while it is verified and
 /// copied.
 const READ_BYTES_MAX: u64 = 256 << 10;
+/// The same for [`Pace::Background`], where round trips to the disk matter more than the CPU cache.
+/// A read takes several steps of the bound, so that most steps are full whatever the batches' size.
+/// Otherwise batches of 300 KiB would take a round trip each.
+const BACKGROUND_READ_BYTES_MAX: u64 = 4 * IN_FLIGHT_BYTES_MAX as u64;

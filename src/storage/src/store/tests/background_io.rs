@@ -32,6 +32,9 @@ struct Seen {
     reserved_wal_files: usize,
     written_bytes: usize,
     fails_write_backs: bool,
+    /// The bytes that were prefetched since the last read, and the highest such count.
+    prefetched_bytes: u64,
+    prefetched_bytes_max: u64,
 }
 
 impl Observed {
@@ -39,9 +42,13 @@ impl Observed {
         let options = Options { sync_interval, ..Options::new("/store".into(), 1) };
         let disk = SimDisk::new(1);
         let observed = Arc::new(Self { disk: disk.clone(), seen: Mutex::default() });
-        let directory = Directory::open(observed.clone(), options.clone(), 2).unwrap();
-        let stores = [0, 1].map(|shard| Store::open(&directory, shard, Time::ZERO).unwrap());
-        (Server { disk, options, stores: stores.into(), now: Time::ZERO }, observed)
+        let stores = Self::open_stores(&observed, &options);
+        (Server { disk, options, stores, now: Time::ZERO }, observed)
+    }
+
+    fn open_stores(disk: &Arc<Self>, options: &Options) -> Vec<Store> {
+        let directory = Directory::open(disk.clone(), options.clone(), 2).unwrap();
+        [0, 1].map(|shard| Store::open(&directory, shard, Time::ZERO).unwrap()).into()
     }
 
     fn seen(&self) -> MutexGuard<'_, Seen> {
@@ -106,7 +113,14 @@ impl Disk for Observed {
     }
 
     fn read_at(&self, file: File, at: u64, bytes: &mut [u8]) -> Result<usize, Errno> {
+        self.seen().prefetched_bytes = 0;
         self.disk.read_at(file, at, bytes)
+    }
+
+    fn prefetch(&self, _: File, range: Range<u64>) {
+        let mut seen = self.seen();
+        seen.prefetched_bytes += range.end - range.start;
+        seen.prefetched_bytes_max = seen.prefetched_bytes_max.max(seen.prefetched_bytes);
     }
 
     fn write_at(&self, file: File, at: u64, bytes: &[u8]) -> Result<(), Errno> {
@@ -281,6 +295,35 @@ fn a_read_ahead_waits_for_its_turn_outside_the_queue_of_other_reads() {
             assert_eq!(body, [1; 20_000]);
         }
         assert_eq!(deferred > 0, has_publisher);
+    }
+}
+
+#[test]
+fn a_cold_read_fills_the_bound_and_exceeds_it_only_without_publishers() {
+    for has_publisher in [false, true] {
+        let (mut server, disk) = Observed::server(None);
+        let partition = server.create(A);
+        let message = vec![1; 300_000];
+        (0..20).for_each(|_| append(&partition, &message));
+        assert!(server.commit(&partition));
+        server.shut_down();
+        server.stores = Observed::open_stores(&disk, &server.options);
+        server.run();
+        if has_publisher {
+            let other = server.create(B);
+            server.publish(&other, b"body");
+        }
+        let partition = server.partition(A);
+        for seq in 1..=20 {
+            let mut body = Vec::new();
+            while partition.read_body(seq, &mut body).is_err() {
+                server.run();
+            }
+            assert_eq!(body, message);
+        }
+        let depth = disk.seen().prefetched_bytes_max;
+        let bound = IN_FLIGHT_BYTES_MAX as u64;
+        assert!(if has_publisher { depth == bound } else { depth > 2 * bound }, "{depth}");
     }
 }
 
