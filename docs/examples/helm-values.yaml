@@ -15,3 +15,9 @@ config:
     replicas: 3
   jetstream:
     enabled: true
+    fileStore:
+      pvc:
+        size: 10Gi
+      # Keep this near 70 % of the volume. The chart's default is the whole volume, so the disk
+      # would fill before the limit applies.
+      maxSize: 7Gi

@@ -72,7 +72,10 @@ pub(crate) fn note(core: &Core, shortage: Shortage, refused: Option<Refusal>) {
         return;
     }
     let remedy = match shortage {
-        Shortage::Disk | Shortage::ReplicaDisks => "Remove messages or enlarge the volume",
+        Shortage::Disk | Shortage::ReplicaDisks => {
+            "If another program has filled the disk, free that space first. Otherwise remove \
+             messages or enlarge the volume, before you restart a server"
+        }
         Shortage::FileStore | Shortage::MemoryStore | Shortage::Account(_) => {
             "Remove messages or raise the limit"
         }
