@@ -10,6 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use async_nats::jetstream::{self, stream};
 use ringmesh::{Options, Server};
+use ringmesh_test_support::kernel::Scheduling;
 
 const ANY_PORT: &str = "listen: 127.0.0.1:-1";
 
@@ -37,6 +38,14 @@ fn a_second_server_takes_over_the_port_and_the_store() {
         let message = jetstream.get_stream("S").await.unwrap().get_raw_message(1).await.unwrap();
         assert_eq!(message.payload, "kept");
     });
+}
+
+#[test]
+fn the_calling_thread_keeps_its_scheduling() {
+    let _alone = alone();
+    let before = Scheduling::of_this_thread();
+    let _server = start(ANY_PORT);
+    assert_eq!(Scheduling::of_this_thread(), before);
 }
 
 #[test]

@@ -177,6 +177,7 @@ fn systemd_unit_keeps_the_default_store_and_allows_the_latency_options() {
     let state = format!("TMPDIR=/var/lib/{}", words("StateDirectory")[0]);
     assert!(words("Environment").contains(&state.as_str()));
     assert!(words("SystemCallFilter").contains(&"sched_setaffinity"));
+    assert!(words("SystemCallFilter").contains(&"sched_setattr"));
     assert!(words("RestrictAddressFamilies").contains(&"AF_UNIX"));
     let guide = std::fs::read_to_string(root().join("docs/latency-tuning.md")).unwrap();
     assert!(guide.contains(&format!("\"/run/{}/", words("RuntimeDirectory")[0])));

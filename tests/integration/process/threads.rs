@@ -2,8 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::process::Command;
+use std::time::Duration;
 
-use ringmesh_test_support::{Broker, Kind};
+use ringmesh_test_support::kernel::Scheduling;
+use ringmesh_test_support::{Broker, Kind, skipped};
 use serde_json::json;
 
 /// The ids of the server's threads, without the kernel's workers.
@@ -34,5 +37,38 @@ fn storage_starts_no_thread_after_the_server_has() {
             client.store(name, 2, &"x".repeat(300_000));
         }
         assert_eq!(threads(&broker), before, "{config}");
+    }
+}
+
+#[test]
+fn only_shards_have_a_short_slice_and_they_keep_the_policy_and_the_nice_value() {
+    if Scheduling::of_this_thread().slice.is_zero() {
+        return skipped("time slices: they need Linux 6.12");
+    }
+    // Without the privilege for a negative value, `nice` runs the server as it is.
+    for (wrapper, io, is_shortened) in [
+        (["nice", "-n", "3"], "epoll", true),
+        (["nice", "-n", "-3"], "auto", true),
+        (["chrt", "--batch", "0"], "auto", false),
+    ] {
+        let store = tempfile::tempdir().unwrap();
+        let mut command = Command::new(wrapper[0]);
+        command.args(&wrapper[1..]).arg(Kind::SHARDED.binary());
+        command.args(["-a", "127.0.0.1", "-p", "-1", "--shards", "2", "--io", io, "-js", "-sd"]);
+        let mut broker = Broker::spawn(Kind::SHARDED, command.arg(store.path()));
+        broker.await_ready().unwrap();
+        let chosen = Scheduling::of(broker.pid().cast_signed()).unwrap();
+        let short = Scheduling { slice: Duration::from_micros(100), ..chosen };
+        let mut changed = Vec::new();
+        for id in threads(&broker) {
+            // A thread that served only the start may have ended.
+            let Some(found) = Scheduling::of(id.parse().unwrap()) else { continue };
+            if found.slice != chosen.slice || found.policy != chosen.policy {
+                assert_eq!(found, short, "{wrapper:?}");
+                changed.push(fs::read_to_string(format!("/proc/{id}/comm")).unwrap());
+            }
+        }
+        changed.sort();
+        assert_eq!(changed.concat(), if is_shortened { "shard-0\nshard-1\n" } else { "" });
     }
 }

@@ -15,6 +15,7 @@ mod config;
 pub mod http;
 mod jetstream;
 pub mod jwt;
+pub mod kernel;
 pub mod layout;
 mod matrix;
 pub mod mqtt;
