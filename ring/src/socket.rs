@@ -10,7 +10,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{Domain, SockRef, Type};
 
 use crate::generation::Generation;
-use crate::{Direction, Errno, OwnedSocket, Socket};
+use crate::{Direction, Errno, OwnedSocket, Socket, link};
 
 /// The listen backlog. The kernel lowers it to `net.core.somaxconn`, which is what Go's listeners
 /// use.
@@ -22,29 +22,34 @@ pub const UNIX_PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST
 
 /// Listens on `address` and returns the bound address. Port 0 selects an ephemeral port.
 ///
-/// Accepted connections inherit `TCP_NODELAY`, which saves a system call each.
-///
 /// # Errors
 /// The OS error, such as `EADDRINUSE`.
 pub fn listen(address: SocketAddr) -> io::Result<(OwnedSocket, SocketAddr)> {
     let (socket, bound) = bind(address)?;
+    let socket = OwnedSocket::from(socket);
     start_listening(socket.id())?;
     Ok((socket, bound))
 }
 
 /// Binds a socket. Connections are refused until [`start_listening`].
 ///
+/// Accepted connections inherit `TCP_NODELAY`, which saves a system call each.
+///
 /// # Errors
 /// The OS error, such as `EADDRINUSE`.
-pub fn bind(address: SocketAddr) -> io::Result<(OwnedSocket, SocketAddr)> {
+pub fn bind(address: SocketAddr) -> io::Result<(OwnedFd, SocketAddr)> {
     let socket = socket2::Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
     socket.set_tcp_nodelay(true)?;
+    if address.is_ipv6() {
+        // Otherwise the sysctl `net.ipv6.bindv6only` decides whether the wildcard accepts IPv4.
+        socket.set_only_v6(false)?;
+    }
     disable_loopback_pacing(&socket, address);
     socket.bind(&address.into())?;
     let listener = TcpListener::from(socket);
     let bound = listener.local_addr()?;
-    Ok((OwnedFd::from(listener).into(), bound))
+    Ok((listener.into(), bound))
 }
 
 /// Starts listening on a [bound](bind) socket.
@@ -56,15 +61,9 @@ pub fn start_listening(socket: Socket) -> io::Result<()> {
     SockRef::from(&fd).listen(BACKLOG)
 }
 
-/// `TCP_NOTSENT_LOWAT` for server connections: enough to saturate a fast network, and small enough
-/// not to delay prioritized traffic.
-const UNSENT_BYTES_MAX: u32 = 256 << 10;
-
-/// Sets `TCP_NOTSENT_LOWAT`, best effort. Accepted connections inherit it.
-pub fn set_notsent_lowat(listener: Socket) {
-    if let Ok(fd) = listener.as_fd() {
-        let _ = SockRef::from(&fd).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
-    }
+/// Runs [`Op::ConfigureLink`](crate::Op::ConfigureLink).
+pub(crate) fn configure_link(socket: Socket, unsent: link::Unsent) {
+    link::configure(socket.as_fd().expect("a ring refuses stale sockets"), unsent);
 }
 
 /// The unsent and unacknowledged bytes in the send buffer.
@@ -156,7 +155,6 @@ pub(crate) fn new_outbound(address: SocketAddr) -> Result<OwnedSocket, Errno> {
     let socket = socket.map_err(|error| errno(&error))?;
     // A socket without these options works, only slower.
     let _ = socket.set_tcp_nodelay(true);
-    let _ = socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
     disable_loopback_pacing(&socket, address);
     Ok(OwnedFd::from(socket).into())
 }
@@ -170,7 +168,7 @@ fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-fn check(result: i32) -> io::Result<i32> {
+pub(crate) fn check(result: i32) -> io::Result<i32> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
@@ -203,6 +201,7 @@ mod tests {
     #[test]
     fn a_bound_socket_refuses_connections_until_it_listens() {
         let (socket, address) = bind(SocketAddr::from(([127, 0, 0, 1], 0))).expect("a port");
+        let socket = OwnedSocket::from(socket);
         let refused = TcpStream::connect(address).expect_err("nobody listens");
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
         start_listening(socket.id()).expect("the address is free");

@@ -4,6 +4,10 @@ use std::time::Duration;
 
 use crate::{Socket, socket};
 
+/// The retransmission timeout doubles whenever it expires. This is the kernel's usual minimum after
+/// one expiry.
+const BACKED_OFF_MICROS_MIN: u32 = 400_000;
+
 /// A sample of `TCP_INFO`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TcpStats {
@@ -19,7 +23,9 @@ pub struct TcpStats {
     pub unacked_bytes: u32,
     /// Bytes in the send buffer that were not transmitted yet.
     pub unsent_bytes: u32,
-    /// Whether the retransmission timer has expired since the last acknowledgement.
+    /// Whether the retransmission timer has been expiring without an acknowledgement for 200 to
+    /// 800 ms, or longer. The first expiry on a [link](crate::link) can come after 10 ms, and says
+    /// nothing about the peer: a delayed ACK takes 40 ms.
     pub is_timing_out: bool,
     /// The time since data last reached the peer: since the last transmission of data or the last
     /// acknowledgement, whichever is longer ago. `None` while the kernel retransmits into a closed
@@ -60,7 +66,7 @@ impl TcpStats {
             mss: info.tcpi_snd_mss,
             unacked_bytes: queued.saturating_sub(info.tcpi_notsent_bytes),
             unsent_bytes: info.tcpi_notsent_bytes,
-            is_timing_out: info.tcpi_retransmits > 0,
+            is_timing_out: info.tcpi_retransmits > 0 && info.tcpi_rto >= BACKED_OFF_MICROS_MIN,
             since_delivery: (!is_rejected).then(|| Duration::from_millis(idle_millis.into())),
             retransmits: info.tcpi_total_retrans,
             busy: Duration::from_micros(info.tcpi_busy_time),
@@ -95,8 +101,44 @@ impl TcpStats {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+    use std::os::fd::{AsFd, OwnedFd};
+    use std::time::Instant;
+
+    use socket2::{SockFilter, SockRef};
+
     use super::Bottleneck::{Network, Receiver};
     use super::*;
+    use crate::{OwnedSocket, link};
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "the kernel's timer runs on real time")]
+    fn a_short_stall_of_a_link_is_no_timeout() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut ours = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (mut peer, _) = listener.accept().unwrap();
+        link::configure(ours.as_fd(), link::Unsent::Limited);
+        // The timeout approaches the new floor with each round trip.
+        for _ in 0..50 {
+            ours.write_all(b"?").and_then(|()| peer.read_exact(&mut [0])).unwrap();
+            peer.write_all(b"!").and_then(|()| ours.read_exact(&mut [0])).unwrap();
+        }
+        let drop_all = SockFilter::new(libc::BPF_RET.try_into().unwrap(), 0, 0, 0);
+        if let Err(error) = SockRef::from(&peer).attach_filter(&[drop_all]) {
+            return writeln!(std::io::stderr(), "\nSKIPPED a socket filter: {error}").unwrap();
+        }
+        let stalled_at = Instant::now();
+        ours.write_all(b"?").unwrap();
+        let ours = OwnedSocket::from(OwnedFd::from(ours));
+        while !TcpStats::of(ours.id()).unwrap().is_timing_out {
+            assert!(stalled_at.elapsed() < Duration::from_secs(60), "no timeout is reported");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        // A busy machine can only lengthen this time.
+        assert!(stalled_at.elapsed() >= Duration::from_millis(190));
+        socket::close(ours);
+    }
 
     #[test]
     fn the_bottleneck_follows_from_the_window_and_the_send_buffer() {

@@ -5,6 +5,8 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use ringmesh_test_support::certificates::Authority;
+use ringmesh_test_support::kernel::{floors, usual_floor};
+use ringmesh_test_support::netns::{self, Namespace};
 use ringmesh_test_support::relay::{Direction, Flow, Relay};
 use ringmesh_test_support::{Broker, Listener, await_interest, eventually, http};
 use serde_json::json;
@@ -70,6 +72,16 @@ impl Pair {
                 "leafnodes {{ remotes: [{{ url: \"nats://leaf:s3cret@{{relay}}\"\n{more} }}] }}"
             ),
         )
+    }
+
+    fn websocket_leaf(tls: &str) -> Self {
+        let hub = format!(
+            "leafnodes {{ listen: {{leaf}}, no_advertise: true }}
+             websocket {{ listen: {{websocket}}, compression: true\n{tls} }}"
+        );
+        let remote = format!("url: \"wss://{{relay}}\", ws_compression: true\n{tls}");
+        let leaf = format!("leafnodes {{ remotes: [{{ {remote} }}] }}");
+        Self::start(Listener::WebSocket, &hub, &leaf)
     }
 
     /// Whether a session has run out of time to resume.
@@ -201,14 +213,36 @@ fn leaf_nodes_outlast_resets() {
 
 #[test]
 fn leaf_nodes_outlast_resets_of_a_websocket() {
-    with_tls(|tls| {
-        let hub = format!(
-            "leafnodes {{ listen: {{leaf}}, no_advertise: true }}
-             websocket {{ listen: {{websocket}}, compression: true\n{tls} }}"
-        );
-        let remote = format!("url: \"wss://{{relay}}\", ws_compression: true\n{tls}");
-        let leaf = format!("leafnodes {{ remotes: [{{ {remote} }}] }}");
-        outlast_resets(|| Pair::start(Listener::WebSocket, &hub, &leaf));
+    with_tls(|tls| outlast_resets(|| Pair::websocket_leaf(tls)));
+}
+
+#[test]
+fn both_ends_of_a_link_have_a_low_retransmission_floor_also_after_a_reset() {
+    if !netns::available("retransmission floors") || usual_floor().is_none() {
+        return;
+    }
+    let check = |pair: Pair| {
+        let [mut one, mut other] = pair.servers.each_ref().map(Broker::client);
+        for _ in 0..2 {
+            for server in &pair.servers {
+                // A connection that is being set up has the usual floor for a moment.
+                eventually("all links have a low floor, and no client", || {
+                    let is_low = |floor: &Duration| *floor <= Duration::from_millis(20);
+                    let all = floors(server);
+                    all.iter().any(|(_, floor)| is_low(floor))
+                        && all.iter().all(|(port, floor)| is_low(floor) == (*port != server.port))
+                });
+            }
+            pair.relay.reset();
+            await_interest(&mut other, &mut one);
+        }
+    };
+    let space = Namespace::new();
+    // The floor then does not depend on the round trip, which a busy machine can lengthen.
+    space.set_sysctl("tcp_slow_start_after_idle", "0");
+    space.enter(|| {
+        [Pair::routes, Pair::gateways, Pair::leaf].into_iter().for_each(|start| check(start("")));
+        with_tls(|tls| check(Pair::websocket_leaf(tls)));
     });
 }
 

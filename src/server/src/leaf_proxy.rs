@@ -10,12 +10,13 @@
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::thread;
 use std::time::Duration;
 
 use ringmesh_config::RouteUrl;
-use ringmesh_ring::{OwnedSocket, socket};
+use ringmesh_ring::OwnedSocket;
+use ringmesh_ring::link::{self, Unsent};
 use ringmesh_shard::HubConnection;
 use ringmesh_transport::tls::TlsConnector;
 use tokio::io::AsyncWriteExt as _;
@@ -57,13 +58,13 @@ impl Tunnel {
             ((into_blocking(stream).map_err(|error| error.to_string())?, peer), received)
         };
         let socket = OwnedSocket::from(OwnedFd::from(stream));
-        socket::set_notsent_lowat(socket.id());
         Ok(HubConnection { socket, peer, received })
     }
 
     async fn connect(&self) -> Result<(TcpStream, SocketAddr), String> {
         let connected = within(self.timeout, async {
             let stream = http::connect(&self.proxy).await?;
+            link::configure(stream.as_fd(), Unsent::Limited);
             let peer = stream.peer_addr()?;
             Ok((stream, peer))
         });
@@ -130,6 +131,8 @@ async fn loopback_pair(first: &[u8]) -> io::Result<(TcpStream, std::net::TcpStre
     }
     near.set_nodelay(true)?;
     shard.set_nodelay(true)?;
+    link::configure(near.as_fd(), Unsent::Unlimited);
+    link::configure(shard.as_fd(), Unsent::Limited);
     near.write_all(first).await?;
     Ok((near, into_blocking(shard)?))
 }

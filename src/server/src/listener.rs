@@ -13,7 +13,7 @@ use std::time::Duration;
 use ringmesh_base::files::{local_addresses, os_error};
 use ringmesh_config::{GatewayOptions, HandshakeFirst, Options};
 use ringmesh_ring::{OwnedSocket, Socket, socket};
-use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
+use rustix::net;
 
 use super::cluster::advertised_addresses;
 
@@ -79,26 +79,6 @@ fn bind_to<S: From<OwnedFd>>(host: &str, port: u16) -> Result<(S, SocketAddr), S
     Ok((socket.into(), bound))
 }
 
-/// Creates and binds a socket that does not listen yet. Accepted connections inherit its options.
-fn bind(address: SocketAddr) -> std::io::Result<(OwnedFd, SocketAddr)> {
-    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    sockopt::set_socket_reuseaddr(&socket, true)?;
-    sockopt::set_tcp_nodelay(&socket, true)?;
-    if address.is_ipv6() {
-        // Otherwise the sysctl `net.ipv6.bindv6only` decides whether the wildcard accepts IPv4.
-        sockopt::set_ipv6_v6only(&socket, false)?;
-    }
-    if address.ip().is_loopback() {
-        // Pacing only adds latency on loopback. The ring selects the same algorithm when it dials.
-        // A connection without the option works, only slower.
-        let _ = sockopt::set_tcp_congestion(&socket, "reno");
-    }
-    net::bind(&socket, &address)?;
-    let bound = SocketAddr::try_from(net::getsockname(&socket)?)?;
-    Ok((socket, bound))
-}
-
 /// The addresses of this host at which a listener that is bound to `ip` accepts connections.
 pub(super) fn accepting_addresses(ip: IpAddr) -> Vec<IpAddr> {
     if !ip.is_unspecified() {
@@ -118,14 +98,14 @@ fn bind_with_retry(address: SocketAddr) -> std::io::Result<(OwnedFd, SocketAddr)
     const STEP: Duration = Duration::from_millis(10);
     const TRIES: u32 = 20;
     for _ in 1..TRIES {
-        match bind(address) {
+        match socket::bind(address) {
             Err(error) if error.kind() == ErrorKind::AddrInUse && !is_broker_listening(address) => {
                 std::thread::park_timeout(STEP);
             }
             bound => return bound,
         }
     }
-    bind(address)
+    socket::bind(address)
 }
 
 /// Whether a running broker listens at this address: it sends its INFO at once.
@@ -142,9 +122,8 @@ fn is_broker_listening(address: SocketAddr) -> bool {
 pub(super) fn routes(options: &mut Options) -> Result<Option<(Bound, SocketAddr)>, String> {
     let Some(cluster) = &mut options.cluster else { return Ok(None) };
     let Some(port) = cluster.port else { return Ok(None) };
-    let (socket, bound) = bind_to::<Bound>(&cluster.host, port)
+    let (socket, bound) = bind_to(&cluster.host, port)
         .map_err(|error| format!("Error listening on router port: {port} - {error}"))?;
-    socket::set_notsent_lowat(socket.id());
     cluster.port = Some(bound.port());
     Ok(Some((socket, bound)))
 }

@@ -30,6 +30,7 @@ use ringmesh_conn::{
 use ringmesh_proto::client::{self, ClientOp};
 use ringmesh_proto::encode::{self, CRLF, Violation};
 use ringmesh_proto::route::{self, RouteOp};
+use ringmesh_ring::link::Unsent;
 use ringmesh_ring::{Block, OwnedSocket, Token};
 use ringmesh_routing::mailbox::ListenerKind;
 use ringmesh_routing::outbound::Link;
@@ -222,12 +223,19 @@ impl Handshaker<'_> {
         match kind {
             ListenerKind::Clients => self.adopt_client(socket, peer, ConnectionKind::Client),
             ListenerKind::WebSockets => self.adopt_client(socket, peer, ConnectionKind::WebSocket),
-            ListenerKind::Leafnodes => self.adopt_client(socket, peer, ConnectionKind::InboundLeaf),
+            ListenerKind::Leafnodes => {
+                self.conns.configure_link(socket.id(), Unsent::Unlimited);
+                self.adopt_client(socket, peer, ConnectionKind::InboundLeaf)
+            }
             ListenerKind::Gateways => {
+                self.conns.configure_link(socket.id(), Unsent::Limited);
                 self.adopt_client(socket, peer, ConnectionKind::InboundGateway)
             }
             ListenerKind::Mqtt => self.adopt_client(socket, peer, ConnectionKind::Mqtt),
-            ListenerKind::Routes => self.route().on_connected(socket, peer, None),
+            ListenerKind::Routes => {
+                self.conns.configure_link(socket.id(), Unsent::Limited);
+                self.route().on_connected(socket, peer, None)
+            }
         }
     }
 

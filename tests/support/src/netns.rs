@@ -64,6 +64,11 @@ impl Namespace {
         run("ip", &format!("-n {} {line}", self.name))
     }
 
+    /// Sets a sysctl below `net/ipv4`.
+    pub fn set_sysctl(&self, name: &str, value: &str) {
+        self.enter(|| std::fs::write(format!("/proc/sys/net/ipv4/{name}"), value)).unwrap();
+    }
+
     /// Runs a closure inside the namespace. Sockets that it creates stay there.
     pub fn enter<T: Send>(&self, act: impl FnOnce() -> T + Send) -> T {
         // `setns` affects only the calling thread, so concurrent tests are safe.

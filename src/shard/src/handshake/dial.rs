@@ -19,7 +19,8 @@ use ringmesh_conn::Timer;
 use ringmesh_conn::gateway::{GatewayEvent, RemoteCluster};
 use ringmesh_conn::leaf::{Hub, HubEvent};
 use ringmesh_conn::route::RouteEvent;
-use ringmesh_ring::{Errno, Op, OwnedSocket, Token};
+use ringmesh_ring::link::Unsent;
+use ringmesh_ring::{Errno, Op, OwnedSocket, Socket, Token};
 
 use crate::drivers::{Closer, Dialer, Handshaker, Reader};
 use crate::owners::{Connections, Context};
@@ -180,6 +181,7 @@ impl Handshaker<'_> {
         match outcome {
             Ok(socket) if dial.timed_out || has_ended => self.conns.close_socket(self.cx, socket),
             Ok(socket) => {
+                self.conns.configure_link(socket.id(), Unsent::Limited);
                 let address = dial.address;
                 match dial.target.clone() {
                     Target::Hub(hub) => _ = self.leaf().on_connected(socket, address, hub, session),
@@ -242,5 +244,10 @@ impl Connections {
         // The socket may have borrowed its descriptor from the server's reserve.
         cx.shared.lent_descriptors.release(socket.id());
         self.ops.push((NO_CONNECTION, Op::Close { socket }));
+    }
+
+    /// Sets the options of a socket that leads to another server.
+    pub(crate) fn configure_link(&mut self, socket: Socket, unsent: Unsent) {
+        self.ops.push((NO_CONNECTION, Op::ConfigureLink { socket, unsent }));
     }
 }

@@ -18,6 +18,7 @@ use ringmesh_base::work;
 use ringmesh_conn::{ConnectionKind, Timer};
 use ringmesh_proto::connect::Connect;
 use ringmesh_ring::Token;
+use ringmesh_ring::link::Unsent;
 use ringmesh_transport::websocket::upgrade::{self, ClientHandshake, Key, Outcome};
 use ringmesh_transport::websocket::{Limits, WebSocket};
 
@@ -124,7 +125,8 @@ impl Handshaker<'_> {
                     transport.frame(frames);
                 }
                 self.conns.links.touch(slot);
-                if is_leaf {
+                if is_leaf && let Some(link) = self.conns.links.known(slot) {
+                    self.conns.configure_link(link.socket, Unsent::Unlimited);
                     self.conns.log(self.cx).notice(slot, "Leafnode connection created");
                 }
                 // MQTT has no INFO: its client speaks first.
