@@ -5,6 +5,7 @@
 //! *failure* is something that would keep the server from starting, and decides the last line.
 
 mod cores;
+mod kernel_waits;
 mod store;
 
 use std::fmt::Write;
@@ -33,6 +34,7 @@ pub fn examine(options: &Options) -> (String, bool) {
     machine.failure = machine.failure.or_else(|| cores::try_options(options).err());
     let mut findings = machine.findings();
     findings.extend(cores::findings(root, options));
+    findings.extend(kernel_waits::findings());
     match options.jetstream.as_ref().map(|config| Trial::run(Path::new(&config.store_dir))) {
         None => findings.push(ok("JetStream is off, so no store was tried.".to_owned())),
         Some(Ok(trial)) => findings.extend(trial.findings()),

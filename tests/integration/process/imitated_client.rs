@@ -10,6 +10,7 @@ use std::io::{Read, Write};
 use std::os::fd::AsRawFd;
 use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ringmesh_test_support::netns::Namespace;
 use ringmesh_test_support::{eventually, skipped};
@@ -56,18 +57,31 @@ impl ImitatedClient {
             ("tcp_slow_start_after_idle", "0"),
             ("tcp_wmem", "4096 4194304 4194304"),
         ] {
-            space.enter(|| std::fs::write(format!("/proc/sys/net/ipv4/{name}"), value)).unwrap();
+            space.set_sysctl(name, value);
         }
         let space = Arc::clone(space);
         Some(Self { space, tun, server_port: 0, sequence: 0, first: 0, transmitted: 0 })
     }
 
-    /// Connects and subscribes with the id 1. Later packets of the server go to the bridge.
-    pub(super) fn subscribe(&mut self, port: u16, subject: &str) {
+    /// Makes a TCP handshake, in which the server measures at least `round_trip`.
+    pub(super) fn connect(&mut self, port: u16, round_trip: Duration) {
         self.server_port = port;
         self.write(SYN, &SYN_OPTIONS, b"");
         self.first = self.read().0.wrapping_add(1);
         self.sequence = 1;
+        #[expect(clippy::disallowed_methods, reason = "the delay imitates a distance")]
+        std::thread::sleep(round_trip);
+        self.write(ACK, &[], b"");
+    }
+
+    /// Waits until the server sends data, such as its INFO.
+    pub(super) fn await_data(&mut self) {
+        while self.read().1.is_empty() {}
+    }
+
+    /// Connects and subscribes with the id 1. Later packets of the server go to the bridge.
+    pub(super) fn subscribe(&mut self, port: u16, subject: &str) {
+        self.connect(port, Duration::ZERO);
         let login = format!("CONNECT {{\"verbose\":false}}\r\nSUB {subject} 1\r\n");
         self.write(ACK, &[], login.as_bytes());
         // The server takes the shortest of these round trips for the distance, so the client is

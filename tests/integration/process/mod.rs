@@ -18,6 +18,7 @@ mod packaging;
 mod prometheus;
 mod registered_buffers;
 mod reload;
+mod retransmission;
 mod seccomp;
 mod slowz;
 mod threads;

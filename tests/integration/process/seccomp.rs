@@ -63,6 +63,18 @@ fn the_doctor_names_a_filter_and_its_remedy() {
 }
 
 #[test]
+fn only_the_doctor_mentions_a_refused_time_slice() {
+    let number = |call| u32::try_from(call).unwrap();
+    refuse((number(libc::SYS_sched_setattr), number(libc::SYS_sched_getattr)), libc::EPERM);
+    let broker = Broker::start::<&str>(RINGMESH, &[]);
+    broker.client().flush();
+    let log = broker.log();
+    assert!(!log.contains("[WRN]") && !log.contains("[ERR]"), "{log}");
+    let report = String::from_utf8(RINGMESH.run(&["--doctor"], Path::new(".")).stdout).unwrap();
+    assert!(report.contains("sched_setattr") && report.ends_with("can serve here.\n"), "{report}");
+}
+
+#[test]
 fn the_system_calls_of_linux_4_18_are_enough() {
     refuse(AFTER_4_18, libc::ENOSYS);
     crate::protocol::runner::play_all(RINGMESH, "queues");
