@@ -130,6 +130,7 @@ impl SegmentList {
         // Log entries that are not applied yet may refer to the obsolete files. Applying those
         // entries causes another checkpoint, which then releases the files.
         let Some(before) = checkpoint.releases_before else { return };
+        self.salvage.on_checkpoint(before);
         for obsolete in self.obsolete.extract_if(.., |obsolete| obsolete.epoch < before) {
             debug_assert!(
                 self.segments.iter().all(|segment| segment.summary.file != obsolete.removal.file),

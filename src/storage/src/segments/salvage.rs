@@ -41,6 +41,17 @@ pub(super) struct Salvage {
     /// A segment may be damaged.
     is_needed: bool,
     retry_at: Option<Time>,
+    /// The losses that the last checkpoint may lack, each with the `SegmentList::epoch` of its
+    /// discovery. They stay here after a repair, which a rollback would undo. After a crash, a read
+    /// or the scrubber has to find them again.
+    unrecorded: Vec<(u64, Lost)>,
+}
+
+impl Salvage {
+    /// Notes that a finished checkpoint has all losses that were found before `epoch`.
+    pub(super) fn on_checkpoint(&mut self, epoch: u64) {
+        self.unrecorded.retain(|(found_in, _)| *found_in >= epoch);
+    }
 }
 
 /// The intact part of a segment.
@@ -90,7 +101,10 @@ impl SegmentList {
     /// A rollback resets the list of segments, and `self.lost`, to a saved state (a checkpoint). If
     /// 100 to 150 were lost after that state was saved, they now count as intact, and no repair
     /// would fetch them. So we salvage the segments that overlap 100 to 150 once more.
+    /// That also applies if a repair has fetched them meanwhile: the saved state points to the
+    /// corrupt batches, and a scale-down would remove the intact replicas without waiting.
     pub(super) fn salvage_again(&mut self, mut lost: Vec<Lost>) {
+        lost.extend(self.salvage.unrecorded.drain(..).map(|(_, range)| range));
         // Skip the ranges that the restored `self.lost` already covers.
         lost.retain(|range| {
             let known = self.lost.get(self.lost.partition_point(|known| known.last < range.last));
@@ -99,8 +113,7 @@ impl SegmentList {
         // In reverse, because a salvage may drop its segment and shift the later indexes.
         for index in (0..self.segments.len()).rev() {
             let summary = &self.segments[index].summary;
-            let next = lost.get(lost.partition_point(|range| range.last < summary.first));
-            if next.is_some_and(|range| range.first <= summary.last)
+            if lost.iter().any(|range| range.first <= summary.last && summary.first <= range.last)
                 && let Err(error) = self.salvage_now(index)
             {
                 self.on_salvage_error(error);
@@ -171,6 +184,7 @@ impl SegmentList {
             self.write_footer(index);
         }
         lost.iter().for_each(|lost| self.mark_lost(*lost));
+        self.salvage.unrecorded.extend(lost.iter().map(|range| (self.epoch, *range)));
         self.new_losses.extend(lost);
         self.needs_checkpoint = true;
     }

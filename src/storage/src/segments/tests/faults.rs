@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::{ID, Shard, body};
+use super::{ID, Shard, body, message};
 use crate::io::Access;
 use crate::{Encryption, Error, Lost, Options};
 
@@ -43,6 +43,40 @@ fn flipped_bit_loses_at_most_one_batch() {
         assert_eq!(shard.verify().errors.len(), 1, "byte {at}");
         assert!(count_lost(&mut shard, 40) <= 4, "byte {at}");
         assert_eq!(shard.segments.take_losses(), shard.segments.lost());
+    }
+}
+
+#[test]
+fn a_rollback_that_undoes_a_repair_reports_the_loss_again() {
+    #[derive(Debug, PartialEq)]
+    enum Step {
+        Discovery,
+        Repair,
+    }
+    for checkpoint_after in [None, Some(Step::Discovery), Some(Step::Repair)] {
+        let mut shard = stored(400);
+        let (path, _) = &shard.files()[0];
+        shard.disk.damage(path, 200);
+        assert!(count_lost(&mut shard, 400) > 0);
+        let [lost] = shard.segments.take_losses()[..] else { panic!("one batch is corrupt") };
+        if checkpoint_after == Some(Step::Discovery) {
+            shard.checkpoint();
+        }
+        for seq in lost.first..=lost.last {
+            shard.segments.insert(&[message(seq, &body(seq, LEN))]);
+            shard.segments.clear_lost(seq, seq);
+        }
+        assert_eq!(count_lost(&mut shard, 400), 0);
+        let is_durable = checkpoint_after == Some(Step::Repair);
+        if is_durable {
+            shard.checkpoint();
+        }
+        for _ in 0..2 {
+            shard.segments.rollback(&shard.manifest);
+            let expected = Vec::from_iter((!is_durable).then_some(lost));
+            assert_eq!(shard.segments.lost(), expected, "{checkpoint_after:?}");
+        }
+        assert_eq!(count_lost(&mut shard, 400) == 0, is_durable);
     }
 }
 
