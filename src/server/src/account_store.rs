@@ -595,7 +595,13 @@ impl AccountStore {
         let is_soft = self.deletion() == AccountDeletion::Soft;
         // Even without the account, the tombstone is needed: a third server may still offer it.
         if is_soft {
-            write(&path.with_extension(DELETED), &request.text)?;
+            let tombstone = path.with_extension(DELETED);
+            if let Err(error) = write(&tombstone, &request.text) {
+                // A full disk must not keep an account alive. The account's JWT serves as a
+                // tombstone too, but is no proof for other servers after a restart.
+                tracing::error!("The request to delete {account} is not stored: {error}");
+                let _ = fs::rename(&path, tombstone);
+            }
             self.deleted.insert(account.into(), Tombstone::Signed(Arc::clone(request)));
         }
         if !self.contains(account) {
@@ -1029,6 +1035,18 @@ mod tests {
         assert!(error.starts_with("deleted 1 accounts, failed for 1"), "{error}");
         let (_, mut store) = deleting(&signer, home.path());
         assert_eq!((store.names().len(), store.pack_deletions(&operator, "").len()), (1, 1));
+    }
+
+    #[test]
+    fn a_deletion_holds_although_its_request_cannot_be_written() {
+        let home = tempfile::tempdir().unwrap();
+        let signer = key(KeyPairType::Operator, 1);
+        let (operator, mut store) = deleting(&signer, home.path());
+        fs::create_dir(home.path().join(format!("{}.{DELETED}.new", name(1)))).unwrap();
+        let request = deletion(&signer, &[1, 2], 20);
+        assert_eq!(store.delete(&operator, "", &request.text, &|_| false), Ok(2));
+        let (_, store) = deleting(&signer, home.path());
+        assert_eq!((store.names().len(), store.deleted.len()), (0, 2));
     }
 
     #[test]
