@@ -41,13 +41,29 @@ pub fn shorten() -> Result<Duration, Unchanged> {
     if usual.sched_runtime == 0 {
         return Err(Unchanged::Unsupported);
     }
-    let short = libc::sched_attr { sched_runtime: SLICE_NANOS, ..usual };
-    // SAFETY: the kernel reads `short.size` bytes, and has set that field to at most the size of
-    // the structure.
-    if unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const short, 0) } != 0 {
-        return Err(Unchanged::Refused(io::Error::last_os_error()));
-    }
+    set_attributes(libc::sched_attr { sched_runtime: SLICE_NANOS, ..usual })
+        .map_err(Unchanged::Refused)?;
     Ok(Duration::from_nanos(attributes().map_err(Unchanged::Refused)?.sched_runtime))
+}
+
+/// Gives the calling thread the kernel's usual slice again, if it has the short slice.
+pub(crate) fn restore() {
+    if let Ok(short) = attributes()
+        && short.sched_policy == libc::SCHED_OTHER.cast_unsigned()
+        && short.sched_runtime == SLICE_NANOS
+    {
+        // After a failure, the thread only goes on waking sooner than it needs to.
+        let _ = set_attributes(libc::sched_attr { sched_runtime: 0, ..short });
+    }
+}
+
+fn set_attributes(attributes: libc::sched_attr) -> io::Result<()> {
+    assert!(attributes.size as usize <= size_of_val(&attributes));
+    // SAFETY: the kernel reads `attributes.size` bytes, which the structure has.
+    match unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
 }
 
 fn attributes() -> io::Result<libc::sched_attr> {
@@ -58,5 +74,18 @@ fn attributes() -> io::Result<libc::sched_attr> {
     match unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size, 0) } {
         0 => Ok(attributes),
         _ => Err(io::Error::last_os_error()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_gets_its_usual_slice_back() {
+        let usual = attributes().unwrap().sched_runtime;
+        let _ = shorten();
+        restore();
+        assert_eq!(attributes().unwrap().sched_runtime, usual);
     }
 }

@@ -25,7 +25,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io, thread};
 
 use super::{FileOp, Queue};
-use crate::{FreePages, TRIM_INTERVAL, pacing, trim_heap};
+use crate::{FreePages, TRIM_INTERVAL, pacing, time_slice, trim_heap};
 
 /// The size of the pool for one or two rings.
 const THREADS_FEW: usize = 8;
@@ -275,6 +275,7 @@ impl Sleeper {
 /// The body of a thread.
 fn serve(shared: &Mutex<State>) {
     let own = Arc::new(Sleeper::default());
+    let mut was_awaited = false;
     let mut state = lock(shared);
     while !state.is_closed {
         let Some((strand, task)) = state.start_next() else {
@@ -291,6 +292,16 @@ fn serve(shared: &Mutex<State>) {
         if let Some(helper) = helper {
             helper.wake();
         }
+        // An acknowledgement waits for the log's writes and flushes, so they get the short slice of
+        // a ring's thread. The thread keeps that slice while it sleeps, since the next write will
+        // probably wake the same thread. A checkpoint must not preempt others in that way.
+        let is_awaited = matches!(strand.kind, Kind::Writes | Kind::Flushes);
+        if is_awaited && !was_awaited {
+            let _ = time_slice::shorten();
+        } else if was_awaited && !is_awaited {
+            time_slice::restore();
+        }
+        was_awaited = is_awaited;
         // Makes `offer_cpu`, which long tasks call too, yield the CPU to waiting threads from time
         // to time.
         pacing::begin_background_work();

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use ringmesh_test_support::kernel::Scheduling;
-use ringmesh_test_support::{Broker, Kind, skipped};
+use ringmesh_test_support::{Broker, Kind, eventually, skipped};
 use serde_json::json;
 
 /// The ids of the server's threads, without the kernel's workers.
@@ -51,11 +51,10 @@ fn only_shards_have_a_short_slice_and_they_keep_the_policy_and_the_nice_value() 
         (["nice", "-n", "-3"], "auto", true),
         (["chrt", "--batch", "0"], "auto", false),
     ] {
-        let store = tempfile::tempdir().unwrap();
         let mut command = Command::new(wrapper[0]);
         command.args(&wrapper[1..]).arg(Kind::SHARDED.binary());
-        command.args(["-a", "127.0.0.1", "-p", "-1", "--shards", "2", "--io", io, "-js", "-sd"]);
-        let mut broker = Broker::spawn(Kind::SHARDED, command.arg(store.path()));
+        command.args(["-a", "127.0.0.1", "-p", "-1", "--shards", "2", "--io", io]);
+        let mut broker = Broker::spawn(Kind::SHARDED, &mut command);
         broker.await_ready().unwrap();
         let chosen = Scheduling::of(broker.pid().cast_signed()).unwrap();
         let short = Scheduling { slice: Duration::from_micros(100), ..chosen };
@@ -71,4 +70,28 @@ fn only_shards_have_a_short_slice_and_they_keep_the_policy_and_the_nice_value() 
         changed.sort();
         assert_eq!(changed.concat(), if is_shortened { "shard-0\nshard-1\n" } else { "" });
     }
+}
+
+#[test]
+fn the_thread_that_writes_the_log_has_a_short_slice() {
+    let usual = Scheduling::of_this_thread().slice;
+    if usual.is_zero() {
+        return skipped("time slices: they need Linux 6.12");
+    }
+    let broker = Broker::with_config(Kind::CONTAINER, "jetstream { store_dir: {dir} }");
+    let mut client = broker.client();
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
+    let mut seq = 0;
+    // The thread may have gone on to background work by the time that we look.
+    eventually("some disk threads have a short slice, and not all", || {
+        seq += 1;
+        client.store("S", seq, "");
+        let is_disk = |id: &String| {
+            fs::read_to_string(format!("/proc/{id}/comm"))
+                .is_ok_and(|name| name.starts_with("disk"))
+        };
+        let slice = |id: String| Scheduling::of(id.parse().unwrap()).unwrap().slice;
+        let slices: BTreeSet<_> = threads(&broker).into_iter().filter(is_disk).map(slice).collect();
+        slices == BTreeSet::from([Duration::from_micros(100), usual])
+    });
 }
