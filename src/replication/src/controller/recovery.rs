@@ -284,7 +284,11 @@ impl Controller<'_> {
         }
         let rejoins = |other: &mut Replica| {
             let is_partial = positions.get(&other.member.replica) == Some(&None);
-            other.loss.is_none() && (!is_durable || (is_partial && other.stage != Stage::Leaving))
+            // A damaged survivor already has a replacement on its own server, and a server runs
+            // only one replica of a group.
+            other.member.node != replica.member.node
+                && other.loss.is_none()
+                && (!is_durable || (is_partial && other.stage != Stage::Leaving))
         };
         let rejoining: Vec<_> = assignment.replicas.extract_if(.., rejoins).collect();
         let copies = assignment.replicas.iter().filter(|other| {
