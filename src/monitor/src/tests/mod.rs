@@ -464,9 +464,14 @@ fn shape(json: &str) -> Vec<String> {
             .any(|own| line.contains(&format!("\"{own}\":")))
     };
     let mut lines: Vec<_> = json.lines().collect();
-    for object in ["\"registered_buffers\":", "\"feature_flags\":"] {
-        if let Some(start) = lines.iter().position(|line| line.contains(object)) {
-            let len = lines[start..].iter().position(|line| line.contains('}')).unwrap() + 1;
+    // The name of each field to drop, and a character of its last line.
+    let mut dropped = vec![("registered_buffers", '}'), ("feature_flags", '}')];
+    if !ringmesh_test_support::Kind::NatsServer.is_at_least("2.15.4") {
+        dropped.extend([("max_connect_line", ','), ("key_algorithms", ']')]);
+    }
+    for (name, end) in dropped {
+        if let Some(start) = lines.iter().position(|line| line.contains(&format!("\"{name}\":"))) {
+            let len = lines[start..].iter().position(|line| line.contains(end)).unwrap() + 1;
             lines.drain(start..start + len);
         }
     }
