@@ -19,6 +19,7 @@ on_each_kind! {
     limits_of_an_account_change_by_a_reload
     pending_pull_request_is_notified_of_shutdown
     inactive_push_consumer_expires_despite_pending_acks
+    only_an_ephemeral_consumer_has_a_default_inactive_threshold
     disconnected_client_is_not_pinned
     pinning_and_unpinning_send_advisories
 }
@@ -64,6 +65,23 @@ fn api_responses_match_nats_server(kind: Kind) {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+fn only_an_ephemeral_consumer_has_a_default_inactive_threshold(kind: Kind) {
+    if !kind.is_at_least("2.15.4") {
+        return;
+    }
+    let broker = Broker::with_config(kind, "jetstream { store_dir: {dir} }");
+    let mut client = broker.client();
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S", "storage": "memory"}));
+    let mut threshold = |action: &str, config: Value| {
+        let request = json!({"stream_name": "S", "action": action, "config": config});
+        client.js_ok("CONSUMER.CREATE.S.C", request)["config"]["inactive_threshold"].as_u64()
+    };
+    for _ in 0..2 {
+        assert_eq!(threshold("create", json!({"name": "C"})), Some(5_000_000_000));
+    }
+    assert_eq!(threshold("", json!({"durable_name": "C"})), None);
 }
 
 fn limits_of_an_account_change_by_a_reload(kind: Kind) {

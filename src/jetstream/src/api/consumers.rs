@@ -264,9 +264,6 @@ pub(super) fn create(
     let (stream, core) = handle.stream()?;
     prepare_sourcing(stream, core, request, &mut config)?;
     core.ledger.limit_consumer(stream.account, &stream.config, &mut config)?;
-    // Note the threshold before `config.check` fills in a default.
-    let requested_threshold =
-        config.inactive_threshold.max(stream.config.consumer_limits.inactive_threshold);
     let name = if config.name.is_empty() { &config.durable_name } else { &config.name };
     // The slot of the consumer, if one of this name exists.
     let known = handle.name(name)?;
@@ -275,7 +272,7 @@ pub(super) fn create(
         // Only a pause request changes the pause of an existing consumer.
         config.pause_until = stream.consumers[slot].config.pause_until;
     }
-    let mut config = config.check(&stream.config, pedantic)?;
+    let config = config.check(&stream.config, pedantic)?;
     Options::check_stream(&config, &stream.config)?;
     // With interest or work queue retention, a consumer must have as many replicas as its stream,
     // which is what 0 asks for. But an existing consumer may keep the count that it had before its
@@ -286,24 +283,10 @@ pub(super) fn create(
     {
         return Err(CONSUMER_REPLICAS_DIFFER);
     }
-    if let Some(slot) = known
-        && config.inactive_threshold == 0
-        && stream.consumers[slot].config.durable_name.is_empty()
-    {
-        // An ephemeral consumer that becomes durable keeps its inactivity threshold.
-        config.inactive_threshold = stream.consumers[slot].config.inactive_threshold;
-    }
     match known {
         Some(slot) => {
             let consumer = &stream.consumers[slot];
-            // Repeating a `create` normally succeeds. But if the request sets no inactivity
-            // threshold and the existing consumer has one, a standalone nats-server reports that
-            // the consumer exists, and so do we.
-            let is_new = action == Action::Create
-                && !core.options.is_replicated
-                && requested_threshold == 0
-                && consumer.config.inactive_threshold > 0;
-            if *consumer.config == config && !is_new {
+            if *consumer.config == config {
                 return json_response(&ConsumerInfo::new(stream, core, bus, slot));
             }
             if action == Action::Create {
