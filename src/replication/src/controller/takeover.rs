@@ -78,8 +78,8 @@ impl Controller<'_> {
         if is_paused {
             tracing::warn!(
                 "JetStream stream {assignment} continues without its offline replicas, from a \
-                 replica that has every acknowledged write. New writes have one copy until \
-                 another replica has caught up"
+                 replica that has every acknowledged write. It serves again once a second \
+                 replica has caught up"
             );
             self.force_onto(&mut assignment, survivor, true);
             self.state.recoveries.cancel(assignment.group);

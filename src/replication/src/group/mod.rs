@@ -170,6 +170,11 @@ impl Groups {
         self.replicas.get(&group).is_some_and(|replica| replica.is_paused())
     }
 
+    /// Whether the replica has taken over, and does not serve because no other replica votes yet.
+    pub(crate) fn awaits_second_voter(&self, group: GroupId) -> bool {
+        self.replicas.get(&group).is_some_and(|replica| replica.awaits_second_voter())
+    }
+
     /// Stops the volatile replicas for good, and tells their peers where their logs end.
     pub(crate) fn retire(&mut self) {
         for replica in self.replicas.values_mut() {

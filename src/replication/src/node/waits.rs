@@ -39,6 +39,9 @@ pub enum WaitCause {
     /// The group serves, but its reconfiguration cannot end: a new replica is on the server, which
     /// has been offline for 5 s.
     Joining,
+    /// The group has one complete copy in memory, and serves again when the replica on any of the
+    /// servers has caught up.
+    SecondCopy,
 }
 
 impl Wait {
@@ -75,6 +78,11 @@ impl fmt::Display for Wait {
             WaitCause::Joining => {
                 write!(f, "serves, but its new replicas wait for {servers}: {way_out}")
             }
+            WaitCause::SecondCopy => write!(
+                f,
+                "waits for {servers}, and serves again as soon as a second replica has caught up: \
+                 keep this server running, and start or reconnect any that is offline"
+            ),
         }
     }
 }
@@ -92,6 +100,7 @@ impl Node {
             None if assignment.is_blocked => WaitCause::Lost,
             Some(leader) if leader.node != shard.view.node => return None,
             Some(_) if shard.groups.is_serving(group) => WaitCause::Joining,
+            Some(_) if shard.groups.awaits_second_voter(group) => WaitCause::SecondCopy,
             // A leader does not serve while it has corrupt messages that an absent replica may have
             // intact.
             Some(_) | None => WaitCause::Absent,
@@ -100,6 +109,7 @@ impl Node {
             WaitCause::Absent => replica.may_have_data() && is_absent(replica),
             WaitCause::Lost => replica.loss.is_some(),
             WaitCause::Joining => replica.stage == Stage::Joining && is_absent(replica),
+            WaitCause::SecondCopy => replica.stage == Stage::Joining,
         });
         let names = awaited.filter_map(|replica| self.server_name(replica.member.node));
         let wait = Wait { needs_rescue: shard.view.leader.is_none(), ..Wait::new(cause, names) };

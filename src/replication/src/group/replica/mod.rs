@@ -216,6 +216,7 @@ impl Replica {
             term: self.consensus.term() + 1,
             ..HardState::new(identity, self.membership.clone())
         };
+        self.takeover.on_forced();
         self.enter_epoch(shard);
     }
 

@@ -106,6 +106,7 @@ impl Replica {
         match (self.service, transfer) {
             (Service::Idle, None) if self.can_serve(shard) => {
                 self.service = Service::Serving;
+                self.takeover.on_serving();
                 if self.partition.is_damaged() {
                     // A replica serves with a damaged log only if it was forced to continue alone
                     // after its group lost the quorum. Clients may have seen stream sequences that
@@ -165,6 +166,7 @@ impl Replica {
             && self.applied == index
             && self.repair.is_none()
             && !self.partition.is_applying()
+            && !self.awaits_second_voter()
     }
 
     /// Whether the replica may only serve reads. The only member of a group keeps doing so after

@@ -2,6 +2,9 @@
 //!
 //! The proof needs logs that have stopped growing. A replica that is *paused* or *retired*
 //! therefore ignores its peers, and does not campaign. To Raft, that is a network partition.
+//!
+//! The replica that takes over is the only voter of its epoch. It does not serve until the group
+//! has a second voter, or it would acknowledge writes that its own restart would lose.
 
 use std::collections::BTreeMap;
 
@@ -26,13 +29,27 @@ enum Participation {
     Active,
     /// The controller relies on the end of our log, until the group gets another target.
     Paused,
+    /// The replica was forced while it was paused, and has not served since.
+    TakingOver,
     /// The server is shutting down, and the other replicas rely on the end of our log.
     Retired,
 }
 
 impl Takeover {
     pub(super) fn is_active(&self) -> bool {
-        self.participation == Participation::Active
+        matches!(self.participation, Participation::Active | Participation::TakingOver)
+    }
+
+    pub(super) fn on_forced(&mut self) {
+        if self.participation == Participation::Paused {
+            self.participation = Participation::TakingOver;
+        }
+    }
+
+    pub(super) fn on_serving(&mut self) {
+        if self.participation == Participation::TakingOver {
+            self.participation = Participation::Active;
+        }
     }
 }
 
@@ -72,6 +89,13 @@ impl Replica {
 
     pub(in crate::group) fn is_paused(&self) -> bool {
         self.takeover.participation == Participation::Paused
+    }
+
+    /// See [`Groups::awaits_second_voter`](crate::group::Groups::awaits_second_voter).
+    pub(in crate::group) fn awaits_second_voter(&self) -> bool {
+        self.takeover.participation == Participation::TakingOver
+            && self.is_sole_voter()
+            && self.target.as_ref().is_none_or(|target| target.voters.len() > 1)
     }
 
     pub(super) fn resume(&mut self) {

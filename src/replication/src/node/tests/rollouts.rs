@@ -297,7 +297,11 @@ impl Rollout {
                     complete.iter().filter(|status| half.contains(&status.identity.replica));
                 2 * voters.count() + usize::from(half_suffices) > half.len()
             };
-            if latest.voters.halves().all(suffices) {
+            // A survivor that has taken over needs another server for a second copy.
+            let is_isolated = !assignment.spec.durable
+                && !has_majority
+                && target().filter(|server| self.present.contains(server)).count() == 1;
+            if latest.voters.halves().all(suffices) && !is_isolated {
                 return Err("the present replicas have every commit");
             }
         }

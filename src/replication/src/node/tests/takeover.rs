@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::cluster::Cluster;
 use super::{seconds, volatile};
-use crate::GroupId;
 use crate::sim::for_each_seed;
+use crate::{GroupId, WaitCause};
 
 /// A memory stream on all of `count` servers, which are returned with the leader first.
 fn stream(seed: u64, count: usize) -> (Cluster, GroupId, Vec<usize>) {
@@ -49,6 +49,30 @@ fn stream_outlasts_its_leader_during_a_catch_up() {
             cluster.compare(&servers, group);
         });
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn survivor_acknowledges_nothing_until_a_second_replica_has_caught_up() {
+    let (mut cluster, group, servers) = stream(0, 3);
+    let [leader, survivor, restarted] = servers.try_into().unwrap();
+    cluster.slow_down();
+    cluster.network.bytes_per_second /= 3;
+    cluster.restart(restarted);
+    cluster.await_messages(restarted, group, 5);
+    cluster.kill(leader);
+    cluster.await_new_epoch(survivor, group);
+    cluster.run_for(seconds(1));
+    assert_eq!(cluster.leader(group), None);
+    let mut hosts = cluster.servers[survivor].shards.iter();
+    let wait = hosts.find_map(|host| host.node.wait(group)).unwrap();
+    assert_eq!(wait.cause, WaitCause::SecondCopy);
+    // The model finds the acknowledged writes on all replicas, although the survivor loses its copy.
+    cluster.fill(group);
+    cluster.network.bytes_per_second = 1 << 30;
+    cluster.restart(survivor);
+    cluster.start(leader);
+    cluster.converge();
 }
 
 #[test]

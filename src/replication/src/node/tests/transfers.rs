@@ -93,7 +93,7 @@ impl Cluster {
     }
 
     #[track_caller]
-    fn await_new_epoch(&mut self, server: usize, group: GroupId) {
+    pub(super) fn await_new_epoch(&mut self, server: usize, group: GroupId) {
         self.wait(|cluster| {
             let status = cluster.status(server, group).filter(|status| status.identity.epoch > 0);
             status.map(drop).ok_or_else(|| "the group is not forced".into())
