@@ -1,7 +1,8 @@
 //! Recovers the catalog of a cluster in which no server has file storage.
 //!
-//! In a *takeover*, one server makes itself the only voter of the metadata group in a higher epoch.
-//! The other servers see that epoch in its heartbeats, discard their own catalogs, and join it.
+//! In a *self-rescue*, one server makes itself the only voter of the metadata group in a higher
+//! epoch. The other servers see that epoch in its heartbeats, discard their own catalogs, and join
+//! it.
 //!
 //! When most servers come back with empty stores, the catalog normally waits for an operator. Their
 //! volumes may only be unmounted, and hold the latest catalog and the only copies of file streams.
@@ -24,11 +25,11 @@ use crate::protocol::Heartbeat;
 
 /// The decision that the metadata group continues from this server, in a new epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Takeover {
+pub(crate) struct SelfRescue {
     /// Whether it continues from this server's replica, rather than empty.
     pub(crate) has_catalog: bool,
     /// The latest epoch of any server. It can be later than this server's own: the others may have
-    /// followed an earlier takeover, whose server restarted before they had its catalog.
+    /// followed an earlier self-rescue, whose server restarted before they had its catalog.
     pub(crate) latest_epoch: u64,
 }
 
@@ -57,16 +58,16 @@ pub(crate) fn absent_member<'a>(peers: &Peers, catalog: &'a Catalog) -> Option<&
     catalog.electable().find(|member| !is_online(member))
 }
 
-/// The takeover that this server, which knows no leader, has to carry out. `None` if none is needed
-/// or safe yet, or if another server ranks higher.
+/// The self-rescue that this server, which knows no leader, has to carry out. `None` if none is
+/// needed or safe yet, or if another server ranks higher.
 ///
 /// `voters` is the Raft configuration of this server's metadata replica.
-pub(crate) fn takeover(
+pub(crate) fn self_rescue(
     peers: &Peers,
     catalog: &Catalog,
     voters: &Voters,
     now: Time,
-) -> Option<Takeover> {
+) -> Option<SelfRescue> {
     let own = peers.own();
     // Wait until no server reports that it knows a leader (`is_current`). While a server has a
     // leader, its log may still be growing, and its last heartbeat would not show how long the log
@@ -81,8 +82,8 @@ pub(crate) fn takeover(
         // it hears from every server that it knows of. A gateway does not reveal the servers behind
         // it, so every peer must also report that it misses nobody.
         //
-        // Only a cluster that has had a stream (`Phase::Used`) needs a takeover. The servers of any
-        // other cluster simply leave it and found a new cluster.
+        // Only a cluster that has had a stream (`Phase::Used`) needs a self-rescue. The servers of
+        // any other cluster simply leave it and found a new cluster.
         own.phase == Some(Phase::Used)
             && bootstrap::has_met_all_peers(peers, now)
             && peers.electable().all(|peer| !peer.misses_peers)
@@ -95,14 +96,16 @@ pub(crate) fn takeover(
         && absent_member(peers, catalog).is_none()
         && applies(peers, catalog);
     let epochs = servers(peers).filter_map(|server| Some(server.membership?.epoch));
-    is_due
-        .then(|| Takeover { has_catalog: own.has_catalog, latest_epoch: epochs.fold(0, u64::max) })
+    is_due.then(|| SelfRescue {
+        has_catalog: own.has_catalog,
+        latest_epoch: epochs.fold(0, u64::max),
+    })
 }
 
 /// The online servers that belong to our cluster and may vote, including this server.
 ///
 /// Restarted servers that have missed the survivors may have founded another cluster, and lost its
-/// quorum in turn. That other cluster needs a takeover of its own, because only a leader can
+/// quorum in turn. That other cluster needs a self-rescue of its own, because only a leader can
 /// dissolve it.
 fn servers(peers: &Peers) -> impl Iterator<Item = &Heartbeat> {
     let cluster = |server: &Heartbeat| server.membership.map(|membership| membership.cluster);

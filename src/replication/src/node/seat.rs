@@ -21,7 +21,7 @@ use super::{Levels, OpenError};
 use crate::bootstrap::{Identity, Step};
 use crate::catalog::{self, FORMAT, Table, is_managed};
 use crate::group::{self, GroupId, Groups, Member, NodeId, ReplicaId, Role};
-use crate::memory_only::Takeover;
+use crate::memory_only::SelfRescue;
 use crate::protocol::{self, ClusterMembership, Decision, View};
 
 /// The metadata group. The catalog never allocates this id.
@@ -202,10 +202,10 @@ impl Seat {
 
     /// In a cluster without file storage, makes this server the only voter of an epoch above the
     /// epochs of all other servers, so that they all follow.
-    pub(super) fn take_over(&mut self, shard: &mut Shard, table: &mut Table, takeover: Takeover) {
+    pub(super) fn rescue_self(&mut self, shard: &mut Shard, table: &mut Table, plan: SelfRescue) {
         let Some(membership) = &mut self.identity.membership else { return };
-        membership.epoch = takeover.latest_epoch;
-        if takeover.has_catalog {
+        membership.epoch = plan.latest_epoch;
+        if plan.has_catalog {
             self.rescue(shard, Rescue::Safe);
         } else if let Some(raised) = self.raise_epoch(Rescue::Safe) {
             self.start_empty(shard, table, raised.cluster, raised.epoch, true);

@@ -21,7 +21,7 @@ use crate::bootstrap::{self, Step};
 use crate::catalog::{Phase, ServerState};
 use crate::controller::VOTERS_MAX;
 use crate::group::{Address, DiskHealth, ReplicaId, Role, Status};
-use crate::memory_only::{self, Takeover};
+use crate::memory_only::{self, SelfRescue};
 use crate::node::seat::{METADATA, Rescue};
 use crate::node::shard::Shard;
 use crate::node::{Destination, Error, Levels, Topology, Unhealthy, Usage};
@@ -240,13 +240,17 @@ impl Metadata {
             tracing::warn!("JetStream continues from this server: the other has lost its metadata");
             self.stop_leading(shard);
             self.seat.rescue(shard, Rescue::Safe);
-        } else if let Some(takeover) = self.takeover(shard) {
+        } else if let Some(self_rescue) = self.self_rescue(shard) {
             tracing::warn!(
                 "JetStream has no file storage, and too many servers have restarted: it {}",
-                if takeover.has_catalog { "continues from this server" } else { "restarts empty" }
+                if self_rescue.has_catalog {
+                    "continues from this server"
+                } else {
+                    "restarts empty"
+                }
             );
             self.stop_leading(shard);
-            self.seat.take_over(shard, &mut self.table, takeover);
+            self.seat.rescue_self(shard, &mut self.table, self_rescue);
         } else {
             self.warn_if_unformed(shard);
             self.warn_of_metadata_loss(shard);
@@ -282,13 +286,13 @@ impl Metadata {
 
     /// In a cluster without file storage, the automatic rescue that this server must carry out, if
     /// any.
-    fn takeover(&self, shard: &Shard) -> Option<Takeover> {
+    fn self_rescue(&self, shard: &Shard) -> Option<SelfRescue> {
         let status = shard.groups.status(METADATA).filter(|status| status.leader.is_none())?;
         // A catalog that is still being read may not list every member and file stream yet.
         if self.peers.own().has_catalog && !(self.has_replayed && self.table.is_loaded()) {
             return None;
         }
-        memory_only::takeover(&self.peers, self.table.catalog(), &status.voters, shard.now)
+        memory_only::self_rescue(&self.peers, self.table.catalog(), &status.voters, shard.now)
     }
 
     /// What the metadata group is waiting for, if it has lost too many replicas to elect a leader.

@@ -192,7 +192,7 @@ fn cluster_recovers_from_any_series_of_restarts_and_partitions() {
                 4 => cluster.start_all(),
                 _ => cluster.restart_empty(&servers),
             }
-            // Short pauses interrupt a takeover at each of its stages.
+            // Short pauses interrupt a self-rescue at each of its stages.
             let pause_max = 1 << cluster.rng.u32(4..13);
             let pause = Duration::from_millis(cluster.rng.u64(..pause_max));
             cluster.run_for(pause);

@@ -67,7 +67,8 @@ fn survivor_acknowledges_nothing_until_a_second_replica_has_caught_up() {
     let mut hosts = cluster.servers[survivor].shards.iter();
     let wait = hosts.find_map(|host| host.node.wait(group)).unwrap();
     assert_eq!(wait.cause, WaitCause::SecondCopy);
-    // The model finds the acknowledged writes on all replicas, although the survivor loses its copy.
+    // The model finds the acknowledged writes on all replicas, although the survivor loses its
+    // copy.
     cluster.fill(group);
     cluster.network.bytes_per_second = 1 << 30;
     cluster.restart(survivor);
