@@ -112,7 +112,10 @@ fn exhaust(client: &mut Client, hoard: &[String], meanwhile: impl FnOnce()) -> u
     let inbox = new_inbox();
     let sid = client.subscribe(&inbox);
     client.publish_with_reply("$JS.API.STREAM.LIST", &inbox, "");
-    assert!(client.message_within(sid, 5 * TIMEOUT).is_some(), "the lists do not end");
+    let list = client.message_within(sid, 5 * TIMEOUT).expect("the lists end").json();
+    // Error 10008 is the server's own timeout, which a busy machine can reach.
+    let is_list = list["error"].is_null() && list["streams"].is_array();
+    assert!(is_list || list["error"]["err_code"] == 10008, "{}", list["error"]);
     let bytes = |name: &String| {
         client.js_ok(&format!("STREAM.INFO.{name}"), "")["state"]["bytes"].as_u64().unwrap()
     };
