@@ -61,7 +61,7 @@ pub(super) struct Leadership {
     /// [`Replica::removed_count`] at the last tick.
     removed_count: u64,
     /// A follower that has the log up to this index has all removals up to the last tick.
-    removals_index: u64,
+    index_after_removals: u64,
     /// The followers that [missed removals](Replica::misses_removals) at the last check.
     missing_removals: Vec<u64>,
 }
@@ -225,7 +225,7 @@ impl Replica {
 
     /// Whether a follower with a full disk takes no entries, and may lack some with removals.
     fn misses_removals(&self, member: &Member, shard: &Shard) -> bool {
-        let index = self.consensus.log().applied().min(self.leadership.removals_index);
+        let index = self.consensus.log().applied().min(self.leadership.index_after_removals);
         !self.can_acknowledge(member, shard)
             && self.takes_only_removals(member, shard)
             && self.progress(member).is_some_and(|progress| progress.matched < index)
@@ -297,7 +297,7 @@ impl Replica {
         let state = &mut self.leadership;
         if std::mem::replace(&mut state.removed_count, removed_count) != removed_count {
             // The changes of this turn are not in the log yet.
-            state.removals_index = last_index + 1;
+            state.index_after_removals = last_index + 1;
         }
         state.ticks = state.ticks.wrapping_add(1);
         state.idle_ticks = state.idle_ticks.saturating_add(1);
