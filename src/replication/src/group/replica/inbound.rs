@@ -85,7 +85,8 @@ impl Replica {
                 }
                 // Either side can abort a transfer.
                 Transfer::Abort => {
-                    self.cancel_outgoing(&from, id);
+                    let abort = (id, Transfer::Abort);
+                    self.handle_receiver_message(from, term, abort, Bytes::new(), shard);
                     self.handle_sender_message(&from, (id, message), payload);
                 }
             },

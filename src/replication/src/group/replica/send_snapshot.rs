@@ -139,6 +139,8 @@ impl Replica {
             (Transfer::Ack { is_probe: true, .. }, None) => {
                 self.send(&from, Body::Transfer(id, Transfer::Abort), shard);
             }
+            // The receiver has given up, so other groups can use the transfer's slot.
+            (Transfer::Abort, Some(at)) => drop(self.outgoing.remove(at)),
             (Transfer::Done, Some(at)) => {
                 let done = self.outgoing.remove(at);
                 self.unfinished_transfers.remove(&from.node);
@@ -148,11 +150,6 @@ impl Replica {
             }
             _ => {}
         }
-    }
-
-    /// Drops a transfer that its receiver has given up, so that other groups can use its slot.
-    pub(super) fn cancel_outgoing(&mut self, to: &Member, id: u64) {
-        self.outgoing.retain(|transfer| transfer.to != *to || transfer.id != id);
     }
 
     /// Drops the unsent chunks of an earlier transfer, which the receiver would ignore. A window of
