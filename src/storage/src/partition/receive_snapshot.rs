@@ -201,25 +201,13 @@ impl SnapshotReceiver {
         state.consistent_from = state.consistent_from.max(index);
     }
 
-    /// Installs the next chunk of one transfer, charging `budget` like [`Partition::apply`].
+    /// Installs the next chunk of one transfer, charging `budget` like [`Partition::apply`]. Asks
+    /// `admit` before the partition grows. Removals need no admission.
     ///
     /// # Errors
     /// If the chunk is malformed or out of order, or the transfer was cancelled. Begin again: only
     /// what is still missing will be sent.
     pub fn apply(
-        &mut self,
-        chunk: &Bytes,
-        budget: &mut u64,
-    ) -> Result<InstallProgress, InvalidEntry> {
-        self.apply_if(chunk, budget, &mut |_| true)
-    }
-
-    /// Like [`apply`](Self::apply), but asks `admit` before the partition grows. Removals need no
-    /// admission.
-    ///
-    /// # Errors
-    /// As for [`apply`](Self::apply).
-    pub fn apply_if(
         &mut self,
         chunk: &Bytes,
         budget: &mut u64,

@@ -35,9 +35,9 @@ fn install(
     receiving: &mut SnapshotReceiver,
     chunks: &[Bytes],
 ) -> Result<InstallProgress, InvalidEntry> {
-    chunks
-        .iter()
-        .try_fold(InstallProgress::Chunk, |_, chunk| receiving.apply(chunk, &mut { u64::MAX }))
+    chunks.iter().try_fold(InstallProgress::Chunk, |_, chunk| {
+        receiving.apply(chunk, &mut { u64::MAX }, &mut |_| true)
+    })
 }
 
 /// Returns the bytes sent.

@@ -64,7 +64,8 @@ impl Group {
                 }
             },
         };
-        let result = transfer.receiving.apply(&chunk, &mut self.random.u64(..20_000));
+        let result =
+            transfer.receiving.apply(&chunk, &mut self.random.u64(..20_000), &mut |_| true);
         servers.iter().try_for_each(Server::check_power)?;
         match result {
             Ok(InstallProgress::Chunk) => self.transfer = Some(transfer),
@@ -108,7 +109,9 @@ impl Group {
                 continue;
             };
             progress = servers[1 - from].read(id, || {
-                let progress = receiving.apply(&chunk, &mut { u64::MAX }).expect("a valid chunk");
+                let progress = receiving
+                    .apply(&chunk, &mut { u64::MAX }, &mut |_| true)
+                    .expect("a valid chunk");
                 if progress == InstallProgress::Pending {
                     Err(Pending::UNSPECIFIED)
                 } else {

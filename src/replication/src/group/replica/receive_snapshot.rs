@@ -255,7 +255,7 @@ impl Replica {
             }
             let may_use_margin = !self.is_kept_from_margin();
             let admit = &mut |growth| may_use_margin || shard.disk_room.admit_growth(growth);
-            match receiver.apply_if(chunk, &mut shard.budget, admit) {
+            match receiver.apply(chunk, &mut shard.budget, admit) {
                 Ok(InstallProgress::Chunk) => {
                     incoming.chunks.pop_front();
                     incoming.installed_chunks += 1;
