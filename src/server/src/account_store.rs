@@ -22,6 +22,8 @@
 //! [`AccountStore::judge`] decides on every JWT that is offered. Only the files that a start or a
 //! reload finds are loaded whatever their age, which is how an operator rolls an account back.
 
+mod tombstone;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -42,6 +44,7 @@ use ringmesh_ring::file::{Disk as _, FileOp, FileOutcome, LocalDisk};
 use ringmesh_system_account::{ClaimsRequest, ClaimsResponse, ResolverApi, ResolverSyncOptions};
 use sha2::{Digest as _, Sha256};
 
+use self::tombstone::Tombstone;
 use super::delete_requests::{DeleteRequest, DeleteRequests};
 
 /// The extension of an account's file.
@@ -103,19 +106,8 @@ impl Stored {
     }
 }
 
-/// What the store remembers of a deleted account.
-#[derive(Clone, Debug)]
-enum Tombstone {
-    /// The request of a soft delete, which other servers accept as proof.
-    Signed(Arc<DeleteRequest>),
-    /// The recency of the last JWT, and its signature if the deletion was since startup. A hard
-    /// delete leaves this, and so does the file of a nats-server before 2.15.4.
-    Local(Recency, Option<Signature>),
-}
-
 /// The result of [`recency`].
 type Recency = (i64, Option<i64>, usize);
-type Signature = Box<[u8]>;
 
 /// How a JWT has reached the store.
 #[derive(Clone, Copy)]
@@ -195,28 +187,22 @@ impl AccountStore {
         // The thief of a signing key can date a JWT years ahead. Once the operator has withdrawn
         // that key, the JWT must not keep the genuine JWTs out.
         let loaded = self.accounts.get(&jwt.subject).filter(|loaded| loaded.is_trusted);
-        let (known, signature) = match (loaded, self.deleted.get(&jwt.subject)) {
-            (Some(loaded), _) => (recency(&loaded.jwt), Some(&loaded.jwt.signature)),
-            (None, Some(Tombstone::Local(recency, signature))) => (*recency, signature.as_ref()),
-            (None, Some(Tombstone::Signed(request))) if jwt.issued_at <= request.issued_at => {
-                return Outcome::Deleted(request.issued_at);
-            }
-            (None, Some(Tombstone::Signed(_)) | None) => return Outcome::Stored,
+        let Some(loaded) = loaded else {
+            let tombstone = self.deleted.get(&jwt.subject);
+            return tombstone.map_or(Outcome::Stored, |tombstone| tombstone.judge(jwt, origin));
         };
-        // This also keeps a script that pushes all accounts from undoing a deletion.
-        if signature == Some(&jwt.signature) {
+        if loaded.jwt.signature == jwt.signature {
             return Outcome::Unchanged;
         }
-        let (offered, (known_at, ..)) = (recency(jwt), known);
-        let replaces = match (origin, loaded) {
+        let (offered, known) = (recency(jwt), recency(&loaded.jwt));
+        let replaces = match origin {
             // Of two pushes from one second the last counts, even if it lifts a revocation.
-            (Origin::Push, Some(_)) => jwt.issued_at >= known_at,
+            Origin::Push => jwt.issued_at >= loaded.jwt.issued_at,
             // Break ties by content, so that all servers converge.
-            (Origin::Sync, Some(loaded)) => (offered, text.trim()) > (known, &*loaded.text),
-            (Origin::Copy, Some(_)) | (Origin::Push, None) => offered >= known,
-            (Origin::Copy | Origin::Sync, None) => jwt.issued_at > known_at,
+            Origin::Sync => (offered, text.trim()) > (known, &*loaded.text),
+            Origin::Copy => offered >= known,
         };
-        if replaces { Outcome::Stored } else { Outcome::Outdated(known_at) }
+        if replaces { Outcome::Stored } else { Outcome::Outdated(loaded.jwt.issued_at) }
     }
 
     fn load(&mut self, operator: &OperatorOptions, directory: &Path) -> io::Result<()> {
@@ -587,8 +573,7 @@ impl AccountStore {
         }
         let is_superseded = match (self.accounts.get(account), self.deleted.get(account)) {
             (Some(stored), _) => stored.is_trusted && stored.jwt.issued_at > request.issued_at,
-            (None, Some(Tombstone::Signed(known))) => known.issued_at >= request.issued_at,
-            (None, Some(Tombstone::Local((known_at, ..), _))) => *known_at > request.issued_at,
+            (None, Some(tombstone)) => tombstone.supersedes(request),
             (None, None) => false,
         };
         let Some(path) = self.path(account).filter(|_| !is_superseded) else { return Ok(()) };
