@@ -530,13 +530,13 @@ impl AccountStore {
         }
         let now = unix_now();
         jwt.validate(now).map_err(|error| failed(error.as_str()))?;
-        let request = self.delete_requests.decode(text).map_err(|why| failed(&why))?;
+        let request = DeleteRequest::new(jwt, text).map_err(|why| failed(&why))?;
         request.check(operator, system_account, now).map_err(failed)?;
         for account in &request.accounts {
             self.delete_one(operator, account, &request)?;
             // The JWT that is on its way is unknown, but it was issued before this request.
             if is_loading(account) {
-                let tombstone = Tombstone::Local((jwt.issued_at, None, 0), None);
+                let tombstone = Tombstone::Local((request.issued_at, None, 0), None);
                 self.deleted.entry(account.clone()).or_insert(tombstone);
             }
         }

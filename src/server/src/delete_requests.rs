@@ -24,6 +24,21 @@ pub(super) struct DeleteRequest {
 }
 
 impl DeleteRequest {
+    /// Checks the form of `jwt`, which was decoded from `text`.
+    pub(super) fn new(jwt: Jwt<Deletion>, text: &str) -> Result<Arc<Self>, String> {
+        Deletion::validate(&jwt).map_err(jwt::Invalid::as_str)?;
+        let accounts = (jwt.claims.accounts)
+            .filter(|accounts| accounts.iter().all(|key| jwt::is_public_key(key, &['A'])))
+            .ok_or("malformed request")?;
+        Ok(Arc::new(Self {
+            text: jwt::undecorated(text).into(),
+            issued_at: jwt.issued_at,
+            accounts: accounts.into_iter().collect(),
+            issuer: jwt.issuer,
+            not_before: jwt.validity.not_before,
+        }))
+    }
+
     /// Checks that the request is in force at `now`, in Unix seconds. Its expiry is ignored:
     /// a deletion lasts longer than the time in which it may be requested.
     pub(super) fn check(
@@ -58,17 +73,7 @@ impl DeleteRequests {
             return Ok(Arc::clone(known));
         }
         let jwt = Jwt::<Deletion>::decode(text).map_err(|error| error.to_string())?;
-        Deletion::validate(&jwt).map_err(jwt::Invalid::as_str)?;
-        let accounts = (jwt.claims.accounts)
-            .filter(|accounts| accounts.iter().all(|key| jwt::is_public_key(key, &['A'])))
-            .ok_or("malformed request")?;
-        Ok(Arc::new(DeleteRequest {
-            text: text.into(),
-            issued_at: jwt.issued_at,
-            accounts: accounts.into_iter().collect(),
-            issuer: jwt.issuer,
-            not_before: jwt.validity.not_before,
-        }))
+        DeleteRequest::new(jwt, text)
     }
 
     pub(super) fn insert(&mut self, request: &Arc<DeleteRequest>) {
