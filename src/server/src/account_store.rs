@@ -19,8 +19,8 @@
 //! offers its old copy in a sync. The store has a [`Tombstone`], and refuses the copy. Its own pack
 //! has the operator's request, from which server 2 learns of the deletion.
 //!
-//! [`AccountStore::judge`] decides on every JWT that is offered. Only the files that a start or a
-//! reload finds are loaded whatever their age, which is how an operator rolls an account back.
+//! [`AccountStore::judge`] decides on every JWT that is offered. Only the files that a start finds
+//! are loaded whatever their age, which is how an operator rolls an account back.
 
 mod tombstone;
 
@@ -146,8 +146,14 @@ impl AccountStore {
         let preload = preload.collect::<Result<Vec<_>, _>>()?;
         let preloaded = preload.iter().map(|jwt| jwt.subject.clone()).collect();
         let mut store = Self { resolver: operator.resolver.clone(), preloaded, ..Self::default() };
+        // A hard delete leaves no file, so only the earlier store knows of it.
+        for (account, tombstone) in earlier.into_iter().flat_map(|earlier| &earlier.deleted) {
+            if matches!(tombstone, Tombstone::Local(..)) {
+                store.deleted.insert(account.clone(), tombstone.clone());
+            }
+        }
         if let Some(AccountDirectory { path, .. }) = operator.resolver.directory() {
-            store.load(operator, path).map_err(|error| files::open_error(path, &error))?;
+            store.load(operator, path, earlier).map_err(|error| files::open_error(path, &error))?;
         }
         if let Some(earlier) = earlier {
             store.inherit(operator, earlier)?;
@@ -164,12 +170,9 @@ impl AccountStore {
         Ok(Some(store))
     }
 
-    /// Takes over what only the `earlier` store remembers: its tombstones, of which a hard delete
-    /// leaves no file, and the JWTs that were loaded on demand. A preloaded account that has lost
-    /// its file gets the file back, or the preloaded JWT would replace a more recent JWT.
+    /// Takes over the JWTs that the `earlier` store has loaded on demand. A preloaded account that
+    /// has lost its file gets the file back, or the preloaded JWT would replace a more recent JWT.
     fn inherit(&mut self, operator: &OperatorOptions, earlier: &Self) -> Result<(), String> {
-        let local = earlier.deleted.iter().filter(|(_, kept)| matches!(kept, Tombstone::Local(..)));
-        self.deleted.extend(local.map(|(account, kept)| (account.clone(), kept.clone())));
         for (account, Stored { jwt, text, .. }) in &earlier.accounts {
             let is_preloaded = self.preloaded.contains(account);
             if !self.contains(account) && (is_preloaded || earlier.resolver.is_on_demand()) {
@@ -205,11 +208,17 @@ impl AccountStore {
         if replaces { Outcome::Stored } else { Outcome::Outdated(loaded.jwt.issued_at) }
     }
 
-    fn load(&mut self, operator: &OperatorOptions, directory: &Path) -> io::Result<()> {
+    fn load(
+        &mut self,
+        operator: &OperatorOptions,
+        directory: &Path,
+        earlier: Option<&Self>,
+    ) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         let which = if self.resolver.is_on_demand() { "some" } else { "all" };
         tracing::info!("Managing {which} jwt in exclusive directory {}", directory.display());
         let mut found = Vec::new();
+        let mut jwts = Vec::new();
         for entry in fs::read_dir(directory)? {
             let path = entry?.path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -222,17 +231,52 @@ impl AccountStore {
                 read(operator, &path, account).map(|stored| {
                     let modified_at = fs::metadata(&path).and_then(|file| file.modified()).ok();
                     found.extend(self.may_evict(account).then(|| (modified_at, account.into())));
-                    self.insert(stored);
+                    jwts.push(stored);
                 })
             };
             if let Err(reason) = loaded {
                 tracing::error!("{} is not used: {reason}", path.display());
             }
         }
+        // An account can have both files, and the directory lists them in any order.
+        for stored in jwts {
+            match earlier {
+                Some(earlier) => self.reload_file(operator, earlier, stored),
+                None => self.insert(stored),
+            }
+        }
         found.sort();
         let now = unix_now();
         self.cached = found.into_iter().map(|(_, account)| (now, account)).collect();
         Ok(())
+    }
+
+    /// Loads the JWT of a file that a reload has found, unless a push of that JWT would fail for its
+    /// age. A provisioning job that restores last week's files must not undo today's revocation.
+    /// The file stays as it is, so that a restart can roll the account back.
+    fn reload_file(&mut self, operator: &OperatorOptions, earlier: &Self, file: Stored) {
+        let account = &file.jwt.subject;
+        let known = earlier.accounts.get(account);
+        let is_outdated = match known {
+            Some(known) => {
+                known.jwt.issued_at > file.jwt.issued_at && operator.check(&known.jwt).is_ok()
+            }
+            None => matches!(
+                self.judge(&file.jwt, &file.text, Origin::Push),
+                Outcome::Outdated(_) | Outcome::Deleted(_)
+            ),
+        };
+        if !is_outdated {
+            return self.insert(file);
+        }
+        tracing::warn!(
+            "The file of account {account} is ignored, because its JWT of {} has been replaced or \
+             deleted since: update or remove the file, or a restart rolls the account back",
+            date(file.jwt.issued_at)
+        );
+        if let Some(known) = known {
+            self.insert(Stored::new(operator, known.jwt.clone(), &known.text));
+        }
     }
 
     /// Reads the file of a deleted account. Its signer need not be trusted any more, or the
@@ -248,7 +292,7 @@ impl AccountStore {
                 Tombstone::Local(recency(&Jwt::decode_again(&text).map_err(|_| reason)?), None)
             }
         };
-        self.deleted.insert(account.into(), tombstone);
+        self.deleted.entry(account.into()).or_insert(tombstone);
         Ok(())
     }
 
@@ -445,7 +489,7 @@ impl AccountStore {
         };
         let which = if self.contains(account) { "stored" } else { "deleted" };
         let remedy = match self.path(account) {
-            Some(path) => format!("write it to {} and reload", path.display()),
+            Some(path) => format!("write it to {} and restart", path.display()),
             None => "put it on the account server and restart".to_owned(),
         };
         Some(format!(
@@ -709,6 +753,16 @@ impl AccountStore {
     ) -> Result<Outcome, String> {
         operator.check(&jwt)?;
         let outcome = self.judge(&jwt, text, origin);
+        // Pushing the JWT in force again repairs an outdated file, which the next start would load.
+        if matches!((origin, outcome), (Origin::Push, Outcome::Unchanged))
+            && self.contains(&jwt.subject)
+            && let Some(path) = self.path(&jwt.subject)
+            && let Ok(file) = fs::read_to_string(&path)
+            && Jwt::<jwt::Account>::decode_again(&file)
+                .is_ok_and(|old| old.issued_at < jwt.issued_at)
+        {
+            write(&path, text.trim())?;
+        }
         if outcome != Outcome::Stored {
             return Ok(outcome);
         }
@@ -1063,6 +1117,31 @@ mod tests {
     }
 
     #[test]
+    fn a_reload_ignores_an_outdated_file() {
+        let home = tempfile::tempdir().unwrap();
+        let [signer, successor] = [1, 2].map(|number| key(KeyPairType::Operator, number));
+        let (operator, mut store) = deleting(&signer, home.path());
+        let new = account(1, &signer, 20);
+        push(&mut store, &operator, &new).unwrap();
+        store.delete_one(&operator, &name(2), &deletion(&signer, &[2], 20)).unwrap();
+        for number in [1, 2] {
+            fs::write(store.path(&name(number)).unwrap(), account(number, &signer, 15)).unwrap();
+        }
+        store = AccountStore::open(&operator, Some(&store)).unwrap().unwrap();
+        assert_eq!([1, 2].map(|number| store.token(&name(number))), [Some(new.clone()), None]);
+
+        let path = store.path(&name(1)).unwrap();
+        push(&mut store, &operator, &new).unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), new, "a push repairs the file");
+
+        let genuine = account(1, &successor, 15);
+        fs::write(&path, &genuine).unwrap();
+        let rotated = trusting(&successor, operator.resolver);
+        store = AccountStore::open(&rotated, Some(&store)).unwrap().unwrap();
+        assert_eq!(store.token(&name(1)), Some(genuine), "the later JWT has lost its key");
+    }
+
+    #[test]
     fn an_outdated_push_fails_and_names_a_way_to_roll_back() {
         let signer = key(KeyPairType::Operator, 1);
         let name = key(KeyPairType::Account, 1).public_key();
@@ -1088,6 +1167,8 @@ mod tests {
                 assert_eq!(store.token(&name), (!is_deleted).then(|| new.clone()));
                 fs::write(path, &old).unwrap();
                 store = AccountStore::open(&operator, Some(&store)).unwrap().unwrap();
+                assert_eq!(store.token(&name), (!is_deleted).then(|| new.clone()));
+                store = AccountStore::open(&operator, None).unwrap().unwrap();
                 assert_eq!(store.token(&name).as_ref(), Some(&old));
             }
         }
