@@ -482,7 +482,8 @@ impl AccountStore {
             Outcome::Deleted(deleted_at) => {
                 return Some(format!(
                     "the JWT was issued at {issued_at}, and its account was deleted at {}. Issue \
-                     it again after that time",
+                     it again after that time. If that time is wrong, remove {account}.{DELETED} \
+                     and reload, on all servers at once",
                     date(deleted_at)
                 ));
             }
@@ -1068,6 +1069,7 @@ mod tests {
         for number in [1, 2] {
             let error = push(&mut store, &operator, &account(number, &signer, 20)).unwrap_err();
             assert!(error.contains("was deleted at 1970-01-01T00:00:20Z"), "{error}");
+            assert!(error.contains(".jwt.deleted and reload"), "{error}");
         }
         push(&mut store, &operator, &account(1, &signer, 21)).unwrap();
         let error = store.delete(&operator, "", &request.text, &|_| false).unwrap_err();
