@@ -23,6 +23,21 @@ fn claims(account: &KeyPair, user: &KeyPair, nats: &Value) -> Value {
 }
 
 #[test]
+fn an_account_with_a_malformed_xkey_is_invalid() {
+    let (operator, account) = (KeyPair::new_operator(), KeyPair::new_account());
+    for (xkey, is_valid) in [
+        (nkeys::XKey::new().public_key(), true),
+        (String::new(), true),
+        ("X1".to_owned(), false),
+        (account.public_key(), false),
+    ] {
+        let nats = json!({"type": "account", "version": 2, "authorization": {"xkey": xkey}});
+        let text = sign(&operator, &header(), &claims(&operator, &account, &nats));
+        assert_eq!(Jwt::<Account>::decode(&text).unwrap().validate(0).is_ok(), is_valid, "{xkey}");
+    }
+}
+
+#[test]
 fn decode_checks_signature_type_and_keys() {
     let account = KeyPair::new_account();
     let other = KeyPair::new_account();

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use nkeys::XKey;
 use ringmesh_base::subject;
 use serde::Deserialize;
 
@@ -224,7 +225,12 @@ pub(super) fn account(token: &Jwt<Account>) -> Result<(), Invalid> {
     let Account { limits, imports, exports, .. } = &token.claims;
     // If `public_key` were ignored, the identity key that it has retired could still sign users.
     require(token.claims.public_key.is_empty(), POST_QUANTUM)?;
-    require(!is_post_quantum(&token.claims.authorization.xkey), POST_QUANTUM)?;
+    let xkey = &*token.claims.authorization.xkey;
+    require(!is_post_quantum(xkey), POST_QUANTUM)?;
+    require(
+        xkey.is_empty() || XKey::from_public_key(xkey).is_ok(),
+        "the xkey of the auth callout is not a valid public xkey",
+    )?;
     // A negative limit means unlimited.
     let allows =
         |limit: i64, count: usize| usize::try_from(limit).ok().is_none_or(|max| count <= max);
