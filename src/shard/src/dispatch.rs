@@ -108,7 +108,14 @@ impl Reader<'_> {
                     Dialect::of(&self.conns.sessions, slot)
                 }
             };
-        let message_len = match dialect.map(|dialect| dialect.parse(waiting)) {
+        let step = dialect.map(|dialect| match dialect {
+            // A long CONNECT must keep growing. After the login, the leaf node's reader refuses it.
+            Dialect::Leaf => {
+                route::next_of_leaf_handshake(waiting, self.cx.options.limits.max_connect_line)
+            }
+            Dialect::Route { .. } | Dialect::Gateway => dialect.parse(waiting),
+        });
+        let message_len = match step {
             Some(step) => match step {
                 route::Step::Incomplete => None,
                 route::Step::Op { op: RouteOp::Message(routed), line_len } => {

@@ -818,6 +818,16 @@ fn only_connect_may_exceed_the_control_line(kind: Kind) {
 }
 
 #[test]
+fn max_connect_line_admits_the_long_login_of_a_leaf_node() {
+    let more = "max_connect_line: 200000\nleafnodes { listen: {leaf} }\n";
+    let server = Broker::new(&(Keys::PLAINTEXT.config(60, "") + more));
+    let service = admit_everyone(&server);
+    let fields = format!(r#""name":"L","server_id":"L"{}"#, login("ok", &"x".repeat(150_000)));
+    let _leaf = server.leaf(&fields);
+    assert_eq!(service.requests.lock().unwrap().len(), 1);
+}
+
+#[test]
 fn the_report_of_a_refused_login_is_short() {
     let server = Broker::new(&Keys::PLAINTEXT.config(60, ""));
     let _service = admit_everyone(&server);

@@ -4,7 +4,10 @@
 //! `leaf` says whether a line begins with an origin cluster. That is true of `LMSG` and `LS+` on a
 //! route, but never here. The last column says whether whitespace must follow the verb.
 
-use super::{Step, Verb, VerbName, line_with};
+use ringmesh_base::limits::ROUTE_CONTROL_LINE_MAX;
+
+use super::{Step, Verb, VerbName, line_with, line_within};
+use crate::client::may_be_connect;
 
 const VERBS: [VerbName<Verb>; 10] = [
     (b"LMSG", Verb::Message { headers: false, leaf: false }, true),
@@ -22,6 +25,16 @@ const VERBS: [VerbName<Verb>; 10] = [
 /// Parses the control line of a leaf node at the start of `bytes`.
 pub fn next_of_leaf(bytes: &[u8]) -> Step<'_> {
     line_with(bytes, &VERBS, false)
+}
+
+/// Like [`next_of_leaf`], but `max_connect_line` raises the limit for a CONNECT, which can have a
+/// large JWT. As in nats-server, it never lowers that limit.
+pub fn next_of_leaf_handshake(bytes: &[u8], max_connect_line: usize) -> Step<'_> {
+    if may_be_connect(bytes) {
+        line_within(bytes, &VERBS, false, max_connect_line.max(ROUTE_CONTROL_LINE_MAX))
+    } else {
+        next_of_leaf(bytes)
+    }
 }
 
 #[cfg(test)]
@@ -49,6 +62,20 @@ mod tests {
         header_len: None,
         size: 2,
     };
+
+    #[test]
+    fn max_connect_line_only_raises_the_limit_of_connect() {
+        for (verb, len, max, fits) in [
+            ("CONNECT", 99_000, 100_000, true),
+            ("CONNECT", 100_001, 100_000, false),
+            ("CONNECT", 60_000, 1000, true),
+            ("INFO", 90_000, 100_000, false),
+        ] {
+            let line = format!("{verb} {}\r\n", "x".repeat(len));
+            let step = next_of_leaf_handshake(line.as_bytes(), max);
+            assert_eq!(matches!(step, Step::Op { .. }), fits, "{verb} {len}");
+        }
+    }
 
     #[test]
     fn messages_name_no_account() {

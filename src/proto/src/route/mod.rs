@@ -32,7 +32,7 @@ mod queues;
 
 pub use backlog::{Backlog, Recipients, encode_backlog};
 pub use encode::{RoutedHead, encode_interest, encode_leaf_interest, interest_len_max};
-pub use leaf::next_of_leaf;
+pub use leaf::{next_of_leaf, next_of_leaf_handshake};
 pub use naming::{ack_scope, node_hash, pool_index};
 pub use queues::{QueueNames, Queues};
 
@@ -405,12 +405,22 @@ fn any_line(bytes: &[u8], accounts_in_lines: bool) -> Step<'_> {
 
 /// Parses a control line with the given verb table.
 fn line_with<'a>(bytes: &'a [u8], verbs: &[VerbName<Verb>], accounts_in_lines: bool) -> Step<'a> {
+    line_within(bytes, verbs, accounts_in_lines, ROUTE_CONTROL_LINE_MAX)
+}
+
+/// Like [`line_with`], for arguments of at most `args_max` bytes.
+fn line_within<'a>(
+    bytes: &'a [u8],
+    verbs: &[VerbName<Verb>],
+    accounts_in_lines: bool,
+    args_max: usize,
+) -> Step<'a> {
     let (verb, args_start) = match find_verb(bytes, verbs) {
         Opening::Verb(verb, args_start) => (verb, args_start),
         Opening::Unfinished => return Step::Incomplete,
         Opening::Unknown => return Step::Failed(RouteError::UnknownOperation),
     };
-    match find_line_end(&bytes[args_start..], ROUTE_CONTROL_LINE_MAX) {
+    match find_line_end(&bytes[args_start..], args_max) {
         Ok(Some(line)) => match operation(verb, line.args, accounts_in_lines) {
             Ok(op) => Step::Op { op, line_len: args_start + line.len },
             Err(error) => Step::Failed(error),

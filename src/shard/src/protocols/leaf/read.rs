@@ -12,7 +12,7 @@
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::work;
 use ringmesh_conn::{ConnectionKind, Disconnect};
-use ringmesh_proto::route::{RouteOp, Step};
+use ringmesh_proto::route::{RouteOp, Step, next_of_leaf_handshake};
 
 use super::Dialect;
 use crate::drivers::LeafDriver;
@@ -56,7 +56,7 @@ impl LeafDriver<'_> {
         kind: ConnectionKind,
         bytes: &[u8],
     ) -> Result<usize, Disconnect> {
-        match Dialect::Leaf.parse(bytes) {
+        match next_of_leaf_handshake(bytes, self.cx.options.limits.max_connect_line) {
             Step::Incomplete => Ok(0),
             Step::Failed(_) => self.feed_handshake(slot, None).map(|()| 0),
             Step::Op { op, line_len } => {
