@@ -51,11 +51,11 @@ pub enum Claim {
 }
 
 impl Claim {
-    /// The first of NKey, user and token that a CONNECT contains.
+    /// The first of NKey, user and token that a CONNECT contains, cut to 256 characters.
     #[must_use]
     pub fn of(connect: &Connect) -> Option<Self> {
-        let nkey = connect.nkey.clone().map(Self::Nkey);
-        let user = || connect.user.clone().map(Self::User);
+        let nkey = connect.nkey.as_deref().map(shortened).map(Self::Nkey);
+        let user = || connect.user.as_deref().map(shortened).map(Self::User);
         nkey.or_else(user).or_else(|| connect.auth_token.as_ref().map(|_| Self::Token))
     }
 }
@@ -83,14 +83,17 @@ pub struct ClientMetadata {
     pub forwarded_for: Option<IpAddr>,
 }
 
+/// The start of a text from CONNECT, for logs and reports. A stranger's CONNECT can have 64 KiB.
+fn shortened(text: &str) -> Box<str> {
+    const CHARS_MAX: usize = 256;
+    text.char_indices().nth(CHARS_MAX).map_or(text, |(end, _)| &text[..end]).into()
+}
+
 impl ClientMetadata {
     /// Cuts each text that the client has chosen for its report to 256 characters.
     pub fn shorten(&mut self) {
-        const CHARS_MAX: usize = 256;
         for text in [&mut self.name, &mut self.lang, &mut self.version, &mut self.user] {
-            if let Some((end, _)) = text.char_indices().nth(CHARS_MAX) {
-                *text = text[..end].into();
-            }
+            *text = shortened(text);
         }
     }
 

@@ -839,6 +839,14 @@ fn the_report_of_a_refused_login_is_short() {
     assert_eq!(name, Some(256));
 }
 
+#[test]
+fn the_log_cuts_the_user_name_of_a_refused_login() {
+    let server = Broker::new("authorization { user: a, password: a }\n");
+    let fields = login(&"n".repeat(2000), "x");
+    assert!(server.connect(Listener::Client).handshake(&fields[1..]).is_err());
+    server.await_log(&format!("User \"{}\"", "n".repeat(256)));
+}
+
 fn a_user_of_a_full_account_causes_no_callout(kind: Kind) {
     let config = Keys::PLAINTEXT.config(60, "").replace("APP {", "APP { limits { max_conn: 1 },");
     let server = Broker::with_config(kind, &config);

@@ -268,29 +268,19 @@ struct Who<'a>(Option<&'a ClientMetadata>);
 
 impl fmt::Display for Who<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// A stranger's CONNECT can have 64 KiB, and each failed login is logged.
-        const BYTES_MAX: usize = 1024;
-        let (kind, text) = match self.0.and_then(|metadata| metadata.claim.as_ref()) {
-            Some(Claim::Nkey(key)) => ("Nkey", &**key),
-            Some(Claim::User(user)) => ("User", &**user),
-            Some(Claim::Jwt(key)) => ("JWT User", &**key),
-            Some(Claim::Token) => ("Token", redact::REDACTED),
-            None => return Ok(()),
-        };
-        write!(f, " - {kind} {}", Quoted(&text.as_bytes()[..text.len().min(BYTES_MAX)]))
+        match self.0.and_then(|metadata| metadata.claim.as_ref()) {
+            Some(Claim::Nkey(key)) => write!(f, " - Nkey {}", Quoted(key.as_bytes())),
+            Some(Claim::User(user)) => write!(f, " - User {}", Quoted(user.as_bytes())),
+            Some(Claim::Jwt(key)) => write!(f, " - JWT User {}", Quoted(key.as_bytes())),
+            Some(Claim::Token) => write!(f, " - Token {}", Quoted(redact::REDACTED.as_bytes())),
+            None => Ok(()),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_long_claim_is_cut() {
-        let claim = Some(Claim::User("€".repeat(20_000).into()));
-        let metadata = ClientMetadata { claim, ..ClientMetadata::default() };
-        assert!(Who(Some(&metadata)).to_string().len() < 4096);
-    }
 
     #[test]
     fn only_messages_about_limits_are_throttled() {
