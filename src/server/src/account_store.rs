@@ -251,8 +251,8 @@ impl AccountStore {
         Ok(())
     }
 
-    /// Loads the JWT of a file that a reload has found, unless a push of that JWT would fail for its
-    /// age. A provisioning job that restores last week's files must not undo today's revocation.
+    /// Loads the JWT of a file that a reload has found, unless a push of that JWT would fail for
+    /// its age. A job that restores last week's files must not undo today's revocation.
     /// The file stays as it is, so that a restart can roll the account back.
     fn reload_file(&mut self, operator: &OperatorOptions, earlier: &Self, file: Stored) {
         let account = &file.jwt.subject;
