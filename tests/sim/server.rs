@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ringmesh_auth::{AuthConfig, AuthMethod, Authenticator};
 use ringmesh_base::ids::ShardId;
+use ringmesh_base::memory::ProcessMemory;
 use ringmesh_base::report::{AccountReport, ConnectionReport, ReportRequest, ShardReport, Slots};
 use ringmesh_base::stats::Counters;
 use ringmesh_conn::EngineOptions;
@@ -34,6 +35,8 @@ pub struct Config {
     /// PONG waits for routes, of which there are none.
     pub barrier: bool,
     pub work_per_turn: u64,
+    /// Replaces the memory that the server assumes.
+    pub memory: Option<ProcessMemory>,
 }
 
 impl Default for Config {
@@ -50,6 +53,7 @@ impl Default for Config {
             auth_timeout: Duration::from_secs(2),
             barrier: false,
             work_per_turn: 1_000_000,
+            memory: None,
         }
     }
 }
@@ -70,6 +74,7 @@ impl Config {
         options.max_pending_total = self.max_pending_total;
         options.ping_interval = self.ping_interval;
         options.work_per_turn = self.work_per_turn;
+        options.memory = self.memory.unwrap_or(options.memory);
         options.routes.barrier = self.barrier;
     }
 }

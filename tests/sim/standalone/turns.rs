@@ -3,6 +3,8 @@
 use std::fmt::Write;
 use std::time::Duration;
 
+use ringmesh_auth::AuthMethod;
+use ringmesh_base::memory::ProcessMemory;
 use ringmesh_base::report::ShardReport;
 use ringmesh_ring::sim::{Peer, SimOptions};
 
@@ -275,6 +277,30 @@ fn subscription_churn_is_paused_before_it_fills_a_mailbox() {
     }
     assert_eq!(bench.peers[0].take(), b"PONG\r\n");
     bench.server.end();
+}
+
+/// Each login succeeds as soon as it is parsed, so only the waiting logins can exceed the bound.
+#[test]
+fn long_logins_that_wait_for_their_turn_are_bounded() {
+    let mut server = Server::start(&Config {
+        world: SimOptions { buffer_bytes: 64 << 10, window: 1 << 20, ..SimOptions::default() },
+        auth: AuthMethod::Token("t".into()),
+        work_per_turn: 16_000,
+        memory: Some(ProcessMemory(32 * 12_000)),
+        ..Config::default()
+    });
+    let peers: Vec<_> = (0..40).map(|_| server.sim.world().dial(server.address)).collect();
+    server.run_for(LULL);
+    let login = format!("CONNECT {{\"auth_token\":\"t\"}}\r\n{}", "PING\r\n".repeat(800));
+    for peer in &peers {
+        peer.send(login.as_bytes());
+    }
+    server.run_for(LULL);
+    let closed = server.closed();
+    assert!((1..peers.len()).contains(&closed.len()), "{} are closed", closed.len());
+    for report in closed {
+        assert_eq!(report.end.unwrap().reason, "Authentication Timeout");
+    }
 }
 
 #[test]

@@ -367,6 +367,10 @@ impl Reader<'_> {
         if waiting > UNVERIFIED_MAX && !is_open {
             return self.closer().close(slot, CloseReason::AuthenticationFailure.into());
         }
+        // In a burst, thousands of logins wait here for their turn before the parser sees them.
+        if !is_open {
+            self.make_room_for_login(slot, waiting);
+        }
         // Before its login, a client may make us buffer little more than one read. The limit leaves
         // room for the PING that follows CONNECT, so that we keep receiving and notice if the
         // client disconnects.
