@@ -76,10 +76,12 @@ impl Controller<'_> {
         });
         let Some(survivor) = self.proven_survivor(&assignment, &witnesses) else { return };
         if is_paused {
+            let node = assignment.replica(survivor).expect("it is a witness").member.node;
             tracing::warn!(
-                "JetStream stream {assignment} continues without its offline replicas, from a \
-                 replica that has every acknowledged write. It serves again once a second \
-                 replica has caught up"
+                "JetStream stream {assignment} continues without its offline replicas, from server \
+                 '{}', which has every acknowledged write. Keep that server running: the stream \
+                 serves again once a second replica has caught up",
+                self.catalog().server(node).map_or("", |server| &server.profile.name)
             );
             self.force_onto(&mut assignment, survivor, true);
             self.state.recoveries.cancel(assignment.group);

@@ -81,7 +81,7 @@ impl fmt::Display for Wait {
             WaitCause::SecondCopy => write!(
                 f,
                 "waits for {servers}, and serves again as soon as a second replica has caught up: \
-                 keep this server running, and start or reconnect any that is offline"
+                 keep this server running. If no such replica is online, {way_out}"
             ),
         }
     }
@@ -119,7 +119,11 @@ impl Node {
     /// All [waits](Self::wait) that this shard reports.
     pub fn waits(&self) -> impl Iterator<Item = (&Rc<Assignment>, Wait)> {
         self.known_groups_after(GroupId(0))
-            .filter(|assignment| assignment.is_blocked || !self.shard.view.absent.is_empty())
+            .filter(|assignment| {
+                assignment.is_blocked
+                    || !self.shard.view.absent.is_empty()
+                    || self.shard.groups.awaits_second_voter(assignment.group)
+            })
             .filter_map(|assignment| Some((assignment, self.wait(assignment.group)?)))
     }
 

@@ -65,7 +65,7 @@ fn survivor_acknowledges_nothing_until_a_second_replica_has_caught_up() {
     cluster.run_for(seconds(1));
     assert_eq!(cluster.leader(group), None);
     let mut hosts = cluster.servers[survivor].shards.iter();
-    let wait = hosts.find_map(|host| host.node.wait(group)).unwrap();
+    let (_, wait) = hosts.find_map(|host| host.node.waits().next()).unwrap();
     assert_eq!(wait.cause, WaitCause::SecondCopy);
     // The model finds the acknowledged writes on all replicas, although the survivor loses its
     // copy.
