@@ -21,10 +21,10 @@ fn withheld_deliveries_are_explained() {
     restricted.subscribe("to.*");
     restricted.flush();
     client.subscribe("to.secret");
-    let republish = json!({"src": "S", "dest": "$JS.API.STREAM.PURGE.S"});
+    let republish = json!({"src": "S", "dest": "$SYS.REQ.X"});
     client.js_ok("STREAM.CREATE.S", json!({"name": "S", "republish": republish}));
     client.store("S", 1, "");
-    broker.await_log("Withheld \"$JS.API.STREAM.PURGE.S\" in account \"A\": responses, deliveries");
+    broker.await_log("Withheld \"$SYS.REQ.X\" in account \"A\": responses, deliveries");
 
     let consumer = json!({"stream_name": "S", "config": {"deliver_subject": "to.secret"}});
     client.js_ok("CONSUMER.CREATE.S", consumer);
@@ -126,14 +126,16 @@ fn an_oversized_subscription_of_a_leaf_node_is_explained() {
 }
 
 #[test]
-fn a_republished_message_cannot_pass_for_an_advisory() {
-    let broker = Broker::new("jetstream { store_dir: {dir} }");
-    let mut client = broker.client();
-    client.subscribe("$JS.EVENT.forged");
-    let republish = json!({"src": "S", "dest": "$JS.EVENT.forged"});
-    client.js_ok("STREAM.CREATE.S", json!({"name": "S", "republish": republish}));
-    client.store("S", 1, "");
-    broker.await_log("not republished: the subject is reserved for servers");
-    client.flush();
-    assert_eq!(client.take_all(), []);
+fn a_stream_does_not_republish_to_the_subjects_of_jetstream() {
+    for dest in ["$JS.EVENT.forged", "$JS.hub.API.$KV.B.key"] {
+        let broker = Broker::new("jetstream { store_dir: {dir} }");
+        let mut client = broker.client();
+        client.subscribe(dest);
+        let republish = json!({"src": "S", "dest": dest});
+        client.js_ok("STREAM.CREATE.S", json!({"name": "S", "republish": republish}));
+        client.store("S", 1, "");
+        broker.await_log("not republished: the subject is reserved for servers");
+        client.flush();
+        assert_eq!(client.take_all(), []);
+    }
 }

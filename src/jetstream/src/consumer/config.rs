@@ -166,16 +166,22 @@ const SAMPLE_FREQ_MAX: usize = 64;
 const METADATA_BYTES_MAX: usize = 128 << 10;
 
 /// Whether a consumer or a snapshot may deliver to a subject.
-///
-/// The subjects of JetStream itself and generated reply subjects are reserved: a delivery there
-/// would pass for a request, an advisory or a service's response.
 pub(crate) fn is_valid_deliver_subject(deliver: &[u8]) -> bool {
-    let mut tokens = deliver.split(|byte| *byte == b'.');
-    let is_jetstream = matches!(tokens.next(), Some(b"$JS"))
-        && (matches!(tokens.next(), Some(b"API" | b"ACK" | b"FC" | b"SNAPSHOT" | b"EVENT"))
-            // The second token was a domain.
-            || matches!(tokens.next(), Some(b"API")));
-    subject::is_valid_literal(deliver) && !is_jetstream && !subject::is_reserved_reply(deliver)
+    subject::is_valid_literal(deliver) && !is_reserved_destination(deliver)
+}
+
+/// Whether a subject is closed to deliveries, snapshots and republished messages.
+///
+/// The subjects of JetStream itself and generated reply subjects are reserved: a message there
+/// would pass for a request, an advisory or a service's response.
+pub(crate) fn is_reserved_destination(destination: &[u8]) -> bool {
+    let is_jetstream = destination.strip_prefix(b"$JS.").is_some_and(|rest| {
+        let mut tokens = rest.split(|byte| *byte == b'.');
+        matches!(tokens.next(), Some(b"API" | b"ACK" | b"FC" | b"SNAPSHOT" | b"EVENT"))
+            // The token after `$JS` was a domain.
+            || matches!(tokens.next(), Some(b"API"))
+    });
+    is_jetstream || subject::is_reserved_reply(destination)
 }
 
 impl ConsumerConfig {

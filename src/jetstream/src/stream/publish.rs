@@ -11,7 +11,7 @@
 
 use ringmesh_auth::permissions::{Principal, Privilege};
 use ringmesh_base::subject::transform::Transform;
-use ringmesh_base::subject::{Subject, SubjectBuf, SubjectError, is_reserved_reply};
+use ringmesh_base::subject::{Subject, SubjectBuf, SubjectError};
 use ringmesh_proto::mqtt::record::StagedId;
 use ringmesh_ring::WallTime;
 
@@ -27,6 +27,7 @@ use super::table::Key;
 use super::tasks::{Runner, Tasks};
 use super::validate::{Effects, Rollup, Validator};
 use crate::bus::Destination;
+use crate::consumer::config::is_reserved_destination;
 use crate::core::Core;
 use crate::error::{ApiError, Cause};
 use crate::json;
@@ -465,9 +466,9 @@ impl Appender<'_> {
             }
         });
         let Ok(Some(subject)) = subject else { return };
-        // The message would pass for an advisory, or for the response of a service. The shard
-        // cannot refuse it, because those have the same principal.
-        if subject.starts_with(b"$JS.EVENT.") || is_reserved_reply(&subject) {
+        // The shard's check of the principal is not enough, because advisories and the responses
+        // of services have the same principal as a republished message.
+        if is_reserved_destination(&subject) {
             if core.refusals.is_due(self.log().account, "republish", core.now) {
                 tracing::warn!(
                     "Message {seq} of {} not republished: the subject is reserved for servers. \
