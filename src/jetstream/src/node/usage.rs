@@ -85,8 +85,8 @@ struct AccountInfo<'a> {
     api: ApiStats,
 }
 
-/// The usage and limits of an account or tier. As in nats-server, stored bytes count every replica
-/// and reservations do not.
+/// The usage and limits of an account or tier. Stored bytes count every replica. Reservations
+/// count as they do towards the limits: every replica, or only one if the account has tiers.
 #[derive(Serialize)]
 struct Usage {
     memory: u64,
@@ -116,6 +116,9 @@ pub(super) fn account_info(account: AccountId, replies: &[Listed], ctx: &Context
         |field: &dyn Fn(&ShardUsage) -> u64| shards.iter().map(field).fold(0, u64::saturating_add);
     let catalog =
         ctx.index.account(ctx.account_name(account)).map(|entry| entry.tiers).unwrap_or_default();
+    let ledger = &ctx.streams.core.ledger;
+    let mut tiers = ledger.tiers(account).cloned().unwrap_or_default();
+    let is_tiered = !tiers.is_empty();
     // Sums the tier `only`, or all tiers. A tier's number is its replica count, and only leaders
     // report bytes, so 10 MB in tier 3 count as 30 MB.
     let usage = |limits, only: Option<i64>| {
@@ -130,10 +133,11 @@ pub(super) fn account_info(account: AccountId, replies: &[Listed], ctx: &Context
             tiers().map(of_tier).fold(0, u64::saturating_add)
         };
         let reserved = |storage: Storage| {
-            u64::try_from(
-                tiers().map(|tier| catalog[tier].reserved[storage as usize]).sum::<u128>(),
-            )
-            .unwrap_or(u64::MAX)
+            let of_tier = |tier: usize| {
+                let copies = if is_tiered { 1 } else { tier as u128 };
+                copies * catalog[tier].reserved[storage as usize]
+            };
+            u64::try_from(tiers().map(of_tier).sum::<u128>()).unwrap_or(u64::MAX)
         };
         let consumers =
             tiers().flat_map(|tier| shards.iter().map(move |shard| shard.consumers[tier]));
@@ -147,9 +151,7 @@ pub(super) fn account_info(account: AccountId, replies: &[Listed], ctx: &Context
             limits,
         }
     };
-    let ledger = &ctx.streams.core.ledger;
-    let mut tiers = ledger.tiers(account).cloned().unwrap_or_default();
-    if !tiers.is_empty() {
+    if is_tiered {
         // Also list a tier that was removed from the limits but still has streams.
         for (tier, _) in (0..).zip(&catalog).filter(|(_, entry)| entry.streams > 0) {
             tiers.entry(tier).or_insert(StorageLimits::TIERED);
@@ -159,7 +161,7 @@ pub(super) fn account_info(account: AccountId, replies: &[Listed], ctx: &Context
         .iter()
         .map(|(tier, limits)| (format!("R{tier}"), usage(*limits, Some(*tier))))
         .collect();
-    let limits = if tiers.is_empty() { ledger.limits(account) } else { StorageLimits::TIERED };
+    let limits = if is_tiered { StorageLimits::TIERED } else { ledger.limits(account) };
     let api = ApiStats {
         level: LEVEL,
         total: total(&|shard| shard.requests),

@@ -144,6 +144,16 @@ fn every_evacuation_request_moves_a_replica() {
 
 #[test]
 #[ignore = "slow"]
+fn account_info_reports_the_reservation_of_every_replica() {
+    let mut cluster = Cluster::start(3, "");
+    cluster.create("S", json!({ "num_replicas": 3, "max_bytes": 1000 }));
+    // The server that responds must have learned of the stream.
+    cluster.run_for(SECOND);
+    assert_eq!(cluster.call("INFO", &Value::Null)["reserved_storage"], 3000);
+}
+
+#[test]
+#[ignore = "slow"]
 fn account_limits_count_every_replica_on_every_server() {
     const LIMITED: Login = ("limited", 0);
     let mut cluster = Cluster::start(3, "");
