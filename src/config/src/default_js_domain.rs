@@ -38,6 +38,12 @@ pub(super) fn is_domain(name: &str) -> bool {
     name.is_empty() || (!name.contains('.') && subject::is_valid_literal(name.as_bytes()))
 }
 
+/// Whether JetStream itself uses the subjects below `$JS.<name>`. In a domain called `ACK`, for
+/// example, an API request would be taken for an acknowledgement, and authorized as such.
+pub(super) fn is_reserved_domain(name: &str) -> bool {
+    matches!(name, "ACK" | "FC" | "SNAPSHOT" | "EVENT")
+}
+
 /// Checks the accounts and domains, with nats-server's messages.
 pub(super) fn validate(options: &Options) -> Result<(), String> {
     let accounts: BTreeMap<_, _> =
@@ -60,7 +66,8 @@ pub(super) fn validate(options: &Options) -> Result<(), String> {
                 .then(|| format!("name {quoted} with enabled JetStream"))
         };
         let invalid = || format!("{quoted} with invalid domain name {}", quote(domain));
-        if let Some(problem) = problem.or_else(|| (!is_domain(domain)).then(invalid)) {
+        let is_invalid = !is_domain(domain) || is_reserved_domain(domain);
+        if let Some(problem) = problem.or_else(|| is_invalid.then(invalid)) {
             return Err(format!("default_js_domain contains account {problem}"));
         }
     }

@@ -14,6 +14,7 @@ use ringmesh_base::encryption::{Algorithm, Encryption};
 use ringmesh_base::jetstream::{InboxLimits, StreamLimits};
 use ringmesh_base::store_dir::locate;
 
+use super::default_js_domain::is_reserved_domain;
 use super::keys::{ConfigReader, decode};
 use super::settings::positive;
 use super::syntax::tree::{ConfigError, Node, Value};
@@ -419,6 +420,10 @@ fn domain(node: &Node) -> Result<String, ConfigError> {
     if !name.bytes().all(is_token) {
         let text =
             format!("invalid domain name {}: it must be a single subject token", quote(&name));
+        return Err(node.error(text));
+    }
+    if is_reserved_domain(&name) {
+        let text = format!("invalid domain name {}: it is reserved, choose another", quote(&name));
         return Err(node.error(text));
     }
     Ok(name)

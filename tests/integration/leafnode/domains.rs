@@ -212,6 +212,7 @@ fn default_js_domain_is_validated() {
         ("A: hub", "account name \"A\" with enabled JetStream"),
         ("\"$SYS\": hub", "can not be in default_js_domain"),
         ("\"$G\": \"a.*\"", "invalid domain name"),
+        ("\"$G\": FC", "invalid domain name"),
     ] {
         let config =
             format!("accounts {{ A {{ jetstream: on }} }}\ndefault_js_domain {{ {entry} }}");

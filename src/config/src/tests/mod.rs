@@ -276,6 +276,8 @@ fn jetstream_is_on_or_off_and_has_limits() {
         }),
     };
     assert_eq!(jetstream(text), Some(expected));
+    let reserved = diagnostics("jetstream { domain: ACK }");
+    assert!(reserved.contains("\"ACK\": it is reserved"), "{reserved}");
     let wrong = diagnostics("jetstream { domain: a.b }");
     assert!(wrong.contains("invalid domain name \"a.b\""), "{wrong}");
     assert_eq!(
