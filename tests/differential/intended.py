@@ -241,6 +241,7 @@ DIVERGENT = (
         "A work queue also rejects an update that makes the filters of two consumers overlap",
         r"^update_consumer/error$",
         lambda _, it: isinstance(it.ours, dict) and it.ours["err_code"] == 10100,
+        since="2.15.4",
     ),
     Intended(
         "a full stream accepts a message that replaces one under `max_msgs_per_subject`",
