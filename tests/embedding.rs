@@ -13,6 +13,8 @@ use ringmesh::{Options, Server};
 use ringmesh_test_support::kernel::Scheduling;
 
 const ANY_PORT: &str = "listen: 127.0.0.1:-1";
+/// How the names of the harness's threads begin. The main thread is named after the binary.
+const HARNESS_THREAD: &str = env!("CARGO_CRATE_NAME");
 
 #[test]
 fn a_second_server_takes_over_the_port_and_the_store() {
@@ -142,6 +144,8 @@ fn assert_nothing_is_left(descriptors: usize, config: &str) {
 /// Keeps the other tests from running, so that their resources are not counted.
 fn alone() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
+    // A test that waits for the lock has a thread too, which must not pass for a server's.
+    std::fs::write("/proc/thread-self/comm", HARNESS_THREAD).unwrap();
     LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -159,11 +163,9 @@ fn open_descriptors() -> usize {
     std::fs::read_dir("/proc/self/fd").unwrap().count()
 }
 
-/// The names of all threads but the test harness's, which are named after the binary or a test.
+/// The names of all threads but the test harness's.
 fn server_threads() -> Vec<String> {
     let tasks = std::fs::read_dir("/proc/self/task").unwrap().flatten();
     let names = tasks.filter_map(|task| std::fs::read_to_string(task.path().join("comm")).ok());
-    let is_harness =
-        |name: &str| ["embedding", "a_", "errors"].iter().any(|start| name.starts_with(start));
-    names.filter(|name| !is_harness(name)).collect()
+    names.filter(|name| !name.starts_with(HARNESS_THREAD)).collect()
 }
