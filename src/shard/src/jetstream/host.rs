@@ -96,8 +96,14 @@ enum Phase {
     Announcing,
     /// JetStream is serving, or has stopped its streams and waits to be closed.
     Running,
-    /// JetStream transfers its leaderships until the deadline, and then calls back.
-    Resigning(Time, Box<dyn FnOnce(()) + Send>),
+    /// JetStream transfers its leaderships until the deadline.
+    Resigning(Time, OnStopped),
+    /// JetStream has stopped its streams. Its next turn tells the other servers where the logs of
+    /// its memory streams end. Without that, those streams could later have to wait for this
+    /// server.
+    Stopping(OnStopped),
+    /// That last output is on its way to the shards that have the routes.
+    Flushing(OnStopped),
     /// JetStream takes its final checkpoint.
     Closing,
     /// JetStream has closed its store, or is disabled.
@@ -105,8 +111,13 @@ enum Phase {
     Closed,
 }
 
+/// Tells the control thread that it may close the routes.
+type OnStopped = Box<dyn FnOnce(()) + Send>;
+
 /// The number of the barrier that ends the startup.
 const STARTUP_BARRIER: u32 = 1 << 23;
+/// The number of the barrier that ends [`Phase::Flushing`].
+const SHUTDOWN_BARRIER: u32 = STARTUP_BARRIER + 1;
 /// How long a shutdown waits for leadership transfers.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -318,9 +329,9 @@ impl JetStreamDriver<'_> {
         self.with_jetstream(|jetstream, _| jetstream.resign());
     }
 
-    /// Transfers this shard's leaderships for up to [`RESIGN_TIMEOUT`], then stops all streams and
-    /// calls `done`.
-    pub(crate) fn stop_jetstream(&mut self, done: Box<dyn FnOnce(()) + Send>) {
+    /// Transfers this shard's leaderships for up to [`RESIGN_TIMEOUT`], then stops all streams, and
+    /// calls `done` when the routes have their last output.
+    pub(crate) fn stop_jetstream(&mut self, done: OnStopped) {
         if self.services.jetstream_host.jetstream.is_none() {
             return done(());
         }
@@ -353,6 +364,15 @@ impl JetStreamDriver<'_> {
                 if deadline <= self.cx.now || jetstream.has_resigned() =>
             {
                 jetstream.stop(self);
+                Phase::Stopping(done)
+            }
+            Phase::Stopping(done) => {
+                self.start_barrier(SHUTDOWN_BARRIER, BarrierScope::Shards);
+                Phase::Flushing(done)
+            }
+            Phase::Flushing(done)
+                if !self.services.jetstream_host.barriers.contains_key(&SHUTDOWN_BARRIER) =>
+            {
                 done(());
                 Phase::Running
             }

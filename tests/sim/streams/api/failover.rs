@@ -201,3 +201,26 @@ fn a_deletion_is_no_success_while_the_stream_may_still_accept_messages() {
     assert_eq!(cluster.call("STREAM.DELETE.STOPPED", &Value::Null)["success"], true);
     assert_eq!(cluster.call("STREAM.NAMES", &Value::Null)["total"], 0);
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_memory_stream_outlasts_a_crash_after_another_server_has_shut_down() {
+    for shards in [1, 3] {
+        let mut cluster = Cluster::with_shards(vec![1, shards, 1], "");
+        // The streams are on different shards, of which only one has the route.
+        let streams = ["S", "T", "U"];
+        for stream in streams {
+            cluster.create(stream, json!({ "num_replicas": 3, "storage": "memory" }));
+            cluster.store(stream, 1, "");
+        }
+        cluster.world.machines[1].process.as_mut().unwrap().shut_down();
+        cluster.run_for(FAILOVER);
+        cluster.kill(2);
+        cluster.world.machines[2].start_with_shards(&mut cluster.world.sim, 1);
+        // A takeover needs a metadata leader, and an election that is overdue by 5 s.
+        cluster.run_for(5 * FAILOVER);
+        for stream in streams {
+            cluster.store(stream, 2, "");
+        }
+    }
+}
