@@ -297,11 +297,7 @@ impl Rollout {
                     complete.iter().filter(|status| half.contains(&status.identity.replica));
                 2 * voters.count() + usize::from(half_suffices) > half.len()
             };
-            // A survivor that has taken over needs another server for a second copy.
-            let is_isolated = !assignment.spec.durable
-                && !has_majority
-                && target().filter(|server| self.present.contains(server)).count() == 1;
-            if latest.voters.halves().all(suffices) && !is_isolated {
+            if latest.voters.halves().all(suffices) {
                 return Err("the present replicas have every commit");
             }
         }
