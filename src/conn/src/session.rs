@@ -55,8 +55,14 @@ impl Claim {
     #[must_use]
     pub fn of(connect: &Connect) -> Option<Self> {
         let nkey = connect.nkey.as_deref().map(shortened).map(Self::Nkey);
-        let user = || connect.user.as_deref().map(shortened).map(Self::User);
+        let user = || connect.user.as_deref().map(Self::user);
         nkey.or_else(user).or_else(|| connect.auth_token.as_ref().map(|_| Self::Token))
+    }
+
+    /// The claim to a user name, cut to 256 characters.
+    #[must_use]
+    pub fn user(name: &str) -> Self {
+        Self::User(shortened(name))
     }
 }
 

@@ -847,6 +847,18 @@ fn the_log_cuts_the_user_name_of_a_refused_login() {
     server.await_log(&format!("User \"{}\"", "n".repeat(256)));
 }
 
+#[test]
+fn the_log_cuts_the_user_name_of_an_admitted_login() {
+    let server = Broker::new(&Keys::PLAINTEXT.config(60, ""));
+    let _service = admit_everyone(&server);
+    // The service names no user, so the client keeps the name that it has claimed.
+    let name = format!("unnamed{}", "n".repeat(60_000));
+    let mut client = server.login(&name, "x");
+    // The server logs an excessive payload with the client's identity.
+    client.send("PUB a 99999999\r\n");
+    server.await_log(&format!("/user:{}\"", &name[..256]));
+}
+
 fn a_user_of_a_full_account_causes_no_callout(kind: Kind) {
     let config = Keys::PLAINTEXT.config(60, "").replace("APP {", "APP { limits { max_conn: 1 },");
     let server = Broker::with_config(kind, &config);

@@ -180,7 +180,7 @@ impl LoginDriver<'_> {
             None => permissions,
         };
         let metadata = client.metadata.get_or_insert_default();
-        metadata.claim = Some(Claim::User(user.clone()));
+        metadata.claim = Some(Claim::user(&user));
         // nats-server reports the account as the issuer of such users.
         metadata.issuer = self.cx.options.accounts.name(account).into();
         let display_name = if is_named { user.clone() } else { Box::default() };
@@ -237,7 +237,7 @@ impl LoginDriver<'_> {
         login.issued_jwt = jwt;
         login.is_named_by_callout |= is_named;
         let metadata = client.metadata.get_or_insert_default();
-        metadata.claim = Some(Claim::User(user.clone()));
+        metadata.claim = Some(Claim::user(&user));
         metadata.issuer = identity.issuer.unwrap_or_default();
         let user = Some(user);
         // With an `issuer`, the login would overwrite the claim that we have just set.
