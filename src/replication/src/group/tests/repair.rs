@@ -66,9 +66,9 @@ fn is_intact(cluster: &Cluster) -> bool {
     cluster.groups[0].model.check_messages(cluster.partition(0, 0))
 }
 
-/// Reads one message of group 0 on server 0.
-fn can_read(cluster: &Cluster, seq: u64) -> bool {
-    ringmesh_storage::blocking(|| cluster.partition(0, 0).read_body(seq, &mut Vec::new()))
+/// Reads one message of group 0 on a server, which notices if that message is corrupt.
+fn can_read(cluster: &Cluster, server: usize, seq: u64) -> bool {
+    ringmesh_storage::blocking(|| cluster.partition(server, 0).read_body(seq, &mut Vec::new()))
 }
 
 #[test]
@@ -97,21 +97,21 @@ fn a_change_that_follows_the_discovery_of_corruption_does_not_commit() {
     cluster.servers[0].propose(cluster.now);
     cluster.run(2000);
     assert!(ALL.iter().all(|server| cluster.partition(*server, 0).totals().last_seq == 20));
-    assert!(can_read(&cluster, 1), "the rollback has not forgotten the corruption");
+    assert!(can_read(&cluster, 0, 1), "the rollback has not forgotten the corruption");
 }
 
 #[test]
 fn a_scale_down_waits_for_the_repair_of_the_leader() {
     let mut cluster = cluster_with_damage();
     cluster.network.bytes_per_second = 20_000;
-    let lost: Vec<u64> = (1..=20).filter(|seq| !can_read(&cluster, *seq)).collect();
+    let lost: Vec<u64> = (1..=20).filter(|seq| !can_read(&cluster, 0, *seq)).collect();
     assert!(!lost.is_empty());
     cluster.assign(0, &[0], &[]);
     cluster.run_until(|cluster| cluster.groups[0].is_stable);
     assert_eq!(cluster.partition(0, 0).lost(), []);
     cluster.crash(0, true);
     cluster.boot(0);
-    assert!(lost.iter().all(|seq| can_read(&cluster, *seq)), "the repair is durable");
+    assert!(lost.iter().all(|seq| can_read(&cluster, 0, *seq)), "the repair is durable");
 }
 
 #[test]
@@ -124,14 +124,15 @@ fn a_leader_removes_no_member_before_its_repair_is_durable() {
     let last_index = cluster.partition(0, 0).last_index();
     cluster.assign(0, &[0], &[]);
     cluster.run_until(|cluster| cluster.partition(0, 0).last_index() > last_index);
-    assert!(can_read(&cluster, 1) && cluster.partition(0, 0).is_repair_durable());
+    assert!(can_read(&cluster, 0, 1) && cluster.partition(0, 0).is_repair_durable());
 }
 
 #[test]
 fn repaired_messages_do_not_wait_for_the_periodic_checkpoint() {
     for is_interrupted in [false, true] {
         let mut cluster = cluster_with_damage();
-        let readable = |cluster: &Cluster| (1..=20).filter(|seq| can_read(cluster, *seq)).count();
+        let readable =
+            |cluster: &Cluster| (1..=20).filter(|seq| can_read(cluster, 0, *seq)).count();
         let before = readable(&cluster);
         cluster.network.bytes_per_second = 1_000_000;
         cluster.process(0);
@@ -201,9 +202,7 @@ fn cluster_with_an_interrupted_repair() -> Cluster {
     cluster.run(1000);
     cluster.network.bytes_per_second = 20_000;
     damage_segments(&cluster, 2, 0);
-    for seq in 1..=20 {
-        ringmesh_storage::blocking(|| cluster.partition(2, 0).read_body(seq, &mut Vec::new()));
-    }
+    (1..=20).for_each(|seq| _ = can_read(&cluster, 2, seq));
     let first_lost = |cluster: &Cluster| cluster.partition(2, 0).lost()[0].first;
     assert_eq!(first_lost(&cluster), 1);
     cluster.process(2);
