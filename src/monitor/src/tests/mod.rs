@@ -856,12 +856,14 @@ fn oversized_and_slow_requests_are_closed() {
 #[test]
 fn a_shard_that_hangs_does_not_hang_the_monitor() {
     let soon = Duration::from_millis(20);
-    let limits =
-        MonitorLimits { response_timeout: soon, health_timeout: soon, ..MonitorLimits::default() };
-    let running = Running::with_limits(FakeServer { hangs: true, ..two_shards() }, limits);
+    let hanging = |limits| Running::with_limits(FakeServer { hangs: true, ..two_shards() }, limits);
+    let running = hanging(MonitorLimits { response_timeout: soon, ..MonitorLimits::default() });
     for path in ["/varz", "/connz", "/subsz", "/connz", "/metrics", "/latencyz"] {
         assert_eq!(running.get(path).status, "HTTP/1.1 503 Service Unavailable", "{path}");
     }
+    // `response_timeout` covers /healthz too, so it must be longer than `health_timeout`, as it is
+    // by default. If both were 20 ms, either could expire first.
+    let running = hanging(MonitorLimits { health_timeout: soon, ..MonitorLimits::default() });
     let reply = running.get("/healthz");
     assert_eq!(reply.status, "HTTP/1.1 503 Service Unavailable");
     let expected = r#"{"status":"unavailable","error":"a shard has not answered within 20ms"}"#;
