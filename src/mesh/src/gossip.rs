@@ -15,7 +15,7 @@ use ringmesh_proto::route_info::RouteInfo;
 use ringmesh_ring::Time;
 
 use super::close::GOSSIP_DISABLED;
-use super::conn::{Remote, Role};
+use super::conn::{Conn, Remote, Role};
 use super::event::Action;
 use super::gateways::handle_gateway_gossip;
 use super::handshake::{Refusal, is_token};
@@ -55,14 +55,13 @@ impl Mesh {
             }
             let via = remote.accounts.get(account).copied().or_else(|| remote.first_pooled());
             let Some(via) = via else { continue };
-            let other_is_configured = self.conns.get(&via).is_some_and(|conn| conn.configured);
             // The recipient dials the new peer, and sends this mode on that route. If the new peer
             // or the recipient is a configured route of ours, it may know servers that we do not,
             // so the announcement must spread further. 0 is the default mode.
-            let gossip_mode = match (is_acceptor, is_configured, other_is_configured) {
-                (true, _, true) | (false, true, _) => GOSSIP_OVERRIDE,
-                (true, _, false) => GOSSIP_DISABLED,
-                (false, false, _) => 0,
+            let gossip_mode = match (is_acceptor, is_configured) {
+                (true, _) => self.gossip_mode_for(via),
+                (false, true) => GOSSIP_OVERRIDE,
+                (false, false) => 0,
             };
             step.gossip(via, info, gossip_mode);
         }
@@ -78,7 +77,7 @@ impl Mesh {
         for (other, remote) in &self.remotes {
             let is_newer = remote.joined > lost_at && *other != info.server_id;
             if is_newer && let Some(via) = remote.first_pooled() {
-                step.gossip(via, info, GOSSIP_DISABLED);
+                step.gossip(via, info, self.gossip_mode_for(via));
             }
         }
     }
@@ -95,9 +94,19 @@ impl Mesh {
         self.gossip_gateways(via, step);
         for (other, remote) in &self.remotes {
             if other != id && remote.joined > since {
-                step.gossip(via, &remote.info, GOSSIP_DISABLED);
+                step.gossip(via, &remote.info, self.gossip_mode_for(via));
             }
         }
+    }
+
+    /// The gossip mode with which to announce a server to the peer at the other end of `via`.
+    ///
+    /// A seed must pass the announcement on. Say we announce N to our seed S, and S dials N before
+    /// N's own dial reaches S. N's dial is then a duplicate, which announces nothing. If S kept
+    /// quiet too, a server that so far knows only S would never learn of N.
+    fn gossip_mode_for(&self, via: ConnId) -> i64 {
+        let is_seed = self.conns.get(&via).is_some_and(Conn::is_configured);
+        if is_seed { GOSSIP_OVERRIDE } else { GOSSIP_DISABLED }
     }
 
     /// Handles an INFO on a registered route.

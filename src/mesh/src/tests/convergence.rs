@@ -235,6 +235,30 @@ fn partition_between_two_members_heals() {
 }
 
 #[test]
+fn a_seed_announces_a_returning_server_that_it_has_dialled() {
+    let [hub, early, late, newcomer] = [0, 1, 2, 3];
+    for seed in 0..10 {
+        let mut world = World::new(4, seed, one_seed);
+        [hub, early, late].into_iter().for_each(|node| world.start(node));
+        world.run_until_converged(20 * SECOND);
+        let cut = [(hub, early), (early, late), (hub, late), (early, newcomer)];
+        cut.into_iter().for_each(|(one, other)| world.set_partitioned(one, other, true));
+        world.kill(hub, false);
+        world.run(20 * SECOND);
+        world.start(hub);
+        world.start(newcomer);
+        // The hub is the seed of all. It hears of `late` from `early`, and may dial `late` before
+        // `late` dials the hub. `early` reaches the newcomer last, so only the hub can tell the
+        // newcomer about `late`.
+        for (one, other) in cut {
+            world.run(40 * SECOND);
+            world.set_partitioned(one, other, false);
+        }
+        assert_stable(&mut world, seed);
+    }
+}
+
+#[test]
 #[ignore = "slow"]
 fn a_killed_server_is_back_within_two_seconds() {
     for seed in 0..100 {
