@@ -149,6 +149,18 @@ DIVERGENT = (
         ),
     ),
     Intended(
+        "Older releases do the same when a limit removes the last unacknowledged message",
+        r"^consumers/\w+/ack_floor/consumer_seq$",
+        lambda steps, it: (
+            it.context["config"]["ack_policy"] == "all"
+            and steps[-1].action in ("store", "publish", "update_stream")
+            and "-NAK" in acks_of(steps, it.context["name"])
+            and is_less(it.reference, it.ours)
+            and it.ours == it.context["delivered"]["consumer_seq"] - it.context["num_ack_pending"]
+        ),
+        since="2.15.4",
+    ),
+    Intended(
         "It does not move the `ack_floor` past an unacknowledged message",
         r"^consumers/\w+/ack_floor/consumer_seq$",
         lambda steps, it: (
