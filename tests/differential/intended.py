@@ -157,6 +157,9 @@ DIVERGENT = (
             and "-NAK" in acks_of(steps, it.context["name"])
             and is_less(it.reference, it.ours)
             and it.ours == it.context["delivered"]["consumer_seq"] - it.context["num_ack_pending"]
+            # That floor is right only if the pending messages are the latest deliveries.
+            and it.context["num_redelivered"] == 0
+            and (it.context["num_ack_pending"] == 0 or it.context["config"]["max_ack_pending"] == 1)
         ),
         since="2.15.4",
     ),
