@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
 
-from ..credentials import parse_jwt
+from .. import credentials
 from ..intended import in_force
 from .deployment import Deployment
 from .registry import BEARER_SCOPE_ACCOUNT, account_key
@@ -14,6 +14,7 @@ from .session import Session
 
 # The keys of a result that say what a connection can do.
 RIGHTS = ("publishes", "receives")
+REVOKED, VIOLATION = "'User Authentication Revoked'", "'Authorization Violation'"
 
 
 class Case:
@@ -92,12 +93,30 @@ class Case:
         return self.user.account in self.registry.expired
 
     @property
-    def is_ruled_out_by_account(self):
-        """Whether the account has dropped the user's scoped key, or the bearers of that key."""
-        account = self.registry.accounts[self.user.account]
-        is_barred_bearer = account.disallow_bearer and self.user.account == BEARER_SCOPE_ACCOUNT
-        is_dropped = "scoped" not in account.signers
-        return self.user.signer == "scoped" and (is_dropped or is_barred_bearer)
+    def account(self):
+        return self.registry.accounts[self.user.account]
+
+    @property
+    def has_lost_signer(self):
+        """Whether the account has removed the signing key that signed the user."""
+        return self.user.signer not in ("identity", *self.account.signers)
+
+    @property
+    def is_barred_by_scope(self):
+        """Whether the user's scoped key makes it a bearer, and the account allows no bearers."""
+        is_bearer = (self.user.account, self.user.signer) == (BEARER_SCOPE_ACCOUNT, "scoped")
+        return is_bearer and self.account.disallow_bearer
+
+    @property
+    def is_barred_bearer(self):
+        """Whether the user's JWT or scoped key makes it a bearer, and the account allows none."""
+        has_bearer_jwt = self.user.credential == "bearer" and self.user.signer != "scoped"
+        return self.is_barred_by_scope or (has_bearer_jwt and self.account.disallow_bearer)
+
+    @property
+    def is_revoked(self):
+        public = credentials.key("user", self.user.name).public
+        return not self.account.revocations.keys().isdisjoint({"*", public})
 
     @property
     def is_at_cache(self):
@@ -128,7 +147,7 @@ class Case:
         """The `iat` in each side's file for the visitor's account, or 0 if there is no file."""
         server, public = self.login.server, account_key(self.user.account).public
         jwts = (session.deployment.account_files(server).get(public) for session in self.sessions)
-        return [parse_jwt(jwt)["iat"] if jwt else 0 for jwt in jwts]
+        return [credentials.parse_jwt(jwt)["iat"] if jwt else 0 for jwt in jwts]
 
 
 @dataclass(frozen=True)
@@ -204,19 +223,12 @@ INTENDED = (
     Intended(
         "An account's `disallow_bearer` also applies to the JWTs that the service issues",
         lambda case: (
-            case.is_from_callout
-            and case.ours["status"] != "connected"
-            and (case.user.account, case.user.signer) == (BEARER_SCOPE_ACCOUNT, "scoped")
-            and case.registry.accounts[case.user.account].disallow_bearer
+            case.is_from_callout and case.ours["status"] != "connected" and case.is_barred_by_scope
         ),
     ),
     Intended(
         "A push of `disallow_bearer` also closes the users whose scoped key makes them bearers",
-        lambda case: (
-            case.statuses == ("connected", "disconnected")
-            and (case.user.account, case.user.signer) == (BEARER_SCOPE_ACCOUNT, "scoped")
-            and case.registry.accounts[case.user.account].disallow_bearer
-        ),
+        lambda case: case.statuses == ("connected", "disconnected") and case.is_barred_by_scope,
         since="2.15.4",
     ),
     Intended(
@@ -292,11 +304,24 @@ INTENDED = (
         ),
     ),
     Intended(
-        "A user who is revoked by a JWT that also rules the user out otherwise can get either",
+        "A user whose signing key is removed is closed without an error even if the same JWT",
         lambda case: (
-            case.differs_only_in("error")
-            and case.reference["error"] == ["'User Authentication Revoked'"]
-            and case.is_ruled_out_by_account
+            case.has_lost_signer
+            and case.statuses == ("disconnected", "disconnected")
+            and case.differs_only_in("error")
+            and not case.ours["error"]
+            and (
+                (case.reference["error"] == [REVOKED] and case.is_revoked)
+                or (case.reference["error"] == [VIOLATION] and case.is_barred_bearer)
+            )
+        ),
+    ),
+    Intended(
+        "A bearer whom one JWT both revokes and disallows can get the error of either cause",
+        lambda case: (
+            case.is_barred_by_scope
+            and case.differs_only_in("error")
+            and (case.reference["error"], case.ours["error"]) == ([REVOKED], [VIOLATION])
         ),
     ),
 )
