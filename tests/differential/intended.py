@@ -149,7 +149,7 @@ DIVERGENT = (
         ),
     ),
     Intended(
-        "Older releases do the same when a limit removes the last unacknowledged message",
+        "Before 2.15.4, it can also differ when a limit removes the last unacknowledged message",
         r"^consumers/\w+/ack_floor/consumer_seq$",
         lambda steps, it: (
             it.context["config"]["ack_policy"] == "all"
