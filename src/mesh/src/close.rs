@@ -221,7 +221,8 @@ impl Mesh {
             if target.remote.as_deref() != Some(id) {
                 continue;
             }
-            // No need to gossip: other servers that lost this peer redial it themselves.
+            // The peer need not announce us: other Ringmesh servers redial it themselves, and
+            // `gossip_reconnected` tells the rest.
             target.gossip_mode = GOSSIP_DISABLED;
             target.joined = Some(remote.joined);
             target.name.clone_from(&remote.name);

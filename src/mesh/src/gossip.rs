@@ -9,6 +9,8 @@
 //! does not announce a peer which it has dialled because of gossip. `GOSSIP_OVERRIDE` lifts that
 //! exception. `GOSSIP_DISABLED` tells the accepting end not to announce the dialling end.
 
+use std::iter;
+
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnId;
 use ringmesh_proto::route_info::RouteInfo;
@@ -67,17 +69,28 @@ impl Mesh {
         }
     }
 
-    /// Announces a peer that has reconnected to the servers that joined during its absence. They
-    /// would not learn of that peer otherwise.
+    /// Announces a peer that has reconnected to the servers that would otherwise stay without a
+    /// route to it.
+    ///
+    /// The servers that joined during the peer's absence have never heard of it. And if the peer is
+    /// a nats-server, then it and the other nats-servers may have given up on each other after
+    /// `connect_retries`. They rely on their seed to announce the peer when the peer dials that
+    /// seed. If we are the seed and our own dial arrives first, the peer's dial is a duplicate,
+    /// which announces nothing. A server that still has its routes ignores the announcement.
     fn gossip_reconnected(&mut self, info: &RouteInfo, step: &mut Step<'_>) {
-        let found = self.targets.values_mut().find(|target| {
-            target.remote.as_deref() == Some(&*info.server_id) && target.lost_at.is_some()
+        let found = self.targets.values_mut().find_map(|target| {
+            let is_peer = target.remote.as_deref() == Some(&*info.server_id);
+            Some((target.lost_at.take_if(|_| is_peer)?, target.joined))
         });
-        let Some(lost_at) = found.and_then(|target| target.lost_at.take()) else { return };
+        let Some((lost_at, joined)) = found else { return };
+        // `joined` is `None` if the server at the address has a new id. Such a restarted server is
+        // announced like any new server.
+        let is_returning_nats_server = joined.is_some() && info.ringmesh.is_none();
         for (other, remote) in &self.remotes {
-            let is_newer = remote.joined > lost_at && *other != info.server_id;
-            if is_newer && let Some(via) = remote.first_pooled() {
-                step.gossip(via, info, self.gossip_mode_for(via));
+            let is_newer = remote.joined > lost_at;
+            let may_have_given_up = is_returning_nats_server && !remote.is_ringmesh;
+            if *other != info.server_id && (is_newer || may_have_given_up) {
+                self.announce_again(info, remote, step);
             }
         }
     }
@@ -92,10 +105,36 @@ impl Mesh {
             return;
         };
         self.gossip_gateways(via, step);
-        for (other, remote) in &self.remotes {
-            if other != id && remote.joined > since {
-                step.gossip(via, &remote.info, self.gossip_mode_for(via));
+        for (other, joiner) in &self.remotes {
+            if other != id && joiner.joined > since {
+                self.announce_again(&joiner.info, remote, step);
             }
+        }
+    }
+
+    /// Has `recipient` connect to the server of `info`, which is the INFO of any of its routes.
+    ///
+    /// On a pooled route, an announcement makes a nats-server dial only the pool or the one
+    /// dedicated route that it names. So two nats-servers need an announcement for each, or else
+    /// they would stay without a route for the system account. A Ringmesh server, at either end,
+    /// dials the missing routes by itself.
+    fn announce_again(&self, info: &RouteInfo, recipient: &Remote, step: &mut Step<'_>) {
+        // A peer may have only a dedicated route, while its pool is being dialled.
+        let Some(via) = recipient.first_pooled() else { return };
+        let gossip_mode = self.gossip_mode_for(via);
+        if info.ringmesh.is_some() || recipient.is_ringmesh {
+            return step.gossip(via, info, gossip_mode);
+        }
+        // A nats-server that is told to dial a route for an account which it does not pin closes
+        // that route, and redials it without end. So we name only the accounts for which the
+        // recipient has accepted a dedicated route to us.
+        let is_accepted = |conn| self.conns.get(conn).is_some_and(Conn::is_confirmed);
+        let pinned = recipient.accounts.iter().filter(|(_, conn)| is_accepted(*conn));
+        let pinned =
+            pinned.map(|(account, _)| account.clone()).filter(|_| info.route_pool_size > 0);
+        // An announcement without an account stands for the pool.
+        for route_account in iter::once(String::new()).chain(pinned) {
+            step.gossip(via, &RouteInfo { route_account, ..info.clone() }, gossip_mode);
         }
     }
 

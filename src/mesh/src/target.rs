@@ -168,7 +168,8 @@ pub(super) struct Target {
     /// When a gossiped address is forgotten, unless its server is connected; `Time::MAX` for never.
     pub(super) expires_at: Time,
     /// Set if the disconnected server may have missed gossip, to the time from which it may have.
-    /// When it reconnects, we announce it to the servers that joined after that time.
+    /// When it reconnects, we announce it to the servers that joined after that time, and to those
+    /// that may have given up on it.
     pub(super) lost_at: Option<Time>,
     /// When the disconnected server first joined.
     pub(super) joined: Option<Time>,

@@ -419,7 +419,7 @@ fn peer_with_only_a_dedicated_route_is_gossiped() {
 fn returning_server_is_gossiped_to_peers_that_joined_meanwhile() {
     let mut harness = Harness::new(MeshOptions { pool_size: None, ..options() });
     let lost = harness.joined(1, &info("NX"));
-    harness.joined(2, &info("NY"));
+    harness.joined(2, &RouteInfo { ringmesh: Some(Ringmesh::default()), ..info("NY") });
     harness.wait(Duration::from_secs(1));
     harness.handle(RouteEvent::Closed { conn: lost, reason: R::ClientClosed });
     harness.joined(3, &RouteInfo { gossip_mode: 1, ..info("NZ") });
@@ -429,6 +429,49 @@ fn returning_server_is_gossiped_to_peers_that_joined_meanwhile() {
     let out = summaries(&harness.info(conn, &info("NX")));
     let announced = out.iter().filter(|summary| summary.starts_with("INFO NX")).collect::<Vec<_>>();
     assert_eq!(announced, ["INFO NX gossip=1"], "NY remembers the address, NZ cannot: {out:?}");
+}
+
+/// The announcements of server NX among `actions`.
+fn announcements_of_nx(actions: &[Action]) -> Vec<String> {
+    summaries(actions).into_iter().filter(|summary| summary.starts_with("INFO NX")).collect()
+}
+
+#[test]
+fn a_nats_server_is_told_to_dial_each_route_of_a_returning_nats_server() {
+    let ringmesh = |id| RouteInfo { ringmesh: Some(Ringmesh::default()), ..info(id) };
+    let each_route = ["INFO NX gossip=1", "INFO NX acc=$SYS gossip=1"];
+    for (returning, other, expected) in [
+        (info("NX"), info("NY"), &each_route[..]),
+        // A Ringmesh server, at either end, redials by itself.
+        (ringmesh("NX"), info("NY"), &[]),
+        (info("NX"), ringmesh("NY"), &[]),
+    ] {
+        for first_account in ["", "$SYS"] {
+            let mut harness = Harness::new(options());
+            let lost = harness.joined(1, &returning);
+            harness.joined(2, &other);
+            harness.joined(2, &RouteInfo { route_account: "$SYS".to_owned(), ..other.clone() });
+            harness.handle(RouteEvent::Closed { conn: lost, reason: R::ClientClosed });
+            let route_account = first_account.to_owned();
+            let back = RouteInfo { gossip_mode: 1, route_account, ..returning.clone() };
+            let conn = harness.connected(1);
+            assert_eq!(announcements_of_nx(&harness.info(conn, &back)), expected);
+        }
+    }
+}
+
+#[test]
+fn a_nats_server_is_told_again_to_dial_each_route_when_gossip_may_be_lost() {
+    // Only we pin account A, so NY must not be told to dial a route for A.
+    let accounts = ["$SYS".to_owned(), "A".to_owned()].into();
+    let mut harness = Harness::new(MeshOptions { accounts, ..options() });
+    let lost = harness.joined(2, &info("NY"));
+    harness.joined(2, &RouteInfo { route_pool_idx: 1, ..info("NY") });
+    harness.joined(2, &RouteInfo { route_account: "$SYS".to_owned(), ..info("NY") });
+    harness.wait(Duration::from_millis(1));
+    harness.joined(1, &info("NX"));
+    let out = harness.handle(RouteEvent::Closed { conn: lost, reason: R::ClientClosed });
+    assert_eq!(announcements_of_nx(&out), ["INFO NX gossip=1", "INFO NX acc=$SYS gossip=1"]);
 }
 
 #[test]
