@@ -166,8 +166,6 @@ impl SegmentList {
             let kept = records.messages(&bodies).filter(|message| live.contains(message.seq));
             self.splice(index, at..at + 1, kept, live.clone());
         }
-        // The batch that was read last may be one of the old batches.
-        self.shared.caches.borrow_mut().recent = None;
         let segment = &mut self.segments[index];
         let key = segment.key;
         let end = segment.summary.len;

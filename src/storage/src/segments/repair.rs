@@ -203,6 +203,9 @@ impl SegmentList {
             segment.summary.last_time = entry.last_time;
         }
         segment.directory_mut().splice(replaced, entries);
+        // The batch that was read last may be a replaced batch. An erasure in place would write its
+        // messages back over the new batch, and so lose the messages that only the new batch has.
+        self.shared.caches.borrow_mut().recent = None;
         segment.summary.usage += added;
         segment.set_live(live);
         self.usage += added;

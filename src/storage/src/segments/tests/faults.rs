@@ -214,6 +214,25 @@ fn erased_body_leaves_a_corrupt_batch() {
 }
 
 #[test]
+fn an_erasure_in_place_keeps_a_message_that_was_just_inserted_into_its_batch() {
+    // A batch has several messages, so one of two neighbouring gaps lies inside a batch.
+    for missing in [301, 302] {
+        let mut shard = Shard::tiny();
+        shard.fill(missing - 1, LEN);
+        shard.segments.skip_to(missing);
+        shard.fill(100, LEN);
+        shard.quiesce();
+        // The disk has room to copy a batch, but not a segment.
+        shard.store.set_free_bytes(shard.options.reserve_bytes / 2 + 4000);
+        shard.segments.insert(&[message(missing, &body(missing, LEN))]);
+        shard.segments.erase(missing - 1);
+        shard.quiesce();
+        assert!(!shard.holds(&body(missing - 1, LEN)));
+        assert_eq!(shard.body(missing), Some(body(missing, LEN)));
+    }
+}
+
+#[test]
 fn erase_overwrites_the_old_file() {
     let mut shard = stored(400);
     let holds = |content: Vec<u8>| content.windows(LEN).any(|window| window == body(1, LEN));
