@@ -237,7 +237,8 @@ impl Rollout {
                 // A replica that replays its log may end in ballast, which can be removed later.
                 let seq = copy.committed_seq();
                 let body = body(copy, seq).filter(|body| body.len() == size_of::<u64>());
-                if copy.is_consistent() && body.is_some() {
+                // A server that is cut off still has its copy after a scale-down has dropped it.
+                if is_assigned(group, server) && copy.is_consistent() && body.is_some() {
                     self.commits.insert((group, server), Commit { epoch, seq, body });
                 }
             }
