@@ -54,15 +54,19 @@ fn the_writes_that_a_rolled_back_majority_lacks_are_reported_and_kept() {
             assert_ne!(cluster.create(name, &tagged(durable(1), &["n0"])), forgotten_group);
         }
 
-        // The report ends with the rebuild, which must outlast the interval of `wait`.
+        // The report ends when the catalog replaces the replica. If server 1 has rebuilt its
+        // metadata first, that takes about a millisecond, which `wait` would step over.
         cluster.servers[1].drive.latency = Duration::from_millis(50);
         cluster.network.heal();
-        cluster.wait(|cluster| {
+        let end = cluster.now + seconds(60);
+        let is_reported = |cluster: &Cluster| {
             let mut hosts = cluster.servers[1].shards.iter();
-            let is_reported =
-                hosts.any(|host| host.node.group_health(group) == Err(Unhealthy::Diverged));
-            is_reported.then_some(()).ok_or_else(|| "no divergence is reported".into())
-        });
+            hosts.any(|host| host.node.group_health(group) == Err(Unhealthy::Diverged))
+        };
+        while !is_reported(&cluster) {
+            assert!(cluster.now < end, "no divergence is reported\n{}", cluster.describe());
+            cluster.run_for(Duration::from_micros(100));
+        }
         cluster.converge();
         let divergences = cluster.servers[1].shards.iter().map(|host| host.node.divergences());
         assert_eq!(divergences.sum::<u64>(), 2, "the stream and the metadata");
