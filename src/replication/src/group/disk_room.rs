@@ -11,7 +11,7 @@
 //! - It accepts entries without messages even then, because they hold the removals and the
 //!   consumers' progress. It takes them no faster than checkpoints recycle the WAL.
 
-use ringmesh_storage::{Entry, Growth, Health, Partition, Store};
+use ringmesh_storage::{Entry, Growth, Partition, Store};
 
 use super::consensus::KIND_CHANGES;
 
@@ -63,16 +63,12 @@ impl DiskRoom {
         fits
     }
 
-    /// Reports what was refused to the store, and starts the next turn. `unapplied_bytes` of
-    /// entries are in the WAL, and have yet to take their space in segments.
-    pub(super) fn renew(&mut self, store: &mut Store, unapplied_bytes: u64) {
-        let is_full = store.health() == Health::Full;
+    /// Reports what was refused to the store, and starts the next turn.
+    pub(super) fn renew(&mut self, store: &mut Store) {
+        self.bytes = store.room_for_entries();
         if let Some(bytes) = self.refused_bytes.take() {
             store.await_room(bytes);
         }
-        let bytes = if is_full { store.spare_bytes() } else { store.available_bytes() };
-        // The store's estimates allow for two copies of each byte.
-        self.bytes = bytes.saturating_sub(unapplied_bytes / 2);
         self.margin_bytes = store.bytes_until_pause();
     }
 }

@@ -49,7 +49,8 @@ use wire::{Body, Envelope};
 ///    [`on_loaded`](Self::on_loaded) and [`set_disk_health`](Self::set_disk_health).
 /// 2. Call [`poll`](Self::poll) and handle the [events](Self::poll_event).
 /// 3. Mutate serving partitions, and report them with [`on_dirty`](Self::on_dirty).
-/// 4. Call [`end_turn`](Self::end_turn), handle the events again, and end the store's turn.
+/// 4. Call [`end_turn`](Self::end_turn), handle the events again, and call
+///    [`end_store_turn`](Self::end_store_turn).
 /// 5. Send the [frames](Self::take_frames), and sleep until [`next_deadline`](Self::next_deadline).
 ///
 /// Shards that share a group exchange heartbeats by themselves. Calls that name an unknown group
@@ -261,11 +262,12 @@ impl Groups {
         }
     }
 
-    /// Limits what followers accept in the next turn to the free space of `store`. Call this after
-    /// the store's `end_turn`. If a follower has refused entries that did not fit, the store
-    /// becomes full.
-    pub fn update_disk_room(&mut self, store: &mut ringmesh_storage::Store) {
-        self.shard.disk_room.renew(store, self.shard.durable_backlog.total());
+    /// Ends the turn of `store`, and limits what followers accept in the next turn to its free
+    /// space. If a follower has refused entries that did not fit, the store becomes full.
+    pub fn end_store_turn(&mut self, store: &mut ringmesh_storage::Store, now: Time) {
+        store.set_unapplied_bytes(self.shard.durable_backlog.total());
+        store.end_turn(now);
+        self.shard.disk_room.renew(store);
     }
 
     /// Reports a server's shard count. Optional: frames carry it, and unknown servers are probed.

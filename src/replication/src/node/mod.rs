@@ -147,8 +147,7 @@ impl Node {
         }
         self.shard.groups.end_turn(now);
         self.react();
-        self.shard.store.end_turn(now);
-        self.shard.groups.update_disk_room(&mut self.shard.store);
+        self.shard.groups.end_store_turn(&mut self.shard.store, now);
         self.take_store_events();
     }
 

@@ -15,7 +15,7 @@ use super::checkpointer::Checkpointer;
 use super::erasure::Erasures;
 use super::rotation::Rotation;
 use super::schedule::Schedule;
-use super::space::{Space, Writes};
+use super::space::{Limit, Space, Writes};
 use super::watchdog::Watchdog;
 use super::{Health, Member, Members};
 use crate::error::{Error, Result};
@@ -42,6 +42,8 @@ pub(super) struct Durable {
     pub(super) erasures: Erasures,
     pub(super) rotation: Rotation,
     pub(super) space: Space,
+    /// See [`Store::set_unapplied_bytes`](crate::Store::set_unapplied_bytes).
+    pub(super) unapplied_bytes: u64,
     pub(super) watchdog: Watchdog,
     /// The durable partitions, each with its Raft log.
     pub(super) members: Members,
@@ -89,6 +91,7 @@ impl Durable {
             erasures: Erasures::default(),
             rotation: Rotation::Done,
             space,
+            unapplied_bytes: 0,
             watchdog: Watchdog::new(directory.stalled_stores.clone()),
             options: options.clone(),
             members: Members::new(),
@@ -226,10 +229,16 @@ impl Durable {
         self.space.available(self.writes())
     }
 
+    pub(super) fn room_for_entries(&self) -> u64 {
+        let limit = if self.is_full() { Limit::Tight } else { Limit::Full };
+        self.space.room_for_entries(self.writes(), limit)
+    }
+
     pub(super) fn writes(&self) -> Writes {
         Writes {
             appended: self.wal.appended_bytes() + self.segments.unlogged_bytes(),
             unflushed: self.wal.queued_bytes() + self.segments.unflushed_bytes(),
+            unapplied: self.unapplied_bytes,
         }
     }
 

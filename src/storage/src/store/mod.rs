@@ -295,11 +295,20 @@ impl Store {
         self.durable.as_ref().map_or(u64::MAX, |durable| durable.available_bytes())
     }
 
-    /// An estimate of the bytes that this shard may still append to a full disk before it is
-    /// [tight](Self::is_tight).
+    /// Reports the bytes of entries that are in the WAL, and have yet to take their space in
+    /// segments. Call this before [`end_turn`](Self::end_turn), which may measure the disk.
+    pub const fn set_unapplied_bytes(&mut self, bytes: u64) {
+        if let Some(durable) = &mut self.durable {
+            durable.unapplied_bytes = bytes;
+        }
+    }
+
+    /// An estimate of the bytes of entries that this shard's followers may still accept before the
+    /// disk is full, or, on a full disk, before it is [tight](Self::is_tight). It allows for the
+    /// [unapplied](Self::set_unapplied_bytes) entries of all shards.
     #[must_use]
-    pub fn spare_bytes(&self) -> u64 {
-        self.durable.as_ref().map_or(u64::MAX, |durable| durable.space.spare(durable.writes()))
+    pub fn room_for_entries(&self) -> u64 {
+        self.durable.as_ref().map_or(u64::MAX, |durable| durable.room_for_entries())
     }
 
     /// Makes the store report [`Health::Full`] until `bytes` are

@@ -46,6 +46,8 @@ pub(crate) struct SharedSpace {
     appended: AtomicU64,
     /// The sum of [`Writes::unflushed`].
     unflushed: AtomicU64,
+    /// The sum of [`Writes::unapplied`].
+    unapplied: AtomicU64,
 }
 
 pub(super) struct Space {
@@ -89,6 +91,17 @@ pub(super) struct Writes {
     pub(super) appended: u64,
     /// The bytes that are still in memory.
     pub(super) unflushed: u64,
+    /// See [`Store::set_unapplied_bytes`](crate::Store::set_unapplied_bytes).
+    pub(super) unapplied: u64,
+}
+
+/// How far entries may fill the disk.
+#[derive(Clone, Copy)]
+pub(super) enum Limit {
+    /// Until only the margin is left.
+    Full,
+    /// Until the disk is tight. Each shard gets an equal share of that room.
+    Tight,
 }
 
 struct Probe {
@@ -153,6 +166,7 @@ impl Space {
         self.has_appended |= own.appended > self.own_writes.appended;
         update_sum(&self.shared.appended, &mut self.own_writes.appended, own.appended);
         update_sum(&self.shared.unflushed, &mut self.own_writes.unflushed, own.unflushed);
+        update_sum(&self.shared.unapplied, &mut self.own_writes.unapplied, own.unapplied);
     }
 
     /// The writes of all stores. Those of the others are as of the end of their last turns.
@@ -161,6 +175,7 @@ impl Space {
         Writes {
             appended: others(&self.shared.appended, self.own_writes.appended) + own.appended,
             unflushed: others(&self.shared.unflushed, self.own_writes.unflushed) + own.unflushed,
+            unapplied: others(&self.shared.unapplied, self.own_writes.unapplied) + own.unapplied,
         }
     }
 
@@ -196,9 +211,19 @@ impl Space {
         self.appendable(self.free.saturating_sub(self.margin()), own)
     }
 
-    /// This shard's share of what may be appended before the disk is tight.
-    pub(super) fn spare(&self, own: Writes) -> u64 {
-        self.appendable(self.free.saturating_sub(self.tight_bytes()), own) / self.shards
+    /// See [`Store::room_for_entries`](crate::Store::room_for_entries).
+    ///
+    /// Say a follower logs an entry of 500 kB, a probe runs, and the follower then applies the
+    /// entry. The copy in the segment is neither measured, nor newly appended, nor unapplied any
+    /// more. So we go on subtracting what was unapplied when the probe began.
+    pub(super) fn room_for_entries(&self, own: Writes, limit: Limit) -> u64 {
+        let free = self.free.saturating_sub(self.total(own).unapplied.max(self.probed.unapplied));
+        match limit {
+            Limit::Full => self.appendable(free.saturating_sub(self.margin()), own),
+            Limit::Tight => {
+                self.appendable(free.saturating_sub(self.tight_bytes()), own) / self.shards
+            }
+        }
     }
 
     /// See [`Store::message_bytes_max`](crate::Store::message_bytes_max).
@@ -321,7 +346,7 @@ impl Space {
 impl Drop for Space {
     fn drop(&mut self) {
         self.set_state_bytes(0);
-        self.publish(Writes { unflushed: 0, ..self.own_writes });
+        self.publish(Writes { unflushed: 0, unapplied: 0, ..self.own_writes });
     }
 }
 

@@ -130,8 +130,7 @@ impl Server {
         let process = self.process.as_mut().unwrap();
         let mut ops = Vec::new();
         let mut frames = Vec::new();
-        process.store.end_turn(now);
-        process.groups.update_disk_room(&mut process.store);
+        process.groups.end_store_turn(&mut process.store, now);
         process.store.take_ops(now, &mut ops);
         for (token, op) in ops {
             self.drive.submit(now, 0, token, op);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{A, B, Server, append, entries, propose};
+use super::{A, B, Server, append, apply, entries, propose};
 use crate::{Health, Options, PartitionId};
 
 #[test]
@@ -374,4 +374,34 @@ fn an_idle_shard_counts_what_the_others_have_written() {
     server.store(A).end_turn(now);
     assert_eq!(server.store(B).health(), Health::Congested);
     assert!(server.store(B).message_bytes_max() > 1_000_000);
+}
+
+#[test]
+fn every_shard_counts_an_entry_that_is_applied_after_a_probe() {
+    const BYTES: u64 = 500_000;
+    let mut leader = Server::with(Options::new("/store".into(), 1), 1);
+    let source = leader.create(A);
+    append(&source, &vec![0; BYTES as usize]);
+    propose(&source);
+    let entries = entries(&source, 1);
+
+    let mut follower = Server::with(Options::new("/store".into(), 1), 2);
+    follower.disk.set_free_space(Some(8 << 20));
+    follower.restart();
+    follower.run();
+    let partition = follower.create(A);
+    partition.append_entries(&entries);
+    follower.store(A).set_unapplied_bytes(BYTES);
+    follower.run();
+    // Both shards measure the disk while the entry is in the WAL, but not yet in a segment.
+    follower.stores.iter_mut().for_each(|store| store.await_room(1));
+    follower.wait(Duration::from_secs(2));
+    let rooms = |server: &mut Server| [A, B].map(|id| server.store(id).room_for_entries());
+    let before = rooms(&mut follower);
+    assert!(before.iter().all(|room| *room > BYTES), "{before:?}");
+
+    apply(&partition, &entries[0]);
+    follower.store(A).set_unapplied_bytes(0);
+    follower.run();
+    assert_eq!(rooms(&mut follower), before);
 }
