@@ -125,6 +125,7 @@ impl Mesh {
         if remote.at(lane) == Some(id) {
             let replacement = if let CloseCause::Replaced { by } = cause { Some(by) } else { None };
             remote.set(lane, replacement);
+            remote.has_lost_a_route = true;
             if let (Lane::Account(account), None) = (lane, replacement) {
                 self.account_lost(&conn.remote_id, account, step);
             }
@@ -222,7 +223,7 @@ impl Mesh {
                 continue;
             }
             // The peer need not announce us: other Ringmesh servers redial it themselves, and
-            // `gossip_reconnected` tells the rest.
+            // we announce it to the rest.
             target.gossip_mode = GOSSIP_DISABLED;
             target.joined = Some(remote.joined);
             target.name.clone_from(&remote.name);

@@ -166,6 +166,9 @@ pub(super) struct Remote {
     pub(super) status: Option<LinkStatus>,
     /// When the peer first joined. Preserved across reconnects.
     pub(super) joined: Time,
+    /// Whether a route to the peer, or to an earlier server at its address, has ever been lost.
+    /// Until then, the peer's routes are new, and the usual gossip announces them.
+    pub(super) has_lost_a_route: bool,
     /// `(since, resent_at)`: the gossip (announcements of other servers) that we sent after `since`
     /// may have been lost with a route, and was resent at `resent_at`. Cleared once a PONG confirms
     /// delivery.

@@ -106,6 +106,7 @@ impl Mesh {
 
     pub(super) fn handle_pong(&mut self, conn: ConnId, rtt: Duration, step: &mut Step<'_>) {
         let Some(conn) = self.conns.get_mut(&conn) else { return };
+        let was_confirmed = conn.is_confirmed();
         conn.rtt = Some(rtt);
         conn.last_seen = step.now;
         let probed = std::mem::take(&mut conn.is_probing);
@@ -136,6 +137,9 @@ impl Mesh {
             // The peer has accepted the account's dedicated route, because a rejection would have
             // arrived before the PONG.
             self.account_confirmed(&id, account, step);
+            if !was_confirmed {
+                self.gossip_to_nats_servers(&id, Some(account), step);
+            }
         }
         if probed {
             self.schedule_missing(&id, step.now);

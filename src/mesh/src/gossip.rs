@@ -9,8 +9,6 @@
 //! does not announce a peer which it has dialled because of gossip. `GOSSIP_OVERRIDE` lifts that
 //! exception. `GOSSIP_DISABLED` tells the accepting end not to announce the dialling end.
 
-use std::iter;
-
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnId;
 use ringmesh_proto::route_info::RouteInfo;
@@ -38,7 +36,12 @@ impl Mesh {
         };
         // Another server has announced the peer, so we tell only those who may have missed that.
         if is_from_gossip || info.gossip_mode == GOSSIP_DISABLED {
-            return self.gossip_reconnected(info, step);
+            let account = Some(&*info.route_account).filter(|account| !account.is_empty());
+            // A dedicated route that we have dialled is announced once the peer confirms it.
+            if account.is_none() || is_acceptor {
+                self.gossip_to_nats_servers(&info.server_id, account, step);
+            }
+            return self.gossip_to_newcomers(&info.server_id, step);
         }
         let account = &info.route_account;
         let has_pool = |remote: &Remote| remote.first_pooled().is_some();
@@ -65,32 +68,47 @@ impl Mesh {
                 (false, true) => GOSSIP_OVERRIDE,
                 (false, false) => 0,
             };
-            step.gossip(via, info, gossip_mode);
+            self.send_gossip(via, info, gossip_mode, step);
         }
     }
 
-    /// Announces a peer that has reconnected to the servers that would otherwise stay without a
-    /// route to it.
-    ///
-    /// The servers that joined during the peer's absence have never heard of it. And if the peer is
-    /// a nats-server, then it and the other nats-servers may have given up on each other after
-    /// `connect_retries`. They rely on their seed to announce the peer when the peer dials that
-    /// seed. If we are the seed and our own dial arrives first, the peer's dial is a duplicate,
-    /// which announces nothing. A server that still has its routes ignores the announcement.
-    fn gossip_reconnected(&mut self, info: &RouteInfo, step: &mut Step<'_>) {
-        let found = self.targets.values_mut().find_map(|target| {
-            let is_peer = target.remote.as_deref() == Some(&*info.server_id);
-            Some((target.lost_at.take_if(|_| is_peer)?, target.joined))
+    /// Announces a peer that has reconnected to the servers that joined during its absence, and so
+    /// have never heard of it.
+    fn gossip_to_newcomers(&mut self, id: &str, step: &mut Step<'_>) {
+        let lost_at = self.targets.values_mut().find_map(|target| {
+            let is_peer = target.remote.as_deref() == Some(id);
+            target.lost_at.take_if(|_| is_peer)
         });
-        let Some((lost_at, joined)) = found else { return };
-        // `joined` is `None` if the server at the address has a new id. Such a restarted server is
-        // announced like any new server.
-        let is_returning_nats_server = joined.is_some() && info.ringmesh.is_none();
+        let Some(lost_at) = lost_at else { return };
+        let peer = &self.remotes[id];
         for (other, remote) in &self.remotes {
-            let is_newer = remote.joined > lost_at;
-            let may_have_given_up = is_returning_nats_server && !remote.is_ringmesh;
-            if *other != info.server_id && (is_newer || may_have_given_up) {
-                self.announce_again(info, remote, step);
+            // `gossip_to_nats_servers` tells a nats-server about another, whenever it joined.
+            if other != id && remote.joined > lost_at && !are_nats_servers(peer, remote) {
+                self.announce_again(peer, None, remote, step);
+            }
+        }
+    }
+
+    /// If the peer `id` is a nats-server that has reconnected, has the other nats-servers dial its
+    /// pool, or its dedicated route for `account`.
+    ///
+    /// During a partition, nats-servers X and Y give up on each other after `connect_retries`. When
+    /// X dials its seed again, the seed announces each of X's routes, and Y dials X. But if we are
+    /// the seed and our redial arrives first, X's dial is a duplicate, which announces nothing. So
+    /// we announce X in any case. Y ignores the announcement if it still has that route.
+    ///
+    /// Call this when the peer's first pooled route registers, and when a dedicated route is
+    /// confirmed. If X and Y reconnect at once, the later of their two routes then connects them.
+    pub(super) fn gossip_to_nats_servers(
+        &self,
+        id: &str,
+        account: Option<&str>,
+        step: &mut Step<'_>,
+    ) {
+        let peer = &self.remotes[id];
+        for (other, remote) in &self.remotes {
+            if other != id && peer.has_lost_a_route && are_nats_servers(peer, remote) {
+                self.announce_again(peer, account, remote, step);
             }
         }
     }
@@ -106,35 +124,58 @@ impl Mesh {
         };
         self.gossip_gateways(via, step);
         for (other, joiner) in &self.remotes {
-            if other != id && joiner.joined > since {
-                self.announce_again(&joiner.info, remote, step);
+            if other == id || joiner.joined <= since {
+                continue;
+            }
+            self.announce_again(joiner, None, remote, step);
+            if are_nats_servers(joiner, remote) {
+                for account in joiner.accounts.keys() {
+                    self.announce_again(joiner, Some(account), remote, step);
+                }
             }
         }
     }
 
-    /// Has `recipient` connect to the server of `info`, which is the INFO of any of its routes.
+    /// Has `recipient` dial the pool of `peer`, or its dedicated route for `account`.
     ///
-    /// On a pooled route, an announcement makes a nats-server dial only the pool or the one
-    /// dedicated route that it names. So two nats-servers need an announcement for each, or else
-    /// they would stay without a route for the system account. A Ringmesh server, at either end,
-    /// dials the missing routes by itself.
-    fn announce_again(&self, info: &RouteInfo, recipient: &Remote, step: &mut Step<'_>) {
-        // A peer may have only a dedicated route, while its pool is being dialled.
-        let Some(via) = recipient.first_pooled() else { return };
-        let gossip_mode = self.gossip_mode_for(via);
-        if info.ringmesh.is_some() || recipient.is_ringmesh {
-            return step.gossip(via, info, gossip_mode);
+    /// If either server does not pin the account, a nats-server's route is refused, and it redials
+    /// without end. So both must have a confirmed route to us for that account.
+    fn announce_again(
+        &self,
+        peer: &Remote,
+        account: Option<&str>,
+        recipient: &Remote,
+        step: &mut Step<'_>,
+    ) {
+        let confirmed_route = |remote: &Remote, account| {
+            let id = *remote.accounts.get(account)?;
+            self.conns.get(&id).is_some_and(Conn::is_confirmed).then_some(id)
+        };
+        let via = match account {
+            None => recipient.first_pooled(),
+            Some(account) => {
+                confirmed_route(peer, account).and(confirmed_route(recipient, account))
+            }
+        };
+        // The recipient may have only a dedicated route, while its pool is being dialled.
+        let Some(via) = via else { return };
+        let route_account = account.unwrap_or_default().to_owned();
+        let info = RouteInfo { route_account, ..peer.info.clone() };
+        self.send_gossip(via, &info, self.gossip_mode_for(via), step);
+    }
+
+    /// Sends another server's INFO on the route `via`.
+    fn send_gossip(&self, via: ConnId, info: &RouteInfo, gossip_mode: i64, step: &mut Step<'_>) {
+        let mut forwarded = RouteInfo { gossip_mode, nonce: String::new(), ..info.clone() };
+        // The INFO may have a dynamic cluster name that its server has since given up. A
+        // nats-server would close its route to us because of that name.
+        if !forwarded.cluster.is_empty() {
+            forwarded.cluster.clone_from(&self.cluster.name);
         }
-        // A nats-server that is told to dial a route for an account which it does not pin closes
-        // that route, and redials it without end. So we name only the accounts for which the
-        // recipient has accepted a dedicated route to us.
-        let is_accepted = |conn| self.conns.get(conn).is_some_and(Conn::is_confirmed);
-        let pinned = recipient.accounts.iter().filter(|(_, conn)| is_accepted(*conn));
-        let pinned =
-            pinned.map(|(account, _)| account.clone()).filter(|_| info.route_pool_size > 0);
-        // An announcement without an account stands for the pool.
-        for route_account in iter::once(String::new()).chain(pinned) {
-            step.gossip(via, &RouteInfo { route_account, ..info.clone() }, gossip_mode);
+        let mut bytes = Vec::new();
+        forwarded.encode(&mut bytes);
+        if bytes.len() <= GOSSIP_BYTES_MAX {
+            step.out.push(Action::Send { conn: via, bytes });
         }
     }
 
@@ -250,16 +291,10 @@ impl Mesh {
     }
 }
 
-impl Step<'_> {
-    /// Forwards another server's INFO.
-    fn gossip(&mut self, via: ConnId, info: &RouteInfo, gossip_mode: i64) {
-        let forwarded = RouteInfo { gossip_mode, nonce: String::new(), ..info.clone() };
-        let mut bytes = Vec::new();
-        forwarded.encode(&mut bytes);
-        if bytes.len() <= GOSSIP_BYTES_MAX {
-            self.out.push(Action::Send { conn: via, bytes });
-        }
-    }
+/// Whether neither server is a Ringmesh server. A Ringmesh server, at either end, dials all missing
+/// routes by itself. A nats-server dials only the pool or the dedicated route that is announced.
+const fn are_nats_servers(one: &Remote, other: &Remote) -> bool {
+    !one.is_ringmesh && !other.is_ringmesh
 }
 
 /// The gossip mode that forces forwarding even though the peer was itself learned by gossip.

@@ -214,7 +214,7 @@ impl Mesh {
     }
 
     /// Installs a route in its free slot and notifies shards, peers and clients.
-    fn install(&mut self, id: ConnId, lane: Lane, mut info: RouteInfo, step: &mut Step<'_>) {
+    fn install(&mut self, id: ConnId, lane: Lane, info: RouteInfo, step: &mut Step<'_>) {
         let Some(mut conn) = self.conns.remove(&id) else { return };
         let is_solicitor = !conn.is_acceptor();
         let is_configured = conn.key().is_some_and(|key| key.target.is_configured());
@@ -236,7 +236,8 @@ impl Mesh {
             // The new peer may refuse dedicated routes for accounts that only other peers have
             // pinned. Those accounts use the pool until it confirms them.
             let pooled = self.unconfirmed_accounts().collect();
-            let remote = Remote::new(&info, pool_size, joined, pooled);
+            let mut remote = Remote::new(&info, pool_size, joined, pooled);
+            remote.has_lost_a_route = self.was_lost(&info.server_id);
             self.remotes.insert(info.server_id.clone(), remote);
             self.drop_previous_incarnation(&info);
         }
@@ -272,11 +273,6 @@ impl Mesh {
             self.gossip_gateways(id, step);
         }
         if is_first_pooled || matches!(lane, Lane::Account(_)) {
-            // Tell the other peers about this peer. nats-server requires gossip to carry the
-            // recipient's cluster name.
-            if !info.cluster.is_empty() {
-                info.cluster.clone_from(&self.cluster.name);
-            }
             self.forward(id, &info, step);
         }
         let just_replaced =
@@ -335,6 +331,13 @@ impl Mesh {
         targets.filter(|target| target.lost_at.is_some()).filter_map(|target| target.joined).min()
     }
 
+    /// Whether we were connected before to the server `id`, or to another server at its address.
+    fn was_lost(&self, id: &str) -> bool {
+        let mut targets =
+            self.targets.values().filter(|target| target.remote.as_deref() == Some(id));
+        targets.any(|target| target.joined.is_some() || target.lost_at.is_some())
+    }
+
     /// Marks the whole pool as solicited if any of its routes is.
     fn share_solicited(&mut self, remote: &str, id: ConnId, step: &mut Step<'_>) {
         let Some(remote) = self.remotes.get(remote) else { return };
@@ -391,6 +394,7 @@ impl Remote {
             client_urls: ClientUrls::default(),
             status: None,
             joined,
+            has_lost_a_route: false,
             unconfirmed_gossip: None,
             entries: None,
             has_our_entries: false,

@@ -168,8 +168,7 @@ pub(super) struct Target {
     /// When a gossiped address is forgotten, unless its server is connected; `Time::MAX` for never.
     pub(super) expires_at: Time,
     /// Set if the disconnected server may have missed gossip, to the time from which it may have.
-    /// When it reconnects, we announce it to the servers that joined after that time, and to those
-    /// that may have given up on it.
+    /// When it reconnects, we announce it to the servers that joined after that time.
     pub(super) lost_at: Option<Time>,
     /// When the disconnected server first joined.
     pub(super) joined: Option<Time>,

@@ -426,14 +426,31 @@ fn returning_server_is_gossiped_to_peers_that_joined_meanwhile() {
     let out = harness.wait(Duration::from_secs(5));
     assert_eq!(summaries(&out), ["dial 10.0.0.1:6222"]);
     let (conn, _) = harness.dialed(&out)[0];
-    let out = summaries(&harness.info(conn, &info("NX")));
-    let announced = out.iter().filter(|summary| summary.starts_with("INFO NX")).collect::<Vec<_>>();
-    assert_eq!(announced, ["INFO NX gossip=1"], "NY remembers the address, NZ cannot: {out:?}");
+    let announced = announcements_of_nx(&harness.info(conn, &info("NX")));
+    assert_eq!(announced, ["INFO NX gossip=1"], "NY remembers the address, NZ cannot");
 }
 
 /// The announcements of server NX among `actions`.
 fn announcements_of_nx(actions: &[Action]) -> Vec<String> {
     summaries(actions).into_iter().filter(|summary| summary.starts_with("INFO NX")).collect()
+}
+
+/// Closes a peer's only route, and completes our redial of its pool.
+/// Returns what the registration caused, and our dial of the system account, before its handshake.
+fn redial(harness: &mut Harness, lost: ConnId, returning: &RouteInfo) -> (Vec<Action>, ConnId) {
+    let mut dials = harness.handle(RouteEvent::Closed { conn: lost, reason: R::ClientClosed });
+    dials.extend(harness.wait(Duration::from_secs(5)));
+    let [(pooled, _)] = harness.dialed(&dials)[..] else { panic!("one dial: {dials:?}") };
+    let out = harness.info(pooled, returning);
+    let [(system, _)] = harness.dialed(&out)[..] else { panic!("one dial: {out:?}") };
+    (out, system)
+}
+
+/// Completes the handshake of a route that we have dialled, and has the peer confirm the route.
+fn confirm(harness: &mut Harness, conn: ConnId, info: &RouteInfo) -> Vec<Action> {
+    let out = harness.info(conn, info);
+    assert_eq!(announcements_of_nx(&out), [""; 0], "the peer may still refuse the route");
+    harness.handle(RouteEvent::Pong { conn, rtt: Duration::ZERO })
 }
 
 #[test]
@@ -446,30 +463,85 @@ fn a_nats_server_is_told_to_dial_each_route_of_a_returning_nats_server() {
         (ringmesh("NX"), info("NY"), &[]),
         (info("NX"), ringmesh("NY"), &[]),
     ] {
-        for first_account in ["", "$SYS"] {
-            let mut harness = Harness::new(options());
-            let lost = harness.joined(1, &returning);
-            harness.joined(2, &other);
-            harness.joined(2, &RouteInfo { route_account: "$SYS".to_owned(), ..other.clone() });
-            harness.handle(RouteEvent::Closed { conn: lost, reason: R::ClientClosed });
-            let route_account = first_account.to_owned();
-            let back = RouteInfo { gossip_mode: 1, route_account, ..returning.clone() };
-            let conn = harness.connected(1);
-            assert_eq!(announcements_of_nx(&harness.info(conn, &back)), expected);
+        let mut harness = Harness::new(options());
+        let lost = harness.joined(1, &returning);
+        for route_pool_idx in 0..3 {
+            harness.joined(2, &RouteInfo { route_pool_idx, ..other.clone() });
         }
+        harness.joined(2, &RouteInfo { route_account: "$SYS".to_owned(), ..other });
+        let (mut out, system) = redial(&mut harness, lost, &returning);
+        out.extend(confirm(&mut harness, system, &returning));
+        out.extend(harness.handle(RouteEvent::Pong { conn: system, rtt: Duration::ZERO }));
+        assert_eq!(announcements_of_nx(&out), expected);
     }
 }
 
 #[test]
+fn a_returning_nats_server_is_announced_although_its_own_dials_disable_gossip() {
+    let system = |info| RouteInfo { route_account: "$SYS".to_owned(), ..info };
+    let mut harness = Harness::new(options());
+    let lost = harness.joined(1, &info("NX"));
+    harness.joined(2, &info("NY"));
+    harness.joined(2, &system(info("NY")));
+    harness.handle(RouteEvent::Closed { conn: lost, reason: R::ClientClosed });
+    let back = RouteInfo { gossip_mode: 1, ..info("NX") };
+    for (route, expected) in
+        [(system(back.clone()), "INFO NX acc=$SYS gossip=1"), (back, "INFO NX gossip=1")]
+    {
+        let conn = harness.connected(1);
+        assert_eq!(announcements_of_nx(&harness.info(conn, &route)), [expected]);
+    }
+}
+
+#[test]
+fn a_nats_server_whose_dedicated_route_outlasts_a_partition_is_announced() {
+    let mut harness = Harness::new(options());
+    let lost = harness.joined(1, &info("NX"));
+    harness.joined(1, &RouteInfo { route_account: "$SYS".to_owned(), ..info("NX") });
+    harness.joined(2, &info("NY"));
+    harness.handle(RouteEvent::Closed { conn: lost, reason: R::ClientClosed });
+    let conn = harness.connected(1);
+    let out = harness.info(conn, &RouteInfo { gossip_mode: 1, ..info("NX") });
+    assert_eq!(announcements_of_nx(&out), ["INFO NX gossip=1"]);
+}
+
+#[test]
+fn two_nats_servers_that_return_at_once_get_their_dedicated_route() {
+    let mut harness = Harness::new(options());
+    let lost = [(2, "NY"), (1, "NX")].map(|(last, id)| harness.joined(last, &info(id)));
+    let mut dials = Vec::new();
+    for conn in lost {
+        dials.extend(harness.handle(RouteEvent::Closed { conn, reason: R::ClientClosed }));
+    }
+    dials.extend(harness.wait(Duration::from_secs(5)));
+    dials.sort_by_key(|action| std::cmp::Reverse(summary(action)));
+    let pools = harness.dialed(&dials);
+    let out_y = harness.info(pools[0].0, &info("NY"));
+    let out_x = harness.info(pools[1].0, &info("NX"));
+    assert_eq!(announcements_of_nx(&out_x), ["INFO NX gossip=1"]);
+    let [system_y, system_x] = [out_y, out_x].map(|out| harness.dialed(&out)[0].0);
+
+    // NY has yet to accept its route, so it may not pin the account.
+    harness.info(system_y, &info("NY"));
+    assert_eq!(announcements_of_nx(&confirm(&mut harness, system_x, &info("NX"))), [""; 0]);
+    let out = harness.handle(RouteEvent::Pong { conn: system_y, rtt: Duration::ZERO });
+    assert!(summaries(&out).contains(&"INFO NY acc=$SYS gossip=1".to_owned()), "{out:?}");
+}
+
+#[test]
 fn a_nats_server_is_told_again_to_dial_each_route_when_gossip_may_be_lost() {
-    // Only we pin account A, so NY must not be told to dial a route for A.
-    let accounts = ["$SYS".to_owned(), "A".to_owned()].into();
+    // NY does not pin account A, and NX does not pin B, so neither route may be dialled.
+    let accounts = ["$SYS", "A", "B"].map(str::to_owned).into();
+    let dedicated = |id, account: &str| RouteInfo { route_account: account.to_owned(), ..info(id) };
     let mut harness = Harness::new(MeshOptions { accounts, ..options() });
     let lost = harness.joined(2, &info("NY"));
     harness.joined(2, &RouteInfo { route_pool_idx: 1, ..info("NY") });
-    harness.joined(2, &RouteInfo { route_account: "$SYS".to_owned(), ..info("NY") });
+    harness.joined(2, &dedicated("NY", "$SYS"));
+    harness.joined(2, &dedicated("NY", "B"));
     harness.wait(Duration::from_millis(1));
     harness.joined(1, &info("NX"));
+    harness.joined(1, &dedicated("NX", "$SYS"));
+    harness.joined(1, &dedicated("NX", "A"));
     let out = harness.handle(RouteEvent::Closed { conn: lost, reason: R::ClientClosed });
     assert_eq!(announcements_of_nx(&out), ["INFO NX gossip=1", "INFO NX acc=$SYS gossip=1"]);
 }
