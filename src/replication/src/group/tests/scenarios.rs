@@ -1,5 +1,6 @@
 //! Specific faults. Durations are simulated, and so the same in every run.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use super::cluster::{Cluster, id, node};
@@ -317,33 +318,76 @@ fn a_full_follower_keeps_its_margin_when_the_quorum_needs_it() {
     });
 }
 
+/// A cluster whose leader, server 0, has just logged 6 MB that do not fit on the `small` disks.
+fn overfill(seed: u64, replicas: usize, small: Range<usize>) -> Cluster {
+    let mut cluster = Cluster::new(seed, replicas, false);
+    cluster.create(&Vec::from_iter(0..replicas), true);
+    assert_eq!(cluster.converge(0), 0);
+    for follower in small {
+        restart_on_small_disk(&mut cluster, follower);
+        cluster.run(1000);
+    }
+    cluster.converge(0);
+    commit(&mut cluster, 0, 10);
+    cluster.run(2000);
+    for _ in 0..12 {
+        cluster.write(0, 500_000);
+        cluster.turn(0);
+    }
+    cluster
+}
+
+/// Checks that the group waits, and that it serves again once the last server's disk has room.
+fn expect_wait_for_room(cluster: &mut Cluster) {
+    assert!(cluster.serving(0).is_empty());
+    cluster.servers.last_mut().unwrap().drive.disk.set_free_space(None);
+    cluster.run_until(|cluster| !cluster.serving(0).is_empty());
+    commit(cluster, 0, 10);
+    cluster.check(0);
+}
+
 #[test]
 fn uncommitted_messages_that_fit_on_no_quorum_do_not_block_a_purge() {
     for_each_seed(1, |seed| {
         for (replicas, small) in [(2, 1..2), (3, 1..3), (4, 2..4), (5, 2..5)] {
-            let mut cluster = Cluster::new(seed, replicas, false);
-            cluster.create(&Vec::from_iter(0..replicas), true);
-            assert_eq!(cluster.converge(0), 0);
-            for follower in small.clone() {
-                restart_on_small_disk(&mut cluster, follower);
-                cluster.run(1000);
-            }
-            cluster.converge(0);
-            commit(&mut cluster, 0, 10);
-            cluster.run(2000);
-            for _ in 0..12 {
-                cluster.write(0, 500_000);
-                cluster.turn(0);
-            }
+            let mut cluster = overfill(seed, replicas, small.clone());
+            let events_before = cluster.events.len();
             cluster.run(10_000);
-            for follower in small {
+            for follower in small.clone() {
                 assert!(!cluster.process(follower).store.is_tight(), "of {replicas} replicas");
             }
+            let events = &cluster.events[events_before..];
+            assert!(events.iter().any(|event| matches!(event, (0, Event::Yielding(..)))));
+            // Of four replicas, the chosen follower needs the vote of the other full follower. If
+            // that follower finds room for one more entry just then, a server with all messages
+            // wins, and the group is in the state of the next test.
+            let has_taken_over = events.iter().any(|(_, event)| {
+                matches!(event, Event::LeaderChanged(_, Some(leader))
+                    if small.contains(&(leader.node.0 as usize)))
+            });
+            if replicas == 4 && !has_taken_over && cluster.serving(0).is_empty() {
+                expect_wait_for_room(&mut cluster);
+                continue;
+            }
             assert_eq!(cluster.serving(0).len(), 1, "of {replicas} replicas");
-            assert!(cluster.events.iter().any(|event| matches!(event, (0, Event::Yielding(..)))));
             purge(&mut cluster);
             cluster.run_until(is_empty_everywhere);
         }
+    });
+}
+
+/// Half of the replicas cannot win an election alone, and a leader cannot rule out that an earlier
+/// leader has committed the messages. So it keeps them.
+#[test]
+fn messages_of_an_earlier_term_wait_for_room_if_half_of_the_disks_are_full() {
+    for_each_seed(1, |seed| {
+        let mut cluster = overfill(seed, 2, 1..2);
+        cluster.run(1000);
+        cluster.crash(0, false);
+        cluster.boot(0);
+        cluster.run(10_000);
+        assert!(!cluster.process(1).store.is_tight());
+        expect_wait_for_room(&mut cluster);
     });
 }
 
