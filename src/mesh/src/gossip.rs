@@ -154,7 +154,7 @@ impl Mesh {
         let via = match account {
             None => recipient.first_pooled(),
             Some(account) => {
-                confirmed_route(peer, account).and(confirmed_route(recipient, account))
+                confirmed_route(peer, account).and_then(|_| confirmed_route(recipient, account))
             }
         };
         // The recipient may have only a dedicated route, while its pool is being dialled.
