@@ -363,7 +363,7 @@ fn uncommitted_messages_that_fit_on_no_quorum_do_not_block_a_purge() {
             // wins, and the group is in the state of the next test.
             let has_taken_over = events.iter().any(|(_, event)| {
                 matches!(event, Event::LeaderChanged(_, Some(leader))
-                    if small.contains(&(leader.node.0 as usize)))
+                    if small.contains(&usize::try_from(leader.node.0).unwrap()))
             });
             if replicas == 4 && !has_taken_over && cluster.serving(0).is_empty() {
                 expect_wait_for_room(&mut cluster);

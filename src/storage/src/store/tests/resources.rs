@@ -381,7 +381,7 @@ fn every_shard_counts_an_entry_that_is_applied_after_a_probe() {
     const BYTES: u64 = 500_000;
     let mut leader = Server::with(Options::new("/store".into(), 1), 1);
     let source = leader.create(A);
-    append(&source, &vec![0; BYTES as usize]);
+    append(&source, &vec![0; BYTES.try_into().unwrap()]);
     propose(&source);
     let entries = entries(&source, 1);
 
