@@ -47,7 +47,7 @@ pub(crate) fn applies(peers: &Peers, catalog: &Catalog) -> bool {
 
 /// A member that is offline, if there is any. A server that has restarted with an empty store has a
 /// new node id, so it is recognized by its name.
-pub(crate) fn absent_member<'a>(peers: &Peers, catalog: &'a Catalog) -> Option<&'a Server> {
+pub(crate) fn offline_member<'a>(peers: &Peers, catalog: &'a Catalog) -> Option<&'a Server> {
     let is_online = |member: &Server| {
         peers.electable().chain([peers.own()]).any(|Heartbeat { node, profile, .. }| {
             let is_successor =
@@ -93,7 +93,7 @@ pub(crate) fn self_rescue(
         && !own.is_observer
         && is_leaderless
         && servers(peers).all(|server| rank(server) <= rank(own))
-        && absent_member(peers, catalog).is_none()
+        && offline_member(peers, catalog).is_none()
         && applies(peers, catalog);
     let epochs = servers(peers).filter_map(|server| Some(server.membership?.epoch));
     is_due.then(|| SelfRescue {

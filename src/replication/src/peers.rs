@@ -1,9 +1,22 @@
 //! Tracks which other servers are online, from their heartbeats.
 //!
-//! Every server broadcasts a heartbeat twice a second. With the default failure timeout, a peer is
-//! *suspect* after 750 ms of silence or while it cannot write, which makes it a poor choice for new
-//! replicas. It is *offline* after 2 s, or at once when its connection closes. The controller acts
-//! on these states. Raft groups have a faster failure detector of their own.
+//! Every server broadcasts a heartbeat twice a second, and each pair of shards that shares a Raft
+//! group exchanges a frame every 100 ms. These are the words for a server's state, throughout the
+//! crate. The times are those of the default failure timeout.
+//!
+//! | word | meaning | consequence |
+//! |---|---|---|
+//! | *unresponsive* | no frame for 350 ms | API requests are not forwarded to it |
+//! | *down* | no frame from one shard for 700 ms | that shard's groups elect other leaders |
+//! | *suspect* | no heartbeat for 750 ms, or cannot write | it is the last choice for a replica |
+//! | *offline* | no heartbeat for 2 s, or its route has closed | removing it accepts a loss |
+//! | *absent* | offline, and silent for 5 s | the streams that need it report their wait |
+//! | *leaving* | removed while it was online | its replicas move to other servers |
+//! | *departed* | leaving and absent | its replicas are given up if that loses nothing |
+//! | *gone* | removed while it was offline, or replaced | its replicas are lost |
+//!
+//! The first five follow from silence alone, and so prove nothing about the server's data: it may
+//! be cut off, and still acknowledge writes. Only *gone* lets a stream lose any.
 //!
 //! A heartbeat has the sender's *node id*, which is stored on its disk, and its *boot id*, which is
 //! random for each start. A new boot id means that the peer has restarted. A heartbeat with our own

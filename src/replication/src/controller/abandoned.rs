@@ -89,10 +89,10 @@ impl Controller<'_> {
 
     /// Whether a replica's data is out of reach, and may yet come back.
     pub(super) fn is_away(&self, replica: &Replica) -> bool {
-        replica.loss == Some(Loss::Removed) || !self.is_present(&replica.member)
+        replica.loss == Some(Loss::Removed) || !self.is_on_online_server(&replica.member)
     }
 
-    fn is_present(&self, member: &Member) -> bool {
+    fn is_on_online_server(&self, member: &Member) -> bool {
         self.peers.is_online(member.node)
             && self.catalog().server(member.node).is_some_and(|server| !server.is_gone)
     }
@@ -103,7 +103,7 @@ impl Controller<'_> {
         assignment.abandoned.iter().any(|record| {
             let is_undecided = record.standing == Standing::Awaited
                 || (record.standing == Standing::Conflicting && assignment.is_blank);
-            is_undecided && self.is_present(&record.member)
+            is_undecided && self.is_on_online_server(&record.member)
         })
     }
 
@@ -124,7 +124,8 @@ impl Controller<'_> {
             Standing::Blank => would_restart_empty,
             Standing::Copied | Standing::GivenUp => false,
         };
-        let present = assignment.abandoned.iter().filter(|record| self.is_present(&record.member));
+        let present =
+            assignment.abandoned.iter().filter(|record| self.is_on_online_server(&record.member));
         // Prefer a replica that is known to have messages, and among those the newest epoch.
         let best = present
             .filter(is_candidate)
@@ -144,7 +145,8 @@ impl Controller<'_> {
         let returned = best.as_ref().filter(|best| best.standing != Standing::Blank);
         for record in &mut assignment.abandoned {
             let is_later = returned.is_some_and(|returned| record.epoch > returned.epoch);
-            if record.standing == Standing::Awaited && (is_later || self.is_present(&record.member))
+            if record.standing == Standing::Awaited
+                && (is_later || self.is_on_online_server(&record.member))
             {
                 record.standing = Standing::Conflicting;
             }

@@ -265,11 +265,11 @@ impl Controller<'_> {
     /// spreads the voters more evenly over the NATS clusters of a supercluster. With three
     /// clusters, the quorum then survives the loss of any one.
     fn choose_voters(&self) -> Vec<Member> {
-        let is_absent = |node: NodeId| self.peers.offline_for(node, self.now) >= DEMOTE_AFTER;
+        let may_demote = |node: NodeId| self.peers.offline_for(node, self.now) >= DEMOTE_AFTER;
         let (voting, mut spare): (Vec<_>, Vec<_>) =
             self.catalog().electable().partition(|server| self.votes(server));
-        let (absent, mut voters): (Vec<_>, Vec<_>) =
-            voting.into_iter().partition(|server| is_absent(server.id));
+        let (demotable, mut voters): (Vec<_>, Vec<_>) =
+            voting.into_iter().partition(|server| may_demote(server.id));
         spare.retain(|server| self.peers.is_writable(server.id));
         // `best` is the learner whose NATS cluster has the fewest voters. Once all places are
         // taken, it replaces `worst`, a voter of the cluster with the most, but only if the two
@@ -293,7 +293,7 @@ impl Controller<'_> {
             voters.push(spare.remove(best));
         }
         // Voters that are offline keep only the places that no online server has filled.
-        voters.extend(absent);
+        voters.extend(demotable);
         voters.truncate(VOTERS_MAX);
         let mut voters: Vec<_> = voters.into_iter().map(|server| server.metadata).collect();
         voters.sort();

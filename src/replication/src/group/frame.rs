@@ -44,7 +44,7 @@ pub(super) struct Header {
     pub(super) sequence: u64,
     pub(super) health: DiskHealth,
     /// The sending server is shutting down.
-    pub(super) is_leaving: bool,
+    pub(super) is_shutting_down: bool,
     /// One of the sender's Raft groups has a member on the receiving shard.
     pub(super) wants_heartbeats: bool,
 }

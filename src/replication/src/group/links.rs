@@ -85,7 +85,7 @@ pub(super) struct Peer {
     pub(super) is_down: bool,
     /// The transport or the send queue is backlogged.
     pub(super) is_congested: bool,
-    pub(super) is_leaving: bool,
+    pub(super) is_shutting_down: bool,
     pub(super) health: DiskHealth,
     pub(super) boot_id: u64,
     pub(super) last_contact: Option<Time>,
@@ -99,7 +99,7 @@ impl Links {
             boot_id: config.boot_id,
             sequence: 0,
             health: DiskHealth::Ok,
-            is_leaving: false,
+            is_shutting_down: false,
             wants_heartbeats: false,
         };
         let node = Node { shards: config.shards, credit: None };
@@ -128,10 +128,10 @@ impl Links {
         let Some(link) = self.links.get(&self.address(member)) else { return Peer::default() };
         let is_congested = self.is_backlogged(member.node) || link.is_congested();
         let peer = Peer { is_down: link.is_down, is_congested, ..Peer::default() };
-        let Some((Header { is_leaving, health, boot_id, .. }, at)) = link.remote else {
+        let Some((Header { is_shutting_down, health, boot_id, .. }, at)) = link.remote else {
             return peer;
         };
-        Peer { is_leaving, health, boot_id, last_contact: Some(at), ..peer }
+        Peer { is_shutting_down, health, boot_id, last_contact: Some(at), ..peer }
     }
 
     pub(super) fn last_contact(&self, address: Address) -> Option<Time> {
@@ -148,9 +148,9 @@ impl Links {
 
     /// Sets this shard's disk health and whether it is shutting down, and tells all its peers at
     /// once.
-    pub(super) fn set_condition(&mut self, health: DiskHealth, is_leaving: bool) {
+    pub(super) fn set_condition(&mut self, health: DiskHealth, is_shutting_down: bool) {
         self.local.health = health;
-        self.local.is_leaving = is_leaving;
+        self.local.is_shutting_down = is_shutting_down;
         let active = self.links.iter().filter(|(_, link)| link.is_active());
         self.pending.extend(active.map(|(address, _)| *address));
     }

@@ -252,7 +252,7 @@ impl Groups {
     pub fn set_disk_health(&mut self, health: DiskHealth) {
         let previous = mem::replace(&mut self.shard.health, health);
         if health != previous {
-            self.shard.links.set_condition(health, self.shard.is_leaving);
+            self.shard.links.set_condition(health, self.shard.is_shutting_down);
             // The disk has become full, stalled or failed, or has recovered from that. Its state
             // decides whether a leader hands over to another replica, so hibernating leaders must
             // notice too.
@@ -407,7 +407,7 @@ impl Groups {
 
     /// Transfers all leaderships away and stops campaigning.
     pub fn shut_down(&mut self) {
-        self.shard.is_leaving = true;
+        self.shard.is_shutting_down = true;
         self.shard.links.set_condition(self.shard.health, true);
         self.wake_leaders();
     }

@@ -29,7 +29,7 @@ pub(super) struct Shard {
     pub(super) health: DiskHealth,
     pub(super) disk_room: DiskRoom,
     /// The server is shutting down.
-    pub(super) is_leaving: bool,
+    pub(super) is_shutting_down: bool,
     /// The bytes that the current poll may still apply, install from a snapshot, or send in a
     /// snapshot.
     pub(super) budget: u64,
@@ -66,7 +66,7 @@ impl Shard {
             logger: slog::Logger::root(slog::Discard, slog::o!()),
             health: DiskHealth::Ok,
             disk_room: DiskRoom::unlimited(),
-            is_leaving: false,
+            is_shutting_down: false,
             budget: 0,
             cache: Meter::default(),
             durable_backlog: Meter::default(),

@@ -344,7 +344,7 @@ impl Replica {
             DiskHealth::Failed => false,
         };
         is_fit
-            && !shard.is_leaving
+            && !shard.is_shutting_down
             && self.takeover.is_active()
             && self.membership.is_voter(self.id())
             && !self.needs_snapshot()

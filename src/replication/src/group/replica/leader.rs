@@ -2,8 +2,8 @@
 //!
 //! - **Proposals.** The partition's changes in one event loop iteration become one log entry.
 //! - **Flow control.** Each follower has a *window* of unacknowledged messages. The window is 0
-//!   while the follower is *throttled*, because its link or disk is congested, or *absent*, because
-//!   its link is down or its disk cannot take entries.
+//!   while the follower is *throttled*, because its link or disk is congested, or *unavailable*,
+//!   because its link is down or its disk cannot take entries.
 //! - **Hibernation.** After a second without writes or reads, and once every reachable follower has
 //!   everything, the leader tells the followers and stops its timers. The links between the shards
 //!   still notice a failure, and then wake the group.
@@ -159,7 +159,7 @@ impl Replica {
             } else {
                 // The follower is only congested. Have the shard run this group again once the
                 // congestion has eased.
-                if !self.is_absent(member, shard) {
+                if !self.is_unavailable(member, shard) {
                     shard.throttled.insert(self.group());
                 }
                 0
@@ -173,11 +173,13 @@ impl Replica {
 
     fn is_throttled(&self, member: &Member, shard: &Shard) -> bool {
         let peer = self.peer(member, shard);
-        peer.is_congested || peer.health == DiskHealth::Congested || self.is_absent(member, shard)
+        peer.is_congested
+            || peer.health == DiskHealth::Congested
+            || self.is_unavailable(member, shard)
     }
 
     /// Whether a follower cannot take entries until the state of its link or its disk changes.
-    pub(super) fn is_absent(&self, member: &Member, shard: &Shard) -> bool {
+    pub(super) fn is_unavailable(&self, member: &Member, shard: &Shard) -> bool {
         let peer = self.peer(member, shard);
         match peer.health {
             DiskHealth::Ok | DiskHealth::Congested => peer.is_down,
@@ -214,7 +216,7 @@ impl Replica {
             Flow::Probe => self.peer(member, shard).health == DiskHealth::Full,
             Flow::Snapshot => true,
         });
-        member.replica.0 == self.id() || !(is_paused || self.is_absent(member, shard))
+        member.replica.0 == self.id() || !(is_paused || self.is_unavailable(member, shard))
     }
 
     /// How many sequences have no message any more. This grows with each removal.
@@ -283,7 +285,7 @@ impl Replica {
         let progress = self.progress(member);
         progress
             .is_some_and(|progress| progress.flow == Flow::Replicate && progress.matched >= index)
-            && !self.is_absent(member, shard)
+            && !self.is_unavailable(member, shard)
     }
 
     pub(super) fn tick_leader(&mut self, shard: &mut Shard) {
@@ -370,7 +372,7 @@ impl Replica {
         // been idle for two ticks, we send a heartbeat instead, once.
         let is_uninformed = |member: &Member| {
             self.progress(member).is_some_and(|progress| {
-                !self.is_absent(member, shard)
+                !self.is_unavailable(member, shard)
                     && progress.committed < progress.matched.min(self.committed())
             })
         };
@@ -408,13 +410,13 @@ impl Replica {
     }
 
     /// Whether the group may hibernate: nothing is in progress, and every follower that is not
-    /// absent has the whole log and knows that it has committed.
+    /// unavailable has the whole log and knows that it has committed.
     fn is_quiescent(&self, shard: &Shard) -> bool {
         let last = self.last_index();
         let needs_nothing = |member: &Member| {
             let progress = self.progress(member);
             progress.is_some_and(|progress| progress.matched == last && progress.committed == last)
-                || (self.is_absent(member, shard) && !self.misses_removals(member, shard))
+                || (self.is_unavailable(member, shard) && !self.misses_removals(member, shard))
         };
         self.applied == last
             && self.leadership.leader_transfer.is_none()
@@ -426,7 +428,7 @@ impl Replica {
 
     /// Whether another replica should lead if it can.
     fn is_unfit(&self, shard: &Shard) -> bool {
-        shard.is_leaving
+        shard.is_shutting_down
             || self.health(shard) >= DiskHealth::Full
             || self.is_outpaced(shard)
             || !self.membership.remains_voter(self.id())
@@ -451,16 +453,17 @@ impl Replica {
         // If our own problem is a full disk, a successor with a full disk is no improvement. If we
         // are shutting down or have any other problem, even such a successor is better. A repair is
         // such a problem, because a full disk may have no room for it.
-        let must_leave =
-            shard.is_leaving || self.repair.is_some() || self.health(shard) != DiskHealth::Full;
+        let must_leave = shard.is_shutting_down
+            || self.repair.is_some()
+            || self.health(shard) != DiskHealth::Full;
         let is_eligible = |member: &&Member| {
             let peer = self.peer(member, shard);
             self.membership.remains_voter(member.replica.0)
                 && wanted.is_none_or(|wanted| wanted == member.replica)
-                && !peer.is_leaving
+                && !peer.is_shutting_down
                 && peer.health < DiskHealth::Stalled
                 && (peer.health < DiskHealth::Full || (must_leave && self.is_unfit(shard)))
-                && !self.is_absent(member, shard)
+                && !self.is_unavailable(member, shard)
                 && self.progress(member).is_some_and(|progress| progress.flow != Flow::Snapshot)
         };
         // The lowest tuple wins. Prefer a voter that is up to date, then one with disk space, then

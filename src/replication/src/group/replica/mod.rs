@@ -404,7 +404,11 @@ impl Replica {
     /// disks, so it sees them all as healthy.
     fn peer(&self, member: &Member, shard: &Shard) -> Peer {
         let peer = if member.replica.0 == self.id() {
-            Peer { health: shard.health, is_leaving: shard.is_leaving, ..Peer::default() }
+            Peer {
+                health: shard.health,
+                is_shutting_down: shard.is_shutting_down,
+                ..Peer::default()
+            }
         } else {
             shard.links.peer(member)
         };

@@ -75,8 +75,8 @@ impl Replica {
     /// restarts. If D's new replica had to wait for E, it would never vote, and one more restart
     /// would cost the quorum.
     ///
-    /// Without a defunct voter, the step is taken only if another learner is absent. A group that
-    /// grows from 1 to 3 replicas would otherwise have two voters for a while, and need both.
+    /// Without a defunct voter, the step is taken only if another learner is unavailable. A group
+    /// that grows from 1 to 3 replicas would otherwise have two voters for a while, and need both.
     ///
     /// The sole voter of a volatile group does not wait, though. It acknowledges writes that no
     /// learner has yet, and the next restart of a rollout would lose them.
@@ -94,7 +94,7 @@ impl Replica {
         let is_exposed = !self.partition.is_durable() && self.is_sole_voter();
         if defunct.is_empty()
             && !is_exposed
-            && !waiting.iter().any(|learner| self.is_absent(learner, shard))
+            && !waiting.iter().any(|learner| self.is_unavailable(learner, shard))
         {
             return None;
         }

@@ -283,7 +283,7 @@ impl Replica {
         if !outgoing.is_repair && self.takes_only_removals(&outgoing.to, shard) {
             outgoing.removals.is_some() || matches!(outgoing.stage, Stage::Queued { .. })
         } else {
-            outgoing.removals.is_none() && !self.is_absent(&outgoing.to, shard)
+            outgoing.removals.is_none() && !self.is_unavailable(&outgoing.to, shard)
         }
     }
 

@@ -255,7 +255,7 @@ fn frame(from: u64, to: u64, term: u64, body: Body, payload: Bytes) -> Vec<u8> {
         boot_id: 0,
         sequence: 0,
         health: DiskHealth::Ok,
-        is_leaving: false,
+        is_shutting_down: false,
         wants_heartbeats: false,
     };
     let from = ReplicaId(from);

@@ -310,8 +310,8 @@ impl Metadata {
         if !memory_only::applies(&self.peers, catalog) {
             return Some(loss);
         }
-        let absent = memory_only::absent_member(&self.peers, catalog)?;
-        Some(Unhealthy::AwaitsServer(absent.profile.name.clone()))
+        let offline = memory_only::offline_member(&self.peers, catalog)?;
+        Some(Unhealthy::AwaitsServer(offline.profile.name.clone()))
     }
 
     fn has_lost_majority(&self, shard: &Shard) -> bool {
