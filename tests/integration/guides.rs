@@ -109,7 +109,7 @@ fn with_reserved_ports(script: &str) -> (String, Vec<Port>) {
 #[test]
 #[ignore = "needs Go"]
 fn operating_a_cluster() {
-    run_guide("operating.md", &["a", "b", "c", "d"]);
+    run_guide("operating.md", &["a", "b", "c", "d", "e", "f"]);
 }
 
 #[test]

@@ -44,11 +44,12 @@
 //! | [`group`] | Raft on top of partitions: elections, the log, snapshots, repair and links |
 //! | `catalog` | the records of the metadata group, their indexes and id allocation |
 //! | `controller` | the metadata leader's work: the registry, reconfiguration and recovery |
+//! | `epoch` | the ways into a new epoch |
 //! | [`offline`] | lists, restores and discards the abandoned replicas of a stopped server |
 //! | `placement` | the choice of servers for a group |
 //! | `bootstrap` | which cluster a server founds, joins or leaves |
 //! | `memory_only` | how the catalog of a cluster without file storage recovers by itself |
-//! | `peers` | the liveness of servers, from their heartbeats |
+//! | `peers` | the liveness of servers, from their heartbeats; the words for a server's state |
 //! | `protocol` | the messages between nodes, other than Raft's |
 //!
 //! # Invariants
@@ -72,6 +73,7 @@
 mod bootstrap;
 mod catalog;
 mod controller;
+mod epoch;
 pub mod group;
 mod memory_only;
 mod node;

@@ -229,9 +229,11 @@ impl Decision {
 /// How much of its group's history a replica has.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
-    /// The term and the index of the replica's last entry.
+    /// The term and the index of the last entry that the replica would still have after a crash.
     pub(crate) last: (u64, u64),
     pub(crate) applied: u64,
+    /// The revision of the assignment that the replica follows.
+    pub(crate) revision: u64,
     /// The voters, as the replica knows them. There are none if the replica is not running, or
     /// needs a snapshot.
     pub(crate) voters: Voters,
@@ -262,8 +264,8 @@ pub(crate) struct View {
     pub(crate) servers: Vec<(NodeId, String)>,
     /// The servers that are [absent](crate::peers::Peers::is_absent), and have not been given up.
     pub(crate) absent: Vec<NodeId>,
-    /// The servers that were removed while they were online.
-    pub(crate) removed: Vec<NodeId>,
+    /// The servers that are [leaving](crate::peers).
+    pub(crate) leaving: Vec<NodeId>,
 }
 
 /// Committed changes of the assignments that concern one shard.

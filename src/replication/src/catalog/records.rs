@@ -37,7 +37,8 @@ pub struct Assignment {
     /// Every replica that may hold data. Outside a reconfiguration all are [`Stage::Member`].
     /// A lost replica comes before its replacement, which `controller::takeover` relies on.
     pub replicas: Vec<Replica>,
-    /// Increases whenever the target membership changes, and when paused replicas are to resume.
+    /// Increases whenever the target membership changes, when a replica is given up or taken back,
+    /// and when paused replicas are to resume.
     pub revision: u64,
     /// Increases whenever the group is forced onto a survivor or restarted empty.
     pub epoch: u64,
@@ -149,6 +150,12 @@ impl Assignment {
 
     pub(crate) fn has_losses(&self) -> bool {
         self.replicas.iter().any(|replica| replica.loss.is_some())
+    }
+
+    /// The replicas that the group has given up although they may still be running.
+    pub(crate) fn removed_replicas(&self) -> impl Iterator<Item = ReplicaId> {
+        let removed = self.replicas.iter().filter(|replica| replica.loss == Some(Loss::Removed));
+        removed.map(|replica| replica.member.replica)
     }
 
     /// Whether the membership differs from the target.
@@ -315,7 +322,8 @@ pub enum Loss {
     Wiped,
     /// The replica has data, but may have forgotten votes or entries.
     Damaged,
-    /// An operator removed the replica, or its server, and the server was offline then or later.
+    /// An operator removed the replica or its server, which was offline then or has departed since.
+    /// The replica may only be cut off, so the other replicas ignore it.
     Removed,
 }
 

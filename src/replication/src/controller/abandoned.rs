@@ -22,6 +22,7 @@ use super::Controller;
 use crate::catalog::{
     Abandoned, Assignment, DataLoss, Loss, Phase, Replica, Seed, Stage, Standing,
 };
+use crate::epoch::Cause;
 use crate::group::{GroupId, Member, ReplicaId};
 use crate::node::Error;
 use crate::protocol::{Action, Decision, Finding};
@@ -32,9 +33,16 @@ impl Controller<'_> {
     pub(super) fn begin_epoch(
         &self,
         assignment: &mut Assignment,
+        cause: Cause,
         standing: Standing,
         keeps: impl Fn(&Replica) -> bool,
     ) {
+        assert_eq!(
+            standing == Standing::Copied,
+            cause.is_lossless(),
+            "a copied replica is deleted"
+        );
+        cause.record();
         if standing != Standing::Copied {
             // Some replicas were to be deleted because the current history has all their entries.
             // That history may end here, so they must be kept.
@@ -136,7 +144,7 @@ impl Controller<'_> {
                 "JetStream stream {assignment} continues from its replica on '{}', which is back",
                 record.server
             );
-            self.continue_from(assignment, record, Standing::Awaited);
+            self.continue_from(assignment, record, Cause::Returned);
         }
         // A replica that is still awaited becomes a conflict if its server is back, because the
         // group has not continued from it. It also does if it is newer than the replica that we
@@ -155,10 +163,11 @@ impl Controller<'_> {
     }
 
     /// Makes an abandoned replica the only replica of a new epoch. The current replicas are
-    /// abandoned with `standing`.
-    fn continue_from(&mut self, assignment: &mut Assignment, from: &Abandoned, standing: Standing) {
+    /// abandoned, and stay awaited unless an operator has chosen against them.
+    fn continue_from(&mut self, assignment: &mut Assignment, from: &Abandoned, cause: Cause) {
+        let standing = if cause == Cause::Restored { Standing::GivenUp } else { Standing::Awaited };
         assignment.abandoned.retain(|record| record.member != from.member);
-        self.begin_epoch(assignment, standing, |replica| {
+        self.begin_epoch(assignment, cause, standing, |replica| {
             replica.may_have_data() || self.is_away(replica)
         });
         // The replica keeps its server and partition, but gets a new id, as ids are never reused.
@@ -218,7 +227,7 @@ impl Controller<'_> {
                 epoch: assignment.epoch,
                 data_loss: Some(DataLoss::Forced),
             };
-            self.continue_from(&mut assignment, &from, Standing::GivenUp);
+            self.continue_from(&mut assignment, &from, Cause::Restored);
             assignment.change_standing(Standing::Conflicting, Standing::GivenUp);
         } else {
             assignment.abandoned.retain(|record| record.member != member);

@@ -59,7 +59,7 @@ pub(crate) struct LeaderTerm {
     peers_version: Option<u64>,
     /// The servers that could take replicas as of `peers_version`.
     writable: Vec<NodeId>,
-    /// The removed servers that were absent as of `peers_version`, and still had replicas.
+    /// The departed servers as of `peers_version` that still had replicas.
     departed: Vec<NodeId>,
     next_tick: Time,
     /// For each server, the low 16 bits of its next partition id. They select the shard, so
@@ -201,14 +201,7 @@ impl Controller<'_> {
                 }
             }
             Report::Position(replica, position) => {
-                // A group is also probed if it only has a replica on a departed server. Without a
-                // lost replica, there is nothing to recover from.
-                if !self.give_up_departed(&assignment, replica, position.as_ref())
-                    && assignment.has_losses()
-                {
-                    self.on_position(&assignment, replica, position);
-                }
-                return;
+                return self.on_position(&assignment, replica, position);
             }
         }
         self.review(assignment);

@@ -41,10 +41,11 @@ impl Controller<'_> {
         assignment.is_formed = false;
     }
 
-    /// Writes an assignment, with a new revision if its target has changed.
+    /// Writes an assignment, with a new revision if its target or its removed replicas have changed.
     pub(super) fn save(&mut self, mut assignment: Assignment) {
         let members = |assignment: &Assignment| {
-            assignment.target().map(|replica| replica.member).collect::<Vec<_>>()
+            let target: Vec<_> = assignment.target().map(|replica| replica.member).collect();
+            (target, assignment.removed_replicas().collect::<Vec<_>>())
         };
         let old = self.catalog().get(assignment.group);
         if old.is_none_or(|old| members(old) != members(&assignment)) {

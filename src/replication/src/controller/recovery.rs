@@ -34,6 +34,7 @@ use super::takeover::may_need_takeover;
 use crate::catalog::{
     Assignment, DataLoss, Loss, Replica, Seed, Stage, Standing, StartPermit, shard_of,
 };
+use crate::epoch::Cause;
 use crate::group::{Address, Evidence, GroupId, LAST_RESORT, Member, NodeId, ReplicaId};
 use crate::node::{Wait, WaitCause};
 use crate::protocol::Position;
@@ -68,7 +69,7 @@ enum Verdict {
     /// Start a new epoch with `survivor` as its only voter.
     Force {
         survivor: ReplicaId,
-        is_lossless: bool,
+        cause: Cause,
     },
     RestartEmpty,
 }
@@ -168,16 +169,23 @@ impl Controller<'_> {
         id: ReplicaId,
         position: Option<Position>,
     ) {
-        let lost_servers = self.lost_servers(current);
-        let unstarted = self.unstarted_replicas(current);
         let Some(round) = self.state.recoveries.rounds.get_mut(&current.group) else { return };
-        if !current.replica(id).is_some_and(Replica::may_have_data) {
+        // A replica that has not heard of a removal may still acknowledge the entries of the
+        // removed member, so its log may grow beyond this position.
+        let is_provisional = current.removed_replicas().next().is_some()
+            && position.as_ref().is_some_and(|position| position.revision != current.revision);
+        if is_provisional || !current.replica(id).is_some_and(Replica::may_have_data) {
             return;
         }
         round.positions.insert(id, position);
+        // A group is also probed if a server has departed, or if it may need a takeover. Without a
+        // lost replica, there is nothing to recover from.
+        if self.give_up_departed(current) || !current.has_losses() {
+            return;
+        }
         let mut assignment = current.clone();
         let nodes = target_nodes(current);
-        match judge(current, &round.positions, &unstarted, lost_servers) {
+        match self.verdict(current) {
             Verdict::Wait => return,
             Verdict::Blocked if current.is_blocked => return,
             Verdict::Blocked => {
@@ -196,12 +204,27 @@ impl Controller<'_> {
             // Every replica is leaving the group, so there is no server to restart it on.
             Verdict::RestartEmpty if nodes.is_empty() => return,
             Verdict::RestartEmpty => self.restart_empty(&mut assignment, &nodes),
-            Verdict::Force { survivor, is_lossless } => {
-                self.force_onto(&mut assignment, survivor, is_lossless);
+            Verdict::Force { survivor, cause } => {
+                let is_departure =
+                    cause == Cause::HalfIntact && self.has_given_up_departed(current);
+                let cause = if is_departure { Cause::Departed } else { cause };
+                self.force_onto(&mut assignment, survivor, cause);
             }
         }
         self.state.recoveries.cancel(current.group);
         self.save(assignment);
+    }
+
+    /// Whether the positions of the running round show that `assignment` has no quorum, but a
+    /// survivor with every commit.
+    pub(super) fn has_lossless_recovery(&self, assignment: &Assignment) -> bool {
+        matches!(self.verdict(assignment), Verdict::Force { cause, .. } if cause.is_lossless())
+    }
+
+    fn verdict(&self, assignment: &Assignment) -> Verdict {
+        let positions = &self.state.recoveries.rounds[&assignment.group].positions;
+        let unstarted = self.unstarted_replicas(assignment);
+        judge(assignment, positions, &unstarted, self.lost_servers(assignment))
     }
 
     /// The replicas whose servers have been offline since their placement, so that they have no
@@ -231,6 +254,7 @@ impl Controller<'_> {
     /// an operator has accepted the loss; without it, a file stream gets here only if it is
     /// unreplicated.
     pub(super) fn restart_empty(&mut self, assignment: &mut Assignment, nodes: &[NodeId]) {
+        assert!(assignment.may_restart_empty(), "{assignment} needs an operator's consent");
         if assignment.spec.durable && assignment.may_force {
             tracing::error!(
                 "JetStream stream {assignment} has lost all replicas, and restarts empty"
@@ -246,7 +270,7 @@ impl Controller<'_> {
                  empty. In a rolling restart, wait for /healthz before stopping the next server"
             );
         }
-        self.abandon_replicas(assignment, false, &[]);
+        self.abandon_replicas(assignment, Cause::Emptied, &[]);
         self.found(assignment, nodes);
         assignment.is_blank = assignment.spec.durable;
         assignment.data_loss = assignment.spec.durable.then_some(DataLoss::Emptied);
@@ -258,9 +282,15 @@ impl Controller<'_> {
         &mut self,
         assignment: &mut Assignment,
         survivor: ReplicaId,
-        is_lossless: bool,
+        cause: Cause,
     ) {
         let mut replica = assignment.replica(survivor).expect("it has responded").clone();
+        let is_lossless = cause.is_lossless();
+        assert!(!is_lossless || replica.loss.is_none(), "a damaged replica may lack commits");
+        assert!(
+            is_lossless || assignment.may_restart_empty(),
+            "{assignment} may lose writes only with an operator's consent"
+        );
         let mut nodes = target_nodes(assignment);
         if nodes.is_empty() {
             nodes.push(replica.member.node);
@@ -295,7 +325,7 @@ impl Controller<'_> {
             other.loss.is_none() && matches!(positions.get(&other.member.replica), Some(Some(_)))
         });
         let copies: Vec<_> = copies.map(|other| other.member).collect();
-        self.abandon_replicas(assignment, is_lossless, &copies);
+        self.abandon_replicas(assignment, cause, &copies);
         if assignment.spec.durable && !is_lossless {
             tracing::error!(
                 "JetStream stream {assignment} continues from one replica, and may have lost messages"
@@ -321,13 +351,13 @@ impl Controller<'_> {
     /// - damaged replicas that were passed over, for a better survivor or by an operator;
     /// - the intact and complete `copies` besides the survivor, because the survivor may fail or
     ///   turn out corrupt before the group is rebuilt.
-    fn abandon_replicas(&self, assignment: &mut Assignment, is_lossless: bool, copies: &[Member]) {
-        let standing = match (is_lossless, assignment.may_force) {
+    fn abandon_replicas(&self, assignment: &mut Assignment, cause: Cause, copies: &[Member]) {
+        let standing = match (cause.is_lossless(), assignment.may_force) {
             (true, _) => Standing::Copied,
             (false, true) => Standing::GivenUp,
             (false, false) => Standing::Awaited,
         };
-        self.begin_epoch(assignment, standing, |replica| {
+        self.begin_epoch(assignment, cause, standing, |replica| {
             // `Awaited` means that writes may be lost and no operator has agreed. The epoch then
             // begins only if the damaged replicas have no data left, so they need not be kept.
             let is_passed_over =
@@ -408,17 +438,23 @@ fn judge(
             && (2 * lost_servers <= size || 2 * staying >= size)
             && let Some((survivor, _)) = survivors().max_by_key(|(_, position)| position.last)
         {
-            return Verdict::Force { survivor, is_lossless: true };
+            return Verdict::Force { survivor, cause: Cause::HalfIntact };
         }
     }
     // Forcing may lose writes now. That needs no operator if the writes cannot return: the damaged
     // survivor is the stream's only copy, or the stream was in memory.
     let is_only_copy =
         assignment.is_unreplicated() && !is_intact(&survivor) && states().count() == 1;
-    match is_only_copy || !assignment.spec.durable || assignment.may_force {
-        true => Verdict::Force { survivor, is_lossless: false },
-        false => Verdict::Blocked,
-    }
+    let cause = if !assignment.spec.durable {
+        Cause::BestCopy
+    } else if is_only_copy {
+        Cause::DamagedOnlyCopy
+    } else if assignment.may_force {
+        Cause::AcceptedLoss
+    } else {
+        return Verdict::Blocked;
+    };
+    Verdict::Force { survivor, cause }
 }
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);

@@ -35,6 +35,7 @@ use std::collections::BTreeMap;
 
 use super::Controller;
 use crate::catalog::{Assignment, Loss, Replica, ServerState, shard_of};
+use crate::epoch::Cause;
 use crate::group::{Address, Evidence, Member, ReplicaId};
 use crate::protocol::Inquiry;
 
@@ -67,6 +68,10 @@ impl Controller<'_> {
     pub(super) fn on_evidence(&mut self, mut assignment: Assignment, id: ReplicaId, new: Evidence) {
         // The recovery may have ended since the inquiry.
         let Some(known) = self.state.recoveries.evidence(&assignment) else { return };
+        // A durable replica would forget its pause in a restart. Only a faulty peer sends this.
+        if assignment.spec.durable {
+            return;
+        }
         let is_paused = new.is_paused;
         known.insert(id, new);
         let mut witnesses = known.clone();
@@ -76,6 +81,7 @@ impl Controller<'_> {
         });
         let Some(survivor) = self.proven_survivor(&assignment, &witnesses) else { return };
         if is_paused {
+            assert!(witnesses.values().all(|evidence| evidence.is_paused), "no log may grow");
             let node = assignment.replica(survivor).expect("it is a witness").member.node;
             tracing::warn!(
                 "JetStream stream {assignment} continues without its offline replicas, from server \
@@ -83,7 +89,7 @@ impl Controller<'_> {
                  serves again once a second replica has caught up",
                 self.catalog().server(node).map_or("", |server| &server.profile.name)
             );
-            self.force_onto(&mut assignment, survivor, true);
+            self.force_onto(&mut assignment, survivor, Cause::Takeover);
             self.state.recoveries.cancel(assignment.group);
             self.save(assignment);
         } else {

@@ -190,6 +190,12 @@ impl Groups {
         self.update(group, |replica, _| replica.set_target(target));
     }
 
+    /// Makes the replica drop the Raft messages of `members`, in place of any earlier such list.
+    /// Like the target, the list is not persisted.
+    pub(crate) fn ignore(&mut self, group: GroupId, members: Vec<ReplicaId>) {
+        self.update(group, |replica, shard| replica.ignore(members, shard));
+    }
+
     /// Lets the pending writes commit, and then transfers the leadership to `to`, or else to the
     /// most current voter. Returns false if this replica does not lead, or if no such voter is
     /// reachable.

@@ -278,6 +278,9 @@ pub struct Status {
     pub last_index: u64,
     /// The term of the last log entry.
     pub last_term: u64,
+    /// The term and the index of the last entry that the replica may acknowledge. A later entry is
+    /// still being written.
+    pub persisted: (u64, u64),
     /// The voters. There are none while the replica is joining.
     pub voters: Voters,
     /// All members, including this replica.

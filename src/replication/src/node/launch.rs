@@ -106,16 +106,26 @@ pub(super) fn config(identity: Identity, founders: Vec<Member>) -> ReplicaConfig
 /// How much of the log a running replica has. `None` if it is of no use without a snapshot.
 pub(super) fn running_position(shard: &Shard, assignment: &Assignment) -> Option<Position> {
     let status = shard.groups.status(assignment.group)?;
+    let revision = assignment.revision;
     if status.role == Role::Joining {
         let last = shard.groups.fallback(assignment.group)?;
-        return Some(Position { last, ..Position::default() });
+        return Some(Position { last, revision, ..Position::default() });
     }
-    let last = (status.last_term, status.last_index);
-    Some(Position { last, applied: status.applied, voters: status.voters })
+    Some(Position {
+        last: status.persisted,
+        applied: status.applied,
+        revision,
+        voters: status.voters,
+    })
 }
 
 /// How much of the log a damaged replica has. `None` if nothing usable is left of it.
-pub(super) fn stored_position(shard: &Shard, member: Member, epoch: u64) -> Option<Position> {
+pub(super) fn stored_position(
+    shard: &Shard,
+    member: Member,
+    assignment: &Assignment,
+) -> Option<Position> {
+    let Assignment { epoch, revision, .. } = *assignment;
     let partition = shard.store.partition(PartitionId(member.partition))?;
     let index = partition.last_index().max(partition.applied());
     let term = partition.term(index).unwrap_or_else(|| partition.annotation().term);
@@ -125,7 +135,7 @@ pub(super) fn stored_position(shard: &Shard, member: Member, epoch: u64) -> Opti
     // replicas' terms, so term 0 makes it the last choice as a survivor.
     let is_foreign = Groups::identity(&partition).is_some_and(|stored| stored.epoch > epoch);
     let term = if is_foreign { 0 } else { term };
-    has_state.then(|| Position { last: (term, index), ..Position::default() })
+    has_state.then(|| Position { last: (term, index), revision, ..Position::default() })
 }
 
 /// Whether a replica without a partition may start empty, because its group is not known to rely on

@@ -284,8 +284,16 @@ impl Replicas {
             && status.leader.is_none()
             && assignment.replicas.iter().any(|replica| replica.stage == Stage::Leaving)
             && assignment.replicas.iter().all(|replica| replica.loss.is_none());
+        // The replica acknowledges writes alone, and no other server is about to get a copy.
+        let is_only_copy = assignment.spec.replicas > 1
+            && status.voters.halves().all(|voters| voters == [member.replica])
+            && status.role == Role::Leader
+            && assignment.target().all(|replica| {
+                replica.member == *member || shard.view.absent.contains(&replica.member.node)
+            });
         match assignment.replica(member.replica).map(|replica| replica.stage) {
             _ if assignment.is_blocked && status.leader.is_none() => Err(Unhealthy::ReplicasLost),
+            _ if is_only_copy => Err(Unhealthy::OnlyCopy(assignment.spec.replicas)),
             Some(Stage::Leaving) => Ok(()),
             Some(Stage::Joining) if awaits_source => Ok(()),
             Some(_) | None if status.leader.is_none() => Err(Unhealthy::NoLeader),
@@ -336,6 +344,7 @@ impl Replicas {
             }
             self.entries.insert(group, Entry { assignment: Rc::clone(&assignment), replica });
         }
+        shard.groups.ignore(group, assignment.removed_replicas().collect());
         let voters: Vec<_> = assignment.target().map(|replica| replica.member).collect();
         if !voters.is_empty() {
             let target = Target { version: assignment.revision, voters, learners: Vec::new() };
@@ -486,16 +495,22 @@ impl Replicas {
     fn position(&self, shard: &Shard, group: GroupId, id: ReplicaId) -> Option<Option<Position>> {
         let Entry { assignment, replica: local } = self.entries.get(&group)?;
         let replica = assignment.replica(id).filter(|replica| is_local(shard, &replica.member))?;
-        // If the controller misses a removed server, a response gives up that server's replica. But
-        // a group with a leader needs no such help. The server may even be that leader, and be cut
+        // If a leaving server has departed, a response can give up that server's replica. But a
+        // group with a leader needs no such help. The server may even be that leader, and be cut
         // off from the controller alone. Nor does a group without losses respond, in case our
         // catalog does not show the removal yet.
-        let is_on_removed_server = |replica: &Replica| {
-            replica.may_have_data() && shard.view.removed.contains(&replica.member.node)
+        let is_on_leaving_server = |replica: &Replica| {
+            replica.may_have_data() && shard.view.leaving.contains(&replica.member.node)
         };
         let may_give_up =
-            !assignment.has_losses() || assignment.replicas.iter().any(is_on_removed_server);
-        if may_give_up && shard.groups.leader(group).is_some() {
+            !assignment.has_losses() || assignment.replicas.iter().any(is_on_leaving_server);
+        // Until the replica has applied what it knows to be committed, its voters may be several
+        // changes old, and the departed servers may be a majority of the present voters.
+        let is_unsettled = |status: group::Status| {
+            status.leader.is_some()
+                || (status.role != Role::Joining && status.applied < status.commit)
+        };
+        if may_give_up && shard.groups.status(group).is_some_and(is_unsettled) {
             return None;
         }
         match local {
@@ -503,7 +518,7 @@ impl Replicas {
                 Some(launch::running_position(shard, assignment))
             }
             Some(_) | None => (replica.loss == Some(Loss::Damaged))
-                .then(|| launch::stored_position(shard, replica.member, assignment.epoch)),
+                .then(|| launch::stored_position(shard, replica.member, assignment)),
         }
     }
 

@@ -20,21 +20,13 @@ use super::shard::Shard;
 use super::{Levels, OpenError};
 use crate::bootstrap::{Identity, Step};
 use crate::catalog::{self, FORMAT, Table, is_managed};
+use crate::epoch::Cause;
 use crate::group::{self, GroupId, Groups, Member, NodeId, ReplicaId, Role};
 use crate::memory_only::SelfRescue;
 use crate::protocol::{self, ClusterMembership, Decision, View};
 
 /// The metadata group. The catalog never allocates this id.
 pub(super) const METADATA: GroupId = GroupId(0);
-
-/// Why the metadata group continues from one replica.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Rescue {
-    /// The rescue is automatic, because no other server can have later metadata.
-    Safe,
-    /// An operator has chosen the replica. That outranks the automatic rescues of other servers.
-    Operator,
-}
 
 /// This server's place in its cluster.
 pub(super) struct Seat {
@@ -194,8 +186,8 @@ impl Seat {
     }
 
     /// Makes the running metadata replica the only voter of a new epoch.
-    pub(super) fn rescue(&mut self, shard: &mut Shard, rescue: Rescue) {
-        if let Some(membership) = self.raise_epoch(rescue) {
+    pub(super) fn rescue(&mut self, shard: &mut Shard, cause: Cause) {
+        if let Some(membership) = self.raise_epoch(cause) {
             shard.groups.force(METADATA, membership.metadata.replica, membership.epoch);
         }
     }
@@ -206,8 +198,8 @@ impl Seat {
         let Some(membership) = &mut self.identity.membership else { return };
         membership.epoch = plan.latest_epoch;
         if plan.has_catalog {
-            self.rescue(shard, Rescue::Safe);
-        } else if let Some(raised) = self.raise_epoch(Rescue::Safe) {
+            self.rescue(shard, Cause::CatalogWithoutFiles);
+        } else if let Some(raised) = self.raise_epoch(Cause::CatalogWithoutFiles) {
             self.start_empty(shard, table, raised.cluster, raised.epoch, true);
         }
     }
@@ -232,7 +224,7 @@ impl Seat {
             // A standalone server has no leader to fetch the catalog from, so it continues with
             // what is left.
             tracing::error!("JetStream metadata is damaged: its latest changes may be lost");
-            let raised = self.raise_epoch(Rescue::Safe).expect("it has a membership");
+            let raised = self.raise_epoch(Cause::CatalogDamaged).expect("it has a membership");
             launch::force(shard, raft_identity(raised), &partition)
         } else {
             tracing::warn!("JetStream metadata is damaged, and will be fetched from the leader");
@@ -303,13 +295,14 @@ impl Seat {
 
     /// Begins a new metadata epoch under a new replica id. The epoch's low bits are random, so if
     /// two servers are rescued at the same time, one has the higher epoch and wins.
-    fn raise_epoch(&mut self, rescue: Rescue) -> Option<ClusterMembership> {
+    fn raise_epoch(&mut self, cause: Cause) -> Option<ClusterMembership> {
         let membership = self.identity.membership.as_mut()?;
+        cause.record();
         let low_bits = u64::from(self.rng.u16(2..));
         // Round up to the next multiple of 2^16, or of 2^24 for an operator's rescue, which thus
         // outranks a concurrent automatic rescue. From epoch 5, the new epoch is `0x1_0000` or
         // `0x100_0000`, plus `low_bits`.
-        let skipped = if rescue == Rescue::Operator { 0xff_ffff } else { 0xffff };
+        let skipped = if cause == Cause::CatalogRescued { 0xff_ffff } else { 0xffff };
         membership.epoch = (membership.epoch | skipped).saturating_add(1 + low_bits);
         membership.metadata.replica = ReplicaId(self.rng.u64(1..));
         self.identity.is_observer = false;

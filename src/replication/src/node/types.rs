@@ -323,6 +323,13 @@ pub enum Unhealthy {
          loss of messages by removing a lost peer or its server"
     )]
     ReplicasLost,
+    /// The group should have this many replicas, but has only the local replica, and no online
+    /// server is getting another.
+    #[error(
+        "only this server has a copy, although the stream has {0} replicas: start or add servers \
+         that can take them, or set its replicas to 1"
+    )]
+    OnlyCopy(usize),
     /// The named server has a replica that the group has continued without, and whose history
     /// [conflicts](crate::Assignment::has_conflict) with the history that is served.
     #[error(

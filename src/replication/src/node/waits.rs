@@ -186,7 +186,7 @@ impl WaitLog {
 }
 
 /// A wait is logged once it has lasted for 3 s. A shorter wait may end by itself: with an election,
-/// or because the controller gives up a removed server. An operator who then followed the advice
+/// or because the controller gives up a departed server. An operator who then followed the advice
 /// and removed that server again could give up the only copy of another stream.
 const PASSES_BEFORE_LOG: u8 = 4;
 const PASS_INTERVAL: Duration = Duration::from_secs(1);

@@ -192,6 +192,13 @@ impl Consensus {
         self.node.raft.raft_log.persisted
     }
 
+    /// The term of the entry at [`persisted`](Self::persisted).
+    pub(super) fn persisted_term(&self) -> u64 {
+        // A checkpoint may have dropped the entry before Raft has learned that its successors are
+        // durable too.
+        self.node.raft.raft_log.term(self.persisted()).unwrap_or_else(|_| self.last_term())
+    }
+
     pub(super) fn has_entry(&self, index: u64, term: u64) -> bool {
         self.node.raft.raft_log.match_term(index, term)
     }

@@ -41,6 +41,7 @@ impl Replica {
         let from = self.locate(from.0).unwrap_or_else(|| self.admit_guest(guest));
         let is_from_leader = self.consensus.leader() == from.replica.0;
         match body {
+            Body::Raft(_) if self.ignored.contains(&from.replica) => {}
             // A newer server version has written an entry that this version cannot apply.
             Body::Raft(body) if body.has_unknown_entry() => {
                 if term >= self.consensus.term() {

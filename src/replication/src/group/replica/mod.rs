@@ -100,6 +100,9 @@ pub(super) struct Replica {
     repair: Option<Box<Repair>>,
     /// Senders that are not in our membership. We remember where they are, so that we can respond.
     guests: Vec<Member>,
+    /// The members that the group has given up. A recovery relies on the end of our log, so they
+    /// must not extend it.
+    ignored: Vec<ReplicaId>,
     /// Whether the replica has come from an earlier epoch with its data.
     has_rejoined: bool,
     /// [`Replica::removed_count`] before the partial snapshot of a volatile replica began.
@@ -156,6 +159,7 @@ impl Replica {
             incoming: None,
             repair: None,
             guests: Vec::new(),
+            ignored: Vec::new(),
             has_rejoined: false,
             removed_before_snapshot: 0,
             is_hibernating: false,
@@ -187,6 +191,7 @@ impl Replica {
         if epoch <= self.hard.identity.epoch || replica.0 == 0 {
             return;
         }
+        self.takeover.check_log(self.last_index());
         if self.has_fallback() {
             self.partition.revert_snapshot();
         }
@@ -254,6 +259,7 @@ impl Replica {
         while self.failure.is_none() {
             self.observe_role(shard);
             self.persist(shard);
+            self.takeover.check_log(self.last_index());
             self.apply(shard);
             if self.failure.is_some() {
                 break;
@@ -351,6 +357,13 @@ impl Replica {
             if self.is_leader() {
                 self.wake();
             }
+        }
+    }
+
+    pub(super) fn ignore(&mut self, members: Vec<ReplicaId>, shard: &mut Shard) {
+        self.ignored = members;
+        if self.ignored.contains(&ReplicaId(self.consensus.leader())) {
+            self.forget_leader(shard);
         }
     }
 

@@ -49,6 +49,7 @@ impl Replica {
         };
         self.has_rejoined = true;
         self.enter_epoch(shard);
+        assert!(self.needs_snapshot(), "the replica must not vote before a leader has checked it");
     }
 
     /// Reacts to a leader whose history lacks our position.

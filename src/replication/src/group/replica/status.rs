@@ -29,6 +29,7 @@ impl Replica {
             if self.needs_snapshot() { Voters::default() } else { self.membership.halves() };
         Status {
             last_term: self.consensus.last_term(),
+            persisted: (self.consensus.persisted_term(), self.consensus.persisted()),
             voters,
             identity: self.hard.identity,
             role: self.role(),

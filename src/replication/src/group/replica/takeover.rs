@@ -19,6 +19,8 @@ use crate::group::{Evidence, ReplicaId};
 #[derive(Default)]
 pub(super) struct Takeover {
     participation: Participation,
+    /// Where our log ended when the replica last paused, or when it retired.
+    last_index: u64,
     /// The last entry of each member that has retired.
     retired: BTreeMap<ReplicaId, Position>,
 }
@@ -38,6 +40,11 @@ enum Participation {
 impl Takeover {
     pub(super) fn is_active(&self) -> bool {
         matches!(self.participation, Participation::Active | Participation::TakingOver)
+    }
+
+    /// Asserts the proof's premise that the log of a paused or retired replica does not grow.
+    pub(super) fn check_log(&self, last_index: u64) {
+        assert!(self.is_active() || last_index == self.last_index, "an inactive log has changed");
     }
 
     pub(super) fn on_forced(&mut self) {
@@ -83,6 +90,7 @@ impl Replica {
     pub(in crate::group) fn pause(&mut self, shard: &mut Shard) {
         if self.takeover.is_active() && self.evidence().is_some() {
             self.takeover.participation = Participation::Paused;
+            self.takeover.last_index = self.last_index();
             self.resign(shard);
         }
     }
@@ -111,6 +119,7 @@ impl Replica {
             return;
         }
         self.takeover.participation = Participation::Retired;
+        self.takeover.last_index = self.last_index();
         self.resign(shard);
         if let Some(last) = self.consensus.position(self.last_index()) {
             self.broadcast(|| Body::Retired { last }, shard);

@@ -332,7 +332,7 @@ impl Metadata {
         let absent = self.feed.servers.values().filter(|server| {
             shard.options.clustered && !server.is_gone && self.peers.is_absent(server.id, shard.now)
         });
-        let removed = self.feed.servers.values().filter(|server| server.is_leaving());
+        let leaving = self.feed.servers.values().filter(|server| server.is_leaving());
         let view = View {
             node: shard.view.node,
             cluster: membership.map_or(0, |membership| membership.cluster),
@@ -341,7 +341,7 @@ impl Metadata {
             is_observer: self.seat.is_observer(shard),
             servers: servers.collect(),
             absent: absent.map(|server| server.id).collect(),
-            removed: removed.map(|server| server.id).collect(),
+            leaving: leaving.map(|server| server.id).collect(),
         };
         if view.leader != shard.view.leader {
             shard.events.push(Event::MetadataLeaderChanged(view.leader));

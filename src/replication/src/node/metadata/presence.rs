@@ -20,9 +20,10 @@ use super::{Metadata, is_detached};
 use crate::bootstrap::{self, Step};
 use crate::catalog::{Phase, ServerState};
 use crate::controller::VOTERS_MAX;
+use crate::epoch::Cause;
 use crate::group::{Address, DiskHealth, ReplicaId, Role, Status};
 use crate::memory_only::{self, SelfRescue};
-use crate::node::seat::{METADATA, Rescue};
+use crate::node::seat::METADATA;
 use crate::node::shard::Shard;
 use crate::node::{Destination, Error, Levels, Topology, Unhealthy, Usage};
 use crate::protocol::{Heartbeat, Kind, Local, Progress};
@@ -87,7 +88,7 @@ impl Metadata {
             return Err(Error::Behind(peer.profile.name.clone()));
         }
         tracing::warn!("JetStream metadata is rescued from this server's replica");
-        self.seat.rescue(shard, Rescue::Operator);
+        self.seat.rescue(shard, Cause::CatalogRescued);
         self.is_dirty = true;
         Ok(())
     }
@@ -239,7 +240,7 @@ impl Metadata {
         } else if self.has_lost_partner(shard) {
             tracing::warn!("JetStream continues from this server: the other has lost its metadata");
             self.stop_leading(shard);
-            self.seat.rescue(shard, Rescue::Safe);
+            self.seat.rescue(shard, Cause::CatalogPartnerLost);
         } else if let Some(self_rescue) = self.self_rescue(shard) {
             tracing::warn!(
                 "JetStream has no file storage, and too many servers have restarted: it {}",

@@ -1,9 +1,11 @@
 //! Servers that stay away: after their removal, or while they are learners.
 
+use std::time::Duration;
+
 use super::cluster::{Cluster, host};
 use super::{durable, seconds, tagged, volatile};
 use crate::sim::for_each_seed;
-use crate::{DataLoss, GroupId, Spec, Standing, WaitCause};
+use crate::{DataLoss, GroupId, Spec, Standing, Unhealthy, WaitCause};
 
 /// Five servers, of which `n0` leads the metadata, and a group on the last of them.
 fn start(seed: u64, spec: &Spec) -> (Cluster, GroupId) {
@@ -53,26 +55,107 @@ fn assert_healthy(cluster: &Cluster, group: GroupId) {
 
 #[test]
 #[ignore = "slow"]
-fn group_with_a_survivor_continues_when_removed_servers_stop() {
+fn group_continues_when_the_removed_half_of_its_servers_stops() {
     for_each_seed(1, |seed| {
-        for spec in [durable(2), volatile(2), volatile(3), durable(3)] {
+        for spec in [durable(2), volatile(2), durable(4)] {
             let (mut cluster, group) = start(seed, &spec);
-            remove_and_stop(&mut cluster, &[4, 3][..spec.replicas - 1]);
+            remove_and_stop(&mut cluster, &[4, 3][..spec.replicas / 2]);
             cluster.converge();
             cluster.fill(group);
-            assert_eq!(cluster.holders(group).len(), spec.replicas);
             assert!(cluster.node(0).awaited_servers().is_empty());
-            let may_have_lost = spec == durable(3);
-            let data_loss = cluster.assignment(group).data_loss;
-            assert_eq!(data_loss, may_have_lost.then_some(DataLoss::Forced));
-            if may_have_lost {
-                cluster.start_all();
-                cluster.converge();
-                cluster.run_for(seconds(2));
-                assert_eq!([3, 4].map(|server| cluster.stored(server)), [1, 1]);
-            }
+            assert_eq!(cluster.assignment(group).data_loss, None);
         }
     });
+}
+
+#[test]
+fn removed_majority_that_is_cut_off_keeps_the_only_history() {
+    let (mut cluster, group) = start(0, &durable(3));
+    cluster.partition(&[3, 4]);
+    for id in [3, 4].map(|server| cluster.id(server)) {
+        cluster.mutate(|node| node.remove_server(id)).unwrap();
+    }
+    for _ in 0..16 {
+        cluster.write(group);
+        cluster.run_for(seconds(1) / 2);
+    }
+    assert!(waits(&cluster).contains(&(WaitCause::Absent, "n3 n4".into())));
+    cluster.network.heal();
+    cluster.wait(|cluster| {
+        (cluster.holders(group) == [0, 1, 2]).then_some(()).ok_or_else(String::new)
+    });
+    (3..5).for_each(|server| cluster.restart(server));
+    cluster.converge();
+    assert_eq!(cluster.assignment(group).epoch, 0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn removed_majority_that_has_stopped_is_awaited_until_it_is_removed_again() {
+    for spec in [volatile(3), durable(3)] {
+        let (mut cluster, group) = start(0, &spec);
+        let ids = [3, 4].map(|server| cluster.id(server));
+        remove_and_stop(&mut cluster, &[3, 4]);
+        for (id, awaited) in ids.into_iter().zip(["n3 n4", "n4"]) {
+            cluster.run_for(seconds(7));
+            assert_eq!(cluster.leader(group), None);
+            assert_eq!(waits(&cluster), [(WaitCause::Absent, awaited.into())]);
+            cluster.mutate(|node| node.remove_server(id)).unwrap();
+        }
+        cluster.converge();
+        if spec.durable {
+            assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Forced));
+            cluster.start_all();
+            cluster.converge();
+            cluster.run_for(seconds(2));
+            assert_eq!([3, 4].map(|server| cluster.stored(server)), [1, 1]);
+        }
+    }
+}
+
+/// Of four voters, two have departed. A third loses its contact with the controller just as the
+/// group is forced onto the fourth, and meets the departed two again.
+#[test]
+#[ignore = "slow"]
+fn replica_forms_no_quorum_with_members_that_were_given_up() {
+    let (mut cluster, group) = start(0, &durable(4));
+    cluster.partition(&[3, 4]);
+    for id in [3, 4].map(|server| cluster.id(server)) {
+        cluster.mutate(|node| node.remove_server(id)).unwrap();
+    }
+    while cluster.assignment(group).epoch == 0 {
+        cluster.run_for(Duration::from_micros(100));
+    }
+    let survivor = cluster.assignment(group).replicas[0].member.node;
+    let third = if survivor == cluster.id(1) { 2 } else { 1 };
+    cluster.network.heal();
+    cluster.partition(&[third, 3, 4]);
+    for _ in 0..20 {
+        cluster.write(group);
+        cluster.run_for(seconds(1) / 2);
+    }
+    cluster.network.heal();
+    (3..5).for_each(|server| cluster.restart(server));
+    cluster.converge();
+}
+
+#[test]
+fn stream_with_one_copy_for_good_is_unhealthy() {
+    let mut cluster = Cluster::started(0, 3);
+    let group = cluster.create("S", &durable(3));
+    let health = |cluster: &Cluster| {
+        let mut hosts = cluster.servers[0].shards.iter();
+        hosts.find(|host| host.node.hosted(group).is_some()).unwrap().node.group_health(group)
+    };
+    for (server, expected) in [(2, Ok(())), (1, Err(Unhealthy::OnlyCopy(3)))] {
+        let id = cluster.id(server);
+        cluster.mutate(|node| node.remove_server(id)).unwrap();
+        cluster.run_for(seconds(3));
+        cluster.fill(group);
+        assert_eq!(health(&cluster), expected);
+    }
+    (1..3).for_each(|server| cluster.restart(server));
+    cluster.converge();
 }
 
 #[test]

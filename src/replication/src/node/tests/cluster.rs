@@ -269,7 +269,8 @@ impl Cluster {
 
     /// Writes one message on every shard that believes that it leads the group.
     pub(super) fn write(&mut self, group: GroupId) {
-        for host in self.servers.iter_mut().flat_map(|server| &mut server.shards) {
+        let running = self.servers.iter_mut().filter(|server| !server.is_paused);
+        for host in running.flat_map(|server| &mut server.shards) {
             host.write(group, &mut self.model);
         }
     }
@@ -419,7 +420,7 @@ impl Cluster {
             let server = usize::try_from(to.node.0).unwrap();
             if let Some(host) = self.servers[server].shards.get_mut(to.shard as usize) {
                 host.inbox.push(frame);
-                deadlines[server] = Some(Time::ZERO);
+                deadlines[server] = (!self.servers[server].is_paused).then_some(Time::ZERO);
             }
         }
         for (server, deadline) in deadlines.iter_mut().enumerate() {

@@ -9,7 +9,7 @@ use crate::sim::for_each_seed;
 
 impl Cluster {
     /// A healthy cluster in which only the servers `with_files` have file storage.
-    fn memory_only(seed: u64, count: usize, with_files: &[usize]) -> Self {
+    pub(super) fn memory_only(seed: u64, count: usize, with_files: &[usize]) -> Self {
         let mut cluster = Self::new(seed, count, Some(&Vec::from_iter(0..count)));
         for server in (0..count).filter(|server| !with_files.contains(server)) {
             cluster.servers[server].profile.store_bytes_max = 0;
@@ -19,7 +19,7 @@ impl Cluster {
         cluster
     }
 
-    fn restart_empty(&mut self, servers: &[usize]) {
+    pub(super) fn restart_empty(&mut self, servers: &[usize]) {
         servers.iter().for_each(|server| self.wipe(*server));
         servers.iter().for_each(|server| self.start(*server));
     }

@@ -9,6 +9,7 @@ mod membership;
 mod memory_only;
 mod model;
 mod observers;
+mod partitions;
 mod placement;
 mod random;
 mod recovery;

@@ -26,7 +26,7 @@ impl Cluster {
 }
 
 /// A value that no header resembles.
-const MARKER: u64 = 0x5ca1_ab1e_0000_0000;
+pub(super) const MARKER: u64 = 0x5ca1_ab1e_0000_0000;
 
 #[test]
 #[ignore = "slow"]

@@ -20,6 +20,8 @@ pub(super) struct Server {
     pub(super) is_leaf: bool,
     pub(super) limits: Limits,
     pub(super) drive: Drive,
+    /// The process gets no turns, and its frames wait.
+    pub(super) is_paused: bool,
     /// Empty while it is down.
     pub(super) shards: Vec<Host>,
     /// The servers that this process has been connected to.
@@ -61,6 +63,7 @@ impl Server {
             is_leaf,
             limits: Limits::default(),
             drive,
+            is_paused: false,
             shards: Default::default(),
             discovered: Default::default(),
             outcomes: Default::default(),
@@ -117,7 +120,7 @@ impl Server {
 
     pub(super) fn next_deadline(&self) -> Option<Time> {
         let shards = self.shards.iter().filter_map(Host::next_deadline);
-        shards.chain(self.drive.next_deadline()).min()
+        shards.chain(self.drive.next_deadline()).min().filter(|_| !self.is_paused)
     }
 
     /// Gives every shard that needs one a turn. Returns the frames for other servers.

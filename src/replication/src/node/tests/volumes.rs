@@ -10,12 +10,12 @@ use crate::{Create, DataLoss, GroupId, Standing, Unhealthy};
 
 impl Cluster {
     /// Kills a server, and gives it another volume. Returns the one that it had.
-    fn swap_volume(&mut self, server: usize, volume: Drive) -> Drive {
+    pub(super) fn swap_volume(&mut self, server: usize, volume: Drive) -> Drive {
         self.kill(server);
         std::mem::replace(&mut self.servers[server].drive, volume)
     }
 
-    fn unmount(&mut self, server: usize) -> Drive {
+    pub(super) fn unmount(&mut self, server: usize) -> Drive {
         let empty = Drive::new(self.rng.u64(..));
         self.swap_volume(server, empty)
     }
