@@ -34,12 +34,6 @@ const DIFFERENCES: &[Difference] = &[
                will_extend or no_extend",
     },
     Difference {
-        path: "jetstream.sync_interval|sync",
-        applies: |_, node| !text_of(node).eq_ignore_ascii_case("always"),
-        text: "only streams with one replica acknowledge writes before they are synced: remove the \
-               option unless a power failure may take their latest messages",
-    },
-    Difference {
         path: "jetstream.max_buffered_msgs|max_buffered_size",
         applies: always,
         text: "the limit applies per account, not per stream: size it for all streams",

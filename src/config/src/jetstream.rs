@@ -90,7 +90,7 @@ pub struct JetStreamConfig {
     pub max_outstanding_catchup: usize,
     /// `failure_timeout`: the silence after which another server counts as failed.
     pub failure_timeout: Duration,
-    /// `sync_interval`: how long an acknowledged write to an unreplicated stream may go without an
+    /// `sync_interval`: how long an acknowledged write to a file stream may go without an
     /// fsync. With `None` (the option is unset or `always`), a write is synced before it is
     /// acknowledged.
     pub sync_interval: Option<Duration>,

@@ -55,8 +55,9 @@
 //! # Invariants
 //!
 //! - The host mutates a partition only between [`Event::Serving`] and [`Event::Stopped`].
-//! - A replica id never runs with less state than it had before. A replica that may have forgotten
-//!   a vote or an entry is replaced under a new id.
+//! - A replica id never runs with less state than it had synced. A replica that may have forgotten
+//!   a vote or a synced entry is replaced under a new id. A replica that may have forgotten an
+//!   unsynced entry counts in an election only if every voter takes part.
 //! - A replica never applies an entry on top of another history. A divergent replica is replaced,
 //!   and its data is kept.
 //! - The controller keeps all work in progress in the catalog, so any leader can resume it.

@@ -232,6 +232,8 @@ pub(crate) struct Position {
     /// The term and the index of the last entry that the replica would still have after a crash.
     pub(crate) last: (u64, u64),
     pub(crate) applied: u64,
+    /// Whether the replica may have forgotten entries that it has acknowledged.
+    pub(crate) is_unsure: bool,
     /// The revision of the assignment that the replica follows.
     pub(crate) revision: u64,
     /// The voters, as the replica knows them. There are none if the replica is not running, or

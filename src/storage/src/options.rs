@@ -21,7 +21,7 @@ pub struct Options {
     pub encryption: Option<Encryption>,
     /// The WAL's I/O mode. [`Access::Direct`] falls back to buffered I/O where it is unsupported.
     pub wal_access: Access,
-    /// The longest time that an [unreplicated entry](crate::Partition::append_unreplicated) stays
+    /// The longest time that an [unsynced entry](crate::Partition::append_unsynced) stays
     /// in the page cache without an fsync. With `None` it is synced at once, like a replicated
     /// entry.
     pub sync_interval: Option<Duration>,

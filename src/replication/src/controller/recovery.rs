@@ -17,6 +17,9 @@
 //! has everything, and the stream continues. A file stream with three replicas that loses two is
 //! blocked: those two may have committed a write that the third has never seen.
 //!
+//! A replica that is *unsure*, because it has crashed with unsynced writes, counts as intact only if
+//! all voters are. It can still be the survivor.
+//!
 //! A replica that does not respond is awaited, unless it has never started, or `takeover` can prove
 //! that a volatile group does not need it.
 //!
@@ -410,21 +413,28 @@ fn judge(
     // the alternative needs an operator.
     let can_vote =
         |id: &&ReplicaId| is_intact(id) && (assignment.spec.durable || !unstarted.contains(id));
-    let intact = |voters: &[ReplicaId]| voters.iter().filter(can_vote).count();
+    let is_sure =
+        |id: &ReplicaId| states().all(|(other, position)| other != *id || !position.is_unsure);
+    let intact =
+        |voters: &[ReplicaId]| voters.iter().filter(can_vote).filter(|id| is_sure(id)).count();
     // A replica that reports no voters needs a snapshot, and has only its fallback.
     let survivors =
         || states().filter(|(id, position)| is_intact(id) && !position.voters.incoming.is_empty());
     // The intact replica that has applied the most entries knows the most recent set of voters.
     let latest = survivors().max_by_key(|(_, position)| position.applied);
     if let Some((_, Position { voters, .. })) = latest {
-        // Each set of voters still has an intact majority, so Raft can recover alone.
-        if voters.halves().all(|voters| 2 * intact(voters) > voters.len()) {
+        // Each set of voters still has an intact majority, or none is lost. So Raft can recover
+        // alone.
+        if voters.halves().all(|voters| 2 * intact(voters) > voters.len())
+            || voters.halves().flatten().all(|id| can_vote(&id))
+        {
             return Verdict::Wait;
         }
         // If at least half of a set's voters have survived, every majority includes a survivor. So
         // some survivor has every committed entry.
-        let complete =
-            |voters: &[ReplicaId]| survivors().filter(|(id, _)| voters.contains(id)).count();
+        let complete = |voters: &[ReplicaId]| {
+            survivors().filter(|(id, _)| voters.contains(id) && is_sure(id)).count()
+        };
         // The survivors may not have applied the latest membership change. Say a group has grown
         // from A and B to A, B and C, and then loses B and C. A may still report two voters, half
         // of which have survived, although B and C have committed entries without A. So we also

@@ -34,6 +34,18 @@ pub(super) struct HardState {
     /// The first and last stream sequence of each range of messages that this replica has lost to
     /// corruption, and that no other replica has either. No further repair is tried for them.
     pub(super) accepted_losses: Vec<(u64, u64)>,
+    /// It is encoded after the other fields, and only if the replica has ever deferred a sync.
+    #[serde(skip)]
+    pub(super) syncs: Syncs,
+}
+
+/// What a replica may have forgotten; see `replica::deferral`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Syncs {
+    /// The replica may have acknowledged entries that are not synced.
+    pub(super) is_deferring: bool,
+    /// The replica is unsure while its last entry has a lower term.
+    pub(super) sure_from_term: u64,
 }
 
 impl HardState {
@@ -51,11 +63,28 @@ impl HardState {
             snapshot_position: None,
             membership,
             accepted_losses: Vec::new(),
+            syncs: Syncs::default(),
         }
     }
 
+    /// Makes a replica unsure if it was deferring its syncs when its process ended. Returns whether
+    /// it was, in which case the caller must save the state before it sends any message.
+    pub(super) fn distrust_deferred_log(&mut self) -> bool {
+        let was_deferring = self.syncs.is_deferring;
+        if was_deferring {
+            self.term = self.term.saturating_add(1);
+            self.vote = 0;
+            self.syncs = Syncs { is_deferring: false, sure_from_term: self.term };
+        }
+        was_deferring
+    }
+
     pub(super) fn encode(&self) -> Bytes {
-        postcard::to_extend(self, vec![VERSION]).expect("a hard state serializes").into()
+        let mut bytes = postcard::to_extend(self, vec![VERSION]);
+        if self.syncs != Syncs::default() {
+            bytes = bytes.and_then(|bytes| postcard::to_extend(&self.syncs, bytes));
+        }
+        bytes.expect("a hard state serializes").into()
     }
 
     /// `None` if nothing has been persisted.
@@ -63,7 +92,13 @@ impl HardState {
         match bytes.split_first() {
             None => Ok(None),
             Some((&VERSION, bytes)) => {
-                postcard::from_bytes(bytes).map(Some).map_err(|_| Failure::InvalidState)
+                let invalid = |_| Failure::InvalidState;
+                let (mut state, rest) =
+                    postcard::take_from_bytes::<Self>(bytes).map_err(invalid)?;
+                if !rest.is_empty() {
+                    state.syncs = postcard::from_bytes(rest).map_err(invalid)?;
+                }
+                Ok(Some(state))
             }
             Some(_) => Err(Failure::InvalidState),
         }

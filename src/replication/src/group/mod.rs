@@ -176,9 +176,12 @@ impl Groups {
         self.replicas.get(&group).is_some_and(|replica| replica.awaits_second_voter())
     }
 
-    /// Stops the volatile replicas for good, and tells their peers where their logs end.
+    /// Prepares a clean exit. The volatile replicas stop for good, and tell their peers where their
+    /// logs end. The durable replicas stop deferring their syncs.
     pub(crate) fn retire(&mut self) {
+        self.shard.is_shutting_down = true;
         for replica in self.replicas.values_mut() {
+            replica.update_deferral(&self.shard);
             replica.retire(&mut self.shard);
         }
     }
@@ -508,14 +511,13 @@ impl Groups {
     }
 
     fn tick(&mut self) {
-        let links = &mut self.shard.links;
-        links.tick(self.shard.now);
+        self.shard.links.tick(self.shard.now);
         // When the state of another shard changes, for example because it is down, hibernating
         // replicas may have to wake up.
-        let changed = links.take_changed();
+        let changed = self.shard.links.take_changed();
         if !changed.is_empty() {
             for (group, replica) in &mut self.replicas {
-                replica.on_links_changed(&changed);
+                replica.on_links_changed(&changed, &mut self.shard);
                 if replica.needs_ticks() {
                     self.awake.insert(*group);
                 }
@@ -523,6 +525,7 @@ impl Groups {
         }
         self.ticks += 1;
         if self.ticks.is_multiple_of(SWEEP_TICKS) {
+            let links = &mut self.shard.links;
             let members = self.replicas.values().flat_map(|replica| replica.others());
             let mut needed = BTreeSet::new();
             needed.extend(members.map(|member| links.address(member)));

@@ -202,6 +202,9 @@ pub enum Event {
     /// This replica leads, and has asked a follower with a full disk to take over, because no
     /// quorum has room for its uncommitted messages.
     Yielding(GroupId, Member),
+    /// This replica is elected although a majority of the voters has stopped with unsynced writes.
+    /// If those servers have lost power, the log may lack its last commits.
+    MayHaveForgotten(GroupId),
     /// The partition has lost messages that no other replica has either, so the leader serves
     /// without them.
     DataLost(GroupId),
@@ -264,6 +267,9 @@ pub struct Status {
     /// Whether the replica knows a leader, has applied what it knows to be committed, and has no
     /// lost messages to repair.
     pub current: bool,
+    /// Whether the replica may lack entries that it has acknowledged, because its process has ended
+    /// before their fsync. It is not current then.
+    pub unsure: bool,
     /// Whether the replica is idle, and has stopped its Raft timers.
     pub hibernating: bool,
     /// The current term.

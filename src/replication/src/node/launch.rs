@@ -114,6 +114,7 @@ pub(super) fn running_position(shard: &Shard, assignment: &Assignment) -> Option
     Some(Position {
         last: status.persisted,
         applied: status.applied,
+        is_unsure: status.unsure,
         revision,
         voters: status.voters,
     })

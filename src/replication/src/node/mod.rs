@@ -202,6 +202,7 @@ impl Node {
 
     /// Stops the replicas in memory for good, just before the server exits. The next frames tell
     /// their peers where their logs end, which can spare a group the wait for an offline server.
+    /// The replicas on disk record that they have synced all that they have acknowledged.
     pub fn retire(&mut self) {
         self.shard.groups.retire();
     }
@@ -377,6 +378,7 @@ fn group_of(event: &group::Event) -> group::GroupId {
         | group::Event::TargetReached(group)
         | group::Event::QuorumLost(group)
         | group::Event::Yielding(group, _)
+        | group::Event::MayHaveForgotten(group)
         | group::Event::DataLost(group)
         | group::Event::Failed(group, _) => *group,
     }

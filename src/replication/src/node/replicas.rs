@@ -155,6 +155,14 @@ impl Replicas {
                     "JetStream stream {assignment} has lost messages that no replica has"
                 );
             }
+            group::Event::MayHaveForgotten(group) => {
+                let Some(assignment) = self.get(group) else { return };
+                return tracing::warn!(
+                    "JetStream stream {assignment} continues after a majority of its servers has \
+                     stopped with unsynced writes. If they have lost power, it may have lost the \
+                     messages of its last sync_interval, and assigns their sequences again"
+                );
+            }
             group::Event::Yielding(group, follower) => {
                 let Some(assignment) = self.get(group) else { return };
                 return tracing::warn!(

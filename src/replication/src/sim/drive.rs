@@ -5,16 +5,18 @@ use std::time::Duration;
 
 use ringmesh_ring::file::Disk;
 use ringmesh_ring::sim::SimDisk;
-use ringmesh_ring::{FileOutcome, Op, Time, Token};
+use ringmesh_ring::{FileOp, FileOutcome, Op, Time, Token};
 
 pub(crate) struct Drive {
     pub(crate) disk: SimDisk,
     /// An operation takes up to this long.
     pub(crate) latency: Duration,
+    /// A separate fsync takes this much longer.
+    pub(crate) flush_latency: Duration,
     pub(crate) is_stalled: bool,
     rng: fastrand::Rng,
     submitted: u64,
-    in_flight: BTreeMap<(Time, u64), (u32, Token, ringmesh_ring::FileOp)>,
+    in_flight: BTreeMap<(Time, u64), (u32, Token, FileOp)>,
 }
 
 impl Drive {
@@ -22,6 +24,7 @@ impl Drive {
         Self {
             disk: SimDisk::new(seed),
             latency: Duration::from_millis(2),
+            flush_latency: Duration::ZERO,
             is_stalled: false,
             rng: fastrand::Rng::with_seed(seed),
             submitted: 0,
@@ -32,7 +35,10 @@ impl Drive {
     pub(crate) fn submit(&mut self, now: Time, shard: u32, token: Token, op: Op) {
         let Op::File(op) = op else { panic!("a store submits only file operations") };
         self.submitted += 1;
-        let at = now + self.latency.mul_f32(self.rng.f32());
+        let mut at = now + self.latency.mul_f32(self.rng.f32());
+        if matches!(op, FileOp::Flush { .. }) {
+            at = at + self.flush_latency;
+        }
         self.in_flight.insert((at, self.submitted), (shard, token, op));
     }
 

@@ -231,7 +231,7 @@ impl StoreDir {
             tracing::info!("  Encryption:      {}", encryption.algorithm);
         }
         if let Some(interval) = sync_interval {
-            tracing::info!("  Sync Interval:   {interval:?}, for streams with one replica");
+            tracing::info!("  Sync Interval:   {interval:?}");
         }
         let mut secrets = Secrets::from_os().map_err(cannot_start)?;
         let defaults = ringmesh_storage::Options::new(path.join(STORE), secrets.number());

@@ -19,11 +19,23 @@ impl Partition {
         self.log().append(entries, Urgency::Sync);
     }
 
-    /// Like [`append_entries`](Self::append_entries), for entries that no other replica depends on.
-    ///
-    /// With a [`sync_interval`](crate::Options::sync_interval) they [may be
+    /// Like [`append_entries`](Self::append_entries), but with a
+    /// [`sync_interval`](crate::Options::sync_interval) the entries [may be
     /// acknowledged](Self::persisted_mark) once they are written, before the fsync. A power failure
-    /// may then leave only a prefix of them. Their write is delayed if the partition [is
+    /// may then leave only a prefix of them.
+    pub fn append_unsynced(&self, entries: &[Entry]) {
+        self.log().append(entries, Urgency::Write);
+    }
+
+    /// Whether the partition is on a disk, and its store has a
+    /// [`sync_interval`](crate::Options::sync_interval).
+    pub fn has_sync_interval(&self) -> bool {
+        self.is_durable() && self.log().has_sync_interval()
+    }
+
+    /// Like [`append_unsynced`](Self::append_unsynced), for entries that no other replica gets.
+    ///
+    /// Their write is delayed if the partition [is
     /// asynchronous](super::Settings::is_async), or if none of their changes is
     /// [urgent](Self::urgent_change_id).
     pub fn append_unreplicated(&self, entries: &[Entry]) {
@@ -62,7 +74,13 @@ impl Partition {
     /// Persists Raft's hard state, such as its term and vote, in order with the entries. The store
     /// does not interpret the bytes.
     pub fn set_hard_state(&self, state: Bytes) {
-        self.log().set_hard_state(state);
+        self.log().set_hard_state(state, Urgency::Sync);
+    }
+
+    /// Like [`set_hard_state`](Self::set_hard_state), for a change that a power failure may undo
+    /// together with the [unsynced entries](Self::append_unsynced) around it.
+    pub fn set_hard_state_unsynced(&self, state: Bytes) {
+        self.log().set_hard_state(state, Urgency::Write);
     }
 
     /// The last state set; empty at first.
@@ -110,7 +128,7 @@ impl Partition {
     }
 
     /// The mark up to which writes may be acknowledged. It is ahead of the [durable
-    /// mark](Self::durable_mark) only for [unreplicated](Self::append_unreplicated) entries that
+    /// mark](Self::durable_mark) only for [unsynced](Self::append_unsynced) entries that
     /// are written but not synced: they survive a crash of the process, but not a power failure.
     /// `take_ready` names the partition when the mark advances.
     pub fn persisted_mark(&self) -> LogMark {

@@ -253,6 +253,10 @@ impl Writer {
         number
     }
 
+    pub(super) const fn has_sync_interval(&self) -> bool {
+        self.syncer.is_some()
+    }
+
     /// Writes the records up to `record` as soon as possible.
     pub(super) fn request_write(&mut self, record: u64) {
         self.urgent_record = self.urgent_record.max(record);

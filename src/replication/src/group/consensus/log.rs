@@ -23,6 +23,18 @@ pub(in crate::group) const KIND_CHANGES: u8 = 0;
 /// The `kind` of an entry with a membership.
 pub(in crate::group) const KIND_MEMBERSHIP: u8 = 1;
 
+/// When an entry counts as persisted, if the store has a sync interval. Without an interval, every
+/// entry is synced first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::group) enum Durability {
+    /// After its fsync.
+    Synced,
+    /// Once the kernel has it.
+    Written,
+    /// Like `Written`, and the write may wait for others; see [`Partition::append_unreplicated`].
+    Unreplicated,
+}
+
 #[derive(Default)]
 pub(in crate::group) struct Log {
     /// The partition, if it is durable.
@@ -135,10 +147,7 @@ impl Log {
     }
 
     /// Appends consecutive entries, replacing those from the first one's index on.
-    ///
-    /// `is_unreplicated` lets the entries of a group with one member commit before their fsync; see
-    /// [`Partition::append_unreplicated`].
-    pub(super) fn append(&mut self, entries: &[Entry], is_unreplicated: bool) {
+    pub(super) fn append(&mut self, entries: &[Entry], durability: Durability) {
         let Some(first) = entries.first() else { return };
         assert!(first.index > self.applied, "applied entries are never replaced");
         let base = self.entry_id(first.index - 1).expect("entries leave no gap in the log");
@@ -156,10 +165,11 @@ impl Log {
         if first.index <= self.base.index {
             self.base = base;
         }
-        match &self.wal {
-            Some(wal) if is_unreplicated => wal.append_unreplicated(entries),
-            Some(wal) => wal.append_entries(entries),
-            None => {}
+        match (&self.wal, durability) {
+            (Some(wal), Durability::Synced) => wal.append_entries(entries),
+            (Some(wal), Durability::Written) => wal.append_unsynced(entries),
+            (Some(wal), Durability::Unreplicated) => wal.append_unreplicated(entries),
+            (None, _) => {}
         }
         self.backlog.add(entries.iter().map(size).sum());
         self.tail.extend(entries.iter().cloned());

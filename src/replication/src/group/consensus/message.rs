@@ -47,6 +47,8 @@ pub(in crate::group) struct Message {
     /// append, its acknowledgement and a snapshot, and at the commit index for a heartbeat and a
     /// granted vote.
     pub(in crate::group) position: Option<Position>,
+    /// Whether the sender [is unsure](Consensus::is_unsure), which matters in a vote.
+    pub(in crate::group) is_unsure: bool,
     #[serde(skip)]
     pub(in crate::group) entries: Vec<Entry>,
 }
@@ -110,6 +112,7 @@ impl Message {
             reject_hint,
             context,
             position: compared.and_then(|index| sender.position(index)),
+            is_unsure: sender.is_unsure(),
             entries: message.entries.into_iter().map(log::from_raft).collect(),
         })
     }

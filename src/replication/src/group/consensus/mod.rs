@@ -28,7 +28,7 @@ use raft::eraftpb::{self, MessageType};
 use raft::{INVALID_ID, ProgressState, RaftState, RawNode, SnapshotStatus, StateRole};
 use ringmesh_storage::Entry;
 
-pub(super) use self::log::{KIND_CHANGES, KIND_MEMBERSHIP, Log};
+pub(super) use self::log::{Durability, KIND_CHANGES, KIND_MEMBERSHIP, Log};
 pub(super) use self::message::{Kind, Message};
 use super::Failure;
 use super::hard_state::HardState;
@@ -43,6 +43,8 @@ pub(super) struct Consensus {
     /// Goes into the hash of each term that this replica leads. If a restored disk makes it lead
     /// the same term twice, the two histories then have different hashes.
     boot_id: u64,
+    /// See [`is_unsure`](Self::is_unsure).
+    sure_from_term: u64,
     /// The term at the last check of the invariants.
     checked_term: u64,
     /// The commit index at the last check of the invariants.
@@ -137,7 +139,14 @@ impl Consensus {
             ..raft::Config::default()
         };
         let node = RawNode::new(&config, log, &shard.logger).map_err(|_| Failure::InvalidState)?;
-        Ok(Self { node, boot_id: shard.boot_id, checked_term: term, checked_commit: commit })
+        let sure_from_term = hard.syncs.sure_from_term;
+        Ok(Self {
+            node,
+            boot_id: shard.boot_id,
+            sure_from_term,
+            checked_term: term,
+            checked_commit: commit,
+        })
     }
 
     pub(super) fn term(&self) -> u64 {
@@ -197,6 +206,14 @@ impl Consensus {
         // A checkpoint may have dropped the entry before Raft has learned that its successors are
         // durable too.
         self.node.raft.raft_log.term(self.persisted()).unwrap_or_else(|_| self.last_term())
+    }
+
+    /// Whether the replica may lack entries that it has acknowledged; see `replica::deferral`.
+    ///
+    /// Only durable entries count. An entry that has arrived since a vote was cast is not durable
+    /// yet when that vote leaves in a [`Ready`], and so cannot make the vote look sure.
+    pub(super) fn is_unsure(&self) -> bool {
+        self.sure_from_term > 0 && self.persisted_term() < self.sure_from_term
     }
 
     pub(super) fn has_entry(&self, index: u64, term: u64) -> bool {
@@ -362,10 +379,9 @@ impl Consensus {
         })
     }
 
-    /// Writes consecutive entries of a [`Ready`] to the log. `is_unreplicated` lets the entries of
-    /// a group with one member commit before their fsync.
-    pub(super) fn store(&mut self, entries: &[Entry], is_unreplicated: bool) {
-        self.node.mut_store().append(entries, is_unreplicated);
+    /// Writes consecutive entries of a [`Ready`] to the log.
+    pub(super) fn store(&mut self, entries: &[Entry], durability: Durability) {
+        self.node.mut_store().append(entries, durability);
     }
 
     /// Returns the number to pass to [`on_persisted`](Self::on_persisted) when the writes of the

@@ -23,7 +23,12 @@ impl Replica {
     /// The latest committed position of which this replica holds data. It may be from a partly
     /// installed snapshot.
     pub(super) fn committed_position(&self) -> Option<Position> {
-        let positions = [self.consensus.position(self.committed()), self.hard.snapshot_position];
+        self.position_up_to(self.committed())
+    }
+
+    /// Like [`committed_position`](Self::committed_position), for the log up to `index`.
+    pub(super) fn position_up_to(&self, index: u64) -> Option<Position> {
+        let positions = [self.consensus.position(index), self.hard.snapshot_position];
         positions.into_iter().flatten().max_by_key(|position| position.index)
     }
 

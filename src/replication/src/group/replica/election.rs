@@ -42,7 +42,7 @@ pub(super) struct Election {
     countdown: u32,
     /// The leader has requested a campaign, to transfer its leadership.
     has_timeout_now: bool,
-    /// The highest commit index that a leader has announced.
+    /// The highest commit index that the leader of this term has announced.
     leader_commit: u64,
     /// The value of `leader_commit` up to half a second ago. A follower that has applied this much
     /// counts as current.
@@ -128,7 +128,11 @@ impl Replica {
             return;
         }
         let election = &mut self.election;
-        election.observed_term = term;
+        if std::mem::replace(&mut election.observed_term, term) != term {
+            // After a majority's power failure, the new leader's log can end before the old commit.
+            election.leader_commit = 0;
+            self.deferral.forget_votes();
+        }
         election.observed_leader = leader;
         election.suspect = None;
         election.has_timeout_now = false;
@@ -165,7 +169,18 @@ impl Replica {
     }
 
     /// Wakes the replica if a change of the links to `nodes` concerns it.
-    pub(in crate::group) fn on_links_changed(&mut self, nodes: &BTreeSet<NodeId>) {
+    pub(in crate::group) fn on_links_changed(
+        &mut self,
+        nodes: &BTreeSet<NodeId>,
+        shard: &mut Shard,
+    ) {
+        if self.partition.has_sync_interval() {
+            // Two followers exchange no messages, but each must notice if the other fails.
+            for member in self.others().filter(|member| nodes.contains(&member.node)) {
+                shard.links.watch(shard.links.address(member));
+            }
+            self.update_deferral(shard);
+        }
         match self.remote_leader() {
             Some(leader) if nodes.contains(&leader.node) => self.wake(),
             None if self.others().any(|member| nodes.contains(&member.node)) => self.wake(),
@@ -313,6 +328,7 @@ impl Replica {
         if !(is_due || self.election.has_timeout_now) || !self.can_campaign(shard) {
             return;
         }
+        self.deferral.forget_votes();
         if self.election.has_timeout_now {
             self.consensus.campaign(true);
             self.election.has_timeout_now = false;

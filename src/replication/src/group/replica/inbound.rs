@@ -132,6 +132,8 @@ impl Replica {
         } else if matches!(message.kind, Kind::Vote | Kind::PreVote) {
             self.handle_vote_request(message, shard);
             Ok(())
+        } else if self.is_vote_for_us(&message) {
+            self.handle_vote(message, shard)
         } else {
             self.consensus.step(message)
         };

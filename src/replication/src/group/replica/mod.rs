@@ -5,6 +5,7 @@
 //! committed entries, and then runs the other parts. Each part is a submodule:
 //!
 //! - `pipeline`: writing, sending and applying entries.
+//! - `deferral`: acknowledging entries before their fsync.
 //! - `inbound`: messages from other replicas.
 //! - `election`, `leader` and `reconfigure`: who leads, and who is a member.
 //! - `service`: when the host may change the partition.
@@ -16,6 +17,7 @@
 //! A leader's partition is *speculative*: it already has the changes of entries that have not
 //! committed. If those entries are lost, the partition is rolled back.
 
+mod deferral;
 mod divergence;
 mod election;
 mod follower_reads;
@@ -48,6 +50,7 @@ use super::wire::{Body, Envelope};
 use super::{
     DiskHealth, Event, Failure, GroupId, Identity, Member, NodeId, ReplicaConfig, ReplicaId, Target,
 };
+use deferral::Deferral;
 use election::Election;
 use follower_reads::FollowerReads;
 use leader::Leadership;
@@ -87,6 +90,7 @@ pub(super) struct Replica {
     service: Service,
     reads: Reads,
     follower_reads: FollowerReads,
+    deferral: Deferral,
     election: Election,
     leadership: Leadership,
     takeover: Takeover,
@@ -124,7 +128,8 @@ impl Replica {
         partition: Partition,
         shard: &mut Shard,
     ) -> Result<Self, Failure> {
-        let (hard, is_new) = recover(config, &partition)?;
+        let (mut hard, is_new) = recover(config, &partition)?;
+        let was_deferring = hard.distrust_deferred_log();
         let membership = current_membership(&hard, &partition)?;
         // The partition's checkpoint may be from before `force`, and still expect the old epoch's
         // entries. A founder passes the test only at index 0, where it has nothing to remove.
@@ -151,6 +156,7 @@ impl Replica {
             service: Service::Stopped,
             reads: Reads::default(),
             follower_reads: FollowerReads::default(),
+            deferral: Deferral::default(),
             election: Election::default(),
             leadership: Leadership::default(),
             takeover: Takeover::default(),
@@ -167,7 +173,7 @@ impl Replica {
             is_active: false,
             is_dirty: false,
         };
-        if is_new {
+        if is_new || was_deferring {
             replica.save_vote();
         }
         // Damage to the WAL may have taken votes or entries that the group relies on, so the

@@ -4,7 +4,7 @@
 //!    term or vote, are written to the WAL.
 //! 2. **Send.** A leader sends entries at once, in parallel with its own write. A follower's
 //!    acknowledgement and any vote are *held* until the write is durable, because they promise that
-//!    the replica will not forget.
+//!    the replica will not forget. `deferral` has the exception, for stores with a sync interval.
 //! 3. **Apply.** An entry is applied when it has committed and is durable here. A follower applies
 //!    its changes to the partition. The leader's partition has them already, and only marks them as
 //!    committed.
@@ -46,7 +46,9 @@ impl Replica {
     /// Completes durable writes, and starts new ones.
     pub(super) fn persist(&mut self, shard: &mut Shard) {
         self.complete_writes(shard);
-        while let Some(mut ready) = self.consensus.take_ready() {
+        loop {
+            self.update_deferral(shard);
+            let Some(mut ready) = self.consensus.take_ready() else { break };
             self.reads.on_confirmed(ready.confirmed_read);
             self.write(&ready.entries);
             let mut held = Vec::new();
@@ -58,7 +60,13 @@ impl Replica {
             // waits only for the hard state.
             let may_respond = self.is_durable(self.hard_state_mark);
             for message in mem::take(&mut ready.messages) {
-                if may_send { self.send_raft(message, shard) } else { held.push(message) }
+                // A follower saves the index of an offered snapshot, so we must not forget it.
+                let is_early = message.kind == Kind::Snapshot && !self.has_synced_log();
+                if may_send && !is_early {
+                    self.send_raft(message, shard)
+                } else {
+                    held.push(message)
+                }
             }
             for message in mem::take(&mut ready.persisted_messages) {
                 if message.kind == Kind::HeartbeatResponse && may_respond {
@@ -139,33 +147,20 @@ impl Replica {
                 self.save_commit(self.committed().min(run[0].index - 1));
                 self.membership_index_max = self.membership_index_max.max(run[0].index);
             }
-            let is_unreplicated = self.is_unreplicated(run);
-            self.consensus.store(run, is_unreplicated);
+            let durability = self.durability_of(run);
+            self.consensus.store(run, durability);
         }
         // Save the commit index at once if the group is watched, or if the saved index does not yet
         // cover the latest membership entry. In both cases the server acts on what has committed,
         // and must still know it after a restart.
         if (self.is_watched && !self.is_alone()) || self.membership_index_max > self.hard.commit {
             self.save_commit(self.committed());
-        } else if !entries.is_empty() && self.has_unsaved_commit() {
+        } else if !entries.is_empty() && self.has_unsaved_commit() && !self.hard.syncs.is_deferring
+        {
             // The commit index shares the entries' write, and no message waits for it.
             self.hard.commit = self.committed();
             self.partition.set_hard_state(self.hard.encode());
         }
-    }
-
-    /// Whether these entries may commit before their fsync, if the store has a sync interval.
-    ///
-    /// That is safe only while the group has one member, because no other replica may ever hold an
-    /// entry that this replica can lose. So early commits end when a membership change is proposed,
-    /// and that entry's fsync covers all earlier entries. The catalog is a watched group, and is
-    /// always synced. So is the first entry of a term, which is the only entry without data.
-    fn is_unreplicated(&self, entries: &[Entry]) -> bool {
-        self.is_alone()
-            && !self.is_watched
-            && self.membership_index_max <= self.applied
-            && self.target.as_ref().is_none_or(|target| target.voters.len() == 1)
-            && entries.iter().all(|entry| entry.kind == KIND_CHANGES && !entry.data.is_empty())
     }
 
     /// Whether the replica would forget in a restart that some of its entries are committed.
@@ -183,16 +178,21 @@ impl Replica {
 
     /// Saves the commit index in a write of its own, once a tick has passed without a new entry
     /// whose write it could share.
+    ///
+    /// A replica that defers its syncs saves the index at every tick instead, and with no entry. A
+    /// hard state with each small publish would add half to the bytes that the disk takes.
     pub(super) fn tick_commit(&mut self, shard: &Shard) {
         let last_index = self.last_index();
         let is_quiet = mem::replace(&mut self.last_index_at_tick, last_index) == last_index;
         // The commit index must not be written before its entries, which may still be in a batch
         // that we have not taken.
-        if is_quiet
-            && self.has_unsaved_commit()
+        let may_save = self.has_unsaved_commit()
             && !self.consensus.has_ready()
-            && self.health(shard) == DiskHealth::Ok
-        {
+            && self.health(shard) == DiskHealth::Ok;
+        if may_save && self.hard.syncs.is_deferring {
+            self.hard.commit = self.committed();
+            self.partition.set_hard_state_unsynced(self.hard.encode());
+        } else if may_save && is_quiet {
             self.save_commit(self.committed());
         }
     }
@@ -221,8 +221,8 @@ impl Replica {
         if self.partition.is_durable() { self.partition.log_mark() } else { LogMark(0) }
     }
 
-    /// Whether the writes up to `mark` are durable, or are [unreplicated](Self::is_unreplicated)
-    /// entries that need not be yet.
+    /// Whether the writes up to `mark` are durable, or are written and
+    /// [need no fsync](Self::durability_of) yet.
     pub(super) fn is_durable(&self, mark: LogMark) -> bool {
         mark == LogMark(0) || mark <= self.partition.persisted_mark()
     }

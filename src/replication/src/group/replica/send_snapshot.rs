@@ -248,7 +248,10 @@ impl Replica {
                 // that it asks another replica.
                 return None;
             }
-            if self.applied < index_min || !self.suits_receiver(outgoing, shard) {
+            if self.applied < index_min
+                || !self.has_synced_log()
+                || !self.suits_receiver(outgoing, shard)
+            {
                 return Some(());
             }
             let slot = match outgoing.is_repair {
@@ -315,15 +318,17 @@ impl Replica {
             // the receiver has is small, but takes as much work to produce.
             shard.budget = shard.budget.saturating_sub(bytes_max.max(1));
             outgoing.window.push_back(shard.catchup.charge(chunk.len() as u64));
-            // Tell the receiver how new the chunk's data can be.
+            // Tell the receiver how new the chunk's data can be. We name no commit beyond our
+            // durable log, because a majority's power failure could undo that commit.
+            let durable = self.committed().min(self.consensus.persisted());
             let commit = if outgoing.is_repair {
                 self.partition.removals_index()
             } else {
                 // A snapshot that we received ourselves may have left data from beyond our commit
                 // index.
-                self.committed().max(self.hard.snapshot_index_min)
+                durable.max(self.hard.snapshot_index_min)
             };
-            let source = Source { commit, position: self.committed_position(), snapshot_hash };
+            let source = Source { commit, position: self.position_up_to(durable), snapshot_hash };
             let message = Transfer::Chunk { number: outgoing.sent_chunks, source };
             self.send_bulk(&outgoing.to, (outgoing.id, message), chunk, shard);
             outgoing.sent_chunks += 1;

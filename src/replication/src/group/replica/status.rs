@@ -19,6 +19,7 @@ impl Replica {
             self.leader().is_some() && self.election.is_caught_up(self.applied)
         };
         let current = has_caught_up
+            && !self.consensus.is_unsure()
             && !self.needs_snapshot()
             && self.repair.is_none()
             && self.partition.is_consistent();
@@ -36,6 +37,7 @@ impl Replica {
             leader: self.leader(),
             serving: self.is_serving(),
             current,
+            unsure: self.consensus.is_unsure(),
             hibernating: !self.needs_ticks(),
             term: self.consensus.term(),
             commit: self.committed(),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use ringmesh_ring::Time;
 use ringmesh_storage::{Partition, PartitionId};
 
+use super::forgetting::Forgetting;
 use super::model::Model;
 use super::server::{Process, Server, Service};
 use crate::group::{
@@ -39,6 +40,9 @@ pub(super) struct Group {
     pub(super) target: Target,
     /// The target is reached.
     pub(super) is_stable: bool,
+    pub(super) forgetting: Forgetting,
+    /// The server that has served in each epoch and term.
+    leaders: BTreeMap<(u64, u64), usize>,
     founders: Vec<Member>,
     epoch: u64,
 }
@@ -84,6 +88,8 @@ impl Cluster {
             members: servers.iter().copied().zip(founders.iter().copied()).collect(),
             target: Target { version: 0, voters: founders.clone(), learners: Vec::new() },
             is_stable: false,
+            forgetting: Forgetting::default(),
+            leaders: BTreeMap::new(),
             founders,
             epoch: 0,
         });
@@ -160,10 +166,13 @@ impl Cluster {
         let limits = self.limits.clone();
         let seed = self.rng.u64(..);
         self.servers[server].boot(node(server), limits, self.is_tiny, seed, self.now);
+        self.groups.iter_mut().for_each(|group| group.forgetting.on_boot(server));
         (0..self.groups.len()).for_each(|group| self.reconcile(group));
     }
 
     pub(super) fn crash(&mut self, server: usize, loses_power: bool) {
+        // A failed fsync drops pages too.
+        self.note_crash(server, loses_power || self.servers[server].has_disk_errors);
         self.servers[server].process = None;
         let server = &mut self.servers[server];
         server.drive.disk.set_error_rate(0);
@@ -374,6 +383,16 @@ impl Cluster {
         match event {
             Event::Serving(group) if process.partitions.contains_key(&group) => {
                 assert!(process.services.insert(group, Service::default()).is_none());
+                let status = process.groups.status(group).unwrap();
+                let state = &mut self.groups[index(group)];
+                let leader = state.leaders.entry((status.identity.epoch, status.term));
+                assert!(!status.serving || *leader.or_insert(server) == server, "two leaders");
+                if state.forgetting.take_excuse(status.term) {
+                    state.model.continue_from(&process.partitions[&group]);
+                    let processes = self.servers.iter_mut().flat_map(|server| &mut server.process);
+                    processes
+                        .for_each(|process| process.follower_reads.retain(|read| read.0 != group));
+                }
             }
             Event::Stopped(group) => drop(process.services.remove(&group)),
             Event::Draining(group) => {
@@ -418,7 +437,8 @@ impl Cluster {
             if is_at_rest && status.current {
                 let state = &mut self.groups[group];
                 // The only member of a volatile group changes without entries.
-                let has_index = state.is_durable || status.members.len() > 1;
+                let has_index = (state.is_durable || status.members.len() > 1)
+                    && !state.forgetting.has_excuse();
                 state.model.check_version(&partition, has_index.then_some(status.applied));
                 state.model.check_messages(&partition);
             }

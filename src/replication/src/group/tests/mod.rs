@@ -3,6 +3,7 @@
 mod cluster;
 mod divergence;
 mod follower_reads;
+mod forgetting;
 mod input;
 mod load;
 mod model;

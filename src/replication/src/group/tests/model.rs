@@ -110,6 +110,15 @@ impl Model {
         true
     }
 
+    /// Lets the history continue from the state of a new leader, which must be a prefix of it.
+    pub(super) fn continue_from(&mut self, partition: &Partition) {
+        self.on_committed(version_of(partition));
+        let depth = self.depth(partition);
+        self.path.truncate(depth);
+        self.acknowledged = self.acknowledged.min(depth);
+        self.indexes.clear();
+    }
+
     /// A forced reconfiguration may lose committed writes.
     pub(super) fn forget_history(&mut self) {
         *self = Self { versions: std::mem::take(&mut self.versions), ..Self::default() };

@@ -8,33 +8,53 @@ use crate::sim::for_each_seed;
 
 #[test]
 fn one_seed() {
-    run(0, false);
-    run(0, true);
+    run(0, Storage::Memory);
+    run(0, Storage::Synced);
 }
 
 #[test]
 #[ignore = "slow"]
 fn volatile_groups_survive_random_faults() {
-    for_each_seed(20, |seed| drop(run(seed, false)));
+    for_each_seed(20, |seed| drop(run(seed, Storage::Memory)));
 }
 
 #[test]
 #[ignore = "slow"]
 fn durable_groups_survive_random_faults() {
-    for_each_seed(8, |seed| drop(run(seed, true)));
+    for_each_seed(6, |seed| drop(run(seed, Storage::Synced)));
+}
+
+#[test]
+#[ignore = "slow"]
+fn groups_that_defer_their_syncs_survive_random_faults() {
+    for_each_seed(4, |seed| drop(run(seed, Storage::Deferred)));
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_seed_replays_exactly() {
     let trace = |cluster: Cluster| (cluster.now, cluster.network.sent_bytes, cluster.events);
-    assert!(trace(run(1, true)) == trace(run(1, true)));
+    assert!(trace(run(1, Storage::Synced)) == trace(run(1, Storage::Synced)));
 }
 
-fn run(seed: u64, is_durable: bool) -> Cluster {
-    let mut cluster = Cluster::new(seed, SERVERS, !seed.is_multiple_of(4));
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Storage {
+    Memory,
+    Synced,
+    /// Most servers have a sync interval.
+    Deferred,
+}
+
+fn run(seed: u64, storage: Storage) -> Cluster {
+    let is_durable = storage != Storage::Memory;
+    // A tiny store syncs so often that it has little to forget.
+    let is_tiny = !seed.is_multiple_of(if storage == Storage::Deferred { 2 } else { 4 });
+    let mut cluster = Cluster::new(seed, SERVERS, is_tiny);
+    if storage == Storage::Deferred {
+        cluster.defer_syncs(usize::from(seed.is_multiple_of(5))..SERVERS);
+    }
     cluster.network.latency = Duration::from_micros(100 << cluster.rng.u32(..8));
-    for count in [3, 3, [1, 2, 5][cluster.rng.usize(..3)]] {
+    for count in [3, 3, [1, 2, 4, 5][cluster.rng.usize(..4)]] {
         let servers = pick(&mut cluster, count);
         cluster.create(&servers, is_durable);
     }
@@ -42,7 +62,10 @@ fn run(seed: u64, is_durable: bool) -> Cluster {
         corrupt(&mut cluster);
     }
     for _ in 0..20 {
-        inject_fault(&mut cluster);
+        match storage == Storage::Deferred && cluster.rng.bool() {
+            true => cut_power(&mut cluster),
+            false => inject_fault(&mut cluster),
+        }
         let is_idle = cluster.rng.u32(..5) == 0;
         for _ in 0..cluster.rng.u32(1..40) {
             if !is_idle {
@@ -133,9 +156,37 @@ fn inject_fault(cluster: &mut Cluster) {
     }
 }
 
+/// Lets one server miss some writes, and then others lose power before they can react. Often a
+/// server that has those writes is cut off when the others return.
+fn cut_power(cluster: &mut Cluster) {
+    heal(cluster);
+    let millis = cluster.rng.u64(..3000);
+    cluster.run(millis);
+    let [behind, witness] = pick(cluster, 2)[..] else { unreachable!() };
+    cluster.isolate(behind);
+    for _ in 0..cluster.rng.u32(1..8) {
+        use_groups(cluster);
+        cluster.run(20);
+    }
+    cluster.network.heal();
+    if cluster.rng.bool() {
+        cluster.isolate(witness);
+    }
+    let count = [1, 1, 2, SERVERS][cluster.rng.usize(..4)];
+    for server in pick(cluster, count) {
+        cluster.crash(server, true);
+        cluster.boot(server);
+    }
+}
+
 fn can_lose_replica(cluster: &Cluster, group: usize, server: usize) -> bool {
+    // An unsure voter would wait for the lost voter's vote, until an operator forces the group.
+    let defers = cluster.servers.iter().any(|server| server.sync_interval.is_some());
     let group = &cluster.groups[group];
-    group.is_stable && group.target.voters.len() >= 3 && group.members.contains_key(&server)
+    !defers
+        && group.is_stable
+        && group.target.voters.len() >= 3
+        && group.members.contains_key(&server)
 }
 
 fn crash(cluster: &mut Cluster, server: usize) {

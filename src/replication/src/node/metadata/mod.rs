@@ -167,6 +167,7 @@ impl Metadata {
             | group::Event::TargetReached(_)
             | group::Event::QuorumLost(_)
             | group::Event::Yielding(..)
+            | group::Event::MayHaveForgotten(_)
             | group::Event::DataLost(_) => {}
         }
     }

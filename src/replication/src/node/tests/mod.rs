@@ -16,6 +16,7 @@ mod recovery;
 mod rollouts;
 mod server;
 mod standalone;
+mod sync_interval;
 mod takeover;
 mod transfers;
 mod upgrades;

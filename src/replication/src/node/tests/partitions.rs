@@ -36,7 +36,10 @@ fn streams_keep_one_history() {
 }
 
 fn remove_running_servers(seed: u64) {
-    let mut cluster = Cluster::for_transfers(seed, 5);
+    let mut cluster = match seed % 3 {
+        1 => Cluster::with_sync_interval(seed, 5),
+        _ => Cluster::for_transfers(seed, 5),
+    };
     let [files, memory] = [(); 2].map(|()| cluster.rng.usize(2..=4));
     let groups = [
         cluster.create_large("R3", &durable(3)),

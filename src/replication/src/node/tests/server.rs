@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use ringmesh_ring::Time;
@@ -19,6 +20,8 @@ pub(super) struct Server {
     /// The server is a leaf node, whose frames reach other clusters only while it is an observer.
     pub(super) is_leaf: bool,
     pub(super) limits: Limits,
+    /// Applies from the next boot.
+    pub(super) sync_interval: Option<Duration>,
     pub(super) drive: Drive,
     /// The process gets no turns, and its frames wait.
     pub(super) is_paused: bool,
@@ -62,6 +65,7 @@ impl Server {
             routes,
             is_leaf,
             limits: Limits::default(),
+            sync_interval: None,
             drive,
             is_paused: false,
             shards: Default::default(),
@@ -76,6 +80,7 @@ impl Server {
 
     pub(super) fn directory(&self, seed: u64) -> Directory {
         let options = ringmesh_storage::Options::tiny("/store".into(), seed);
+        let options = ringmesh_storage::Options { sync_interval: self.sync_interval, ..options };
         let disk = Arc::new(self.drive.disk.clone());
         Directory::open(disk, options, self.shard_count as usize).unwrap()
     }

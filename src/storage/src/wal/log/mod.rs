@@ -206,10 +206,10 @@ impl Log {
     }
 
     /// Persists an opaque state, in order with the entries.
-    pub(crate) fn set_hard_state(&self, hard_state: Bytes) {
+    pub(crate) fn set_hard_state(&self, hard_state: Bytes, urgency: Urgency) {
         let mut state = self.0.state.borrow_mut();
         state.hard_state = hard_state.clone();
-        self.write(&mut state, Kind::HardState, hard_state, Urgency::Sync);
+        self.write(&mut state, Kind::HardState, hard_state, urgency);
     }
 
     pub(crate) fn hard_state(&self) -> Bytes {
@@ -264,6 +264,10 @@ impl Log {
             state.persisted_mark = last.map_or(state.persisted_mark, |write| write.mark);
         }
         LogMark(state.persisted_mark.max(state.durable_mark))
+    }
+
+    pub(crate) fn has_sync_interval(&self) -> bool {
+        self.0.wal.0.writer.borrow().has_sync_interval()
     }
 
     /// The bytes that the WAL has yet to write, for all partitions.

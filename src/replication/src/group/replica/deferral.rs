@@ -1,0 +1,162 @@
+//! Lets the voters of a group acknowledge entries before their fsync, if the store has a
+//! [sync interval](ringmesh_storage::Options::sync_interval).
+//!
+//! Raft assumes that a replica keeps what it has acknowledged. Suppose that A and B acknowledge
+//! entry 12, and C lags. B loses power and forgets the entry, and A is cut off. If B and C could
+//! elect a leader, entry 12 would be overwritten, although only one server has failed.
+//!
+//! So **a replica that may have forgotten counts in an election only if every voter takes part**:
+//!
+//! 1. A replica *defers* its syncs only while its hard state says so. It syncs that flag before it
+//!    acknowledges an unsynced entry, and clearing the flag syncs all earlier entries. Terms,
+//!    votes, memberships and the first entry of a term are always synced.
+//! 2. A replica that starts with the flag set begins a new term, and is *unsure* until it has an
+//!    entry of that term or a later term. Any unclean exit counts, because a failed fsync or a
+//!    detached volume loses pages without a reboot.
+//! 3. A candidate needs the votes of a majority of sure voters, or of all voters. Until then it
+//!    holds back the votes that it has received, which to the library is only a delay.
+//! 4. A replica defers only while its group has a leader, is not changing, and has all its voters
+//!    within reach. After one failure, the others therefore stay sure through a second.
+//!
+//! # Safety argument
+//!
+//! A sure replica has every entry that it has acknowledged, unless a later leader has replaced it.
+//! Either the replica has forgotten nothing, or it has an entry from a leader that was elected
+//! after its restart, and so has that leader's whole earlier log. The new term also deposes the old
+//! leader, which would go on counting the forgotten acknowledgements. A majority of sure voters
+//! thus shares a member with the quorum of each commit, and that member has the entry, as in Raft.
+//!
+//! A candidate that all voters accept has the latest log that exists. That log has each commit
+//! which any replica still has, because a later term's leader had the commit too. So a commit is
+//! lost only if all replicas that had it, a majority, have lost power before their syncs. A WAL
+//! loses only its end, so the group then continues from a prefix of its history.
+//!
+//! No replica knows of a commit beyond that prefix. A voter saves its commit index behind the
+//! entries. Learners and the receivers of transfers may have data that is in no log of theirs, so a
+//! group with a learner does not defer, and neither does the sender of a transfer.
+
+use std::collections::BTreeMap;
+
+use ringmesh_storage::{Entry, LogMark};
+
+use super::Replica;
+use crate::group::consensus::{Durability, Flow, KIND_CHANGES, Kind, Message, RaftRole};
+use crate::group::shard::Shard;
+use crate::group::{DiskHealth, Event, Failure, Member};
+
+/// The volatile state of deferred syncs. The flag and the unsure term are in the hard state.
+#[derive(Default)]
+pub(super) struct Deferral {
+    /// The log mark of the write that last cleared the flag.
+    cleared_at: LogMark,
+    /// The votes of the present campaign that the library has not seen yet, by voter.
+    votes: BTreeMap<u64, Message>,
+}
+
+impl Deferral {
+    pub(super) fn forget_votes(&mut self) {
+        self.votes.clear();
+    }
+}
+
+impl Replica {
+    /// Sets or clears the flag, to match the state of the group.
+    pub(in crate::group) fn update_deferral(&mut self, shard: &Shard) {
+        let defers = self.may_defer(shard);
+        if defers == self.hard.syncs.is_deferring || self.failure.is_some() {
+            return;
+        }
+        self.hard.syncs.is_deferring = defers;
+        self.hard.commit = self.hard.commit.max(self.applied);
+        self.save();
+        if !defers {
+            self.deferral.cleared_at = self.hard_state_mark;
+        }
+    }
+
+    fn may_defer(&self, shard: &Shard) -> bool {
+        let is_steady = |member: &Member| {
+            let peer = self.peer(member, shard);
+            self.membership.is_voter(member.replica.0)
+                && peer.health < DiskHealth::Full
+                && !peer.is_down
+                && (!self.is_leader()
+                    || self.progress(member).is_none_or(|progress| progress.flow != Flow::Snapshot))
+        };
+        self.partition.has_sync_interval()
+            && !self.is_watched
+            && !self.is_alone()
+            && !shard.is_shutting_down
+            && self.leader().is_some()
+            && !self.consensus.is_unsure()
+            && !self.needs_snapshot()
+            && self.outgoing.is_empty()
+            && self.membership_index_max <= self.hard.commit.min(self.applied)
+            && !self.membership.is_joint()
+            && self.membership.members().all(is_steady)
+    }
+
+    /// Whether the replica has an fsync behind all that it has applied, and so may pass it on in a
+    /// transfer.
+    pub(super) fn has_synced_log(&self) -> bool {
+        !self.hard.syncs.is_deferring && self.is_durable(self.deferral.cleared_at)
+    }
+
+    /// What must have happened to these entries before the replica acknowledges them.
+    ///
+    /// The only member of a group needs no flag, since no other replica can have an entry that it
+    /// forgets. That ends when a membership change is proposed, and that entry's fsync covers all
+    /// earlier entries. The first entry of a term is the only entry without data.
+    pub(super) fn durability_of(&self, entries: &[Entry]) -> Durability {
+        let is_ordinary = !self.is_watched
+            && self.membership_index_max <= self.applied
+            && entries.iter().all(|entry| entry.kind == KIND_CHANGES && !entry.data.is_empty());
+        let stays_alone =
+            self.is_alone() && self.target.as_ref().is_none_or(|target| target.voters.len() == 1);
+        if is_ordinary && stays_alone {
+            Durability::Unreplicated
+        } else if is_ordinary && self.hard.syncs.is_deferring {
+            Durability::Written
+        } else {
+            Durability::Synced
+        }
+    }
+
+    /// Whether `message` is a vote or a pre-vote for this replica's present campaign.
+    pub(super) fn is_vote_for_us(&self, message: &Message) -> bool {
+        let term = self.consensus.term();
+        !message.reject
+            && match self.consensus.role() {
+                RaftRole::PreCandidate => {
+                    message.kind == Kind::PreVoteResponse && message.term > term
+                }
+                RaftRole::Candidate => message.kind == Kind::VoteResponse && message.term == term,
+                RaftRole::Follower | RaftRole::Leader => false,
+            }
+    }
+
+    /// Holds a vote back until the campaign has a majority of sure voters, or all voters.
+    pub(super) fn handle_vote(&mut self, vote: Message, shard: &mut Shard) -> Result<(), Failure> {
+        let kind = vote.kind;
+        // A sender that is no voter would take memory, and never count.
+        if self.membership.is_voter(vote.from) {
+            self.deferral.votes.insert(vote.from, vote);
+        }
+        // `None` for a voter whose vote we lack.
+        let is_unsure = |voter: &Member| match voter.replica.0 {
+            id if id == self.id() => Some(self.consensus.is_unsure()),
+            id => self.deferral.votes.get(&id).map(|vote| vote.is_unsure),
+        };
+        let has_sure_quorum = self.membership.has_quorum(|voter| is_unsure(voter) == Some(false));
+        if !has_sure_quorum && !self.membership.voters().all(|voter| is_unsure(voter).is_some()) {
+            return Ok(());
+        }
+        if kind == Kind::VoteResponse
+            && self.membership.has_quorum(|voter| is_unsure(voter) == Some(true))
+        {
+            shard.events.push_back(Event::MayHaveForgotten(self.group()));
+        }
+        let votes = std::mem::take(&mut self.deferral.votes);
+        votes.into_values().try_for_each(|vote| self.consensus.step(vote))
+    }
+}
