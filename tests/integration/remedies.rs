@@ -152,7 +152,8 @@ fn documented(prefix: &str) -> String {
 
 fn remove_peer(host: &str) -> String {
     let command = documented("nats request '$JS.API.STREAM.PEER.REMOVE");
-    format!("{} # prints: \"success\":true", command.replace("\"b\"", &format!("{host:?}")))
+    assert!(command.contains("\"e\""), "{command}");
+    format!("{} # prints: \"success\":true", command.replace("\"e\"", &format!("{host:?}")))
 }
 
 /// Restores or discards the replica with messages that `c` keeps.

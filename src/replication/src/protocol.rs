@@ -154,8 +154,9 @@ pub(crate) enum Report {
     Reached { epoch: u64, revision: u64, has_lost_messages: bool },
     /// The replica cannot run.
     Lost(ReplicaId, Loss),
-    /// The state of a replica; `None` if it has no usable state.
-    Position(ReplicaId, Option<Position>),
+    /// The state of a replica. `position` is `None` if it has no usable state, and `is_unsure` says
+    /// that it may have forgotten entries that it has acknowledged.
+    Position { replica: ReplicaId, position: Option<Position>, is_unsure: bool },
     /// The replica cannot run, and has writes that its group's history lacks.
     Diverged(ReplicaId),
     /// The group had restarted empty, and now has a message in this epoch.
@@ -232,8 +233,6 @@ pub(crate) struct Position {
     /// The term and the index of the last entry that the replica would still have after a crash.
     pub(crate) last: (u64, u64),
     pub(crate) applied: u64,
-    /// Whether the replica may have forgotten entries that it has acknowledged.
-    pub(crate) is_unsure: bool,
     /// The revision of the assignment that the replica follows.
     pub(crate) revision: u64,
     /// The voters, as the replica knows them. There are none if the replica is not running, or

@@ -1,6 +1,6 @@
 //! `sync_interval`, on a real disk.
 
-use ringmesh_test_support::{Broker, Listener, http};
+use ringmesh_test_support::{Broker, Cluster, Listener, http};
 use serde_json::json;
 
 const MESSAGES: u64 = 200;
@@ -35,4 +35,27 @@ fn a_sync_interval_saves_fsyncs_and_a_killed_server_loses_nothing() {
         let error = broker.try_reload(&config("\"5s\"")).unwrap_err();
         assert!(error.contains("sync_interval needs a restart"), "{error}");
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_sync_interval_saves_the_fsyncs_of_three_replicas_and_crashes_lose_nothing() {
+    let mut cluster = Cluster::new(3, "jetstream { store_dir: {dir}, sync_interval: \"1m\" }");
+    cluster.await_jetstream();
+    let mut client = cluster.client(0);
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S", "subjects": ["s"], "num_replicas": 3}));
+    (1..=MESSAGES).for_each(|seq| client.store("s", seq, "hello"));
+    let counts: Vec<_> = cluster.nodes.iter().map(|node| fsyncs(node)).collect();
+    assert!(counts.iter().all(|count| *count < MESSAGES), "{counts:?} fsyncs");
+
+    (0..3).for_each(|node| cluster.kill(node));
+    (0..3).for_each(|node| cluster.restart(node));
+    cluster.client(0).store("s", MESSAGES + 1, "hello");
+    cluster.await_jetstream();
+
+    // A server that has stopped cleanly has forgotten nothing, so two of them need no third.
+    cluster.nodes.iter_mut().for_each(|node| node.signal("TERM"));
+    cluster.nodes.iter_mut().for_each(|node| node.wait_exit());
+    (0..2).for_each(|node| cluster.restart(node));
+    cluster.client(0).store("s", MESSAGES + 2, "hello");
 }

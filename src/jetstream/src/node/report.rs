@@ -345,12 +345,26 @@ fn stream_problem(
     if let Some(error) = replicas.error_of(assignment.group) {
         return Some(format!("is offline: {error}"));
     }
-    if let Err(problem) = ctx.node.group_health(assignment.group) {
-        return Some(match ctx.node.wait(assignment.group) {
-            Some(wait) if wait.cause != WaitCause::Joining => format!("is not current: it {wait}"),
-            Some(_) | None => format!("is not current: {problem}"),
-        });
+    let data = || data_problem(assignment, request, ctx);
+    match (ctx.node.group_health(assignment.group), ctx.node.wait(assignment.group)) {
+        (Ok(()), _) => data(),
+        // The replica serves, and may have been left alone by the recovery that has lost messages.
+        (Err(problem @ Unhealthy::OnlyCopy(_)), _) => {
+            Some(data().map_or_else(|| problem.to_string(), |data| format!("{data}. It {problem}")))
+        }
+        (Err(_), Some(wait)) if wait.cause != WaitCause::Joining => {
+            Some(format!("is not current: it {wait}"))
+        }
+        (Err(problem), Some(_) | None) => Some(format!("is not current: {problem}")),
     }
+}
+
+/// What the stream may have lost, or has twice, as text that follows its name.
+fn data_problem(
+    assignment: &Assignment,
+    request: &JetStreamRequest,
+    ctx: &Context,
+) -> Option<String> {
     if let Some(record) = assignment.conflicts().next() {
         return Some(Unhealthy::TwoHistories(record.server.clone()).to_string());
     }

@@ -200,7 +200,8 @@ impl Controller<'_> {
                     return;
                 }
             }
-            Report::Position(replica, position) => {
+            Report::Position { replica, position, is_unsure } => {
+                self.state.recoveries.set_unsure(group, replica, is_unsure);
                 return self.on_position(&assignment, replica, position);
             }
         }

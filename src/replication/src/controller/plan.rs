@@ -41,7 +41,7 @@ impl Controller<'_> {
         assignment.is_formed = false;
     }
 
-    /// Writes an assignment, with a new revision if its target or its removed replicas have changed.
+    /// Writes an assignment, with a new revision if its target or its removed replicas differ.
     pub(super) fn save(&mut self, mut assignment: Assignment) {
         let members = |assignment: &Assignment| {
             let target: Vec<_> = assignment.target().map(|replica| replica.member).collect();

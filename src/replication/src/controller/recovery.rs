@@ -17,8 +17,8 @@
 //! has everything, and the stream continues. A file stream with three replicas that loses two is
 //! blocked: those two may have committed a write that the third has never seen.
 //!
-//! A replica that is *unsure*, because it has crashed with unsynced writes, counts as intact only if
-//! all voters are. It can still be the survivor.
+//! A replica that is *unsure*, because it has crashed with unsynced writes, counts as intact only
+//! if all voters are. It can still be the survivor.
 //!
 //! A replica that does not respond is awaited, unless it has never started, or `takeover` can prove
 //! that a volatile group does not need it.
@@ -54,6 +54,8 @@ pub(super) struct Recoveries {
 struct Round {
     due: Time,
     positions: Positions,
+    /// The replicas whose latest response has said that they are unsure.
+    unsure: BTreeSet<ReplicaId>,
     /// The responses to inquiries, which hold only for the assignment's `revision`.
     evidence: BTreeMap<ReplicaId, Evidence>,
     revision: u64,
@@ -84,14 +86,30 @@ impl Recoveries {
 
     /// Discards the responses so far, and probes again at `due`.
     fn schedule(&mut self, group: GroupId, due: Time) {
-        let new =
-            || Round { due, positions: Positions::new(), evidence: BTreeMap::new(), revision: 0 };
+        let new = || Round {
+            due,
+            positions: Positions::new(),
+            unsure: BTreeSet::new(),
+            evidence: BTreeMap::new(),
+            revision: 0,
+        };
         let round = self.rounds.entry(group).or_insert_with(new);
         self.timers.remove(&(round.due, group));
         self.timers.insert((due, group));
         round.due = due;
         round.positions.clear();
+        round.unsure.clear();
         round.evidence.clear();
+    }
+
+    pub(super) fn set_unsure(&mut self, group: GroupId, replica: ReplicaId, is_unsure: bool) {
+        // The recovery may have ended since the probe.
+        let Some(round) = self.rounds.get_mut(&group) else { return };
+        if is_unsure {
+            round.unsure.insert(replica);
+        } else {
+            round.unsure.remove(&replica);
+        }
     }
 
     /// The evidence that this round has collected under the assignment's revision.
@@ -225,9 +243,9 @@ impl Controller<'_> {
     }
 
     fn verdict(&self, assignment: &Assignment) -> Verdict {
-        let positions = &self.state.recoveries.rounds[&assignment.group].positions;
+        let round = &self.state.recoveries.rounds[&assignment.group];
         let unstarted = self.unstarted_replicas(assignment);
-        judge(assignment, positions, &unstarted, self.lost_servers(assignment))
+        judge(assignment, round, &unstarted, self.lost_servers(assignment))
     }
 
     /// The replicas whose servers have been offline since their placement, so that they have no
@@ -380,7 +398,7 @@ impl Controller<'_> {
 /// `lost_servers` is the number of servers that have lost a replica of it.
 fn judge(
     assignment: &Assignment,
-    positions: &Positions,
+    Round { positions, unsure, .. }: &Round,
     unstarted: &[ReplicaId],
     lost_servers: usize,
 ) -> Verdict {
@@ -413,8 +431,7 @@ fn judge(
     // the alternative needs an operator.
     let can_vote =
         |id: &&ReplicaId| is_intact(id) && (assignment.spec.durable || !unstarted.contains(id));
-    let is_sure =
-        |id: &ReplicaId| states().all(|(other, position)| other != *id || !position.is_unsure);
+    let is_sure = |id: &ReplicaId| !unsure.contains(id);
     let intact =
         |voters: &[ReplicaId]| voters.iter().filter(can_vote).filter(|id| is_sure(id)).count();
     // A replica that reports no voters needs a snapshot, and has only its fallback.

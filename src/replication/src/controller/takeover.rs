@@ -81,7 +81,6 @@ impl Controller<'_> {
         });
         let Some(survivor) = self.proven_survivor(&assignment, &witnesses) else { return };
         if is_paused {
-            assert!(witnesses.values().all(|evidence| evidence.is_paused), "no log may grow");
             let node = assignment.replica(survivor).expect("it is a witness").member.node;
             tracing::warn!(
                 "JetStream stream {assignment} continues without its offline replicas, from server \

@@ -270,6 +270,8 @@ pub struct Status {
     /// Whether the replica may lack entries that it has acknowledged, because its process has ended
     /// before their fsync. It is not current then.
     pub unsure: bool,
+    /// Whether an fsync covers all entries that the replica has acknowledged to other replicas.
+    pub synced: bool,
     /// Whether the replica is idle, and has stopped its Raft timers.
     pub hibernating: bool,
     /// The current term.

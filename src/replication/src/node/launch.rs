@@ -114,7 +114,6 @@ pub(super) fn running_position(shard: &Shard, assignment: &Assignment) -> Option
     Some(Position {
         last: status.persisted,
         applied: status.applied,
-        is_unsure: status.unsure,
         revision,
         voters: status.voters,
     })

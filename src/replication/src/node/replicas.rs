@@ -26,7 +26,7 @@ use super::reports::{Reports, Topic};
 use super::shard::Shard;
 use super::{Event, StopReason, Unhealthy};
 use crate::catalog::{Assignment, Loss, Replica, Seed, Stage, StartPermit, is_managed, shard_of};
-use crate::group::{self, Address, GroupId, Member, ReplicaId, Role, Target};
+use crate::group::{self, Address, DiskHealth, GroupId, Member, ReplicaId, Role, Target};
 use crate::protocol::{Control, FeedState, Inquiry, Kind, Position, Report, Update};
 
 /// The assignments that mention this shard.
@@ -199,8 +199,11 @@ impl Replicas {
         from: Address,
         probes: Vec<(GroupId, ReplicaId)>,
     ) {
-        let respond =
-            |(group, id)| Some((group, Report::Position(id, self.position(shard, group, id)?)));
+        let respond = |(group, replica)| {
+            let position = self.position(shard, group, replica)?;
+            let is_unsure = is_unsure(shard, group)?;
+            Some((group, Report::Position { replica, position, is_unsure }))
+        };
         let reports: Vec<_> = probes.into_iter().filter_map(respond).collect();
         if !reports.is_empty() {
             shard.send(from, Kind::Control, &Control::Reports(reports));
@@ -301,8 +304,8 @@ impl Replicas {
             });
         match assignment.replica(member.replica).map(|replica| replica.stage) {
             _ if assignment.is_blocked && status.leader.is_none() => Err(Unhealthy::ReplicasLost),
-            _ if is_only_copy => Err(Unhealthy::OnlyCopy(assignment.spec.replicas)),
             Some(Stage::Leaving) => Ok(()),
+            _ if is_only_copy => Err(Unhealthy::OnlyCopy(assignment.spec.replicas)),
             Some(Stage::Joining) if awaits_source => Ok(()),
             Some(_) | None if status.leader.is_none() => Err(Unhealthy::NoLeader),
             Some(Stage::Joining) if !votes => Err(Unhealthy::Behind),
@@ -615,6 +618,21 @@ impl Entry {
             |id| members.iter().any(|peer| peer.member.replica == id && peer.matched > 0);
         let ids = self.assignment.replicas.iter().map(|replica| replica.member.replica);
         Some(ids.filter(|id| !is_heard(*id)).collect())
+    }
+}
+
+/// Whether the group's replica may have forgotten entries that it has acknowledged, or still could.
+/// `None` if that is about to change, so that a recovery would give the replica up too early.
+fn is_unsure(shard: &Shard, group: GroupId) -> Option<bool> {
+    let Some(status) = shard.groups.status(group) else { return Some(false) };
+    if status.unsure {
+        // A leader makes the replica sure again.
+        status.leader.is_none().then_some(true)
+    } else if status.synced {
+        Some(false)
+    } else {
+        // A replica syncs its log when it learns of a loss, unless its disk has failed.
+        (shard.disk_health() == DiskHealth::Failed).then_some(true)
     }
 }
 

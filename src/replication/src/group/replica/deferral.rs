@@ -21,10 +21,11 @@
 //! # Safety argument
 //!
 //! A sure replica has every entry that it has acknowledged, unless a later leader has replaced it.
-//! Either the replica has forgotten nothing, or it has an entry from a leader that was elected
-//! after its restart, and so has that leader's whole earlier log. The new term also deposes the old
-//! leader, which would go on counting the forgotten acknowledgements. A majority of sure voters
-//! thus shares a member with the quorum of each commit, and that member has the entry, as in Raft.
+//! Either the replica has forgotten nothing, or it has an entry of a later term than any in which
+//! it has forgotten. That term's leader had all earlier commits, and the replica has its log. The
+//! new term also deposes the old leader, which would go on counting the forgotten acknowledgements.
+//! A majority of sure voters thus shares a member with the quorum of each commit, and that member
+//! has the entry, as in Raft.
 //!
 //! A candidate that all voters accept has the latest log that exists. That log has each commit
 //! which any replica still has, because a later term's leader had the commit too. So a commit is
@@ -78,6 +79,7 @@ impl Replica {
         let is_steady = |member: &Member| {
             let peer = self.peer(member, shard);
             self.membership.is_voter(member.replica.0)
+                && self.target.as_ref().is_none_or(|target| target.voters.contains(member))
                 && peer.health < DiskHealth::Full
                 && !peer.is_down
                 && (!self.is_leader()

@@ -38,6 +38,7 @@ impl Replica {
             serving: self.is_serving(),
             current,
             unsure: self.consensus.is_unsure(),
+            synced: self.has_synced_log(),
             hibernating: !self.needs_ticks(),
             term: self.consensus.term(),
             commit: self.committed(),

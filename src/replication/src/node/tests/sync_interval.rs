@@ -1,5 +1,7 @@
 //! Streams whose voters have crashed with unsynced writes, and whose servers then leave.
 
+use ringmesh_storage::Partition;
+
 use super::cluster::Cluster;
 use super::{durable, seconds};
 use crate::{DataLoss, GroupId, WaitCause};
@@ -56,4 +58,52 @@ fn stream_with_an_unsure_voter_and_a_new_disk_waits_for_the_operator() {
     cluster.start(2);
     cluster.accept_loss(group);
     cluster.converge();
+}
+
+/// A crashed replica is receiving a snapshot, and so is still unsure. Returns the leader and the
+/// other follower too.
+fn transfer_to_an_unsure_voter() -> (Cluster, GroupId, [usize; 2]) {
+    let mut cluster = Cluster::with_sync_interval(0, 3);
+    let group = cluster.create_large("S", &durable(3));
+    let [_, _, unsure] = cluster.cast(group);
+    cluster.kill(unsure);
+    for _ in 0..100 {
+        (0..40).for_each(|_| cluster.write(group));
+        cluster.run_for(seconds(1) / 20);
+    }
+    cluster.run_for(seconds(70));
+    cluster.slow_down();
+    cluster.start(unsure);
+    cluster.wait(|cluster| {
+        let is_partial = cluster.copy(unsure, group).is_some_and(Partition::has_partial_snapshot);
+        is_partial.then_some(()).ok_or_else(|| "no transfer".into())
+    });
+    assert!(cluster.status(unsure, group).unwrap().unsure);
+    // The replica's return has caused an election.
+    let leader = cluster.wait(|cluster| cluster.leader(group).ok_or_else(|| "no leader".into()));
+    (cluster, group, [leader, 3 - leader - unsure])
+}
+
+#[test]
+#[ignore = "slow"]
+fn stream_continues_when_the_sender_to_an_unsure_voter_is_removed() {
+    let (mut cluster, _, [leader, _]) = transfer_to_an_unsure_voter();
+    let id = cluster.id(leader);
+    cluster.kill(leader);
+    cluster.run_for(seconds(3));
+    cluster.network.bytes_per_second = 1 << 30;
+    cluster.mutate(|node| node.remove_server(id)).unwrap();
+    cluster.converge();
+}
+
+#[test]
+#[ignore = "slow"]
+fn stream_whose_unsure_voter_is_catching_up_needs_no_new_epoch() {
+    let (mut cluster, group, [_, follower]) = transfer_to_an_unsure_voter();
+    cluster.wipe(follower);
+    cluster.start(follower);
+    cluster.run_for(seconds(1));
+    cluster.network.bytes_per_second = 1 << 30;
+    cluster.converge();
+    assert_eq!(cluster.assignment(group).epoch, 0);
 }
