@@ -51,7 +51,8 @@ pub struct Options {
     /// starts once the WAL has grown by this much per changed stream, if that is less than
     /// `checkpoint_bytes`.
     pub early_checkpoint_bytes: u64,
-    /// The longest time that a change waits for a checkpoint.
+    /// The longest time that a change waits for a checkpoint. After as long without writes, the WAL
+    /// shrinks.
     pub checkpoint_interval: Duration,
     /// The time without writes after which the store is idle.
     pub idle_timeout: Duration,

@@ -310,6 +310,7 @@ impl SegmentList {
             self.obsolete.push(Obsolete { removal, len, epoch: self.epoch });
             self.needs_checkpoint = true;
             self.shared.can_free_space.set(true);
+            self.shared.obsolete_bytes.update(|bytes| bytes + len);
         } else {
             self.writer.remove(removal);
         }

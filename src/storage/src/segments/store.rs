@@ -70,6 +70,8 @@ pub(super) struct Shared {
     pub(super) is_disk_full: Cell<bool>,
     /// See [`SegmentStore::can_free_space`].
     pub(super) can_free_space: Cell<bool>,
+    /// See [`SegmentStore::obsolete_bytes`].
+    pub(super) obsolete_bytes: Cell<u64>,
     last_number: Cell<u64>,
     /// The partitions to poll at the end of the turn.
     scheduled: RefCell<BTreeSet<PartitionId>>,
@@ -103,6 +105,7 @@ impl SegmentStore {
             free_bytes: Cell::new(u64::MAX),
             is_disk_full: Cell::new(false),
             can_free_space: Cell::new(false),
+            obsolete_bytes: Cell::new(0),
             last_number: Cell::new(unclaimed.values().flatten().copied().max().unwrap_or(0)),
             scheduled: RefCell::default(),
             has_work: Cell::new(false),
@@ -237,7 +240,13 @@ impl SegmentStore {
         self.shared.can_free_space.get()
     }
 
+    /// The size of the segment files that the next checkpoint would let be deleted.
+    pub(crate) fn obsolete_bytes(&self) -> u64 {
+        self.shared.obsolete_bytes.get()
+    }
+
     pub(crate) fn on_checkpoint_begun(&self) {
+        self.shared.obsolete_bytes.set(0);
         self.shared.can_free_space.set(false);
     }
 

@@ -4,10 +4,15 @@
 //! options, a checkpoint starts:
 //!
 //! - under load, after 64 MiB of WAL growth, or earlier if the WAL's blocks are small;
-//! - when a change is a minute old;
-//! - when the store goes idle, so that the WAL can shrink and its memory be freed;
+//! - when a change is a minute old, or 15 s if small blocks have filled a few files by then;
+//! - when a burst of 8 MiB has ended, or nothing has been written for a minute, so that the WAL can
+//!   shrink and its memory be freed;
+//! - in a pause, if the checkpoint frees 8 MiB of segments, as after a purge;
 //! - on request, for example for a snapshot, an erasure or a shutdown;
 //! - on a full disk, after 256 KiB of WAL growth, or at once if the checkpoint can free space.
+//!
+//! Any other pause starts no checkpoint. A checkpoint writes about 100 kB, so a sensor that
+//! publishes every two seconds would wear out its flash memory.
 //!
 //! After a checkpoint, the WAL files before the oldest entry that recovery still needs are
 //! released. A partition without a quorum has entries that no checkpoint can cover, and 1 KiB of
@@ -30,11 +35,11 @@ use crate::wal::Log;
 /// The pause after a checkpoint that failed, left out a partition's changes, or did not relieve a
 /// full disk or an overlong WAL. Repeating it at once would only spin.
 const BACKOFF: Duration = Duration::from_millis(100);
-/// After this many idle timeouts, even a small change is checkpointed.
-const LONG_IDLE: u32 = 10;
 /// How many checkpoints for erasures may run in the pause between two scrubs of the WAL. One
 /// erasure takes several checkpoints, so they must be more frequent than scrubs.
 const CHECKPOINTS_PER_PAUSE: u32 = 5;
+/// An early checkpoint that only recycles files waits for this fraction of the checkpoint interval.
+const EARLY_INTERVAL_FRACTION: u32 = 4;
 /// On a full disk, the WAL may grow by the reserved space divided by this between two checkpoints.
 const MARGIN_FRACTION: u64 = 4;
 /// The most relocation steps in one iteration of the shard's event loop.
@@ -57,9 +62,12 @@ pub(super) struct Schedule {
     /// When we last saw `appended_bytes` grow.
     appended_at: Option<Time>,
     idleness: Idleness,
+    /// The value of `appended_bytes` at the last pause. What was appended since is one burst.
+    paused_bytes: u64,
     /// A burst of writes has ended, and its memory is to be freed after the next checkpoint.
     has_burst_ended: bool,
-    /// The running checkpoint was not caused by write load, so it keeps no WAL files for reuse.
+    /// The running checkpoint was not caused by write load, so it keeps no WAL files for lagging
+    /// followers.
     is_quiet: bool,
     /// The last checkpoint began on a full disk, so it kept no WAL files for lagging followers.
     began_full: bool,
@@ -86,8 +94,8 @@ struct Counters {
     partitions: u64,
 }
 
-/// How long ago a partition last wrote to the WAL: less than the idle timeout, less than
-/// `LONG_IDLE` timeouts, or longer.
+/// How long ago a partition last wrote to the WAL: less than the idle timeout, less than the
+/// checkpoint interval, or longer.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Idleness {
     #[default]
@@ -139,7 +147,7 @@ impl Durable {
         let schedule = &self.schedule;
         let idle = match schedule.idleness {
             Idleness::Busy => Some(self.options.idle_timeout),
-            Idleness::Short => Some(self.options.idle_timeout * LONG_IDLE),
+            Idleness::Short => Some(self.options.checkpoint_interval),
             Idleness::Long => None,
         };
         let idle = idle.map(|timeout| schedule.appended_at.map_or(Time::ZERO, |at| at + timeout));
@@ -213,6 +221,11 @@ impl Durable {
         self.schedule.idleness == Idleness::Busy
     }
 
+    /// The bytes that must have been appended or removed for a pause to be worth a checkpoint.
+    const fn burst_bytes_min(&self) -> u64 {
+        self.options.wal_file_bytes_max / 2
+    }
+
     fn track_idleness(&mut self) {
         let now = self.io.now();
         let schedule = &mut self.schedule;
@@ -227,20 +240,21 @@ impl Durable {
         let idle = now.since(*schedule.appended_at.get_or_insert(now));
         if schedule.idleness == Idleness::Busy && idle >= self.options.idle_timeout {
             schedule.idleness = Idleness::Short;
-            if self.wal.footprint() + self.segments.checkpoint_debt()
-                > self.options.wal_file_bytes_max / 2
-            {
-                schedule.has_burst_ended = true;
+            let burst_bytes = schedule.appended_bytes - schedule.paused_bytes;
+            schedule.paused_bytes = schedule.appended_bytes;
+            if burst_bytes > self.burst_bytes_min() {
+                self.schedule.has_burst_ended = true;
                 self.shrink();
             }
-        } else if schedule.idleness == Idleness::Short
-            && idle >= self.options.idle_timeout * LONG_IDLE
-        {
+        } else if schedule.idleness == Idleness::Short && idle >= self.options.checkpoint_interval {
             schedule.idleness = Idleness::Long;
             // A slow burst fills the cache without growing the WAL's files.
             schedule.has_burst_ended |= self.wal.has_large_cache();
             self.wal.free_memory();
             self.shrink();
+        }
+        if self.schedule.is_closing {
+            self.wal.request_sync();
         }
         if self.schedule.idleness != Idleness::Busy || self.schedule.is_closing {
             // Write an empty block which says that the last records are durable. Recovery can then
@@ -260,6 +274,7 @@ impl Durable {
         let schedule = &self.schedule;
         let is_urgent = self.wal.is_checkpoint_requested()
             || self.is_loaded()
+            || (!self.is_busy() && self.segments.obsolete_bytes() > self.burst_bytes_min())
             || (schedule.changed_at.is_some() && self.is_full() && self.can_free_space());
         let due = if is_urgent {
             Time::ZERO
@@ -267,7 +282,7 @@ impl Durable {
             let pause = self.erasure_pause() / CHECKPOINTS_PER_PAUSE;
             schedule.ended_at.map_or(Time::ZERO, |at| at + pause)
         } else {
-            schedule.changed_at? + self.options.checkpoint_interval
+            schedule.changed_at? + self.checkpoint_interval()
         };
         Some(due.max(schedule.not_before.unwrap_or(Time::ZERO)))
     }
@@ -297,6 +312,18 @@ impl Durable {
         }
         let partitions = self.wal.active_count().max(self.schedule.began.partitions).max(1);
         usual.min(self.options.early_checkpoint_bytes * partitions)
+    }
+
+    /// How long a change waits for a checkpoint.
+    ///
+    /// Five lone publishes a second never reach [`checkpoint_growth`](Self::checkpoint_growth), but
+    /// would have ten files zero-filled in their first minute. So they too get an early checkpoint,
+    /// if it can release more files than it has partitions to save.
+    fn checkpoint_interval(&self) -> Duration {
+        let growth = self.wal.sealed_bytes() - self.schedule.began.sealed_bytes;
+        let is_early = self.wal.has_small_blocks()
+            && growth / self.options.wal_file_bytes_min > self.wal.active_count();
+        self.options.checkpoint_interval / if is_early { EARLY_INTERVAL_FRACTION } else { 1 }
     }
 
     /// The largest WAL file to prepare: a quarter of the growth between checkpoints, so that one
@@ -353,9 +380,10 @@ impl Durable {
             self.schedule.needed_bytes = report.needed_bytes;
         }
         // Of the files that recovery no longer needs, `retained` bytes stay readable for lagging
-        // followers. The last argument of `release` limits the bytes that are kept for recycling.
+        // followers, and up to `recycled` bytes are written again.
         let retained = if self.schedule.is_quiet || self.is_full() { 0 } else { limit / 2 };
-        self.wal.release(start, retained, if self.is_full() { limit } else { 3 * retained });
+        let recycled = if self.is_full() { limit } else { 3 * limit / 2 };
+        self.wal.release(start, retained, recycled);
         let logs: Vec<_> = self
             .wal
             .active()

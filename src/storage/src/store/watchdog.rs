@@ -78,7 +78,7 @@ impl Watchdog {
         let completed = wal.progress();
         let has_progress = mem::replace(&mut self.completed, completed) != completed;
         // A WAL that is waiting for free space says nothing about the speed of the disk.
-        let is_waiting = !wal.is_flushed() && wal.retry_at().is_none();
+        let is_waiting = wal.is_waiting() && wal.retry_at().is_none();
         if has_progress || !is_waiting {
             self.waiting_samples = 0;
         }

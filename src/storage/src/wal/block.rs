@@ -8,6 +8,10 @@
 //! On disk, a block is one frame, padded with zeros to whole pages of [`sectors`]. The frame's
 //! payload is a [`BlockHeader`] and then, for each part, a [`PartHeader`] and the data. Headers are
 //! encoded with `postcard`.
+//!
+//! With a sync interval, blocks are *open*: the next block may take the place of the padding. That
+//! block starts right behind the frame, and ends within the same page. So a search for blocks
+//! behind a damaged page only has to look at the start of each page.
 
 use bytes::Bytes;
 use ringmesh_ring::file::PAGE;
@@ -17,20 +21,22 @@ use super::sectors;
 use crate::PartitionId;
 use crate::frame::frame_len;
 
-/// The frame kind of a block.
+/// The frame kind of a block whose successor starts a new page.
 pub(super) const BLOCK: u8 = 0xb2;
+/// The frame kind of an open block, whose successor may also start right behind the frame.
+pub(super) const OPEN_BLOCK: u8 = 0xb3;
 /// The longest block of this format.
 pub(super) const BLOCK_BYTES_MAX: usize = 1 << 20;
 /// Where an empty block, which is the last block of an idle WAL, has a second copy of its frame.
 ///
-/// If a block is corrupt, recovery learns from the next block's `previous_partitions` which
+/// If a block is corrupt, recovery learns from the next block's [`Preceding`] which
 /// partitions have lost records. The last block has no next block, so without the copy its
 /// corruption would count as a loss for every partition, although it held no records.
 pub(super) const COPY_OFFSET: usize = PAGE / 2;
 /// An upper bound on an encoded [`PartHeader`].
 pub(super) const PART_HEADER_MAX: usize = 80;
 /// The most partitions that a block header lists.
-pub(super) const LISTED_MAX: usize = 128;
+const LISTED_MAX: usize = 128;
 /// An upper bound on an encoded [`BlockHeader`].
 pub(super) const BLOCK_HEADER_MAX: usize = 48 + 10 * LISTED_MAX;
 
@@ -50,9 +56,19 @@ pub(super) struct BlockHeader {
     /// different checksum than the torn block that it replaces, so a leftover successor of the torn
     /// block cannot continue the chain.
     pub(super) session: u32,
-    /// The partitions with records in the previous block, if known. If that block is lost, only
-    /// these partitions are damaged.
-    pub(super) previous_partitions: Option<Vec<PartitionId>>,
+    pub(super) preceding: Preceding,
+}
+
+/// The partitions with records in the blocks right before a block that starts a page. If those
+/// blocks are lost, only these partitions are damaged.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) enum Preceding {
+    /// They are not known, or too many to list.
+    #[default]
+    Unknown,
+    Block(Vec<PartitionId>),
+    /// This many blocks, which share a page and so can be lost together.
+    Blocks(u64, Vec<PartitionId>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,10 +120,49 @@ pub(super) struct Record {
     pub(super) data: Bytes,
 }
 
+impl Preceding {
+    /// The list of one block.
+    pub(super) fn new(partitions: &[PartitionId]) -> Self {
+        if partitions.len() <= LISTED_MAX {
+            Self::Block(partitions.to_vec())
+        } else {
+            Self::Unknown
+        }
+    }
+
+    /// Adds a block that shares a page with the listed blocks.
+    pub(super) fn and(self, added: &[PartitionId]) -> Self {
+        let (count, mut partitions) = match self {
+            Self::Unknown => return Self::Unknown,
+            Self::Block(partitions) => (1, partitions),
+            Self::Blocks(count, partitions) => (count, partitions),
+        };
+        partitions.extend(added);
+        partitions.sort_unstable();
+        partitions.dedup();
+        if partitions.len() <= LISTED_MAX {
+            Self::Blocks(count + 1, partitions)
+        } else {
+            Self::Unknown
+        }
+    }
+
+    /// The partitions that may have records in the last `count` blocks, if the list covers those.
+    pub(super) fn partitions(&self, count: u64) -> Option<Vec<PartitionId>> {
+        match self {
+            Self::Unknown => None,
+            Self::Block(partitions) => (count == 1).then(|| partitions.clone()),
+            Self::Blocks(listed, partitions) => {
+                (1..=*listed).contains(&count).then(|| partitions.clone())
+            }
+        }
+    }
+}
+
 /// The unverified length of the block that starts `bytes`, if they look like one.
 pub(super) fn claimed_len(bytes: &[u8]) -> Option<usize> {
     let len = frame_len(bytes).filter(|len| *len <= BLOCK_BYTES_MAX)?;
-    (bytes[4] == BLOCK).then(|| sectors::block_len(len))
+    matches!(bytes[4], BLOCK | OPEN_BLOCK).then(|| sectors::block_len(len))
 }
 
 /// Joins the parts of consecutive blocks into records.

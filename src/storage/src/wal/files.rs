@@ -8,7 +8,8 @@
 //! filled with zeros. The first write to any other block changes the file's metadata, and its fsync
 //! then waits for the file system's journal: three writes in series instead of one. The exception
 //! is a WAL with a [backlog](Options::wal_backlog_bytes). Its records wait for bandwidth, of which
-//! the zeros would take as much as the blocks, so its new files are only reserved.
+//! the zeros would take as much as the blocks, so its new files are only reserved. So are the files
+//! of a WAL with a sync interval while it rarely syncs.
 //!
 //! A recycled file still holds old messages, and keeps its size. To erase a message securely or to
 //! free disk space, the store therefore asks for a *renewal*: the WAL moves on to small, newly
@@ -38,11 +39,15 @@ pub(super) const FIRST_BLOCK: u64 = PAGE as u64;
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The files that are prepared ahead of the writer.
 const READY_FILES: usize = 2;
-/// If a file fills within this time, the next files are larger.
+/// A new file is sized to last this long, but grows by at most `GROWTH_FACTOR` at each rotation.
 const GROWTH_PERIOD: Duration = Duration::from_secs(2);
-/// The mean block size below which blocks are *small*. They are then mostly padding, so a
+const GROWTH_FACTOR: u64 = 4;
+/// The mean bytes per fsync below which blocks are *small*. They are then mostly padding, so a
 /// checkpoint has little to write, and starts early. How files are allocated does not depend on this.
 const SMALL_BLOCK_BYTES: u64 = 2 * PAGE as u64;
+/// About what an fsync writes to the file system's journal if the file was only reserved. A WAL
+/// with a sync interval gets zeros if it writes less than this between two fsyncs.
+const JOURNAL_BYTES: u64 = 32 << 10;
 /// Without a backlog, a new file is at most a quarter of what has been written since the last
 /// renewal.
 ///
@@ -97,7 +102,7 @@ pub(super) struct Files {
     size_max: u64,
     /// A further cap on the size of new files, for a small disk.
     pub(super) size_limit: u64,
-    /// Whether the previous file was filled with synced blocks, and without a backlog.
+    /// Whether the previous file was filled with frequent fsyncs, and without a backlog.
     needs_zeros: bool,
     /// Whether the WAL has had a backlog since it entered the active file. The job that fills a new
     /// file with zeros reads it too.
@@ -106,6 +111,8 @@ pub(super) struct Files {
     syncs_blocks: bool,
     /// Whether the last file was filled with small blocks, and each of them was synced.
     pub(super) has_small_blocks: bool,
+    /// Whether the last file took small blocks, and seconds to fill.
+    is_trickle: bool,
     /// Whether the WAL has waited for a file since the last renewal, although it had no backlog.
     has_waited: bool,
     rotated_at: Time,
@@ -248,10 +255,11 @@ impl Files {
             size_min: options.wal_file_bytes_min,
             size_max: options.wal_file_bytes_max,
             size_limit: u64::MAX,
-            needs_zeros: options.sync_interval.is_none(),
+            needs_zeros: true,
             has_backlog: Arc::default(),
             syncs_blocks: options.sync_interval.is_none(),
             has_small_blocks: false,
+            is_trickle: false,
             has_waited: false,
             rotated_at: Time::ZERO,
             filled_bytes: 0,
@@ -288,14 +296,14 @@ impl Files {
         self.has_backlog.store(true, Ordering::Relaxed);
     }
 
-    /// Continues in the next file, and returns false if none is ready. `blocks` is the number of
-    /// blocks that filled the active file, or 0 if a renewal leaves that file before it is full.
-    pub(super) fn rotate(&mut self, blocks: u64) -> bool {
+    /// Continues in the next file, and returns false if none is ready. `syncs` is the number of
+    /// fsyncs of the active file, at least 1, or 0 if a renewal leaves that file before it is full.
+    pub(super) fn rotate(&mut self, syncs: u64) -> bool {
         let Some(position) =
             self.ready.iter().position(|file| file.number >= self.boundary).or_else(|| {
                 // Only files from before the renewal are ready. If the active file is full and no
                 // new file can be created, use one of them, because the WAL would stall otherwise.
-                (self.retry_at.is_some() && !self.ready.is_empty() && blocks > 0).then_some(0)
+                (self.retry_at.is_some() && !self.ready.is_empty() && syncs > 0).then_some(0)
             })
         else {
             self.has_waited |= !self.is_renewing() && !self.has_backlog.load(Ordering::Relaxed);
@@ -307,15 +315,19 @@ impl Files {
         // Choose the size and allocation of future files from how this file was filled. During a
         // renewal, keep what `renew` has chosen.
         if !self.is_renewing() {
-            let is_fast = now.since(self.rotated_at) < GROWTH_PERIOD;
-            let block_bytes = filled / blocks.max(1);
-            self.has_small_blocks = self.syncs_blocks && block_bytes < SMALL_BLOCK_BYTES;
+            let elapsed = now.since(self.rotated_at);
+            let bytes_per_sync = filled / syncs.max(1);
+            self.has_small_blocks = bytes_per_sync < SMALL_BLOCK_BYTES;
             self.filled_bytes += filled;
-            let size = if is_fast { self.size * 4 } else { self.size / 2 };
+            self.is_trickle = self.has_small_blocks && elapsed >= GROWTH_PERIOD;
+            let size = u128::from(filled) * GROWTH_PERIOD.as_nanos() / elapsed.as_nanos().max(1);
+            let size = u64::try_from(size).unwrap_or(u64::MAX);
+            let size = size.clamp(self.size / 2, self.size * GROWTH_FACTOR);
             let divisor = if self.has_waited { 1 } else { BURST_DIVISOR };
             let limit = if had_backlog { size } else { self.filled_bytes / divisor };
             self.size = size.min(limit).clamp(self.size_min, self.size_max);
-            self.needs_zeros = self.syncs_blocks && !had_backlog;
+            self.needs_zeros =
+                !had_backlog && (self.syncs_blocks || bytes_per_sync < JOURNAL_BYTES);
         }
         self.rotated_at = now;
         self.used.extend(self.ready.drain(..=position));
@@ -327,10 +339,11 @@ impl Files {
         // A file that is being prepared may be a recycled file, so the renewal starts after it.
         self.boundary = self.last_number + 1 + u64::from(self.preparing.is_some());
         self.size = self.size_min;
-        self.needs_zeros = self.syncs_blocks;
+        self.needs_zeros = true;
         self.has_backlog.store(false, Ordering::Relaxed);
         self.filled_bytes = 0;
         self.has_waited = false;
+        self.is_trickle = false;
         let pool = std::mem::take(&mut self.pool);
         self.remove(pool);
     }
@@ -345,11 +358,13 @@ impl Files {
         let count = self.used.iter().take_while(|file| file.number < first).count();
         let mut obsolete = std::mem::take(&mut self.pool);
         obsolete.extend(self.used.drain(..count));
-        let size = self.next_size();
+        // Recycling does not resize a file. The wanted size follows the load, and each file that is
+        // dropped for its size costs zeros, so a wide range is kept. But 100 MB/s would wait for
+        // each file of 256 KiB, and a disk that has filled up has no room for large files.
+        let sizes = self.next_size() / GROWTH_FACTOR..=self.size_limit.max(self.size_min);
         let mut pooled = 0;
         let is_kept = |file: &mut WalFile| {
-            // Recycling does not resize a file, so keep only files of about the size now wanted.
-            let fits = file.number >= self.boundary && file.size <= size && file.size > size / 2;
+            let fits = file.number >= self.boundary && sizes.contains(&file.size);
             pooled += if fits { file.size } else { 0 };
             fits && pooled <= pool_bytes
         };
@@ -388,9 +403,11 @@ impl Files {
             self.on_prepared(result);
         }
         let usable = self.ready.iter().filter(|file| file.number >= self.boundary).count();
+        // A trickle takes long to use up one file, and a checkpoint may release another meanwhile.
+        let wanted = if self.is_trickle && self.pool.is_empty() { 1 } else { READY_FILES };
         // After a failure, wait for `retry_at`, unless there is a file to recycle: that needs no
         // free space.
-        if !(is_needed || self.is_renewing()) || usable >= READY_FILES {
+        if !(is_needed || self.is_renewing()) || usable >= wanted {
             self.retry_at = None;
         } else if self.preparing.is_none()
             && (!self.pool.is_empty() || self.retry_at.is_none_or(|at| at <= self.io.now()))
@@ -423,8 +440,11 @@ impl Files {
         let access = self.access;
         let recycled = self.pool.pop();
         let size = self.next_size();
-        let preallocation =
-            preallocation(self.needs_zeros && !self.has_backlog.load(Ordering::Relaxed));
+        let preallocation = if self.needs_zeros && !self.has_backlog.load(Ordering::Relaxed) {
+            Preallocation::Written
+        } else {
+            Preallocation::Reserved
+        };
         // A backlog may mean that the WAL is waiting for this very file.
         let has_backlog = self.has_backlog.clone();
         let size_min = self.size_min;
@@ -451,11 +471,6 @@ impl Files {
             fs.sync_directory(&directory)
         }));
     }
-}
-
-/// How to allocate a file. Zeros help only if each block is synced, and the WAL has no backlog.
-pub(super) const fn preallocation(needs_zeros: bool) -> Preallocation {
-    if needs_zeros { Preallocation::Written } else { Preallocation::Reserved }
 }
 
 /// Opens a file for direct I/O, unless its file system does not support that in units of a page.

@@ -26,6 +26,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ringmesh_ring::file::Preallocation;
 use ringmesh_ring::{RegisteredPool, Time};
 
 use self::files::{FIRST_BLOCK, Files};
@@ -80,7 +81,7 @@ impl Wal {
             io.fs(),
             1,
             options.wal_file_bytes_min,
-            files::preallocation(options.sync_interval.is_none()),
+            Preallocation::Written,
             options.wal_file_access(),
             |_| false,
         )?;
@@ -161,7 +162,7 @@ impl Wal {
         self.0.writer.borrow().progress
     }
 
-    /// Syncs the last records, and then writes an empty block that says that they are durable.
+    /// Writes an empty block that says that the last records are durable, if they are by now.
     ///
     /// A damaged last block looks like a write that a crash has interrupted. With the empty block
     /// behind the records, recovery knows that they were complete, and that damage to them is
@@ -176,12 +177,14 @@ impl Wal {
         let mut writer = self.0.writer.borrow_mut();
         // `confirm` writes its empty block only if this flag is set.
         writer.is_unconfirmed |= writer.is_flushed();
+        writer.request_sync();
         writer.confirm();
     }
 
-    /// Whether no record is queued and every block is durable.
-    pub(crate) fn is_flushed(&self) -> bool {
-        self.0.writer.borrow().is_flushed()
+    /// Whether a record is queued, or a write or an fsync is in flight. Blocks that only wait for
+    /// the end of the sync interval do not count.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.queued_bytes() > 0 || self.stats().pending_since.is_some()
     }
 
     /// Stops writing until a restart.
@@ -222,7 +225,9 @@ impl Wal {
         self.0.writer.borrow().bytes_since(cursor)
     }
 
-    /// The total size of all blocks that were replayed or written since the WAL was opened.
+    /// The total size of all blocks that were replayed or written since the WAL was opened. Each
+    /// block counts with whole pages, even if it shares them. The limits on the WAL's growth thus
+    /// also bound the number of blocks, each of which takes memory and time to replay.
     pub(crate) fn sealed_bytes(&self) -> u64 {
         self.0.writer.borrow().sealed_bytes
     }

@@ -62,8 +62,9 @@ impl ReadPlan {
         let mut pages = Pages::default();
         for (file, place, len) in self.blocks.values() {
             pages.grow(*len);
-            let count = file.read_into(place.offset, &mut pages)?;
-            let mut bytes = sectors::decode(&pages[..count]);
+            let (page, start) = sectors::split_offset(place.offset);
+            let count = file.read_into(page, &mut pages)?;
+            let mut bytes = sectors::decode(&pages[..count], start);
             let frame = codec.open(*place, &mut bytes);
             let frame = frame.map_err(|error| error.at(file.path(), place.offset))?;
             let is_wanted = |number| self.records.binary_search(&number).is_ok();

@@ -26,6 +26,7 @@ use super::block::{BLOCK_BYTES_MAX, Kind, Record};
 use super::files::{Location, WalFile};
 use super::log::{LogState, Slot};
 use super::scan::{Found, Gap, Scanner};
+use super::sectors;
 use super::writer::{BlockLocation, Cursor};
 use crate::error::{Error, Result};
 use crate::io::{Fs, Pages};
@@ -154,14 +155,19 @@ impl Recovered {
     pub(super) fn sync(&self, fs: &Fs) -> Result<()> {
         let first = self.blocks.partition_point(|block| block.at.block <= self.confirmed);
         for WalFile { number, file, .. } in &self.files {
-            let mut is_written = false;
+            let mut written_end = 0;
             for block in self.blocks.range(first..).filter(|block| block.at.file == *number) {
+                let (page, _) = sectors::split_offset(block.at.offset);
+                if page < written_end {
+                    // The block shares a page that has just been written.
+                    continue;
+                }
                 let mut pages = Pages::zeroed(block.len);
-                file.read_into(block.at.offset, &mut pages)?;
-                file.write(block.at.offset, &pages)?;
-                is_written = true;
+                file.read_into(page, &mut pages)?;
+                file.write(page, &pages)?;
+                written_end = page + block.len as u64;
             }
-            if is_written {
+            if written_end > 0 {
                 file.sync()?;
             }
         }

@@ -23,7 +23,9 @@ use std::ops::Range;
 
 use ringmesh_ring::file::PAGE;
 
-use super::block::{Assembler, BLOCK_BYTES_MAX, BlockHeader, COPY_OFFSET, Record, claimed_len};
+use super::block::{
+    Assembler, BLOCK_BYTES_MAX, BlockHeader, COPY_OFFSET, OPEN_BLOCK, Record, claimed_len,
+};
 use super::files::{FIRST_BLOCK, Location, WalFile};
 use super::sectors::{self, SECTOR, SectorContent};
 use super::writer::{BlockLocation, Cursor};
@@ -69,8 +71,10 @@ pub(super) struct Scanner<'a> {
 
 /// The verified frame of a block.
 struct BlockFrame {
-    /// The length of the block.
+    /// The length of the pages that hold the block.
     len: usize,
+    /// The first offset at which the next block can start.
+    end: u64,
     checksum: u32,
     bytes: Vec<u8>,
     payload: Range<usize>,
@@ -81,6 +85,7 @@ struct Block {
     file: u64,
     offset: u64,
     len: usize,
+    end: u64,
     checksum: u32,
 }
 
@@ -119,10 +124,10 @@ impl<'a> Scanner<'a> {
         while offset < file.size && offset - last_valid < SEARCH_BYTES_MAX {
             if let Some(frame) = self.read_frame(file, offset, &mut window)? {
                 self.on_block(file, offset, &frame)?;
-                offset += frame.len as u64;
+                offset = frame.end;
                 last_valid = offset;
             } else {
-                offset += PAGE as u64;
+                offset = (offset + 1).next_multiple_of(PAGE as u64);
             }
         }
         Ok(())
@@ -137,7 +142,7 @@ impl<'a> Scanner<'a> {
         if file.number < self.cursor.file {
             return Ok(());
         }
-        let offset = self.end_in(file);
+        let (offset, mut start) = sectors::split_offset(self.end_in(file));
         let mut page = Pages::zeroed(PAGE);
         let (mut len, mut is_corrupt) = (0, false);
         // The block's header cannot be trusted, so its length is unknown. But a block that was
@@ -147,13 +152,16 @@ impl<'a> Scanner<'a> {
             file.file.read_into(offset + len, &mut page)?;
             let place = self.location.place(file.number, offset + len);
             let (sectors, _) = page.as_chunks::<SECTOR>();
-            let states =
-                sectors.iter().map(|sector| sectors::classify(sector, place, file.number - 1));
-            let states: Vec<_> = states.collect();
-            if states.contains(&SectorContent::Unwritten) {
+            let classify = |sector| sectors::classify(sector, place, file.number - 1);
+            let states: Vec<_> = sectors[start / SECTOR..].iter().map(classify).collect();
+            let is_torn = states.contains(&SectorContent::Unwritten);
+            // Behind an open block, the chain may also continue in the next page: a restart leaves
+            // the rest of a torn page as it is.
+            if is_torn && start == 0 {
                 break;
             }
-            is_corrupt |= states.contains(&SectorContent::Corrupt);
+            is_corrupt |= !is_torn && states.contains(&SectorContent::Corrupt);
+            start = 0;
             len += PAGE as u64;
         }
         if is_corrupt {
@@ -181,13 +189,15 @@ impl<'a> Scanner<'a> {
         offset: u64,
         window: &mut Window,
     ) -> Result<Option<BlockFrame>> {
+        let (page, position) = sectors::split_offset(offset);
         // A block without records is one page with two copies of its frame. If the first copy is
         // invalid, try the second.
-        for start in [0, COPY_OFFSET] {
-            let page = window.read(file, offset, PAGE)?;
-            let Some(len) = claimed_len(&page[start..]) else { continue };
-            let len = if start == 0 { len } else { PAGE };
-            let mut bytes = sectors::decode(&window.read(file, offset, len)?[start..]);
+        for start in std::iter::once(position).chain((position == 0).then_some(COPY_OFFSET)) {
+            // Only a frame that starts a page can be longer than the page.
+            let len =
+                if start == 0 { claimed_len(window.read(file, page, PAGE)?) } else { Some(PAGE) };
+            let Some(len) = len else { continue };
+            let mut bytes = sectors::decode(window.read(file, page, len)?, start);
             let frame = match self.codec.open(self.location.place(file.number, offset), &mut bytes)
             {
                 Ok(frame) => frame,
@@ -196,16 +206,21 @@ impl<'a> Scanner<'a> {
             };
             self.is_outdated |= frame.is_outdated;
             let checksum = frame_checksum(&bytes);
-            return Ok(Some(BlockFrame { len, checksum, bytes, payload: frame.payload }));
+            let end = if frame.kind == OPEN_BLOCK {
+                sectors::frame_end(offset, frame.len)
+            } else {
+                page + len as u64
+            };
+            return Ok(Some(BlockFrame { len, end, checksum, bytes, payload: frame.payload }));
         }
         Ok(None)
     }
 
     fn on_block(&mut self, file: &WalFile, offset: u64, frame: &BlockFrame) -> Result<()> {
-        let &BlockFrame { len, checksum, ref bytes, ref payload } = frame;
+        let &BlockFrame { len, end, checksum, ref bytes, ref payload } = frame;
         let (header, parts) = postcard::take_from_bytes::<BlockHeader>(&bytes[payload.clone()])
             .map_err(|_| self.malformed(file.number, offset))?;
-        let block = Block { header, file: file.number, offset, len, checksum };
+        let block = Block { header, file: file.number, offset, len, end, checksum };
         if block.follows(self.cursor.block - 1, self.cursor.checksum) {
             self.orphans.clear();
             self.accept(&block, parts)?;
@@ -245,8 +260,7 @@ impl<'a> Scanner<'a> {
             } else {
                 count * BLOCK_BYTES_MAX as u64
             },
-            // A header lists the partitions of only the one block before it.
-            partitions: if count == 1 { first.header.previous_partitions.clone() } else { None },
+            partitions: first.header.preceding.partitions(count),
         }));
         chain.iter().try_for_each(|(block, parts)| self.accept(block, parts))
     }
@@ -254,7 +268,7 @@ impl<'a> Scanner<'a> {
     /// Appends a block to the chain, and emits the records that end in it. A record can span
     /// blocks, so a block holds `parts` of records.
     fn accept(&mut self, block: &Block, parts: &[u8]) -> Result<()> {
-        let Block { ref header, file, offset, len, checksum } = *block;
+        let Block { ref header, file, offset, len, end, checksum } = *block;
         let last =
             self.assembler.feed(parts, |_| true, |record| (self.emit)(Found::Record(record)));
         let last = last.map_err(|_| self.malformed(file, offset))?;
@@ -277,13 +291,7 @@ impl<'a> Scanner<'a> {
             last_record: record - 1,
             is_complete,
         });
-        self.cursor = Cursor {
-            file,
-            offset: offset + len as u64,
-            block: header.number + 1,
-            checksum,
-            record,
-        };
+        self.cursor = Cursor { file, offset: end, block: header.number + 1, checksum, record };
         self.confirmed = self.confirmed.max(header.durable);
         self.last_file = self.last_file.max(header.last_file);
         Ok(())

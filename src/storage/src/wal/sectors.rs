@@ -50,6 +50,20 @@ pub(super) const fn block_len(len: usize) -> usize {
     (len.div_ceil(DATA) * SECTOR).next_multiple_of(PAGE)
 }
 
+/// The offset behind a frame of `len` bytes that starts at `offset`.
+pub(super) const fn frame_end(offset: u64, len: usize) -> u64 {
+    let (_, start) = split_offset(offset);
+    let len = start % SECTOR + len;
+    offset - (start % SECTOR) as u64 + (len / DATA * SECTOR + len % DATA) as u64
+}
+
+/// The offset of the page that holds `offset`, and the position within that page.
+pub(super) const fn split_offset(offset: u64) -> (u64, usize) {
+    let position = offset % PAGE as u64;
+    #[expect(clippy::cast_possible_truncation, reason = "it is less than a page")]
+    (offset - position, position as usize)
+}
+
 /// Replaces the contents of `pages` with the block that holds `frame` at `place`.
 pub(super) fn encode(frame: &Gather, pages: &mut Pages, place: Place) {
     pages.grow(block_len(frame.len()));
@@ -75,12 +89,13 @@ pub(super) fn encode(frame: &Gather, pages: &mut Pages, place: Place) {
     }
 }
 
-/// The contents of these sectors without their checks. It verifies nothing, because the frame has a
-/// checksum of its own.
-pub(super) fn decode(sectors: &[u8]) -> Vec<u8> {
+/// The contents of these sectors from the position `start` on, without their checks. It verifies
+/// nothing, because the frame has a checksum of its own.
+pub(super) fn decode(sectors: &[u8], start: usize) -> Vec<u8> {
     let mut frame = Vec::with_capacity(capacity(sectors.len()));
-    for sector in sectors.chunks_exact(SECTOR) {
-        frame.extend_from_slice(&sector[..DATA]);
+    let mut skipped = (start % SECTOR).min(DATA);
+    for sector in sectors.chunks_exact(SECTOR).skip(start / SECTOR) {
+        frame.extend_from_slice(&sector[std::mem::take(&mut skipped)..DATA]);
     }
     frame
 }
@@ -126,7 +141,7 @@ mod tests {
             encode(&pieces, &mut block, Place { file, offset: 0 });
             assert_eq!(block.len(), if len <= capacity(PAGE) { PAGE } else { 2 * PAGE });
 
-            let decoded = decode(&block);
+            let decoded = decode(&block, 0);
             assert_eq!(decoded[..len], frame);
             assert!(decoded[len..].iter().all(|byte| *byte == 0), "the padding has no old data");
             for (age, expected) in [

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
+use ringmesh_ring::file::PAGE;
 use ringmesh_ring::{FileOp, Time};
 
 use crate::error::{Error, Result};
@@ -53,8 +54,8 @@ pub(super) struct Written<'a> {
     /// A descriptor of the same file that is never synced. A write-back on `file` could consume the
     /// error that the sync must report.
     pub(super) twin: &'a File,
-    pub(super) offset: u64,
-    pub(super) bytes: u64,
+    /// The pages that the block has added. The range is empty if the block shares its page.
+    pub(super) pages: Range<u64>,
     pub(super) submitted_at: Time,
 }
 
@@ -92,14 +93,13 @@ impl Syncer {
         blocks.last_block = written.block;
         blocks.last_record = written.record;
         blocks.partitions.extend(written.partitions);
-        blocks.bytes += written.bytes;
+        blocks.bytes += written.pages.end - written.pages.start;
         if blocks.files.last().is_none_or(|last| last.path() != written.file.path()) {
             blocks.files.push(written.file.clone());
         }
-        let end = written.offset + written.bytes;
         match self.dirty.last_mut() {
-            Some((twin, range)) if twin.id() == written.twin.id() => range.end = end,
-            Some(_) | None => self.dirty.push((written.twin.clone(), written.offset..end)),
+            Some((twin, range)) if twin.id() == written.twin.id() => range.end = written.pages.end,
+            Some(_) | None => self.dirty.push((written.twin.clone(), written.pages.clone())),
         }
         // A block without partitions is empty. The WAL writes such a block to record that the
         // earlier blocks are durable, or to test whether the disk works. The block serves neither
@@ -129,11 +129,9 @@ impl Syncer {
         Some(if is_awaited { Time::ZERO } else { blocks.due_at })
     }
 
-    pub(super) fn start_if_due(&mut self, io: &Io, is_awaited: bool) {
-        if self.due_at(is_awaited).is_none_or(|at| at > io.now()) {
-            return self.write_back_if_due(io);
-        }
-        let Some(blocks) = self.waiting.take() else { return };
+    /// Starts a sync that is [due](Self::due_at).
+    pub(super) fn start(&mut self, io: &Io) {
+        let blocks = self.waiting.take().expect("a sync is due only if blocks wait for it");
         self.dirty.clear();
         let sync = |file: &File| {
             let file = file.clone();
@@ -145,13 +143,19 @@ impl Syncer {
         self.running = Some(Running { blocks, tasks, started_at: io.now() });
     }
 
-    fn write_back_if_due(&mut self, io: &Io) {
+    pub(super) fn write_back_if_due(&mut self, io: &Io) {
         let bytes: u64 = self.dirty.iter().map(|(_, range)| range.end - range.start).sum();
         let is_running = self.writing_back.as_ref().is_some_and(|task| !task.is_done());
         if is_running || bytes < IN_FLIGHT_BYTES_MAX as u64 / 2 {
             return;
         }
-        let dirty = std::mem::take(&mut self.dirty);
+        let mut dirty = std::mem::take(&mut self.dirty);
+        // The last page may still get more blocks, so it is left for the next write-back.
+        if let Some((twin, range)) = dirty.last_mut() {
+            range.end -= PAGE as u64;
+            self.dirty.push((twin.clone(), range.end..range.end + PAGE as u64));
+        }
+        dirty.retain(|(_, range)| !range.is_empty());
         // Nobody takes the job's result, because the sync gets the same error on its descriptor.
         self.writing_back = Some(io.spawn(Queue::Write(Lane::of(0)), move |_| {
             dirty.into_iter().try_for_each(|(twin, range)| twin.write_back(range))

@@ -14,6 +14,13 @@
 //! newest block has no successor to name it, so when the store goes idle, it *confirms* that block
 //! by writing an empty block behind it.
 //!
+//! With a sync interval, small blocks share a page. Otherwise a publish of 128 bytes would cost the
+//! disk 4,096 bytes. The last page is then *open*: each further block writes that page again, with
+//! the earlier blocks unchanged, and the page cache passes it to the disk once. Two such writes are
+//! never in flight together, since the older one could arrive last. A sync *closes* the page, and
+//! the next block starts a new one. A power failure during a write therefore cannot harm a durable
+//! block, even on a disk that garbles the whole page.
+//!
 //! Invariants: records are written in order and become durable in order. A store with a sync
 //! interval has a [`Syncer`], which runs the fsyncs separately. Without it, every write includes an
 //! fsync, so a record that is written is durable.
@@ -22,13 +29,13 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ringmesh_ring::file::Durable;
+use ringmesh_ring::file::{Durable, PAGE};
 use ringmesh_ring::{Errno, FileOp, FileOutcome, RegisteredPool, Time};
 use serde::{Deserialize, Serialize};
 
 use super::block::{
-    BLOCK, BLOCK_BYTES_MAX, BLOCK_HEADER_MAX, BlockHeader, COPY_OFFSET, Kind, LISTED_MAX,
-    PART_HEADER_MAX, PartHeader, Record, RecordHeader,
+    BLOCK, BLOCK_BYTES_MAX, BLOCK_HEADER_MAX, BlockHeader, COPY_OFFSET, Kind, OPEN_BLOCK,
+    PART_HEADER_MAX, PartHeader, Preceding, Record, RecordHeader,
 };
 use super::files::{FIRST_BLOCK, Files, RETRY_INTERVAL};
 use super::sectors;
@@ -47,6 +54,8 @@ const REGISTERED_BYTES_MIN: usize = 64 << 10;
 /// first.
 const WRITE_DELAY: Duration = Duration::from_millis(10);
 const DELAYED_BLOCK_FRACTION: usize = 4;
+/// A page with less room is closed. The headers of an encrypted block can take about 180 bytes.
+const OPEN_BYTES_MIN: usize = 256;
 
 /// How soon a record must reach the disk. Records are written in order, so an urgent record also
 /// hurries all records before it.
@@ -76,7 +85,7 @@ pub(crate) struct Cursor {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BlockLocation {
     pub(super) at: Cursor,
-    /// The block's length, with padding.
+    /// The length of the pages that hold the block.
     pub(super) len: usize,
     /// The bytes of all earlier blocks since the WAL was opened.
     pub(super) bytes_before: u64,
@@ -134,10 +143,11 @@ pub(super) struct Writer {
     pub(super) blocks: VecDeque<BlockLocation>,
     /// The total size of all blocks that were replayed or written since the WAL was opened.
     pub(super) sealed_bytes: u64,
-    blocks_in_file: u64,
-    /// The partitions with records in the last block, for the next block's header. `None` if they
-    /// are unknown or too many to list.
-    previous_partitions: Option<Vec<PartitionId>>,
+    /// The frames in the open page, without the checks of its sectors. Empty if no page is open.
+    open_page: Vec<u8>,
+    syncs_in_file: u64,
+    /// For the header of the next block that starts a page.
+    preceding: Preceding,
     in_flight: VecDeque<Write>,
     /// The last block has records, and no later block says yet that it is durable.
     pub(super) is_unconfirmed: bool,
@@ -164,6 +174,8 @@ struct Write {
     twin: File,
     offset: u64,
     len: u64,
+    /// The block shares its page with earlier blocks.
+    is_shared: bool,
     durable: Durable,
     submitted_at: Time,
     state: WriteState,
@@ -208,11 +220,13 @@ impl Writer {
             syncer: Syncer::new(options),
             progress: 0,
             durable_block: cursor.block - 1,
-            cursor,
+            // The page in which the WAL ends is durable, and so stays closed.
+            cursor: Cursor { offset: cursor.offset.next_multiple_of(PAGE as u64), ..cursor },
             sealed_bytes: blocks.back().map_or(0, |last| last.bytes_before + last.len as u64),
             blocks,
-            blocks_in_file: 0,
-            previous_partitions: None,
+            open_page: Vec::new(),
+            syncs_in_file: 0,
+            preceding: Preceding::Unknown,
             in_flight: VecDeque::new(),
             is_unconfirmed: false,
             is_in_use: false,
@@ -288,9 +302,7 @@ impl Writer {
         if !self.is_delaying() {
             self.delayed_until = None;
         }
-        if let Some(syncer) = &mut self.syncer {
-            syncer.start_if_due(&self.io, self.awaited_record > self.durable_record);
-        }
+        self.sync_if_due();
         self.files.poll(self.is_in_use);
     }
 
@@ -303,10 +315,9 @@ impl Writer {
         }
     }
 
-    /// Makes the last records durable, and then writes an empty block whose header says so and
-    /// lists their partitions. Call it repeatedly until the WAL is flushed.
+    /// Once the last records are durable, writes an empty block whose header says so and lists
+    /// their partitions. Call it repeatedly until the WAL is flushed.
     pub(super) fn confirm(&mut self) {
-        self.request_sync();
         if self.is_unconfirmed && self.is_flushed() && !self.has_failed {
             self.write_block();
         }
@@ -349,8 +360,8 @@ impl Writer {
                     partitions: &write.partitions,
                     file: &write.file,
                     twin: &write.twin,
-                    offset: write.offset,
-                    bytes: write.len,
+                    pages: write.offset + if write.is_shared { write.len } else { 0 }
+                        ..write.offset + write.len,
                     submitted_at,
                 }),
             }
@@ -399,8 +410,7 @@ impl Writer {
             return None;
         }
         let write = self.is_delaying().then(|| self.delayed_until.unwrap_or(Time::ZERO));
-        let is_awaited = self.awaited_record > self.durable_record;
-        let sync = self.syncer.as_ref().and_then(|syncer| syncer.due_at(is_awaited));
+        let sync = self.sync_due_at().filter(|_| !self.is_rewriting());
         write.into_iter().chain(sync).min()
     }
 
@@ -444,6 +454,43 @@ impl Writer {
         self.blocks.shrink_to_fit();
     }
 
+    fn sync_due_at(&self) -> Option<Time> {
+        self.syncer.as_ref()?.due_at(self.awaited_record > self.durable_record)
+    }
+
+    fn sync_if_due(&mut self) {
+        let is_due = self.sync_due_at().is_some_and(|at| at <= self.io.now());
+        if is_due {
+            self.close_page();
+        }
+        // If the sync overtook a write to a shared page, that write would change a durable page.
+        // The page is closed now, so the sync waits for one write at most.
+        let can_start = is_due && !self.is_rewriting();
+        let Some(syncer) = &mut self.syncer else { return };
+        if can_start {
+            syncer.start(&self.io);
+            self.syncs_in_file += 1;
+        } else if !is_due {
+            syncer.write_back_if_due(&self.io);
+        }
+    }
+
+    /// Whether a write to a page with earlier blocks is in flight.
+    fn is_rewriting(&self) -> bool {
+        self.in_flight.iter().any(|write| write.is_shared)
+    }
+
+    /// Whether the next block goes into the open page. More than a page of records would gain
+    /// little from that, and would take one more write.
+    const fn shares_page(&self) -> bool {
+        !self.open_page.is_empty() && self.queued_bytes < PAGE as u64
+    }
+
+    fn close_page(&mut self) {
+        self.open_page.clear();
+        self.cursor.offset = self.cursor.offset.next_multiple_of(PAGE as u64);
+    }
+
     fn syncing_since(&self) -> Option<Time> {
         self.syncer.as_ref()?.running_since()
     }
@@ -459,17 +506,18 @@ impl Writer {
         !self.queue.is_empty()
             && self.in_flight.len() < WRITES_MAX
             && !self.is_delaying()
+            && (self.in_flight.is_empty() || !self.shares_page())
             && !self.syncer.as_ref().is_some_and(Syncer::is_full)
     }
 
-    /// Continues in the next file, if one is ready. `blocks` is the number of blocks that filled
-    /// the active file, or 0 if that file is left before it is full.
-    fn rotate(&mut self, blocks: u64) -> bool {
-        let has_rotated = self.files.rotate(blocks);
+    /// Continues in the next file, if one is ready. See [`Files::rotate`] for `syncs`.
+    fn rotate(&mut self, syncs: u64) -> bool {
+        let has_rotated = self.files.rotate(syncs);
         if has_rotated {
+            self.close_page();
             self.cursor.file = self.files.active().number;
             self.cursor.offset = FIRST_BLOCK;
-            self.blocks_in_file = 0;
+            self.syncs_in_file = 0;
         }
         has_rotated
     }
@@ -477,27 +525,17 @@ impl Writer {
     /// Packs queued records into a block, adds its checksum and submits it. Returns false if no
     /// file has space.
     fn write_block(&mut self) -> bool {
-        if self.cursor.offset >= self.files.active().size
-            && !self.rotate(self.blocks_in_file.max(1))
+        let is_shared = self.shares_page();
+        if !is_shared {
+            self.close_page();
+        }
+        if self.cursor.offset >= self.files.active().size && !self.rotate(self.syncs_in_file.max(1))
         {
             return false;
         }
-        let space =
-            usize::try_from(self.files.active().size - self.cursor.offset).unwrap_or(usize::MAX);
         let at = self.cursor;
-        let capacity = space.min(self.block_bytes);
-        let mut frame = self.begin_block();
-        let payload_max = sectors::capacity(capacity) - self.sealer.overhead();
-        let partitions = self.fill(&mut frame, payload_max);
-        let place = self.files.location.place(at.file, at.offset);
-        self.cursor.checksum = self.sealer.seal_gathered(&mut frame, BLOCK, place);
-        let mut pages = self.buffer(sectors::block_len(frame.len()));
-        sectors::encode(&frame, &mut pages, place);
-        // No later block says that an empty block had no records, so its corruption would count as
-        // a loss for every partition. It therefore holds a second copy of its content.
-        if partitions.is_empty() {
-            pages.copy_within(..COPY_OFFSET, COPY_OFFSET);
-        }
+        let (offset, _) = sectors::split_offset(at.offset);
+        let (pages, partitions) = self.seal_block(is_shared);
         let len = pages.len();
         let last_record = self.cursor.record - 1;
         self.blocks.push_back(BlockLocation {
@@ -508,11 +546,8 @@ impl Writer {
             is_complete: self.sent == 0,
         });
         self.sealed_bytes += len as u64;
-        self.cursor.offset += len as u64;
-        self.cursor.block += 1;
-        self.blocks_in_file += 1;
+        self.syncs_in_file += u64::from(self.syncer.is_none());
         self.is_unconfirmed = !partitions.is_empty();
-        self.previous_partitions = (partitions.len() <= LISTED_MAX).then(|| partitions.clone());
         let active = self.files.active();
         // Consecutive blocks alternate between two descriptors of the file. The kernel reports a
         // writeback error once per descriptor, so on a shared descriptor the wrong fsync could
@@ -533,15 +568,60 @@ impl Writer {
             // before it.
             record: last_record - u64::from(self.sent > 0),
             partitions,
-            state: submit(&self.io, &file, at.offset, pages, durable),
+            state: submit(&self.io, &file, offset, pages, durable),
             file,
             twin,
-            offset: at.offset,
+            offset,
             len: len as u64,
+            is_shared,
             durable,
             submitted_at: self.io.now(),
         });
         true
+    }
+
+    /// Makes a block of queued records, and moves the cursor behind it. Returns the whole pages
+    /// that hold the block, since the kernel would have to read a page that is written only in
+    /// part, and the block's partitions.
+    fn seal_block(&mut self, is_shared: bool) -> (Pages, Vec<PartitionId>) {
+        let Cursor { file, offset, .. } = self.cursor;
+        let space = usize::try_from(self.files.active().size - offset).unwrap_or(usize::MAX);
+        let (capacity, preceding) = if is_shared {
+            (sectors::capacity(PAGE) - self.open_page.len(), Preceding::Unknown)
+        } else {
+            (sectors::capacity(space.min(self.block_bytes)), std::mem::take(&mut self.preceding))
+        };
+        let mut frames = self.begin_block(preceding);
+        let partitions = self.fill(&mut frames, capacity - self.sealer.overhead());
+        self.preceding = if is_shared {
+            std::mem::take(&mut self.preceding).and(&partitions)
+        } else {
+            Preceding::new(&partitions)
+        };
+        let kind = if self.syncer.is_some() && !partitions.is_empty() { OPEN_BLOCK } else { BLOCK };
+        let place = self.files.location.place(file, offset);
+        self.cursor.checksum = self.sealer.seal_gathered(&mut frames, kind, place);
+        self.cursor.offset = sectors::frame_end(offset, frames.len());
+        self.cursor.block += 1;
+        if is_shared {
+            frames.prepend(&self.open_page);
+        }
+        let mut pages = self.buffer(sectors::block_len(frames.len()));
+        sectors::encode(&frames, &mut pages, place);
+        // No later block says that an empty block had no records, so its corruption would count as
+        // a loss for every partition. It therefore holds a second copy of its content.
+        if partitions.is_empty() {
+            assert!(!is_shared, "an empty block follows a sync, which has closed the page");
+            pages.copy_within(..COPY_OFFSET, COPY_OFFSET);
+        }
+        let used = frames.len() % sectors::capacity(PAGE);
+        if kind == OPEN_BLOCK && used + OPEN_BYTES_MIN <= sectors::capacity(PAGE) {
+            self.open_page = sectors::decode(&pages[pages.len() - PAGE..], 0);
+            self.open_page.truncate(used);
+        } else {
+            self.close_page();
+        }
+        (pages, partitions)
     }
 
     /// A buffer for a block of `len` bytes.
@@ -551,14 +631,14 @@ impl Writer {
     }
 
     /// The header of the next block, as the start of its payload.
-    fn begin_block(&mut self) -> Gather {
+    fn begin_block(&self, preceding: Preceding) -> Gather {
         let header = BlockHeader {
             number: self.cursor.block,
             durable: self.durable_block,
             previous: self.cursor.checksum,
             last_file: self.files.last_number,
             session: self.session,
-            previous_partitions: self.previous_partitions.take(),
+            preceding,
         };
         let buffer = Vec::with_capacity(BLOCK_HEADER_MAX);
         postcard::to_extend(&header, buffer).expect("a header serializes").into()

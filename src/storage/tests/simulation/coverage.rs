@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-pub(crate) const EXPECTED: [&str; 11] = [
+pub(crate) const EXPECTED: [&str; 12] = [
     "power cut",
     "power cut during recovery",
     "rollback to a checkpoint",
@@ -15,6 +15,7 @@ pub(crate) const EXPECTED: [&str; 11] = [
     "immediate read",
     "failed immediate read",
     "removal of a partition",
+    "shared page",
 ];
 
 thread_local! {

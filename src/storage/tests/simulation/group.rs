@@ -29,6 +29,8 @@ pub(crate) struct Group {
     /// Other partitions have had the messages up to here, so erasure does not reach every copy.
     pub(crate) copied_seq: u64,
     subjects: u32,
+    /// One in this many appends demands a sync, and as many change the hard state.
+    sync_period: u8,
     term: u64,
     pub(crate) random: Rng,
 }
@@ -87,6 +89,7 @@ impl Group {
             replicas: Default::default(),
             transfer: None,
             subjects: [1, 8, 1000][random.usize(..3)],
+            sync_period: if random.bool() { 4 } else { 30 },
             term: 0,
             random,
         }
@@ -222,10 +225,10 @@ impl Group {
         self.log.push(Step { entry: Entry { index, term: self.term, kind, hash: 0, data }, model });
     }
 
-    pub(crate) fn mutate(&mut self, at: usize) {
+    pub(crate) fn mutate(&mut self, at: usize, count: u32) {
         let partition = self.partition(at);
         let leader = self.leader.as_mut().expect("it is serving");
-        for _ in 0..1 << self.random.u32(..6) {
+        for _ in 0..count {
             leader.model.mutate(&partition, self.subjects, &mut self.random);
         }
     }
@@ -261,8 +264,14 @@ impl Group {
             self.log[replica.matched + 1..].iter().map(|step| step.entry.clone()).collect();
         replica.matched += entries.len();
         if self.is_durable && !entries.is_empty() {
-            partition.append_entries(&entries);
-            if self.random.u8(..4) == 0 {
+            // A sync interval applies only to unreplicated entries. The replica makes its promise
+            // once they are durable, so the choice changes only when they are synced.
+            if self.random.u8(..self.sync_period) == 0 {
+                partition.append_entries(&entries);
+            } else {
+                partition.append_unreplicated(&entries);
+            }
+            if self.random.u8(..self.sync_period) == 0 {
                 replica.hard_state += 1;
                 partition.set_hard_state(replica.hard_state.to_le_bytes().to_vec().into());
             }

@@ -1,7 +1,8 @@
 //! A deterministic simulation of the storage engine against an independent model.
 //!
 //! Two servers with tiny segments and caches replicate a few partitions through power loss, torn
-//! writes, full disks, bit flips, rollbacks, interrupted snapshots and shard count changes.
+//! writes, full disks, bit flips, rollbacks, interrupted snapshots and shard count changes. Odd
+//! seeds have a sync interval.
 //! `SEEDS=0..5000` runs more seeds, and `SEEDS=7` replays one.
 
 #![expect(clippy::print_stderr, reason = "the test harness shows it after a failure")]
@@ -12,6 +13,7 @@ mod full_disk;
 mod group;
 mod model;
 mod server;
+mod synced_pages;
 mod transfer;
 mod world;
 
@@ -25,8 +27,8 @@ use crate::world::World;
 type PathFilter = fn(&Path) -> bool;
 
 #[test]
-fn one_seed() {
-    run(0..1);
+fn one_seed_with_and_without_a_sync_interval() {
+    run(0..2);
 }
 
 #[test]

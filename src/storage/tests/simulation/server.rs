@@ -11,6 +11,8 @@ use ringmesh_ring::sim::SimDisk;
 use ringmesh_ring::{FileOp, FileOutcome, Op, Time, Token};
 use ringmesh_storage::{Directory, Health, Options, PartitionId, Pending, Store, Totals};
 
+use crate::synced_pages::SyncedPages;
+
 /// The power failed in the middle of a step.
 #[derive(Debug)]
 pub(crate) struct PowerCut;
@@ -23,6 +25,7 @@ pub(crate) struct Server {
     pub(crate) has_found_damage: bool,
     submitted: Vec<(usize, Token, FileOp)>,
     finished: Vec<(usize, Token, FileOutcome)>,
+    synced_pages: SyncedPages,
     ready: BTreeSet<PartitionId>,
     now: Time,
     random: Rng,
@@ -40,6 +43,7 @@ impl Server {
             has_found_damage: false,
             submitted: Vec::new(),
             finished: Vec::new(),
+            synced_pages: SyncedPages::default(),
             ready: BTreeSet::new(),
             // A real clock starts long after the origin. At the origin, a new store would not probe
             // the disk at its first write, and could fill the disk before it has a reserve.
@@ -75,6 +79,7 @@ impl Server {
             self.disk.cut_power_after(0);
         }
         self.finished.clear();
+        self.synced_pages = SyncedPages::default();
         self.stores.clear();
         if loses_power || self.disk.is_off() {
             self.disk.lose_power();
@@ -100,6 +105,7 @@ impl Server {
         } else if !self.submitted.is_empty() {
             let chosen = self.choose();
             let (shard, token, op) = self.submitted.remove(chosen);
+            self.synced_pages.on_run(&op);
             self.finished.push((shard, token, self.disk.run(op)));
         } else {
             return Ok(false);
@@ -115,6 +121,7 @@ impl Server {
             self.ready.extend(store.take_ready());
             for (token, op) in ops.drain(..) {
                 let Op::File(op) = op else { panic!("a store submits only file operations") };
+                self.synced_pages.on_submitted(&op);
                 self.submitted.push((shard, token, op));
             }
             if let (Health::Failed(error), false) = (store.health(), self.disk.is_off()) {

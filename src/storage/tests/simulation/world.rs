@@ -58,6 +58,8 @@ impl World {
         let mut servers = [Server::new(random.u64(..)), Server::new(random.u64(..))];
         for server in &mut servers {
             server.options.cache_bytes >>= random.u32(..3);
+            server.options.sync_interval =
+                (seed % 2 == 1).then(|| Duration::from_millis(1 << random.u32(4..11)));
             server.disk.set_cached_rate(2500 * random.u32(..=4));
             let algorithm =
                 if random.bool() { Algorithm::ChaCha20Poly1305 } else { Algorithm::Aes256Gcm };
@@ -101,7 +103,18 @@ impl World {
         let group = &mut self.groups[chosen];
         let server = &mut self.servers[at];
         match self.random.u32(..1030) {
-            0..300 => self.lead(chosen),
+            // A series of small entries, which share pages.
+            0..60 if server.options.sync_interval.is_some() => (0..self.random.u32(..30))
+                .try_for_each(|_| {
+                    self.lead(chosen, 1)?;
+                    self.servers
+                        .iter_mut()
+                        .try_for_each(|server| (0..3).try_for_each(|_| server.step().map(drop)))
+                }),
+            0..300 => {
+                let changes = 1 << self.random.u32(..6);
+                self.lead(chosen, changes)
+            }
             300..600 => self.replicate(chosen, at),
             600..850 => (0..1 << self.random.u32(..6)).try_for_each(|_| server.step().map(drop)),
             850..900 => (0..self.random.u32(..30))
@@ -116,7 +129,7 @@ impl World {
         }
     }
 
-    fn lead(&mut self, chosen: usize) -> Result<(), PowerCut> {
+    fn lead(&mut self, chosen: usize, changes: u32) -> Result<(), PowerCut> {
         let group = &mut self.groups[chosen];
         group.elect(self.random.usize(..2));
         let Some(at) = group.leader.as_ref().map(|leader| leader.server) else { return Ok(()) };
@@ -124,7 +137,7 @@ impl World {
         count_if(store.health() == Health::Full, "full disk");
         if group.is_serving(at) && matches!(store.health(), Health::Ok) {
             let had_changes = group.partition(at).has_changes();
-            group.mutate(at);
+            group.mutate(at, changes);
             let has_begun = !had_changes && group.partition(at).has_changes();
             assert_eq!(store.take_dirty() == [group.id], has_begun);
         }

@@ -213,6 +213,26 @@ fn a_lone_publish_is_one_write_into_a_zero_filled_file() {
 }
 
 #[test]
+fn with_a_sync_interval_new_files_are_zero_filled_only_while_syncs_are_frequent() {
+    for demands_syncs in [true, false] {
+        let (mut server, disk) = Observed::server(Some(Duration::from_secs(120)));
+        let partition = server.create(A);
+        for index in 1..=300 {
+            append(&partition, &[1; 3000]);
+            let data = partition.take_changes(index).unwrap();
+            let entries = [Entry { index, term: 1, kind: 0, hash: 0, data }];
+            if demands_syncs {
+                partition.append_entries(&entries);
+            } else {
+                partition.append_unreplicated(&entries);
+            }
+            server.run();
+        }
+        assert_eq!(disk.seen().reserved_wal_files == 0, demands_syncs);
+    }
+}
+
+#[test]
 fn a_backlog_is_written_without_zeros_and_once_if_it_is_unreplicated() {
     for (is_replicated, copies) in [(false, 1), (true, 2)] {
         let (mut server, disk) = Observed::server(None);

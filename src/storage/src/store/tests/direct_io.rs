@@ -110,16 +110,3 @@ fn a_file_is_zero_filled_in_steps_of_several_pages() {
         "{counts:?}"
     );
 }
-
-#[test]
-fn no_file_is_zero_filled_with_a_sync_interval() {
-    let options = Options {
-        wal_file_bytes_min: 4 << 20,
-        sync_interval: Some(Duration::from_secs(120)),
-        ..Options::tiny("/store".into(), 1)
-    };
-    let server = Server::with(options, 1);
-    assert_eq!(server.bytes(".wal"), 4 << 20);
-    let counts = server.disk.counts();
-    assert!(counts.mutations < 128, "{counts:?}");
-}

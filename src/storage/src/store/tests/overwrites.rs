@@ -49,14 +49,14 @@ fn an_overwrite_reads_no_message_on_any_replica_also_after_a_rebuild_of_the_inde
         replicate(&leader, &follower);
         drop((leader, follower));
         let [leader, follower] = servers.each_mut().map(|server| {
-            server.wait(Duration::from_secs(5));
+            server.wait(server.options.checkpoint_interval);
             // Another number of shards rebuilds the index.
             for shards in [shards, 1] {
                 server.lose_power();
                 server.open(shards).unwrap();
                 let partition = server.partition(A);
                 assert_eq!(blocking(|| partition.subject_count()), KEYS);
-                server.wait(Duration::from_secs(5));
+                server.wait(server.options.checkpoint_interval);
             }
             server.restart();
             let partition = server.partition(A);

@@ -79,6 +79,43 @@ fn lone_publishes_keep_reusing_a_few_wal_files() {
 
 #[test]
 #[ignore = "slow"]
+fn a_trickle_costs_a_few_pages_for_each_publish() {
+    // A publish takes a page, and after a pause of 100 ms a second page confirms it.
+    for (pause_ms, warm_up, bytes_max) in [(20, 1500, 5000), (200, 150, 11_000), (2000, 30, 12_000)]
+    {
+        let mut server = Server::with(Options::new("/store".into(), 1), 1);
+        let partition = server.create(A);
+        let mut written_bytes = || {
+            for _ in 0..warm_up {
+                server.publish(&partition, &[1; 128]);
+                server.wait(Duration::from_millis(pause_ms));
+            }
+            server.disk.counts().written_bytes
+        };
+        let before = written_bytes();
+        let bytes = (written_bytes() - before) / warm_up;
+        assert!(bytes <= bytes_max, "{bytes} bytes with pauses of {pause_ms} ms");
+        server.wait(2 * server.options.checkpoint_interval);
+        assert!(server.bytes(".wal") <= 1 << 20, "{:?}", server.files(".wal"));
+    }
+}
+
+#[test]
+fn the_space_of_a_purged_partition_returns_in_the_next_pause() {
+    let options = Options { checkpoint_interval: Duration::from_secs(60), ..Server::new().options };
+    let mut server = Server::with(options, 1);
+    let partition = server.create(A);
+    (0..50).for_each(|_| server.publish(&partition, &[1; 2000]));
+    server.wait(Duration::from_secs(1));
+    assert!(server.bytes(".seg") > 90_000);
+    partition.clear();
+    assert!(server.commit(&partition));
+    server.wait(server.options.idle_timeout);
+    assert_eq!(server.bytes(".seg"), 0);
+}
+
+#[test]
+#[ignore = "slow"]
 fn an_idle_store_shrinks_its_wal_and_then_does_nothing() {
     let mut server = Server::with(Options::new("/store".into(), 1), 4);
     assert!(server.bytes("") < 2 << 20);

@@ -1,6 +1,6 @@
 //! Unreplicated entries whose fsync or write may wait. `crashes` has them too, with more faults.
 
-use ringmesh_ring::file::Disk;
+use ringmesh_ring::file::{Disk, PAGE};
 use ringmesh_ring::{FileOp, Op};
 
 use super::*;
@@ -63,9 +63,8 @@ fn a_steady_writer_is_synced_once_per_interval() {
 }
 
 #[test]
-fn a_pause_a_checkpoint_a_shutdown_and_any_other_write_sync_at_once() {
-    let causes: [fn(&mut Server); 4] = [
-        |server| server.wait(server.options.idle_timeout),
+fn a_checkpoint_a_shutdown_and_any_other_write_sync_at_once() {
+    let causes: [fn(&mut Server); 3] = [
         |server| server.stores[0].request_checkpoint(),
         Server::shut_down,
         |server| drop(server.create(B)),
@@ -84,13 +83,107 @@ fn a_pause_a_checkpoint_a_shutdown_and_any_other_write_sync_at_once() {
 }
 
 #[test]
+fn a_pause_is_neither_a_reason_to_sync_nor_a_stall() {
+    let (mut server, partition) = start(1, Some(Duration::from_secs(50)));
+    let before = server.disk.counts().syncs;
+    publish(&mut server, &partition, b"body");
+    for _ in 0..490 {
+        server.wait(100 * MILLISECOND);
+        assert!(!server.stores[0].is_stalled());
+    }
+    assert_eq!(server.disk.counts().syncs, before);
+    server.wait(Duration::from_secs(1));
+    assert!(is_durable(&partition));
+}
+
+/// The WAL file that holds `body`, and the offset of `body`.
+fn locate(server: &Server, body: &str) -> (PathBuf, usize) {
+    server.find(body.as_bytes()).expect(body)
+}
+
+#[test]
+fn small_publishes_share_pages_until_a_sync_or_a_restart() {
+    let (mut server, partition) = start(1, Some(INTERVAL));
+    let page_of = |server: &mut Server, body: &str| {
+        let partition = server.partition(A);
+        publish(server, &partition, body.as_bytes());
+        locate(server, body).1 / PAGE
+    };
+    let first = page_of(&mut server, "first");
+    assert_eq!(page_of(&mut server, "second"), first);
+    (0..200).for_each(|_| publish(&mut server, &partition, &[1; 128]));
+    let last = page_of(&mut server, "last");
+    assert!(last - first <= 11, "{} pages", last - first);
+    partition.set_hard_state("vote".into());
+    server.run();
+    let synced = page_of(&mut server, "after the sync");
+    assert!(synced > last);
+    server.stores.clear();
+    server.disk.crash();
+    server.open(1).unwrap();
+    server.apply_all();
+    assert!(page_of(&mut server, "after the restart") > synced);
+    server.partition(A).set_hard_state("another vote".into());
+    server.run();
+    server.restart();
+    assert_eq!(server.partition(A).totals().messages, 205);
+}
+
+#[test]
+fn a_corrupt_shared_page_damages_only_its_partitions() {
+    for (marker, intact) in [("body 0", 0), ("body 2", 2), ("body 4", 4)] {
+        let (mut server, partition) = start(1, Some(INTERVAL));
+        let quiet = server.store(B).create(B);
+        publish(&mut server, &quiet, b"quiet");
+        server.wait(2 * INTERVAL);
+        (0..5).for_each(|at| publish(&mut server, &partition, format!("body {at}").as_bytes()));
+        server.wait(2 * INTERVAL);
+        server.lose_power();
+        let (path, at) = locate(&server, marker);
+        server.disk.damage(&path, at);
+        server.restart();
+        let [a, b] = [A, B].map(|id| server.partition(id));
+        assert_eq!((a.is_damaged(), a.last_index()), (true, intact), "{marker}");
+        assert_eq!((b.is_damaged(), b.last_index()), (false, 1), "{marker}");
+    }
+}
+
+#[test]
+fn a_corrupt_block_in_the_last_shared_page_is_not_taken_for_a_torn_one() {
+    // The second case continues behind a page whose last sectors a power failure has lost.
+    for follows_torn_page in [false, true] {
+        let (mut server, mut partition) = start(1, Some(INTERVAL));
+        publish(&mut server, &partition, b"first");
+        if follows_torn_page {
+            let (path, at) = locate(&server, "first");
+            let fs = crate::io::Fs::new(Arc::new(server.disk.clone()));
+            let (file, _) = fs.open(&path, Access::Cached).unwrap();
+            file.write((at.next_multiple_of(PAGE) - 1024) as u64, &[0; 1024]).unwrap();
+            file.sync().unwrap();
+            drop(file);
+            server.restart();
+            partition = server.partition(A);
+        }
+        publish(&mut server, &partition, b"second");
+        partition.set_hard_state("a vote".into());
+        server.run();
+        assert!(is_durable(&partition));
+        server.lose_power();
+        let (path, at) = locate(&server, if follows_torn_page { "second" } else { "a vote" });
+        server.disk.damage(&path, at);
+        server.restart();
+        assert!(server.partition(A).is_damaged(), "{follows_torn_page}");
+    }
+}
+
+#[test]
 fn a_crash_loses_nothing_and_a_power_failure_leaves_a_prefix() {
     let mut has_lost = false;
     for seed in 0..12 {
         let (mut server, partition) = start(seed, Some(INTERVAL));
-        // These span several files.
+        // These span several files, and some of them two pages.
         for _ in 0..150 {
-            publish(&mut server, &partition, b"body");
+            publish(&mut server, &partition, &[7; 3500]);
         }
         let loses_power = seed % 3 > 0;
         if !loses_power {
