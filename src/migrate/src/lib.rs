@@ -105,6 +105,10 @@ pub fn run(program: &str, args: Vec<OsString>) -> u8 {
             return if error.use_stderr() { 2 } else { 0 };
         }
     };
+    // The client takes the process's provider, whose default would end a TLS 1.2 connection after
+    // 2^24 records. A program that has chosen a provider keeps it.
+    let provider = ringmesh_transport::tls::names::provider(&[], &[]);
+    let _ = std::sync::Arc::unwrap_or_clone(provider).install_default();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result = runtime.map_err(Error::failed).and_then(|runtime| {
         runtime.block_on(async {

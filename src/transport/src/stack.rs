@@ -266,15 +266,13 @@ impl Transport {
     }
 
     /// Encodes `unsealed` and appends it to `wire`. Output must be sent in the order it was sealed.
-    ///
-    /// # Errors
-    /// If too much data is buffered during the TLS handshake.
+    /// Check [`seal_error`](Self::seal_error) before sending it.
     pub fn seal<'a>(
         &mut self,
         scratch: &mut Scratch,
         unsealed: impl IntoIterator<Item = &'a [u8]>,
         wire: &mut Vec<u8>,
-    ) -> Result<(), TransportError> {
+    ) {
         let before = wire.len();
         let mut protocol_out = 0;
         let unsealed = unsealed.into_iter().inspect(|slice| protocol_out += slice.len() as u64);
@@ -283,22 +281,27 @@ impl Transport {
             (Some(websocket), Some(tls), _) => {
                 scratch.staging.clear();
                 websocket.seal(&mut scratch.deflate, unsealed, &mut scratch.staging);
-                tls.seal(&scratch.staging, wire)?;
+                tls.seal(&scratch.staging, wire);
             }
             (None, None, None) => unsealed.for_each(|slice| wire.extend_from_slice(slice)),
             (None, None, Some(s2)) => scratch.encoder.seal(s2.level(), unsealed, wire),
-            (None, Some(tls), None) => seal_slices(tls, &mut scratch.staging, unsealed, wire)?,
+            (None, Some(tls), None) => seal_slices(tls, &mut scratch.staging, unsealed, wire),
             (None, Some(tls), Some(s2)) => {
                 scratch.staging.clear();
                 scratch.encoder.seal(s2.level(), unsealed, &mut scratch.staging);
-                tls.seal(&scratch.staging, wire)?;
+                tls.seal(&scratch.staging, wire);
                 scratch.staging.clear();
                 scratch.staging.shrink_to(STAGING_CAPACITY_MAX);
             }
         }
         self.counts.protocol_out += protocol_out;
         self.counts.wire_out += (wire.len() - before) as u64;
-        Ok(())
+    }
+
+    /// Why output was lost. Nothing more is sealed, and the connection must be closed.
+    #[must_use]
+    pub fn seal_error(&self) -> Option<&TlsError> {
+        self.tls.as_ref()?.seal_error()
     }
 
     /// Enables S2 in both directions.
@@ -392,8 +395,7 @@ impl Transport {
                 let mut frames = Vec::new();
                 write(websocket, &mut frames);
                 if !frames.is_empty() {
-                    // Fails only if the TLS keys are exhausted; then nothing can be sent.
-                    let _ = tls.seal(&frames, wire);
+                    tls.seal(&frames, wire);
                 }
             }
         }
@@ -406,7 +408,7 @@ fn seal_slices<'a>(
     run: &mut Vec<u8>,
     unsealed: impl Iterator<Item = &'a [u8]>,
     wire: &mut Vec<u8>,
-) -> Result<(), TlsError> {
+) {
     run.clear();
     for slice in unsealed {
         if slice.len() < RECORD_BYTES {
@@ -414,17 +416,16 @@ fn seal_slices<'a>(
             continue;
         }
         if !run.is_empty() {
-            tls.seal(run, wire)?;
+            tls.seal(run, wire);
             run.clear();
         }
-        tls.seal(slice, wire)?;
+        tls.seal(slice, wire);
     }
     if !run.is_empty() {
-        tls.seal(run, wire)?;
+        tls.seal(run, wire);
     }
     run.clear();
     run.shrink_to(STAGING_CAPACITY_MAX);
-    Ok(())
 }
 
 impl From<FrameError> for TransportError {
@@ -511,7 +512,7 @@ mod tests {
         fn seal(&mut self, unsealed: &[u8]) -> Vec<u8> {
             let mut wire = Vec::new();
             // Three-byte slices imitate a queue of small messages.
-            self.near.seal(&mut self.scratch, unsealed.chunks(3), &mut wire).unwrap();
+            self.near.seal(&mut self.scratch, unsealed.chunks(3), &mut wire);
             wire
         }
 
@@ -547,7 +548,7 @@ mod tests {
             let mut rest = &bytes[..];
             let mut wire = Vec::new();
             let slices = lens.iter().map(|len| rest.split_off(..*len).unwrap());
-            route.near.seal(&mut route.scratch, slices, &mut wire).unwrap();
+            route.near.seal(&mut route.scratch, slices, &mut wire);
             (route.open(&wire).unwrap(), route.scratch.staging.capacity())
         };
         assert_eq!(seal(&[48 << 10]), (bytes[..48 << 10].to_vec(), 0));

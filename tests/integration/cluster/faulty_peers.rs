@@ -548,7 +548,7 @@ fn highly_compressed_burst_disconnects_no_subscriber() {
     let _ = transport.compress(Level::Fast, usize::MAX, b"", &mut Vec::new()).unwrap();
     let (mut wire, at_once) = (Vec::new(), message.repeat(256));
     for _ in 0..count / 256 {
-        transport.seal(&mut scratch, [at_once.as_bytes()], &mut wire).unwrap();
+        transport.seal(&mut scratch, [at_once.as_bytes()], &mut wire);
     }
     assert!(wire.len() < 128 << 10, "{} bytes", wire.len());
     on_each_layout(1, |layout| {

@@ -250,7 +250,7 @@ fn compressed(body: &[u8], random: &mut fastrand::Rng) -> Vec<u8> {
     let _ = transport.compress(level, usize::MAX, b"", &mut Vec::new()).unwrap();
     let mut wire = Vec::new();
     for part in body.chunks(body.len().div_ceil(random.usize(1..4)).max(1)) {
-        transport.seal(&mut scratch, [part], &mut wire).unwrap();
+        transport.seal(&mut scratch, [part], &mut wire);
     }
     if random.bool() {
         for _ in 0..random.usize(1..4) {

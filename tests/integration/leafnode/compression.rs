@@ -67,7 +67,7 @@ fn compressed_data_may_directly_follow_the_handshake(kind: Kind) {
     let _ = near.compress(Level::Fast, usize::MAX, b"", &mut Vec::new()).unwrap();
     let mut input = b"INFO {\"compression\":\"s2_fast\"}\r\n".to_vec();
     let lines = b"CONNECT {\"name\":\"N\",\"cluster\":\"N\"}\r\nLMSG x 2\r\nhi\r\n";
-    near.seal(&mut scratch, [&lines[..]], &mut input).unwrap();
+    near.seal(&mut scratch, [&lines[..]], &mut input);
     for cut in [input.len(), input.len() / 2, 3] {
         let mut raw = hub.greeted();
         for chunk in input.chunks(cut) {

@@ -619,8 +619,7 @@ impl Link {
             let chunk: usize = unsealed.iter().map(Segment::len).sum();
             let mut block = pool.block(chunk + SEALED_EXTRA_BYTES);
             let slices = unsealed.iter().map(Segment::as_slice);
-            // Fails only if the TLS keys are exhausted; then nothing more is sent.
-            let _ = transport.seal(&mut pool.scratch, slices, &mut block);
+            transport.seal(&mut pool.scratch, slices, &mut block);
             let next = pool.list();
             pool.recycle(Batch::new(std::mem::replace(&mut unsealed, next)));
             sealed.push(Segment::Own(block));
@@ -671,9 +670,7 @@ impl Link {
                 let unsealed = segments.iter().map(Segment::len).sum::<usize>();
                 let mut block = pool.block(unsealed);
                 let slices = segments.iter().map(Segment::as_slice);
-                // If the handshake buffer overflows, the handshake timeout closes the connection.
-                let sealed = transport.seal(&mut pool.scratch, slices, &mut block);
-                debug_assert!(sealed.is_ok() || transport.is_handshaking(), "TLS takes its input");
+                transport.seal(&mut pool.scratch, slices, &mut block);
                 self.queue.append_block(pool, block);
             }
             Some(_) | None => self.queue.append_all(pool, &mut segments),
@@ -735,8 +732,7 @@ impl Link {
             line.encode(&mut block);
             if let Some(transport) = self.wire.transport_mut() {
                 let line = std::mem::take(&mut block);
-                // Fails only if the TLS keys are exhausted; then nothing more is sent.
-                let _ = transport.seal(&mut pool.scratch, [&line[..]], &mut block);
+                transport.seal(&mut pool.scratch, [&line[..]], &mut block);
             }
             self.queue.prepend(pool, vec![Segment::Own(block)]);
         }

@@ -20,10 +20,12 @@ use ringmesh_base::work;
 use ringmesh_conn::EngineOptions;
 use ringmesh_ring::{Batch, Errno, Op, SendMode, Socket, TcpStats, Time, Token, ZeroCopy};
 use ringmesh_routing::outbound::{Closing, Link, SendState};
+use ringmesh_transport::Transport;
 
 use crate::drivers::Writer;
 use crate::inline::Turn;
 use crate::io::evict;
+use crate::resume;
 use crate::telemetry::incidents::Recipient;
 
 /// The minimum size of a zero-copy send.
@@ -201,6 +203,11 @@ impl Writer<'_> {
         // Whether the next send is the rest of a batch that the socket took only in part.
         let is_rest = link.queue.has_partial_batch();
         link.refill(pool, clock);
+        if let Some(error) = link.wire.transport().and_then(Transport::seal_error).cloned() {
+            resume::log(self.cx, self.conns, slot, format_args!("Cannot encrypt output: {error}"));
+            self.conns.sends.has_follow_up = true;
+            return self.send_failed(slot, None);
+        }
         if !is_rest {
             link.batch_at = self.cx.now;
         }
@@ -272,10 +279,15 @@ impl Writer<'_> {
         }
         self.telemetry.counters.sends += 1;
         self.telemetry.counters.short_sends += u64::from(!whole && error.is_none());
-        if let Some(error) = error {
+        if error.is_some() {
             return self.send_failed(slot, error);
         }
-        let has_more = link.has_work() || link.closing != Closing::No;
+        // While the send was in flight, the transport may have queued a WebSocket Pong, or failed.
+        let is_due =
+            |transport: &Transport| transport.wants_write() || transport.seal_error().is_some();
+        let has_more = link.has_work()
+            || link.closing != Closing::No
+            || link.wire.transport().is_some_and(is_due);
         if !whole {
             self.conns.timers.watch_progress(token, link, &self.cx.options, self.cx.now);
         }
@@ -308,7 +320,8 @@ impl Writer<'_> {
         }
     }
 
-    fn send_failed(&mut self, slot: ConnSlot, error: Errno) {
+    /// Gives up a socket. `error` is `None` if its output could not be sealed.
+    fn send_failed(&mut self, slot: ConnSlot, error: Option<Errno>) {
         // A link that can be resumed on a new socket stays open, and keeps its queue.
         if self.keeper().on_connection_lost(slot, CloseReason::WriteError) {
             return;
@@ -325,7 +338,7 @@ impl Writer<'_> {
             // The peer is gone, but its last input may still be buffered, here or in the kernel.
             // Closing now would lose those messages. The receive ends after that input, and closes
             // the connection then.
-            Some(publisher) if error == Errno::RESET || error == Errno::BROKEN_PIPE => {
+            Some(publisher) if matches!(error, Some(Errno::RESET | Errno::BROKEN_PIPE)) => {
                 publisher.failure.get_or_insert(CloseReason::WriteError);
             }
             Some(_) | None => self.closer().close(slot, CloseReason::WriteError.into()),
@@ -352,4 +365,55 @@ fn suits_zero_copy(link: &Link, batch: &Batch, options: &EngineOptions) -> bool 
     batch.remaining() >= ZERO_COPY_BYTES_MIN
         && link.zero_copy.is_allowed()
         && link.pending_bytes() + link.zero_copy.unreleased_bytes() <= options.marks_of(link).max
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmesh_transport::tls::{Tls, TlsConnector, TlsOptions};
+    use ringmesh_transport::websocket::upgrade::Negotiated;
+    use ringmesh_transport::websocket::{Limits, WebSocket};
+
+    use super::*;
+    use crate::testing::Rig;
+
+    #[test]
+    fn a_connection_whose_output_cannot_be_sealed_is_closed() {
+        let mut rig = Rig::new(EngineOptions { max_closed: 1, ..EngineOptions::default() });
+        let slot = rig.add_client();
+        let options = TlsOptions { insecure: true, ..TlsOptions::new("".into(), "".into(), None) };
+        let tls = Tls::connect(&TlsConnector::new(&options).unwrap(), "a.test").unwrap();
+        let (link, pool) = rig.conns.links.writer(slot).unwrap();
+        link.wire = ringmesh_routing::outbound::Wire::Sealed(Box::new(Transport::tls(tls)));
+        // More than TLS buffers during its handshake.
+        link.queue.copy(pool, &vec![b'x'; 100_000]);
+
+        rig.writer().flush(&|| Time::ZERO);
+
+        assert!(!rig.conns.links.is_open(slot));
+        assert!(!rig.conns.ops.iter().any(|(_, op)| matches!(op, Op::Send { .. })));
+        assert_eq!(rig.telemetry.closed.report(0).unwrap().end.unwrap().reason, "Write Error");
+    }
+
+    #[test]
+    fn output_of_the_transport_follows_the_send_that_was_in_flight() {
+        let mut rig = Rig::new(EngineOptions::default());
+        let slot = rig.add_client();
+        let (link, pool) = rig.conns.links.writer(slot).unwrap();
+        link.queue.copy(pool, b"PING\r\n");
+        rig.writer().flush(&|| Time::ZERO);
+        let Some((token, Op::Send { batch, .. })) = rig.conns.ops.pop() else { panic!("no send") };
+
+        let (link, _) = rig.conns.links.writer(slot).unwrap();
+        link.wire.add_layers();
+        let limits = Limits { message_max: 0 };
+        let websocket = WebSocket::new(Negotiated::default(), b"HTTP".to_vec(), limits);
+        link.wire.transport_mut().unwrap().frame(websocket);
+        rig.writer().flush(&|| Time::ZERO);
+        let (bytes, zero_copy) = (batch.remaining(), ZeroCopy::Unsupported);
+        rig.writer().sent(token, Sent { batch, bytes, error: None, zero_copy, timely: false });
+        rig.writer().flush(&|| Time::ZERO);
+
+        let Some((_, Op::Send { batch, .. })) = rig.conns.ops.pop() else { panic!("no send") };
+        assert_eq!(batch.slices().collect::<Vec<_>>().concat(), b"HTTP");
+    }
 }

@@ -45,8 +45,8 @@ fn session_of(links: &mut LinkTable, slot: ConnSlot) -> Option<&mut Resumable> {
     links.at_mut(slot).filter(|_| is_open)?.resumable.as_deref_mut()
 }
 
-/// Logs an event of a session, with the prefix of its link.
-fn log(cx: &Context, conns: &Connections, slot: ConnSlot, text: fmt::Arguments<'_>) {
+/// Logs a fault of a link, or another event of its session, with the link's prefix.
+pub(crate) fn log(cx: &Context, conns: &Connections, slot: ConnSlot, text: fmt::Arguments<'_>) {
     if let Some(route) = conns.sessions.route(slot) {
         let name = route.registration.as_ref().map_or("", |peer| &peer.remote_name);
         tracing::warn!("{} - rid:{} - {text} - Remote: {name}", route.peer, route.rid);

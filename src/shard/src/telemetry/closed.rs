@@ -41,7 +41,7 @@ impl ClosedConnections {
     }
 
     /// A connection with its subscriptions, if their list is complete. The oldest has index 0.
-    pub(super) fn report(&self, index: usize) -> Option<ConnectionReport> {
+    pub(crate) fn report(&self, index: usize) -> Option<ConnectionReport> {
         let report = self.reports.get(index)?;
         let closed_subscriptions = match self.lists.get(&report.cid) {
             Some(List::Complete(list)) => Some(Arc::clone(list)),

@@ -8,12 +8,18 @@
 //! [`ocsp`] check, asks the CA whether the peer's certificate is revoked, and then *clears* the
 //! peer. Until then no data passes in either direction, and what the peer has sent is *withheld*.
 //!
+//! Sealing returns no error, because a caller that overlooked one would leave a gap in the stream.
+//! Instead, nothing is sealed after a failure, and the connection's owner finds the cause in
+//! [`Tls::seal_error`] before it sends.
+//!
 //! Invariant: a connection buffers at most one record or handshake message, plus 64 KiB in each
 //! direction during the handshake. Between records it holds no buffer, so idle connections cost
 //! little memory.
 
 mod chain;
 mod host;
+#[cfg(test)]
+mod limit_tests;
 pub mod names;
 pub mod ocsp;
 mod options;
@@ -74,6 +80,8 @@ pub struct Tls {
     has_closed: bool,
     /// Whether a fatal error occurred. All further input is ignored.
     is_broken: bool,
+    /// The fatal error, if it occurred while sealing.
+    seal_error: Option<Box<TlsError>>,
 }
 
 /// A client certificate whose chain and proof of possession a TLS handshake has verified. Only
@@ -166,6 +174,7 @@ impl Tls {
             peer_has_closed: false,
             has_closed: false,
             is_broken: false,
+            seal_error: None,
         }
     }
 
@@ -326,11 +335,11 @@ impl Tls {
 
     /// Seals the output that has waited for the handshake, if that is complete.
     fn seal_early(&mut self) -> Result<(), TlsError> {
-        if !self.is_handshaking() && !self.early.is_empty() {
+        if !self.is_broken && !self.is_handshaking() && !self.early.is_empty() {
             let early = std::mem::take(&mut self.early);
             let mut sealed = Vec::new();
-            self.seal(&early, &mut sealed)?;
-            // `seal` has moved the pending handshake records to the start of `sealed`, so this
+            self.write(&mut sealed, &Content::Plaintext(&early))?;
+            // `write` has moved the pending handshake records to the start of `sealed`, so this
             // overwrites nothing.
             self.outgoing = sealed;
         }
@@ -392,34 +401,46 @@ impl Tls {
         }
     }
 
-    /// Encrypts `plaintext` and appends it to `wire`, after any pending output.
-    ///
-    /// # Errors
-    /// If too much is buffered during the handshake, or the keys are exhausted.
-    pub fn seal(&mut self, plaintext: &[u8], wire: &mut Vec<u8>) -> Result<(), TlsError> {
+    /// Encrypts `plaintext` and appends it to `wire`, after any pending output. A failure sets
+    /// [`seal_error`](Self::seal_error).
+    pub fn seal(&mut self, plaintext: &[u8], wire: &mut Vec<u8>) {
+        self.take_output(wire);
         if self.is_broken {
-            self.take_output(wire);
-            return Ok(());
+            return;
         }
-        if self.is_handshaking() {
-            if self.early.len() + plaintext.len() > EARLY_MAX {
-                return Err(TlsError::HandshakeBufferFull);
+        if !self.is_handshaking() {
+            if let Err(error) = self.write(wire, &Content::Plaintext(plaintext)) {
+                self.fail_sealing(error);
             }
+        } else if self.early.len() + plaintext.len() > EARLY_MAX {
+            self.fail_sealing(TlsError::HandshakeBufferFull);
+        } else {
             self.early.extend_from_slice(plaintext);
-            self.take_output(wire);
-            return Ok(());
         }
-        self.write(wire, &Content::Plaintext(plaintext))
     }
 
     /// Sends `close_notify`. Nothing may be sealed afterwards.
     pub fn close(&mut self, wire: &mut Vec<u8>) {
         let is_silent = std::mem::replace(&mut self.has_closed, true) || self.is_broken;
-        if !is_silent && !self.is_handshaking() {
-            // With exhausted keys, the connection closes without `close_notify`.
-            let _ = self.write(wire, &Content::CloseNotify);
+        if !is_silent
+            && !self.is_handshaking()
+            && let Err(error) = self.write(wire, &Content::CloseNotify)
+        {
+            self.fail_sealing(error);
         }
         self.take_output(wire);
+    }
+
+    /// Why output was lost: too much was buffered during the handshake, or rustls has refused to
+    /// encrypt it. The connection must then be closed.
+    #[must_use]
+    pub fn seal_error(&self) -> Option<&TlsError> {
+        self.seal_error.as_deref()
+    }
+
+    fn fail_sealing(&mut self, error: TlsError) {
+        self.is_broken = true;
+        self.seal_error = Some(Box::new(error));
     }
 
     /// Appends pending output, then the encrypted `content`.

@@ -2,9 +2,10 @@
 //! their rustls equivalents. The lists let the configuration say why it refuses a name: it is
 //! unknown, insecure, or just not supported here.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use rustls::crypto::{CryptoProvider, SupportedKxGroup, aws_lc_rs};
+use rustls::{CipherSuiteCommon, SupportedCipherSuite, Tls12CipherSuite};
 
 /// Whether a named algorithm is supported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,8 +96,11 @@ pub(super) fn iana_name(name: &str) -> &'static str {
 }
 
 /// A crypto provider restricted to these TLS 1.2 suites and curves. An empty list allows all.
-pub(super) fn provider(suites: &[String], curves: &[String]) -> Arc<CryptoProvider> {
+#[must_use]
+pub fn provider(suites: &[String], curves: &[String]) -> Arc<CryptoProvider> {
     let mut provider = aws_lc_rs::default_provider();
+    provider.cipher_suites.retain(|suite| suite.tls13().is_some());
+    provider.cipher_suites.extend(TLS12_SUITES.iter().map(SupportedCipherSuite::Tls12));
     if !suites.is_empty() {
         provider.cipher_suites.retain(|suite| {
             let name = iana_name(suite.suite().as_str().unwrap_or_default());
@@ -109,3 +113,18 @@ pub(super) fn provider(suites: &[String], curves: &[String]) -> Arc<CryptoProvid
     }
     Arc::new(provider)
 }
+
+/// The TLS 1.2 suites of rustls, without their limit on the number of records.
+///
+/// rustls encrypts at most 2^24 records with an AES-GCM key, whatever their size. TLS 1.3 then
+/// changes its keys, but TLS 1.2 cannot, so a subscriber that gets 1,000 messages a second would be
+/// disconnected every five hours. The limit is a safety margin for records of 16 KiB, and no nonce
+/// repeats beyond it. Go's TLS, and therefore nats-server, has no limit either.
+static TLS12_SUITES: LazyLock<Vec<Tls12CipherSuite>> = LazyLock::new(|| {
+    let unlimited = |suite: &SupportedCipherSuite| {
+        let SupportedCipherSuite::Tls12(suite) = *suite else { return None };
+        let common = CipherSuiteCommon { confidentiality_limit: u64::MAX, ..suite.common };
+        Some(Tls12CipherSuite { common, ..*suite })
+    };
+    aws_lc_rs::DEFAULT_CIPHER_SUITES.iter().filter_map(unlimited).collect()
+});

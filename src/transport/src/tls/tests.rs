@@ -60,7 +60,7 @@ impl TestCa {
 /// A connected client and server.
 pub(super) struct Pair {
     pub(super) acceptor: Tls,
-    connector: Tls,
+    pub(super) connector: Tls,
 }
 
 impl Pair {
@@ -110,7 +110,7 @@ fn handshake_completes_with_any_fragmentation() {
             let mut pair = Pair::new(&options(&accepts), &options(&connects), "a.test");
             // Data sealed during the handshake is sent after it.
             let mut wire = Vec::new();
-            pair.connector.seal(b"CONNECT {}\r\n", &mut wire).unwrap();
+            pair.connector.seal(b"CONNECT {}\r\n", &mut wire);
             let mut plaintext = Vec::new();
             pair.acceptor.open(&mut Vec::new(), &wire, &mut plaintext).unwrap();
             assert!(pair.connector.is_handshaking());
@@ -121,7 +121,7 @@ fn handshake_completes_with_any_fragmentation() {
             let bulk = vec![b'x'; 300_000];
             let mut wire = Vec::new();
             let mut arrived = Vec::new();
-            pair.acceptor.seal(&bulk, &mut wire).unwrap();
+            pair.acceptor.seal(&bulk, &mut wire);
             assert!(wire.len() > bulk.len());
             wire.chunks(fragment).for_each(|bytes| {
                 pair.connector.open(&mut Vec::new(), bytes, &mut arrived).unwrap()
@@ -233,8 +233,8 @@ fn handshake_buffer_is_bounded() {
     let ca = TestCa::new();
     let options = ca.options(&["a.test"]);
     let mut connector = Tls::connect(&TlsConnector::new(&options).unwrap(), "a.test").unwrap();
-    let sealed = connector.seal(&vec![0; 1 << 20], &mut Vec::new());
-    assert_eq!(sealed, Err(TlsError::HandshakeBufferFull));
+    connector.seal(&vec![0; 1 << 20], &mut Vec::new());
+    assert_eq!(connector.seal_error(), Some(&TlsError::HandshakeBufferFull));
 }
 
 #[test]
@@ -344,7 +344,7 @@ fn corrupt_handshakes_fail_cleanly() {
         refused += usize::from(opened.is_err());
         // Every method must remain safe to call after an error.
         let mut output = Vec::new();
-        let _ = tls.seal(b"INFO {}", &mut output);
+        tls.seal(b"INFO {}", &mut output);
         let _ = tls.open(&mut Vec::new(), &wire, &mut plaintext);
         tls.close(&mut output);
         assert!(plaintext.is_empty());
