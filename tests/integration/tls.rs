@@ -388,12 +388,8 @@ fn monitoring_reports_tls_details(kind: Kind) {
     let _ann = connect_tls(&broker, &ca.client(Some("ann")), "").unwrap();
     let monitor_json = |path: &str| broker.monitor(path);
     let varz = monitor_json("/varz");
-    let reported =
-        ["tls_required", "tls_verify", "tls_timeout", "auth_timeout"].map(|key| &varz[key]);
-    assert_eq!(
-        format!("{reported:?}").replace("Number(4.0)", "Number(4)").matches("true").count(),
-        2
-    );
+    assert_eq!(varz["tls_required"], true);
+    assert_eq!(varz["tls_verify"], true);
     assert_eq!(varz["tls_timeout"].as_f64(), Some(3.0));
     assert_eq!(varz["auth_timeout"].as_f64(), Some(4.0));
     let connz = monitor_json("/connz?auth=1");

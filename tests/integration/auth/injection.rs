@@ -64,9 +64,9 @@ fn crlf_in_a_name_cannot_inject_protocol_lines(kind: Kind) {
     }
     // Wait for interest to propagate before the first injection.
     let mut client = one.bare_client("\"headers\":true,\"no_responders\":true");
-    ringmesh_test_support::poll(|| {
+    ringmesh_test_support::eventually("the interest of the other server", || {
         client.exchange("PUB ready 0\n");
-        witnesses[1].ping().contains("MSG ready ").then_some(())
+        witnesses[1].ping().contains("MSG ready ")
     });
     for message in bad_names(kind) {
         let mut injector = one.connect(Listener::Client);

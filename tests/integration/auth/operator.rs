@@ -295,7 +295,7 @@ fn account_connection_limit_is_enforced(kind: Kind) {
     };
     assert_eq!(third(), "-ERR 'maximum account active connections exceeded' <closed>");
     drop(one);
-    ringmesh_test_support::poll(|| third().is_empty().then_some(()));
+    ringmesh_test_support::eventually("the closed connection's slot", || third().is_empty());
 }
 
 fn jwt_imports_and_exports_take_effect(kind: Kind) {

@@ -41,8 +41,8 @@ fn api_responses_match_nats_server(kind: Kind) {
             if found != expected && request.subject.contains(".INFO") && wrong.is_empty() {
                 // nats-server updates pending counts lazily, so it is polled, while Ringmesh's
                 // first response is the one compared. Both receive every request to keep the API
-                // counters equal.
-                ringmesh_test_support::poll(|| {
+                // counters equal. After a timeout, the comparison below reports the difference.
+                let _ = ringmesh_test_support::poll(|| {
                     expected = peer.request_once(&request);
                     let again = ours.request_once(&request);
                     if kind == Kind::NatsServer {

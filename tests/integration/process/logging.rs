@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::path::Path;
 
-use ringmesh_test_support::{Broker, Kind, TIMEOUT, poll};
+use ringmesh_test_support::{Broker, Kind, TIMEOUT, poll, read_until_closed};
 
 const RINGMESH: [Kind; 2] = [Kind::Ringmesh { shards: 1 }, Kind::Ringmesh { shards: 4 }];
 
@@ -35,7 +35,7 @@ fn send_and_drain(port: u16, bytes: &[u8]) -> u16 {
     }
     stream.write_all(bytes).unwrap();
     let _ = stream.shutdown(Shutdown::Write);
-    let _ = stream.read_to_end(&mut Vec::new());
+    read_until_closed(&mut stream);
     stream.local_addr().unwrap().port()
 }
 

@@ -7,10 +7,10 @@
 //! `SEEDS=0..100000` runs more seeds; `SEEDS=7` replays a failing one.
 
 use std::fmt::Write as _;
-use std::io::{Read, Write};
-use std::net::{Shutdown, TcpStream};
+use std::io::Write;
+use std::net::TcpStream;
 
-use ringmesh_test_support::{Broker, Kind, TIMEOUT};
+use ringmesh_test_support::{Broker, Kind, TIMEOUT, read_until_closed};
 
 #[test]
 #[ignore = "slow"]
@@ -47,12 +47,7 @@ fn response(broker: &Broker, stream: &[u8]) -> Vec<String> {
     connection.set_read_timeout(Some(TIMEOUT)).unwrap();
     // The server may close before it has all of it.
     let _ = connection.write_all(stream);
-    let mut received = Vec::new();
-    let mut chunk = [0; 4096];
-    while let Ok(length @ 1..) = connection.read(&mut chunk) {
-        received.extend_from_slice(&chunk[..length]);
-    }
-    let _ = connection.shutdown(Shutdown::Both);
+    let received = read_until_closed(&mut connection);
     let mut lines: Vec<String> = received
         .escape_ascii()
         .to_string()

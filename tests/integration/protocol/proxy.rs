@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use ringmesh_test_support::{Broker, Kind, TIMEOUT, http, on_each_kind};
+use ringmesh_test_support::{Broker, Kind, TIMEOUT, http, on_each_kind, read_until_closed};
 
 on_each_kind! {
     client_address_comes_from_the_proxy_header
@@ -98,9 +98,7 @@ fn invalid_proxy_header_closes_the_connection(kind: Kind) {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         line(&mut stream);
         stream.write_all(&header).unwrap();
-        let mut rest = String::new();
-        let _ = stream.read_to_string(&mut rest);
-        assert_eq!(rest, "", "{why}");
+        assert_eq!(read_until_closed(&mut stream), b"", "{why}");
         broker.await_log(why);
     }
     assert!(broker.log().contains("Error reading PROXY protocol header from 127.0.0.1"));

@@ -325,6 +325,7 @@ impl Client {
     /// Like [`Self::message_of`] on plaintext TCP; `None` if none arrives in time. Use it to decide
     /// when to retry, never to assert that nothing arrives.
     #[track_caller]
+    #[must_use]
     pub fn message_within(&mut self, sid: u32, timeout: Duration) -> Option<Message> {
         let deadline = now() + timeout;
         while !self.pending.iter().any(|message| message.sid == sid) {

@@ -71,7 +71,7 @@ impl Client {
         let mut is_repeated = false;
         // A standalone server holds no elections, so it gets no second chance.
         if self.info["cluster"].is_string() {
-            poll(|| {
+            let answered = poll(|| {
                 let is_unavailable = response["error"]["err_code"] == UNAVAILABLE;
                 let is_offline = response["error"]["err_code"] == OFFLINE
                     || response["error"].to_string().contains("peer offline");
@@ -82,6 +82,7 @@ impl Client {
                 response = self.request(subject, body).json();
                 None
             });
+            assert!(answered.is_some(), "{subject} stays unavailable: {response}");
         }
         (response, is_repeated)
     }

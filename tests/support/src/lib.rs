@@ -30,7 +30,7 @@ pub mod tls;
 mod tools;
 pub mod websocket;
 
-use std::io::Write;
+use std::io::{ErrorKind, Read, Write};
 use std::time::{Duration, Instant};
 
 pub use broker::{Broker, Listener};
@@ -51,6 +51,7 @@ pub use tools::{
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Calls `probe` until it returns `Some`; `None` after [`TIMEOUT`].
+#[must_use = "a wait that has timed out must fail the test; see `eventually`"]
 pub fn poll<T>(mut probe: impl FnMut() -> Option<T>) -> Option<T> {
     const INTERVAL: Duration = Duration::from_millis(5);
     let start = now();
@@ -69,6 +70,16 @@ pub fn poll<T>(mut probe: impl FnMut() -> Option<T>) -> Option<T> {
 #[track_caller]
 pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     assert!(poll(|| condition().then_some(())).is_some(), "timed out waiting for: {what}");
+}
+
+/// Reads until the peer closes or resets the connection; panics at the stream's read timeout.
+#[track_caller]
+pub fn read_until_closed(stream: &mut impl Read) -> Vec<u8> {
+    let mut received = Vec::new();
+    if let Err(error) = stream.read_to_end(&mut received) {
+        assert_eq!(error.kind(), ErrorKind::ConnectionReset, "the connection stays open");
+    }
+    received
 }
 
 /// Prepares a scenario that needs something to be valid still, such as a JWT at the login.

@@ -26,6 +26,7 @@ pub fn send_signal(pid: u32, name: &str) {
 }
 
 /// Waits for a process to exit; `None` after [`TIMEOUT`].
+#[must_use]
 pub fn wait_exit(child: &mut Child) -> Option<ExitStatus> {
     poll(|| child.try_wait().unwrap())
 }
@@ -70,6 +71,7 @@ impl Log {
     }
 
     /// Waits until the log contains `text`; false when it ends or [`TIMEOUT`] passes without.
+    #[must_use]
     pub fn await_text(&self, text: &str) -> bool {
         let waiting = |state: &mut LogState| !state.ended && !state.text.contains(text);
         let state = self.state.lock().unwrap();
