@@ -54,6 +54,7 @@
 //! - Hash tables and the choice of queue group members are seeded, so simulations are reproducible.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 pub mod balance;
 pub mod mailbox;

@@ -489,4 +489,24 @@ mod tests {
             assert!(matches!(error, Err(Error::UnsupportedVersion { .. })));
         }
     }
+
+    /// The sealer of a WAL lasts as long as the process.
+    #[test]
+    fn no_nonce_repeats_after_four_billion_frames() {
+        for algorithm in [Algorithm::ChaCha20Poly1305, Algorithm::Aes256Gcm] {
+            let codec = codec(algorithm, "key", None);
+            let sealer = codec.sealer();
+            let mut ciphertexts = std::collections::BTreeSet::new();
+            for first in [0, u64::from(u32::MAX) - 1] {
+                sealer.0.as_ref().unwrap().nonce.store(first, Ordering::Relaxed);
+                for _ in 0..4 {
+                    let mut frame = Vec::new();
+                    sealer.append(&mut frame, 7, PLACE, b"secret");
+                    assert!(ciphertexts.insert(frame[FRAME_HEADER..][..6].to_vec()));
+                    let payload = codec.open(PLACE, &mut frame).unwrap().payload;
+                    assert_eq!(&frame[payload], b"secret");
+                }
+            }
+        }
+    }
 }

@@ -422,4 +422,14 @@ mod tests {
             assert_eq!(responses.find(&request).is_some(), is_pending, "{account:?}");
         }
     }
+
+    #[test]
+    fn barrier_numbers_stay_distinct_and_in_range_when_they_wrap() {
+        let mut barriers = Barriers { last_number: BARRIERS_MAX - 3, ..Barriers::default() };
+        for _ in 0..4 {
+            assert!(barriers.begin(BarrierScope::Routes) < BARRIERS_MAX);
+            barriers.unstarted.clear();
+        }
+        assert_eq!(barriers.held.len(), 4);
+    }
 }

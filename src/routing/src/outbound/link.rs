@@ -989,3 +989,21 @@ impl LinkTable {
         self.len() == 0
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_live_only_for_its_connection_when_the_generation_wraps() {
+        let link = || Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+        let mut links = LinkTable::default();
+        let mut token = links.insert(link());
+        links.entries[0].generation = 0x00ff_fffd;
+        for _ in 0..4 {
+            links.remove(ConnSlot::of(token));
+            let stale = std::mem::replace(&mut token, links.insert(link()));
+            assert!(links.is_live(token) && !links.is_live(stale));
+        }
+    }
+}

@@ -60,6 +60,12 @@ impl Part {
 }
 
 impl ReplayBuffer {
+    /// The buffer of a session whose peer has acknowledged this many bytes.
+    #[cfg(test)]
+    pub(super) fn at(offset: u64) -> Self {
+        Self { start: offset, acknowledged: offset, sent: offset, end: offset, ..Self::default() }
+    }
+
     /// The bytes that the buffer holds.
     pub(super) fn len(&self) -> usize {
         distance(self.start, self.end)

@@ -151,8 +151,15 @@ fn steps(trims: bool) -> impl Strategy<Value = Vec<(bool, Step)>> {
     prop::collection::vec((any::<bool>(), step), 0..120)
 }
 
-fn play(steps: Vec<(bool, Step)>) -> Result<(), SessionError> {
+/// Plays the steps on a session that has already carried `offset` bytes in each direction.
+fn play(offset: u64, steps: Vec<(bool, Step)>) -> Result<(), SessionError> {
     let mut pair = Pair::new();
+    pair.settle()?;
+    for Side { session, .. } in [&mut pair.dials, &mut pair.accepts] {
+        session.replay = ReplayBuffer::at(offset);
+        session.received = offset;
+        session.reported = offset;
+    }
     for (is_dialling, step) in steps {
         let (side, other) = pair.sides(is_dialling);
         match step {
@@ -185,12 +192,18 @@ proptest! {
 
     #[test]
     fn every_byte_arrives_once_and_in_order(steps in steps(false)) {
-        play(steps).unwrap();
+        play(0, steps).unwrap();
+    }
+
+    /// At 10 GB a second, a link carries 2^61 bytes in seven years.
+    #[test]
+    fn an_old_session_resumes_like_a_new_one(steps in steps(false), is_oldest: bool) {
+        play((if is_oldest { 1 << 61 } else { 1 << 32 }) - 1000, steps).unwrap();
     }
 
     #[test]
     fn trimmed_output_ends_the_session_instead_of_leaving_a_gap(steps in steps(true)) {
-        let is_expected = matches!(play(steps), Ok(()) | Err(SessionError::Trimmed { .. }));
+        let is_expected = matches!(play(0, steps), Ok(()) | Err(SessionError::Trimmed { .. }));
         prop_assert!(is_expected);
     }
 

@@ -76,4 +76,12 @@ mod tests {
         assert_eq!(requests.open.len(), REQUESTS_MAX);
         assert!(!requests.count_report(two), "it is forgotten");
     }
+
+    #[test]
+    fn a_report_from_before_the_ids_wrapped_counts_for_no_other_request() {
+        let mut requests = Requests { last: u32::MAX - 2, ..Requests::default() };
+        let ids = [2; 4].map(|shards| requests.register(shards));
+        let reports = ids.map(|id| [requests.count_report(id), requests.count_report(id)]);
+        assert_eq!(reports, [[false, false], [false, false], [false, true], [false, true]]);
+    }
 }

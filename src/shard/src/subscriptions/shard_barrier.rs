@@ -173,4 +173,17 @@ mod tests {
         assert_eq!(there.acknowledge(ShardId(0), original), Some((ShardId(0), client(1))));
         assert_eq!(here.acknowledge(ShardId(1), back), Some((ShardId(1), client(2))));
     }
+
+    #[test]
+    fn relays_stay_distinct_when_their_numbers_wrap() {
+        for next in [0x00ff_fffe, u32::MAX - 1] {
+            let mut relays = Relays { next, ..Relays::default() };
+            relays.note(of(0), ShardId(2));
+            let begun = [1, 2, 3, 4].map(|index| (index, relays.begin(of(0), client(index))));
+            for (index, relay) in begun.into_iter().rev() {
+                let done = relays.acknowledge(ShardId(2), relay.unwrap().1);
+                assert_eq!(done, Some((ShardId(0), client(index))));
+            }
+        }
+    }
 }

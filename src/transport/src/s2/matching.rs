@@ -200,3 +200,26 @@ impl<const SIZE: usize> BlockTable<'_, SIZE> {
         last
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The base runs out whenever a shard has compressed 4 GiB.
+    #[test]
+    fn no_entry_outlives_its_block_when_the_base_runs_out() {
+        const LEN: u32 = 100;
+        for left in 0..3 * LEN {
+            let mut table = Table::<8>::new();
+            // An entry from the first block, whose base recurs.
+            table.begin(LEN).set(7, 50);
+            table.base = u32::MAX - left;
+            for number in 0..6 {
+                let mut block = table.begin(LEN);
+                assert!((0..8).all(|hash| block.at(hash) >= LEN as usize), "{left}, {number}");
+                block.set(number, 99);
+                assert_eq!(block.at(number), 99);
+            }
+        }
+    }
+}

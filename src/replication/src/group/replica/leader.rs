@@ -34,7 +34,7 @@ use crate::group::{DiskHealth, Event, Member, ReplicaId};
 /// State that lasts for one term as leader.
 #[derive(Default)]
 pub(super) struct Leadership {
-    ticks: u32,
+    ticks: u64,
     pub(super) idle_ticks: u32,
     /// Ticks for which the links to a quorum have been down.
     isolated_ticks: u32,
@@ -45,10 +45,10 @@ pub(super) struct Leadership {
 
     /// For each follower, the index and the tick of the last large probe. A probe is an append with
     /// which Raft searches for the end of the follower's log.
-    probes: BTreeMap<u64, (u64, u32)>,
+    probes: BTreeMap<u64, (u64, u64)>,
     pub(super) leader_transfer: Option<LeaderTransfer>,
     /// No automatic transfer begins before this tick.
-    leader_transfer_tick_min: u32,
+    leader_transfer_tick_min: u64,
     /// The membership equals the target, and `Event::TargetReached` has been emitted.
     pub(super) has_reached_target: bool,
     /// The entry cache may exceed its limit, to keep the entries that a follower needs after its
@@ -266,9 +266,9 @@ impl Replica {
             return true;
         }
         let Leadership { probes, ticks, .. } = &mut self.leadership;
-        let is_repeated = probes.get(&message.to).is_some_and(|&(index, tick)| {
-            index == message.index && ticks.wrapping_sub(tick) < PROBE_TICKS
-        });
+        let is_repeated = probes
+            .get(&message.to)
+            .is_some_and(|&(index, tick)| index == message.index && *ticks - tick < PROBE_TICKS);
         if !is_repeated {
             probes.insert(message.to, (message.index, *ticks));
         }
@@ -301,7 +301,7 @@ impl Replica {
             // The changes of this turn are not in the log yet.
             state.index_after_removals = last_index + 1;
         }
-        state.ticks = state.ticks.wrapping_add(1);
+        state.ticks += 1;
         state.idle_ticks = state.idle_ticks.saturating_add(1);
         state.isolated_ticks = if reaches_quorum { 0 } else { state.isolated_ticks + 1 };
         let is_stalled = commit == state.commits[1] && commit < last_index;
@@ -502,7 +502,7 @@ impl Replica {
             self.consensus.abort_transfer();
             self.leadership.leader_transfer = None;
             self.leadership.leader_transfer_tick_min =
-                self.leadership.ticks.saturating_add(LEADER_TRANSFER_TICKS);
+                self.leadership.ticks + u64::from(LEADER_TRANSFER_TICKS);
         } else if self.service.is_idle() {
             self.consensus.transfer_leadership(to);
         }
@@ -523,7 +523,7 @@ const LEADER_TRANSFER_TICKS: u32 = 40;
 /// until its next checkpoint has room again by then.
 const YIELD_TICKS: u32 = 40;
 /// An unanswered snapshot offer is repeated every 2 s.
-const OFFER_TICKS: u32 = 40;
+const OFFER_TICKS: u64 = 40;
 /// A probe of this size is repeated at most once in [`PROBE_TICKS`].
 const LARGE_PROBE_BYTES: usize = 64 << 10;
-const PROBE_TICKS: u32 = 20;
+const PROBE_TICKS: u64 = 20;
