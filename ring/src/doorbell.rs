@@ -43,8 +43,7 @@ impl Doorbell {
         if self.announce()
             && let Some(mut wake) = self.shared.wake.as_ref()
         {
-            // An eventfd write fails only if the counter is full, in which case the ring wakes
-            // anyway.
+            #[expect(clippy::let_underscore_must_use, reason = "a full counter wakes the ring too")]
             let _ = wake.write(&1_u64.to_ne_bytes());
         }
     }

@@ -90,7 +90,7 @@ mod tests {
 
     /// Duplicates a descriptor to the number `fd`, which is too high for other tests to get.
     fn duplicate(source: &impl AsRawFd, fd: i32) -> OwnedFd {
-        assert!(crate::socket::raise_descriptor_limit() > fd.try_into().unwrap());
+        assert!(crate::socket::raise_descriptor_limit().unwrap() > fd.try_into().unwrap());
         // SAFETY: the call takes no pointers.
         assert_eq!(unsafe { libc::fcntl(source.as_raw_fd(), libc::F_DUPFD_CLOEXEC, fd) }, fd);
         // SAFETY: the descriptor was just made, and nothing else owns it.

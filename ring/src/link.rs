@@ -61,11 +61,11 @@ pub struct Floors {
 /// as on an older kernel or a Unix socket.
 pub fn configure(fd: BorrowedFd<'_>, unsent: Unsent) {
     if unsent == Unsent::Limited {
-        let _ = SockRef::from(&fd).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+        crate::hint(SockRef::from(&fd).set_tcp_notsent_lowat(UNSENT_BYTES_MAX));
     }
     let round_trip = tcp_info(fd).map(|(info, _)| Duration::from_micros(info.tcpi_min_rtt.into()));
     if round_trip.is_some_and(|time| time <= NEAR_ROUND_TRIP_MAX || keeps_window_while_idle(fd)) {
-        let _ = lower_floor(fd);
+        crate::hint(lower_floor(fd));
     }
 }
 

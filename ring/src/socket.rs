@@ -104,7 +104,7 @@ pub(crate) fn shutdown(socket: Socket, how: Direction) {
         Direction::Both => Shutdown::Both,
     };
     if let Ok(fd) = socket.as_fd() {
-        // Fails only if the connection is already closed.
+        #[expect(clippy::let_underscore_must_use, reason = "fails only if already closed")]
         let _ = SockRef::from(&fd).shutdown(how);
     }
 }
@@ -112,6 +112,7 @@ pub(crate) fn shutdown(socket: Socket, how: Direction) {
 /// Resets the connection and purges its queues, but keeps the descriptor open.
 pub(crate) fn reset(socket: Socket) {
     if let Ok(fd) = socket.as_fd() {
+        #[expect(clippy::let_underscore_must_use, reason = "the close that follows ends it")]
         let _ = rustix::net::connect_unspec(fd);
     }
 }
@@ -144,8 +145,7 @@ const UNPACED: &[u8] = b"reno";
 /// their rate soon stops being a limit.
 fn disable_loopback_pacing(socket: &socket2::Socket, peer: SocketAddr) {
     if peer.ip().is_loopback() {
-        // A connection without the option works, only slower.
-        let _ = socket.set_tcp_congestion(UNPACED);
+        crate::hint(socket.set_tcp_congestion(UNPACED));
     }
 }
 
@@ -153,8 +153,7 @@ fn disable_loopback_pacing(socket: &socket2::Socket, peer: SocketAddr) {
 pub(crate) fn new_outbound(address: SocketAddr) -> Result<OwnedSocket, Errno> {
     let socket = socket2::Socket::new(Domain::for_address(address), Type::STREAM, None);
     let socket = socket.map_err(|error| errno(&error))?;
-    // A socket without these options works, only slower.
-    let _ = socket.set_tcp_nodelay(true);
+    crate::hint(socket.set_tcp_nodelay(true));
     disable_loopback_pacing(&socket, address);
     Ok(OwnedFd::from(socket).into())
 }
@@ -173,11 +172,13 @@ pub(crate) fn check(result: i32) -> io::Result<i32> {
 }
 
 /// Raises the soft file descriptor limit to the hard limit, and returns it.
-#[must_use]
-pub fn raise_descriptor_limit() -> u64 {
+///
+/// # Errors
+/// If the system refuses. The soft limit then stays.
+pub fn raise_descriptor_limit() -> io::Result<u64> {
     let maximum = getrlimit(Resource::Nofile).maximum;
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-    maximum.unwrap_or(u64::MAX)
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
+    Ok(maximum.unwrap_or(u64::MAX))
 }
 
 /// Creates the eventfd of a doorbell, with which another thread wakes a sleeping ring.

@@ -53,7 +53,7 @@ pub(crate) fn restore() {
         && short.sched_runtime == SLICE_NANOS
     {
         // After a failure, the thread only goes on waking sooner than it needs to.
-        let _ = set_attributes(libc::sched_attr { sched_runtime: 0, ..short });
+        crate::hint(set_attributes(libc::sched_attr { sched_runtime: 0, ..short }));
     }
 }
 

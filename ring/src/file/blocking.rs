@@ -87,7 +87,7 @@ impl Disk for LocalDisk {
         for at in (start..range.end).step_by(PREFETCH_STEP) {
             pacing::offer_cpu();
             let len = NonZero::new(range.end - at);
-            let _ = rustix::fs::fadvise(&*file, at, len, rustix::fs::Advice::WillNeed);
+            crate::hint(rustix::fs::fadvise(&*file, at, len, rustix::fs::Advice::WillNeed));
         }
     }
 
@@ -221,6 +221,7 @@ fn create(
     let created = filled.and_then(|()| sync_directory(directory));
     if let Err(error) = created {
         // Do not leave a partially allocated file behind.
+        #[expect(clippy::let_underscore_must_use, reason = "the first error is returned")]
         let _ = fs::remove_file(path);
         return Err(error);
     }
@@ -272,8 +273,7 @@ fn create_empty(path: &Path, access: Access) -> io::Result<(OwnedFile, u64)> {
 
 fn advised(file: fs::File, access: Access) -> OwnedFile {
     if access == Access::Random {
-        // A failure only leaves read-ahead enabled.
-        let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
+        crate::hint(rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random));
     }
     OwnedFd::from(file).into()
 }
@@ -317,5 +317,16 @@ fn parent(path: &Path) -> &Path {
 
 /// Makes the directory's entries durable.
 fn sync_directory(directory: &Path) -> io::Result<()> {
-    fs::File::open(directory)?.sync_all()
+    // The last ancestor of a relative path is empty, and means the working directory.
+    fs::File::open(Path::new(".").join(directory))?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_ancestor_of_a_relative_path_can_be_synced() {
+        Path::new("src/file").ancestors().for_each(|ancestor| sync_directory(ancestor).unwrap());
+    }
 }

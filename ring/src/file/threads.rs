@@ -297,7 +297,7 @@ fn serve(shared: &Mutex<State>) {
         // probably wake the same thread. A checkpoint must not preempt others in that way.
         let is_awaited = matches!(strand.kind, Kind::Writes | Kind::Flushes);
         if is_awaited && !was_awaited {
-            let _ = time_slice::shorten();
+            crate::hint(time_slice::shorten());
         } else if was_awaited && !is_awaited {
             time_slice::restore();
         }

@@ -42,7 +42,7 @@ impl BufferTable for Queues {
         let aliases = &mut buffers[1..];
         aliases.fill(libc::iovec { iov_base: ptr::null_mut(), iov_len: 0 });
         // SAFETY: empty entries refer to no memory. A failure only wastes the headroom.
-        let _ = unsafe { self.submitter.register_buffers_update(1, aliases, None) };
+        crate::hint(unsafe { self.submitter.register_buffers_update(1, aliases, None) });
         Ok(())
     }
 

@@ -82,6 +82,7 @@ fn overfill(ring: &mut Uring, mode: SendMode) -> io::Result<()> {
         socket::close(ours);
         let mut received = Vec::new();
         // The read ends in `WouldBlock` if a pending send keeps the socket open.
+        #[expect(clippy::let_underscore_must_use, reason = "the length is checked")]
         let _ = theirs.read_to_end(&mut received);
         if short? != Some(received.len()) || full? != Some(0) {
             return Err(io::Error::other("the kernel defers non-blocking sends to a full socket"));

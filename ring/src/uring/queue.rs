@@ -66,8 +66,7 @@ impl Queues {
         // SAFETY: `ring` was just made by `Box::into_raw` and is freed only in `drop`, after the
         // views; nothing else refers to it.
         let (mut submitter, sq, cq) = unsafe { &mut *ring }.split();
-        // Registration is only an optimization.
-        let _ = submitter.register_ring_fd();
+        crate::hint(submitter.register_ring_fd());
         Ok(Self {
             submitter: ManuallyDrop::new(submitter),
             sq: ManuallyDrop::new(sq),

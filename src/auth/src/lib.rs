@@ -34,6 +34,7 @@
 //!   subscribed with.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 pub mod account;
 pub mod callout;

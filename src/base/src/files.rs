@@ -86,7 +86,7 @@ impl PortsFile {
 
 impl Drop for PortsFile {
     fn drop(&mut self) {
-        // The file may have been removed already; nothing can be done about other failures.
+        #[expect(clippy::let_underscore_must_use, reason = "it may be gone already")]
         let _ = fs::remove_file(&self.path);
     }
 }

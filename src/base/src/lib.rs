@@ -35,6 +35,7 @@
 //! - Nothing here reads a clock. Callers pass the time in, which keeps simulations reproducible.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 pub mod api;
 pub mod backup;

@@ -28,6 +28,7 @@
 //! A paused connection is defined in `publisher`, and the sync of interest in `peer::interest`.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 pub mod client;
 mod disconnect;

@@ -429,7 +429,8 @@ impl Streams {
         for deferred in queue.iter().take(PREFETCHED_MAX) {
             if let Deferred::Message { message, .. } = deferred {
                 self.core.spend_work(1);
-                _ = self.prefetch(slot, message);
+                #[expect(clippy::let_underscore_must_use, reason = "the message waits in any case")]
+                let _ = self.prefetch(slot, message);
             }
         }
         self.backlogs.streams.entry(slot).or_default().queue = queue;

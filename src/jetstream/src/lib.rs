@@ -78,6 +78,7 @@
 
 // The one exception is in `node::send`.
 #![deny(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 #![cfg_attr(
     not(feature = "migrate"),
     allow(dead_code, unused_imports, reason = "some items serve only `convert`")

@@ -60,6 +60,7 @@
 //! - All tables stay bounded regardless of peer input.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 mod accounts;
 mod close;

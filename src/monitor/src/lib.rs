@@ -24,6 +24,7 @@
 //! - [`MonitorLimits`] bounds the HTTP connections, the concurrent scans and the time per request.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 mod account_definition;
 mod account_stats;

@@ -55,6 +55,7 @@
 //! Invariant: a consumer is in the stored record before it is created, and until it is deleted.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 mod action;
 mod delivery;

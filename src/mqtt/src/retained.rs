@@ -102,13 +102,13 @@ impl<'a> Request<'a> {
             return Self::api("STREAM.PURGE.$MQTT_rmsgs", body);
         }
         let mut name = Vec::new();
-        let _ = topic::write(subject.as_bytes(), &mut name);
-        let name = String::from_utf8(name)
-            .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned());
+        // A mapping can yield a subject that has no topic, and `name` is then incomplete.
+        let has_topic = topic::write(subject.as_bytes(), &mut name);
+        let name = if has_topic { String::from_utf8_lossy(&name) } else { subject.into() };
         // The flags of an MQTT PUBLISH: the QoS in bits 1 and 2, and RETAIN in bit 0.
         let flags = (packet.qos.bits() << 1 | 1).to_string();
         let mut headers = vec![
-            ("Nmqtt-RTopic", name.into()),
+            ("Nmqtt-RTopic", name.into_owned().into()),
             (FLAGS_HEADER, flags.into()),
             (ORIGIN_HEADER, origin.into()),
         ];

@@ -33,6 +33,7 @@
 //!   acts on.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 pub mod client;
 pub mod connect;

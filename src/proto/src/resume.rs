@@ -158,14 +158,14 @@ impl SessionLine {
     /// Appends the line. A window beyond 49 days is shortened to that.
     pub fn encode(self, out: &mut Vec<u8>) {
         let millis = |window: Duration| u32::try_from(window.as_millis()).unwrap_or(u32::MAX);
-        // Writing to a vector cannot fail.
-        let _ = match self {
+        let written = match self {
             Self::Start { window, ticket: None } => write!(out, "+OK SESSION {}", millis(window)),
             Self::Start { window, ticket: Some(ticket) } => {
                 write!(out, "+OK SESSION {} {}", millis(window), ticket.encode())
             }
             Self::Resumed { offset } => write!(out, "+OK RESUMED {offset}"),
         };
+        written.expect("writing to memory does not fail");
         out.extend_from_slice(b"\r\n");
     }
 

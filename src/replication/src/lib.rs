@@ -70,6 +70,7 @@
 //! - The crate is sans-io, and its random choices are seeded, so simulations are reproducible.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 mod bootstrap;
 mod catalog;

@@ -357,8 +357,8 @@ async fn refresh(control: &Rc<Control>) {
 /// Waits for the end of a load, if one was started or joined.
 async fn completion(load: Option<watch::Receiver<()>>) {
     if let Some(mut load) = load {
-        // No value is ever sent, so this returns when the sender is dropped.
-        let _ = load.changed().await;
+        // No value is ever sent, so this ends when the sender is dropped.
+        while load.changed().await.is_ok() {}
     }
 }
 

@@ -630,6 +630,7 @@ impl AccountStore {
                 // A full disk must not keep an account alive. The account's JWT serves as a
                 // tombstone too, but is no proof for other servers after a restart.
                 tracing::error!("The request to delete {account} is not stored: {error}");
+                #[expect(clippy::let_underscore_must_use, reason = "the loss is logged above")]
                 let _ = fs::rename(&path, tombstone);
             }
             self.deleted.insert(account.into(), Tombstone::Signed(Arc::clone(request)));

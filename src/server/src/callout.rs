@@ -103,7 +103,7 @@ impl Callouts {
             if let Some(waiting) = waiting {
                 let payload = headers::strip(&response.body, response.header_len);
                 // The request may have timed out.
-                let _ = waiting.send(payload.into());
+                crate::ignore_closed(waiting.send(payload.into()));
             }
         }
     }

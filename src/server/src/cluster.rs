@@ -230,7 +230,7 @@ impl Cluster {
                 is_right
             };
             // Sending fails only if the server has shut down.
-            let _ = results.send(Event::Verdict { conn, accepted });
+            crate::ignore_closed(results.send(Event::Verdict { conn, accepted }));
         });
     }
 
@@ -244,7 +244,7 @@ impl Cluster {
                 Err(error) => Err(format!("lookup {host}: {error}")),
             };
             // Sending fails only if the server has shut down.
-            let _ = results.send(Event::Resolved { lookup, addresses });
+            crate::ignore_closed(results.send(Event::Resolved { lookup, addresses }));
         });
     }
 }

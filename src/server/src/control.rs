@@ -521,7 +521,7 @@ impl Control {
                 tokio::task::spawn_local(async move {
                     control.run_lame_duck().await;
                     // The control loop may have ended already.
-                    let _ = done.send(());
+                    crate::ignore_closed(done.send(()));
                 });
             }
             Signal::LameDuck => {}
@@ -533,9 +533,9 @@ impl Control {
     async fn run_lame_duck(self: &Rc<Self>) {
         let (closed, listener_is_closed) = oneshot::channel();
         // The receiver may be gone by the time that the listener has closed.
-        let on_closed = Box::new(|| closed.send(()).unwrap_or_default());
+        let on_closed = Box::new(|| crate::ignore_closed(closed.send(())));
         self.shards.borrow().send_to(ShardId::FIRST, ShardCommand::StopAccepting(on_closed));
-        // An error means that the shard has ended, and the listener with it.
+        #[expect(clippy::let_underscore_must_use, reason = "the listener ends with its shard")]
         let _ = listener_is_closed.await;
         tracing::info!("Entering lame duck mode, stop accepting new clients");
         self.send_to_each(|| ShardCommand::ResignJetStream);

@@ -51,7 +51,8 @@ pub fn examine(options: &Options) -> (String, bool) {
     let mut text = String::new();
     for finding in findings {
         let mark = if finding.remedy.is_empty() { "ok  " } else { "cost" };
-        let _ = writeln!(text, "{mark}  {}{}", finding.text, finding.remedy);
+        writeln!(text, "{mark}  {}{}", finding.text, finding.remedy)
+            .expect("writing to memory does not fail");
     }
     let verdict = match &machine.failure {
         None => "Ringmesh can serve here.".to_owned(),

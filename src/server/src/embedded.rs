@@ -57,9 +57,9 @@ impl Embedded {
 impl Drop for Embedded {
     fn drop(&mut self) {
         // Sending fails only if the control thread has already ended.
-        let _ = self.stop.send(());
+        crate::ignore_closed(self.stop.send(()));
         if let Some(control) = self.control.take() {
-            // A panic of that thread was reported when it happened.
+            #[expect(clippy::let_underscore_must_use, reason = "a panic reports itself")]
             let _ = control.join();
         }
     }

@@ -136,7 +136,7 @@ impl Drop for Slot {
         }
         match waiting.pop() {
             // The receiver lives as long as its place in the queue.
-            Some(next) => _ = next.send(()),
+            Some(next) => crate::ignore_closed(next.send(())),
             None => self.slots.free.update(|free| free + 1),
         }
     }

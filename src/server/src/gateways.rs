@@ -254,7 +254,7 @@ impl Gateways {
     fn report(&self, name: &str, event: GatewayEvent) {
         if let Some(known) = self.known.borrow().get(name) {
             // Sending fails if the task has exited, as it does in lame duck mode.
-            let _ = known.reports.send(event);
+            crate::ignore_closed(known.reports.send(event));
         }
     }
 

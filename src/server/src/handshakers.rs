@@ -50,7 +50,7 @@ impl Handshakers {
     /// Queues a step for a shard.
     pub(super) fn submit(&self, shard: ShardId, step: HandshakeStep) {
         // Workers exit only at shutdown.
-        let _ = self.0.send(Job { shard, step, since: now() });
+        crate::ignore_closed(self.0.send(Job { shard, step, since: now() }));
     }
 }
 
@@ -113,7 +113,7 @@ pub(super) fn start(
 
 fn spawn(name: String, nice: i32, work: impl FnOnce() + Send + 'static) -> Result<(), String> {
     let work = move || {
-        // Failure only costs message latency during a connection storm.
+        #[expect(clippy::let_underscore_must_use, reason = "a failure only costs latency")]
         let _ = rustix::process::setpriority_process(None, nice);
         work();
     };
@@ -133,7 +133,7 @@ fn work(
         let Some((job, since)) = next else { return };
         if is_starved(now(), began, since) {
             // The fallback thread outlives this one.
-            let _ = fallback.send(job);
+            crate::ignore_closed(fallback.send(job));
         } else {
             began = now();
             execute(job, on_done);

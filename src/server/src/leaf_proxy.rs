@@ -88,7 +88,7 @@ impl Tunnel {
         let work = move || match tokio::runtime::Builder::new_current_thread().enable_all().build()
         {
             Ok(runtime) => runtime.block_on(self.run_relay(opened)),
-            Err(error) => drop(opened.send(Err(failed(error)))),
+            Err(error) => crate::ignore_closed(opened.send(Err(failed(error)))),
         };
         thread::Builder::new().name("leaf-proxy".into()).spawn(work).map_err(failed)?;
         outcome.await.map_err(|error| error.to_string())?
@@ -109,10 +109,10 @@ impl Tunnel {
         match prepared.await {
             Ok((near, far, for_shard)) => {
                 // If nobody waits any more, this closes the shard's end, and the relay ends.
-                drop(opened.send(Ok(for_shard)));
+                crate::ignore_closed(opened.send(Ok(for_shard)));
                 relay(near, far, self.write_deadline).await;
             }
-            Err(error) => drop(opened.send(Err(error))),
+            Err(error) => crate::ignore_closed(opened.send(Err(error))),
         }
     }
 }
@@ -156,11 +156,14 @@ async fn relay(mut near: TcpStream, far: impl Stream, linger: Duration) {
         to_near.shutdown().await
     };
     let lingered = async {
-        let _ = ended.clone().changed().await;
+        ended.clone().changed().await.expect("the sender outlives the relay");
         sleep(linger).await;
     };
     tokio::select! {
-        _ = async { tokio::try_join!(outbound, inbound) } => {}
+        relayed = async { tokio::try_join!(outbound, inbound) } => if let Err(error) = relayed {
+            // The shard sees only that its loopback connection has ended.
+            tracing::info!("Leafnode connection through the proxy has failed: {error}");
+        },
         () = lingered => {}
     }
 }

@@ -110,7 +110,7 @@ impl LeafRemotes {
                 HubEvent::Failover { .. } | HubEvent::Redial { .. } => {}
             }
             // Sending fails if the task has exited, as it does in lame duck mode.
-            let _ = task.events.send(event);
+            crate::ignore_closed(task.events.send(event));
         }
     }
 

@@ -42,6 +42,7 @@
 //!   signal handlers, nor the descriptor limit.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 mod account_lookup;
 mod account_store;
@@ -159,7 +160,9 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
     identity.io = IoChoice::make(loaded.options.io)?;
     let (program, logging, signals, stop, ready) = match host {
         Host::Process { program, logging, .. } => {
-            let _ = socket::raise_descriptor_limit();
+            if let Err(error) = socket::raise_descriptor_limit() {
+                tracing::warn!("Cannot raise the limit on open files: {error}");
+            }
             (program, Some(logging), Signals::start()?, mpsc::unbounded_channel().1, None)
         }
         Host::Embedded { stop, ready } => ("ringmesh", None, Signals::none(), stop, Some(ready)),
@@ -250,7 +253,7 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
         let on_ready = || {
             if let Some(ready) = ready {
                 // The receiver waits for this message, so sending cannot fail.
-                let _ = ready.send(url);
+                ignore_closed(ready.send(url));
             }
         };
         control.run(channels, logging, on_ready).await
@@ -356,7 +359,7 @@ impl Signals {
         let (sender, events) = mpsc::unbounded_channel();
         let listener = SignalListener::start(move |signal| {
             // The receiver is gone once the server ends.
-            let _ = sender.send(signal);
+            ignore_closed(sender.send(signal));
         })
         .map_err(|error| format!("Signals cannot be handled: {error}"))?;
         Ok(Self { listener: Some(listener), events })
@@ -476,3 +479,7 @@ type Shared<T> = std::cell::RefCell<Arc<T>>;
 fn read_clocks() -> ringmesh_ring::Clocks {
     ringmesh_ring::Clocks::read()
 }
+
+/// Takes the result of a send on a channel, which fails only if the receiver is gone. Use it where
+/// a receiver leaves only once it needs no more messages: at shutdown, or after its own timeout.
+fn ignore_closed<E>(_sent: Result<(), E>) {}

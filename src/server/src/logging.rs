@@ -140,7 +140,7 @@ impl Drop for Logging {
             && self.send(Message::Shutdown)
             && let Some(writer) = self.writer.take()
         {
-            // A panic of the writer was reported when it happened.
+            #[expect(clippy::let_underscore_must_use, reason = "a panic reports itself")]
             let _ = writer.join();
         }
     }
@@ -305,7 +305,7 @@ impl Visit for Text {
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        // An error only means that the line was truncated.
+        #[expect(clippy::let_underscore_must_use, reason = "the line is only truncated")]
         let _ = if field.name() == "message" {
             write!(self, "{value:?}")
         } else {
@@ -370,7 +370,7 @@ impl Writer {
                 self.log_dropped();
                 self.write_out();
                 // The caller may have timed out.
-                let _ = done.send(());
+                crate::ignore_closed(done.send(()));
             }
             Message::Shutdown => {
                 self.log_dropped();
@@ -407,20 +407,20 @@ impl Writer {
         });
         let level = line.severity.name();
         let pid = std::process::id();
-        // Writing into memory cannot fail.
-        let _ =
-            serde_json::to_writer(&mut self.batch, &JsonLine { time, level, pid, msg: &line.text });
+        serde_json::to_writer(&mut self.batch, &JsonLine { time, level, pid, msg: &line.text })
+            .expect("writing to memory does not fail");
         self.batch.push(b'\n');
     }
 
     fn append_text(&mut self, line: &Line) {
-        // Writing into memory cannot fail.
-        let _ = write!(self.batch, "[{}] ", std::process::id());
+        write!(self.batch, "[{}] ", std::process::id()).expect("writing to memory does not fail");
         if self.options.time {
             let at = line.at.to_zoned(self.zone.clone());
-            let _ = write!(self.batch, "{} ", at.strftime("%Y/%m/%d %H:%M:%S%.6f"));
+            write!(self.batch, "{} ", at.strftime("%Y/%m/%d %H:%M:%S%.6f"))
+                .expect("writing to memory does not fail");
         }
-        let _ = writeln!(self.batch, "[{}] {}", line.severity.label(), line.text);
+        writeln!(self.batch, "[{}] {}", line.severity.label(), line.text)
+            .expect("writing to memory does not fail");
     }
 
     fn log_dropped(&mut self) {
@@ -433,7 +433,7 @@ impl Writer {
         }
     }
 
-    /// Writes the batch. Failures are ignored, as there is no place to report them.
+    /// Writes the batch.
     fn write_out(&mut self) {
         self.output.write(&self.batch);
         self.batch.clear();
@@ -582,10 +582,18 @@ impl Output {
 
     fn write(&mut self, batch: &[u8]) {
         match self {
-            // A closed standard error or a full disk must not stop the server.
-            Self::Stderr => drop(io::stderr().write_all(batch)),
+            Self::Stderr => {
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "there is no other place for it"
+                )]
+                let _ = io::stderr().write_all(batch);
+            }
             Self::File { file, bytes, .. } => {
-                drop(file.write_all(batch));
+                // A full disk must not stop the server, nor hide the lines that report it.
+                if file.write_all(batch).is_err() {
+                    Self::Stderr.write(batch);
+                }
                 *bytes += batch.len() as u64;
             }
         }

@@ -41,7 +41,7 @@ impl HttpHasher {
             let started = crate::read_clocks().now;
             let is_right = spawn_blocking(move || job.is_right()).await.unwrap_or(false);
             // The peer may have disconnected.
-            let _ = sender.send(is_right);
+            crate::ignore_closed(sender.send(is_right));
             if !is_right {
                 // After a wrong password, pause for as long as the hash took. Someone who guesses
                 // passwords then uses at most half a core.

@@ -62,6 +62,7 @@ pub(super) async fn close_clients(control: &Control) {
         );
         // The remaining wills can still reach the subscribers that are online. A stuck shard must
         // not block the shutdown, so wait only briefly.
+        #[expect(clippy::let_underscore_must_use, reason = "the loss is logged above")]
         let _ = timeout(Duration::from_millis(500), close(None)).await;
     }
 }

@@ -76,7 +76,7 @@ impl Drop for SignalListener {
     fn drop(&mut self) {
         self.handle.close();
         if let Some(thread) = self.thread.take() {
-            // A panic of the thread was reported when it happened.
+            #[expect(clippy::let_underscore_must_use, reason = "a panic reports itself")]
             let _ = thread.join();
         }
     }

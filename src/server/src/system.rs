@@ -197,11 +197,11 @@ impl Control {
     fn start_query(self: &Rc<Self>, system: &SystemEvents, query_id: u64, query: Query) {
         if query == Query::Reload {
             // Sending fails only at shutdown.
-            let _ = system.sender.send(QueryMessage::Reload(query_id));
+            crate::ignore_closed(system.sender.send(QueryMessage::Reload(query_id)));
             return;
         }
         if let Query::Claims(request) = query {
-            let _ = system.sender.send(QueryMessage::Claims(query_id, request));
+            crate::ignore_closed(system.sender.send(QueryMessage::Claims(query_id, request)));
             return;
         }
         let control = Rc::clone(self);
@@ -210,7 +210,7 @@ impl Control {
             let response = timeout(QUERY_TIMEOUT, control.run_query(query)).await;
             let response = response.unwrap_or(QueryResult::Nothing);
             // The control loop may have ended meanwhile.
-            let _ = sender.send(QueryMessage::QueryResult(query_id, response));
+            crate::ignore_closed(sender.send(QueryMessage::QueryResult(query_id, response)));
         });
     }
 
@@ -226,7 +226,7 @@ impl Control {
             let applied = timeout(QUERY_TIMEOUT, control.reports(ReportRequest::default())).await;
             let response = applied.map_or(QueryResult::Nothing, |_| response);
             // The control loop may have ended meanwhile.
-            let _ = sender.send(QueryMessage::QueryResult(query_id, response));
+            crate::ignore_closed(sender.send(QueryMessage::QueryResult(query_id, response)));
         });
     }
 
@@ -308,17 +308,25 @@ impl Control {
     /// mailboxes.
     pub(super) async fn publish_shutdown(self: &Rc<Self>) {
         // A stuck shard must not block shutdown.
-        let _ =
-            timeout(LEADER_TRANSFER_TIMEOUT, self.query_shards(ShardCommand::StopJetStream)).await;
+        if timeout(LEADER_TRANSFER_TIMEOUT, self.query_shards(ShardCommand::StopJetStream))
+            .await
+            .is_err()
+        {
+            tracing::warn!("Shutting down before JetStream has handed over all its leaderships");
+        }
         self.step_events(Some(Event::Shutdown));
-        let _ = timeout(SHUTDOWN_TIMEOUT, self.barrier()).await;
+        if timeout(SHUTDOWN_TIMEOUT, self.barrier()).await.is_err() {
+            tracing::warn!("The shutdown event may be lost: a shard does not respond");
+        }
     }
 
     /// Subscribes to the system API and waits for all shards to see the interest.
     pub(super) async fn start_system_events(self: &Rc<Self>) {
         self.step_events(None);
         // A stuck shard must not block startup.
-        let _ = timeout(QUERY_TIMEOUT, self.barrier()).await;
+        if timeout(QUERY_TIMEOUT, self.barrier()).await.is_err() {
+            tracing::warn!("System requests may go unanswered at first: a shard does not respond");
+        }
     }
 
     /// Waits until the shards have executed all earlier commands, and have handled the messages
@@ -346,7 +354,7 @@ impl Control {
             let (response, receiver) = oneshot::channel();
             receivers.push(receiver);
             // The caller may have timed out.
-            command(Box::new(|found| drop(response.send(found))))
+            command(Box::new(|found| crate::ignore_closed(response.send(found))))
         });
         async move {
             let mut responses = Vec::new();

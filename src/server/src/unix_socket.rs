@@ -86,7 +86,7 @@ impl Drop for SocketFiles {
             if let Ok(_lock) = lock(path)
                 && fs::symlink_metadata(path).is_ok_and(|metadata| file_id(&metadata) == *id)
             {
-                // A file that stays is stale, and the next server replaces it.
+                #[expect(clippy::let_underscore_must_use, reason = "the next server replaces it")]
                 let _ = fs::remove_file(path);
             }
         }

@@ -23,8 +23,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use ringmesh_ring::Op;
 use ringmesh_ring::file::Disk;
+use ringmesh_ring::{Errno, Op};
 
 use crate::error::{Error, Result};
 use crate::frame::{Codec, FILE_HEADER, FileKind};
@@ -227,9 +227,13 @@ impl Directory {
         let root = &self.options.directory;
         fs.replace(&readme_path(root), README)?;
         // The caller may just have created the parent directories, so they must become durable too.
-        // A directory that we cannot open must have existed before, so errors are ignored.
         for ancestor in root.ancestors().skip(1) {
-            let _ = fs.sync_directory(ancestor);
+            // Other errors concern a directory that has existed before, such as a directory that we
+            // may not open.
+            let synced = fs.sync_directory(ancestor);
+            if let Err(Error::Io { errno: Errno::IO | Errno::NO_SPACE, .. }) = synced {
+                return synced;
+            }
         }
         Ok(())
     }
@@ -465,8 +469,7 @@ pub(crate) fn readme_path(root: &Path) -> PathBuf {
 /// The current shard directories of an existing store.
 pub(crate) fn shard_directories(fs: &Fs, root: &Path) -> Result<Vec<PathBuf>> {
     let layout = read_layout(fs, root)?;
-    let layout =
-        layout.ok_or_else(|| Error::io(root, "find a store", ringmesh_ring::Errno::NO_FILE))?;
+    let layout = layout.ok_or_else(|| Error::io(root, "find a store", Errno::NO_FILE))?;
     Ok((0..layout.shards).map(|shard| root.join(SHARDS).join(layout.name_of(shard))).collect())
 }
 

@@ -74,6 +74,7 @@
 //!   [`Options::seed`], so simulations are reproducible.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 mod checkpoint;
 mod conversion;

@@ -425,6 +425,10 @@ impl Manifest {
                 // error must not be returned, because the new file may have published a
                 // transaction.
                 if let Some(file) = old_file.filter(|_| free < 2 * bytes) {
+                    #[expect(
+                        clippy::let_underscore_must_use,
+                        reason = "closing frees the space too"
+                    )]
                     let _ = file.truncate(0);
                 }
             } else if self.empty(fs, index, bytes.saturating_sub(free))? {
@@ -446,7 +450,7 @@ impl Manifest {
         let id = self.contents.shard.wal_id ^ (self.contents.sequence << 1 | index as u64);
         let written = Copy::create(fs, &self.codec, &temporary, id, &self.contents);
         let copy = written.and_then(|copy| fs.rename(&temporary, &path).map(|()| copy));
-        let copy = copy.inspect_err(|_| drop(fs.remove(&temporary)))?;
+        let copy = copy.inspect_err(|_| fs.discard(&temporary))?;
         fs.sync_directory(&self.directory)?;
         let (file, _) = fs.open(&path, Access::Cached)?;
         if self.copies[index].replace(Copy { file, ..copy }).is_none() {

@@ -32,6 +32,7 @@
 //! - Pending queries and known peers are bounded for any input.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 mod advisory;
 mod claims;

@@ -27,6 +27,7 @@
 //! - Only a completed handshake produces a [`VerifiedCertificate`](tls::VerifiedCertificate).
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 mod adaptive;
 mod level;

@@ -427,6 +427,12 @@ fn sigusr1_reopens_the_log_file() {
 }
 
 #[test]
+fn lines_that_the_log_file_refuses_go_to_standard_error() {
+    let broker = Broker::start(Kind::Ringmesh { shards: 1 }, &["-l", "/dev/full"]);
+    broker.await_log("Server is ready");
+}
+
+#[test]
 fn unwritable_files_are_reported() {
     on_each_broker(|kind| {
         let dir = tempfile::tempdir().unwrap();

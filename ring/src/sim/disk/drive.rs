@@ -164,6 +164,10 @@ impl Drive {
             FileOp::Create { path, size, .. } if self.names.file(&path).is_none() => {
                 if let Some(Ok(inode)) = self.rng.happens(HALF).then(|| self.create_empty(&path)) {
                     let size = self.rng.below_u64(size + 1);
+                    #[expect(
+                        clippy::let_underscore_must_use,
+                        reason = "the power may fail before it"
+                    )]
                     let _ = self.resize(inode, offset(size));
                 }
             }

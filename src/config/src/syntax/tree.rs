@@ -444,6 +444,5 @@ fn write_float(number: f64, json: &mut String) {
 }
 
 fn push(text: &mut String, what: fmt::Arguments<'_>) {
-    // Writing into a `String` cannot fail.
-    let _ = text.write_fmt(what);
+    text.write_fmt(what).expect("writing to memory does not fail");
 }

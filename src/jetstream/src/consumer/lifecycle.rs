@@ -238,8 +238,9 @@ impl Consumers {
         let mut consumer = self.detach(slot)?;
         core.unbound.remove(log.account, log.slot, &consumer);
         core.timers.cancel(consumer.timer_key(log.slot));
-        // This only records the space that is freed on a full disk. A deletion is never refused.
-        _ = resize_consumer(core, log, Some(&consumer.config), None);
+        // This only records the space that is freed on a full disk.
+        #[expect(clippy::let_underscore_must_use, reason = "a deletion is never refused")]
+        let _ = resize_consumer(core, log, Some(&consumer.config), None);
         let pages = consumer.log_deleted();
         consumer.state.discard(&log.messages);
         consumer.on_changed(core, log);

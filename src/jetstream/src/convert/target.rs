@@ -100,8 +100,13 @@ impl Staging {
 
     pub(super) fn discard(&self) {
         // The marker goes first, so that a half-removed store is never resumed.
-        let _ = fs::remove_file(self.path.join(SOURCES));
-        let _ = fs::remove_dir_all(&self.path);
+        let removed = match fs::remove_file(self.path.join(SOURCES)) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
+            Ok(()) | Err(_) => fs::remove_dir_all(&self.path),
+        };
+        if let Some(error) = removed.err().filter(|_| self.path.exists()) {
+            tracing::warn!("Cannot remove {}: {error}", self.path.display());
+        }
     }
 }
 

@@ -143,8 +143,8 @@ pub(super) fn save(
         && admits(old, consumers.len(), ctx)
     {
         let definition = index::encode(&Definition { consumers: consumers.into(), ..old.clone() });
-        // After a refusal, the stream's leader tries again.
-        _ = ctx.node.update(group, definition, assignment.spec.clone(), None);
+        #[expect(clippy::let_underscore_must_use, reason = "the stream's leader tries again")]
+        let _ = ctx.node.update(group, definition, assignment.spec.clone(), None);
         ctx.index.refresh(group, ctx.node.catalog());
     }
     Ok(())

@@ -197,9 +197,9 @@ impl Frontend {
             republish(&message, bus);
         } else if let Some(group) = find(message.account, name, ctx) {
             // The cluster has members of another domain, so a request must not be published without
-            // the prefix. Send it straight to the stream's leader. A failure is ignored, because
-            // the client repeats a pull request that gets no response.
-            _ = forward_with_reply(message, group, Owner::Nobody, ctx);
+            // the prefix. Send it straight to the stream's leader.
+            #[expect(clippy::let_underscore_must_use, reason = "the client repeats its pull")]
+            let _ = forward_with_reply(message, group, Owner::Nobody, ctx);
         }
     }
 

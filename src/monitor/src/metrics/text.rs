@@ -45,7 +45,7 @@ impl Labels {
         for (label, value) in more {
             let comma = if encoded.is_empty() { "" } else { "," };
             let value = escape(value).replace('"', "\\\"");
-            let _ = write!(encoded, "{comma}{label}=\"{value}\"");
+            write!(encoded, "{comma}{label}=\"{value}\"").expect("writing to memory does not fail");
         }
         Self(encoded)
     }
@@ -87,7 +87,8 @@ impl Text {
                 Kind::Gauge => "gauge",
                 Kind::Histogram => "histogram",
             };
-            let _ = writeln!(out, "# HELP {0} {1}\n# TYPE {0} {kind}", name.0, escape(help));
+            writeln!(out, "# HELP {0} {1}\n# TYPE {0} {kind}", name.0, escape(help))
+                .expect("writing to memory does not fail");
         }
         Family { out, name, series: BTreeSet::new() }
     }
@@ -144,7 +145,8 @@ impl Family<'_> {
 
     fn line(&mut self, suffix: &str, labels: &Labels, number: &dyn Display) {
         if let Some(out) = &mut self.out {
-            let _ = writeln!(out, "{}{suffix}{{{}}} {number}", self.name.0, labels.0);
+            writeln!(out, "{}{suffix}{{{}}} {number}", self.name.0, labels.0)
+                .expect("writing to memory does not fail");
         }
     }
 }

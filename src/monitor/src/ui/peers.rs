@@ -93,7 +93,7 @@ impl Monitor {
         }
         let mut waiting = self.dashboard.peers.waiting.borrow_mut();
         if let Some(sender) = token.parse().ok().and_then(|number| waiting.remove(&number)) {
-            // The receiver lives as long as its entry.
+            #[expect(clippy::let_underscore_must_use, reason = "the receiver outlives its entry")]
             let _ = sender.send(decode(payload));
         }
     }

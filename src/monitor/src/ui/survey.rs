@@ -139,7 +139,7 @@ async fn wait_for_answer(mut receiver: watch::Receiver<Entry>) -> Entry {
     let asked_at = receiver.borrow().asked_at;
     if let Some(asked_at) = asked_at {
         let left = ANSWER_TIMEOUT.saturating_sub(Clocks::read().now.since(asked_at));
-        // After a timeout, the entry still has the previous answer.
+        #[expect(clippy::let_underscore_must_use, reason = "the previous answer then stands")]
         let _ = timeout(left, receiver.wait_for(|entry| entry.asked_at.is_none())).await;
     }
     receiver.borrow().clone()

@@ -283,6 +283,7 @@ fn save(directory: &Path, text: &[u8]) -> bool {
         fs::rename(&temporary, directory.join(FILE))
     };
     let Err(error) = write() else { return true };
+    #[expect(clippy::let_underscore_must_use, reason = "the first error is logged")]
     let _ = fs::remove_file(&temporary);
     tracing::error!(
         "Unable to save OCSP peer cache: {}: {error}. Set local_store in ocsp_cache to a writable \

@@ -60,6 +60,7 @@ impl StoreLock {
     fn release(&self) {
         // Closing the file is not enough. If a program that embeds the server starts a process, the
         // child shares the lock until its `exec`.
+        #[expect(clippy::let_underscore_must_use, reason = "closing unlocks it later")]
         let _ = flock(&self.0, FlockOperation::Unlock);
     }
 }

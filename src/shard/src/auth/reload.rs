@@ -47,7 +47,7 @@ impl Rechecks {
     }
 
     fn submit(&self, request: HashRequest) {
-        // The hashing threads exit only after the shards.
+        #[expect(clippy::let_underscore_must_use, reason = "the threads outlive the shards")]
         let _ = self.hashing.send(request);
     }
 

@@ -131,6 +131,14 @@ impl Fs {
         unless_missing(self.run(path, "remove", || FileOp::Remove { path: path.into() }))
     }
 
+    /// Removes the file of an operation that has failed. If that fails too, the file only wastes
+    /// space, and the caller still has the first error to report.
+    pub(crate) fn discard(&self, path: &Path) {
+        if let Err(error) = self.remove(path) {
+            tracing::warn!("An unused file stays: {error}");
+        }
+    }
+
     /// Removes a directory with its contents if it exists.
     pub(crate) fn remove_directory(&self, path: &Path) -> Result<()> {
         unless_missing(self.run(path, "remove", || FileOp::RemoveDirectory { path: path.into() }))

@@ -99,6 +99,7 @@ impl DurableIndex {
     /// Advances a sweep by one bounded step. Call it whenever the store reports the partition as
     /// ready.
     pub(crate) fn poll(&self) {
+        #[expect(clippy::let_underscore_must_use, reason = "a pending sweep is polled again")]
         let _ = self.step_sweep();
     }
 

@@ -82,7 +82,9 @@ impl SubjectStore {
             opened.inspect_err(|error| tracing::warn!("Rebuilding the subject index: {error}")).ok()
         });
         let current = snapshot.as_ref().map(|snapshot| snapshot.root.file_number);
-        let _ = remove_files(io.fs(), directory, |number| Some(number) != current);
+        if let Err(error) = remove_files(io.fs(), directory, |number| Some(number) != current) {
+            tracing::warn!("An unused file stays: {error}");
+        }
         let unclaimed =
             snapshot.iter().flat_map(|snapshot| snapshot.records.keys().copied()).collect();
         // A seed may repeat across shards and restarts, but stamps and file ids should not.

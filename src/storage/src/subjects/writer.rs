@@ -96,7 +96,7 @@ impl Writer {
                 Ok(Written { root: Vec::new(), snapshot: None, corruption: Some(error) })
             }
             Err(error) => {
-                let _ = fs.remove(&file_path(&self.directory, self.new_file_number));
+                fs.discard(&file_path(&self.directory, self.new_file_number));
                 Err(error)
             }
         }

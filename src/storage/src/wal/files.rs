@@ -175,7 +175,7 @@ impl Location {
         let created = allocate(fs, &path, size, preallocation, may_end)
             .and_then(|(file, size)| self.install(fs, &file, number, size, access));
         if created.is_err() {
-            let _ = fs.remove(&path);
+            fs.discard(&path);
         }
         created
     }

@@ -212,6 +212,7 @@ impl TlsOptions {
             for certificate in rustls_native_certs::load_native_certs().certs {
                 anchors.add_system_root(&certificate);
                 // Skip system roots that cannot be parsed.
+                #[expect(clippy::let_underscore_must_use, reason = "the other roots still serve")]
                 let _ = roots.add(certificate);
             }
         }

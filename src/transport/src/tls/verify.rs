@@ -100,8 +100,7 @@ pub(super) fn pin(certificate: &CertificateDer<'_>) -> Result<String, Error> {
 fn digest(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(PIN_LEN);
     for byte in Sha256::digest(bytes) {
-        // Writing to a string does not fail.
-        let _ = write!(text, "{byte:02x}");
+        write!(text, "{byte:02x}").expect("writing to memory does not fail");
     }
     text
 }

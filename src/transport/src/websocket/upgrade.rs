@@ -306,8 +306,7 @@ fn accepted(key: &str, negotiated: &Negotiated, rules: &Rules) -> Vec<u8> {
         text += "Sec-WebSocket-Protocol: mqtt\r\n";
     }
     for (name, value) in &rules.headers {
-        // Writing to a string does not fail.
-        let _ = write!(text, "{name}: {value}\r\n");
+        write!(text, "{name}: {value}\r\n").expect("writing to memory does not fail");
     }
     text += "\r\n";
     text.into_bytes()

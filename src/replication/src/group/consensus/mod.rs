@@ -316,7 +316,7 @@ impl Consensus {
     }
 
     fn step_library(&mut self, message: eraftpb::Message) {
-        // The only errors are for responses from removed members.
+        #[expect(clippy::let_underscore_must_use, reason = "refuses only removed members")]
         let _ = self.node.step(message);
         self.hash_first_entry();
         self.check_invariants();
@@ -474,8 +474,7 @@ impl Consensus {
         if is_transfer {
             self.step_library(self.local_message(MessageType::MsgTimeoutNow));
         } else {
-            // Starting a campaign cannot fail.
-            let _ = self.node.campaign();
+            self.node.campaign().expect("starting a campaign does not fail");
             self.hash_first_entry();
             self.check_invariants();
         }

@@ -174,6 +174,7 @@ impl Metadata {
 
     pub(super) fn handle_reports(&mut self, shard: &mut Shard, reports: Vec<(GroupId, Report)>) {
         // If this server does not lead, the reports are dropped. Their senders will repeat them.
+        #[expect(clippy::let_underscore_must_use, reason = "only a leader takes reports")]
         let _ = self.command(shard, |controller| {
             for (group, report) in reports.into_iter().take(BATCH_MAX) {
                 controller.handle_report(group, report);

@@ -1,5 +1,6 @@
 //! Tests of the WAL, the manifest and checkpoints, through the store.
 
+mod ancestors;
 mod background_io;
 mod crashes;
 mod damage;
