@@ -31,7 +31,7 @@ use ringmesh_ring::Time;
 use super::conn::Remote;
 use super::event::Action;
 use super::gossip::GOSSIP_BYTES_MAX;
-use super::state::{CAP_ENTRIES, Mesh, Step};
+use super::state::{Mesh, Step};
 use super::target::{Answer, DialKey, Endpoint, Target, TargetId};
 
 /// This server's entries, and when its peers learn of them.
@@ -250,7 +250,7 @@ impl Remote {
         !self.has_our_entries
             && self.status.is_some()
             && self.first_pooled().is_some()
-            && self.info.ringmesh.as_ref().is_some_and(|peer| peer.can(CAP_ENTRIES))
+            && self.is_ringmesh
     }
 }
 

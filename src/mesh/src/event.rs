@@ -201,11 +201,6 @@ pub struct Registration {
     pub domain: String,
     /// Whether the peer runs Ringmesh.
     pub ringmesh: bool,
-    /// Whether the peer understands the flag that restricts a message to queue groups, so that
-    /// plain subscribers do not get it.
-    pub supports_queues_only: bool,
-    /// Whether the peer supports fence groups.
-    pub supports_fences: bool,
     /// The accounts that the connection carries.
     pub lane: Lane,
     /// The negotiated pool size.

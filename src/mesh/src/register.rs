@@ -22,7 +22,7 @@ use super::close::CloseCause;
 use super::conn::{Conn, PoolFallback, Remote, Stage};
 use super::event::{Action, Lane, Registration};
 use super::handshake::Refusal;
-use super::state::{CAP_FENCES, CAP_QUEUES_ONLY, Mesh, REMOTES_MAX, Step};
+use super::state::{Mesh, REMOTES_MAX, Step};
 use super::target::{Endpoint, TargetId, TlsName};
 use super::urls::ClientUrls;
 
@@ -294,11 +294,6 @@ impl Mesh {
             remote_name: info.server_name.clone(),
             domain: info.domain.clone(),
             ringmesh: info.ringmesh.is_some(),
-            supports_queues_only: info
-                .ringmesh
-                .as_ref()
-                .is_some_and(|peer| peer.can(CAP_QUEUES_ONLY)),
-            supports_fences: info.ringmesh.as_ref().is_some_and(|peer| peer.can(CAP_FENCES)),
             lane: lane.clone(),
             pool_size: remote.pool_size.unwrap_or(1),
             pinned_accounts: self.pinned_accounts(remote),

@@ -236,11 +236,7 @@ impl Mesh {
             lnocu: true,
             ln: true,
             route_pool_size: options.pool_size.map_or(0, i64::from),
-            ringmesh: Some(Ringmesh {
-                v: EXTENSION_VERSION,
-                caps: CAPS.map(str::to_owned).into(),
-                jetstream: options.has_jetstream,
-            }),
+            ringmesh: Some(Ringmesh { jetstream: options.has_jetstream }),
             ..RouteInfo::default()
         }
     }
@@ -300,25 +296,6 @@ pub(super) fn authenticator(options: &MeshOptions) -> Authenticator {
         timeout,
     })
 }
-
-/// The version of the `ringmesh` extension in INFO.
-const EXTENSION_VERSION: i64 = 1;
-
-/// Capability: of two simultaneous dials, the dial by the server with the smaller id wins.
-const CAP_PICK: &str = "pick";
-
-/// Capability: a message can be flagged so that only queue groups get it, and plain subscribers do
-/// not.
-pub(super) const CAP_QUEUES_ONLY: &str = "queues-only";
-
-/// Capability: a message for a stream names the queue group of the leader that it was routed to.
-pub(super) const CAP_FENCES: &str = "fences";
-
-/// Capability: peers tell each other to which servers the entries of their `routes` have led.
-pub(super) const CAP_ENTRIES: &str = "entries";
-
-/// The protocol extensions that this server supports.
-const CAPS: [&str; 4] = [CAP_PICK, CAP_QUEUES_ONLY, CAP_FENCES, CAP_ENTRIES];
 
 /// The length of nats-server's nonces.
 const NONCE_LEN: usize = 15;

@@ -168,8 +168,6 @@ fn session_registration(registration: Registration) -> ringmesh_conn::route::Reg
         pinned_accounts: registration.pinned_accounts,
         headers: registration.headers,
         is_ringmesh: registration.ringmesh,
-        supports_queues_only: registration.supports_queues_only,
-        supports_fences: registration.supports_fences,
         keeps_origins: registration.keeps_origins,
         supports_trace_only: registration.proto >= MESSAGE_TRACES,
         solicited: registration.solicited,

@@ -62,13 +62,9 @@ pub struct HubConnect {
     /// The request to extend the hub's JetStream. `None` if the leaf node does not ask for that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ringmesh_extension: Option<ExtensionRequest>,
-    /// This server wants to exchange fence groups.
-    #[serde(skip_serializing_if = "is_default")]
-    pub ringmesh_fences: bool,
-    /// This server understands the mark that keeps a second copy of a message, sent for a queue
-    /// group, from reaching its plain subscribers again.
-    #[serde(skip_serializing_if = "is_default")]
-    pub ringmesh_queues_only: bool,
+    /// Tells the hub that this server is Ringmesh.
+    #[serde(rename = "ringmesh", skip_serializing_if = "is_default")]
+    pub is_ringmesh: bool,
     /// This server sends its clients' `$JS.API` requests to the hub, because the account has an
     /// empty `default_js_domain`.
     #[serde(skip_serializing_if = "is_default")]
@@ -102,8 +98,7 @@ impl Default for HubConnect {
             remote_account: String::new(),
             protocol: MESSAGE_TRACES,
             ringmesh_extension: None,
-            ringmesh_fences: false,
-            ringmesh_queues_only: true,
+            is_ringmesh: true,
             ringmesh_uses_api: false,
             ringmesh_session: String::new(),
         }

@@ -82,12 +82,9 @@ pub struct LeafConnect {
     pub domain: String,
     /// Set by a Ringmesh server that is configured to extend this server's JetStream.
     pub ringmesh_extension: Option<ExtensionRequest>,
-    /// The server wants to exchange fence groups.
-    #[serde(deserialize_with = "lenient")]
-    pub ringmesh_fences: bool,
-    /// The server understands messages that are marked as being for queue groups only.
-    #[serde(deserialize_with = "lenient")]
-    pub ringmesh_queues_only: bool,
+    /// The server is Ringmesh.
+    #[serde(rename = "ringmesh", deserialize_with = "lenient")]
+    pub is_ringmesh: bool,
     /// The server asks for the hub's interest in `$JS.API.>`.
     #[serde(deserialize_with = "lenient")]
     pub ringmesh_uses_api: bool,
@@ -256,12 +253,9 @@ pub struct LeafInfo {
     /// The response to the leaf node's request to extend JetStream, if it made one.
     #[serde(skip_serializing_if = "is_default")]
     pub ringmesh_extension: Option<ExtensionVerdict>,
-    /// Confirms [`LeafConnect::ringmesh_fences`].
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
-    pub ringmesh_fences: bool,
-    /// Confirms [`LeafConnect::ringmesh_queues_only`].
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
-    pub ringmesh_queues_only: bool,
+    /// The hub is Ringmesh. It says so only in response to [`LeafConnect::is_ringmesh`].
+    #[serde(rename = "ringmesh", deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    pub is_ringmesh: bool,
     /// Set if this is a [`MemberInfo`].
     #[serde(skip_serializing)]
     pub ringmesh_member: Option<String>,

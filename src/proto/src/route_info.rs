@@ -176,22 +176,9 @@ pub struct RouteEntries {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Ringmesh {
-    /// The version of this extension.
-    #[serde(deserialize_with = "lenient")]
-    pub v: i64,
-    /// The supported protocol extensions.
-    #[serde(deserialize_with = "lenient")]
-    pub caps: Vec<String>,
     /// Whether the sender takes part in Ringmesh's JetStream replication.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "std::ops::Not::not")]
     pub jetstream: bool,
-}
-
-impl Ringmesh {
-    /// Whether the server advertises a capability.
-    pub fn can(&self, what: &str) -> bool {
-        self.caps.iter().any(|cap| cap == what)
-    }
 }
 
 /// Subject permissions. Deny takes precedence, and an empty allow list allows everything.
@@ -442,11 +429,11 @@ mod tests {
 
     #[test]
     fn our_own_key_comes_last() {
-        let ringmesh = Some(Ringmesh { v: 1, caps: vec!["pick".into()], jetstream: true });
+        let ringmesh = Some(Ringmesh { jetstream: true });
         let mut out = Vec::new();
         RouteInfo { ringmesh, ..RouteInfo::default() }.encode_info_line(&mut out);
         let text = String::from_utf8(out).unwrap();
-        let end = "\"ringmesh\":{\"v\":1,\"caps\":[\"pick\"],\"jetstream\":true}} \r\n";
+        let end = "\"ringmesh\":{\"jetstream\":true}} \r\n";
         assert!(text.ends_with(end), "{text}");
     }
 }

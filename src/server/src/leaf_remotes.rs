@@ -458,10 +458,6 @@ impl Dialler {
                 isolate: self.remote.requests_isolation,
                 remote_account: self.remote.account.clone(),
                 ringmesh_extension: self.extends.then_some(ExtensionRequest { is_system }),
-                // A fence group keeps a stream from storing two copies of a message that reach
-                // different servers of its cluster. A leaf node without a cluster needs none,
-                // because its hub sends it only one copy.
-                ringmesh_fences: options.has_routes() || self.remote.is_hub,
                 ..HubConnect::default()
             },
             key,

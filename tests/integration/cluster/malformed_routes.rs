@@ -128,7 +128,7 @@ const MORE: &[&str] = &[
     ",\"route_account\":\"$SYS\"",
     ",\"route_account\":\"NOPE\"",
     ",\"gossip_mode\":2",
-    ",\"ringmesh\":{\"v\":1,\"caps\":0}",
+    ",\"ringmesh\":{\"jetstream\":0}",
     ",\"ringmesh\":[1,{}]",
     ",\"import\":{\"allow\":[\">\"]},\"export\":{\"deny\":[\"a.>\"]}",
     ",\"nonce\":\"x\",\"auth_required\":true",

@@ -244,7 +244,7 @@ fn announced(lines: &[String], prefix: &str) -> usize {
 #[test]
 fn every_new_route_gets_a_full_sync() {
     for shards in [1, 2] {
-        for extension in ["", ",\"ringmesh\":{\"v\":1,\"caps\":[\"pick\"]}"] {
+        for extension in ["", ",\"ringmesh\":{}"] {
             let cluster = single_node(shards);
             let mut client = cluster.client(0);
             client.subscribe("kept");
@@ -259,8 +259,8 @@ fn every_new_route_gets_a_full_sync() {
 }
 
 #[test]
-fn only_a_peer_with_the_capability_joins_a_fence_group() {
-    for (extension, expected) in [("", 0), (",\"ringmesh\":{\"v\":1,\"caps\":[\"fences\"]}", 1)] {
+fn only_a_ringmesh_peer_joins_a_fence_group() {
+    for (extension, expected) in [("", 0), (",\"ringmesh\":{}", 1)] {
         let cluster = single_node(1);
         let mut peer = Wire::peer(&cluster, extension);
         peer.send(b"RS+ $G fenced _js_fence_1 1\r\nRS+ $G last\r\n");

@@ -1,6 +1,6 @@
 //! Ordering by key, dead letters and redrive: across shards, servers, crashes and imports.
 
-use ringmesh_test_support::client::{Message, new_inbox};
+use ringmesh_test_support::client::{Message, await_interest, new_inbox};
 use ringmesh_test_support::{Broker, Client, Cluster, Listener, credentials, eventually, http};
 use serde_json::{Value, json};
 
@@ -196,9 +196,32 @@ fn only_a_stream_confirms_a_dead_letter() {
 }
 
 #[test]
+fn dead_letters_cross_a_leaf_node_connection_in_both_directions() {
+    let config = |domain: &str| format!("jetstream {{ store_dir: {{dir}}, domain: {domain} }}\n");
+    for is_to_hub in [true, false] {
+        let hub = Broker::new(&(config("hub") + "leafnodes { listen: {leaf} }"));
+        let url = format!("nats://{}", hub.address(Listener::Leaf));
+        let remotes = format!("leafnodes {{ remotes: [{{ url: {url:?} }}] }}");
+        let leaf = Broker::new(&(config("edge") + &remotes));
+        let (source, target) = if is_to_hub { (&leaf, &hub) } else { (&hub, &leaf) };
+        let (mut source, mut target) = (source.client(), target.client());
+        add_stream(&mut target, "DEAD", json!({}));
+        narrow_queue(&mut source);
+        await_interest(&mut source, &mut target);
+        // The second job is delivered only once the copy of the first is confirmed.
+        for seq in [1, 2] {
+            source.store("s.a", seq, "job");
+            terminate_next(&mut source);
+        }
+        eventually("the confirmations", || state(&mut source, "S")["messages"] == 0);
+        assert_eq!(state(&mut target, "DEAD")["messages"], 2);
+    }
+}
+
+#[test]
 fn a_leaf_node_confirms_a_dead_letter_only_if_it_is_trusted_to() {
     const PUB_ACK: &str = r#"{"stream":"DEAD","seq":1}"#;
-    const RINGMESH: &str = r#","ringmesh_fences":true"#;
+    const RINGMESH: &str = r#","ringmesh":true"#;
     for (permissions, claim, is_trusted) in [
         ("{}", "", false),
         (r#"{ publish { deny: "$JS.ACK.>" } }"#, RINGMESH, false),

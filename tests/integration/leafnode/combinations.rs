@@ -104,6 +104,22 @@ fn queue_permissions_do_not_disconnect_a_leaf_node(kind: Kind) {
     assert!(!leaf.log().contains("Leafnode connection closed"), "{}", leaf.log());
 }
 
+/// A nats-server hub closes the connection of a leaf node that announces these subscriptions.
+#[test]
+fn a_permitted_queue_group_keeps_the_connection_to_a_nats_server_hub() {
+    let rules = r#"{ subscribe: ["_INBOX.>", "jobs.> workers"] }"#;
+    let hub = restricting(Kind::NatsServer, rules, "http: \"127.0.0.1:-1\"");
+    let leaf = Broker::new(&remote(&hub, "l:p@", ""));
+    let (mut here, mut there) = (hub.login("a", "p"), leaf.client());
+    await_interest(&mut here, &mut there);
+    there.queue_subscribe("jobs.print", "workers");
+    there.queue_subscribe("jobs.*", "workers");
+    await_interest(&mut here, &mut there);
+    assert!(!hub.log().contains("Violation"), "{}", hub.log());
+    let subscriptions = hub.monitor("/leafz?subs=1")["leafs"][0]["subscriptions_list"].to_string();
+    assert!(subscriptions.contains("$LDS.") && !subscriptions.contains("jobs"), "{subscriptions}");
+}
+
 fn permissions_apply_to_the_subject_before_its_mapping(kind: Kind) {
     let rules = "{ publish: { allow: [old, alias], deny: secret } }";
     let strict = if kind == Kind::NatsServer { "" } else { "strict_permissions: true" };

@@ -117,14 +117,14 @@ impl Network {
 
 impl Server {
     /// Has random shards connect to random servers of the hub, or of the other sites at the top.
-    fn dial(&self, sites: &[Site], knows_mark: bool, rng: &mut Rng) {
+    fn dial(&self, sites: &[Site], is_ringmesh: bool, rng: &mut Rng) {
         let mut address = |site: usize, port| {
             SocketAddr::new(ip(site, rng.below(sites[site].shards.len())), port)
         };
         let mut commands = Vec::new();
         if let Some(site) = sites[self.site].hub {
             for (index, user) in User::ALL.into_iter().enumerate() {
-                let hub = Arc::new(self.hub(index, user, knows_mark));
+                let hub = Arc::new(self.hub(index, user, is_ringmesh));
                 let address = address(site, LEAF_PORT);
                 commands.push(ShardCommand::DialHub {
                     dial: index as u64,
@@ -153,9 +153,9 @@ impl Server {
         }
     }
 
-    fn hub(&self, index: usize, user: User, knows_mark: bool) -> Hub {
+    fn hub(&self, index: usize, user: User, is_ringmesh: bool) -> Hub {
         let options = &self.process.options;
-        let mut connect = HubConnect {
+        let connect = HubConnect {
             user: Some(user.name().to_owned()),
             pass: Some(user.name().to_owned()),
             server_id: options.server_id.to_string(),
@@ -163,9 +163,9 @@ impl Server {
             cluster: format!("c{}", self.site),
             headers: true,
             remote_account: user.name().to_owned(),
+            is_ringmesh,
             ..HubConnect::default()
         };
-        connect.ringmesh_queues_only &= knows_mark;
         Hub {
             url: String::new(),
             expected: ExpectedServer::Any,

@@ -98,8 +98,8 @@ pub enum Action {
         headers: bool,
         /// Whether the peer supports trace-only messages.
         supports_trace_only: bool,
-        /// Whether the peer understands messages that are marked for queue groups only.
-        supports_queues_only: bool,
+        /// Whether the peer is a Ringmesh server.
+        is_ringmesh: bool,
     },
     /// Log a notice.
     Log(String),
@@ -328,7 +328,7 @@ impl Handshake {
                 supports_trace_only: info.proto >= MESSAGE_TRACES,
                 // Every Ringmesh server states its JetStream role in its INFO, and no nats-server
                 // does.
-                supports_queues_only: info.ringmesh_jetstream.is_some(),
+                is_ringmesh: info.ringmesh_jetstream.is_some(),
             },
             Action::Log(format!("Outbound gateway connection to {name:?} ({id}) registered")),
         ];

@@ -11,6 +11,7 @@ use ringmesh_proto::route_info::SubjectRules;
 use ringmesh_transport::Mode;
 
 use super::action::Action;
+use super::permissions::LOOP_SUBJECTS;
 use super::view::View;
 use crate::Session;
 
@@ -35,8 +36,7 @@ pub fn send_updated_info(session: &Session, view: &View<'_>, out: &mut Vec<Actio
 /// Sends the INFO that completes the handshake, with the leaf node's account and permissions.
 ///
 /// `verdict` answers the leaf node's request to join this server's JetStream cluster, and is `None`
-/// if it has made no such request. The INFO also confirms the Ringmesh protocol extensions that the
-/// leaf node has offered in its CONNECT.
+/// if it has made no such request.
 pub(super) fn send_binding(
     verdict: Option<ExtensionVerdict>,
     session: &Session,
@@ -54,10 +54,7 @@ pub(super) fn send_binding(
             info.export = subject_rules(&permissions.rules().publish);
         }
         info.ringmesh_extension = verdict;
-        if let Some(leaf) = session.state.leaf() {
-            info.ringmesh_fences = leaf.connect.ringmesh_fences;
-            info.ringmesh_queues_only = leaf.connect.ringmesh_queues_only;
-        }
+        info.is_ringmesh = session.state.leaf().is_some_and(|leaf| leaf.connect.is_ringmesh);
     });
 }
 
@@ -82,7 +79,7 @@ fn subject_rules(lists: &Lists) -> SubjectRules {
     if !allow.is_empty() {
         // Leaf nodes detect loops by subscribing to `$LDS.` subjects, which an allow list must not
         // exclude.
-        allow.push("$LDS.>".to_owned());
+        allow.push(LOOP_SUBJECTS.to_owned());
     }
     SubjectRules { allow, deny }
 }

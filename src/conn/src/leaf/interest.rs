@@ -95,7 +95,7 @@ impl<'a> Recipient<'a> {
     /// Only a hub needs to know these groups. A leaf node sends just one copy to this cluster.
     fn may_see(&self, key: &InterestKey<'_>) -> bool {
         key.account == self.account
-            && (!key.is_fence() || (self.is_hub && self.leaf.connect.ringmesh_fences))
+            && (!key.is_fence() || (self.is_hub && self.leaf.connect.is_ringmesh))
             && may_publish_to(self.leaf, self.permissions, key)
     }
 
@@ -276,10 +276,9 @@ pub fn judge_interest<'a>(
     let Ok(key) = InterestKey::new(session.account, interest.subject, interest.queue) else {
         return InterestVerdict::Invalid;
     };
-    // A fence group is a queue group that is reserved for a stream's leader. A peer that has not
-    // negotiated fence groups could let any client join such a group, and that client would take
-    // messages away from the stream.
-    if key.is_fence() && !leaf.connect.ringmesh_fences {
+    // A fence group is a queue group that is reserved for a stream's leader. A nats-server lets any
+    // client join such a group, and that client would take messages away from the stream.
+    if key.is_fence() && !leaf.connect.is_ringmesh {
         return InterestVerdict::Ignore;
     }
     if interest.add {
@@ -319,8 +318,8 @@ fn refusal(
     {
         return None;
     }
-    // A leaf node may not understand a permission that names a queue group, and so may pass on a
-    // subscription that the permission forbids. Ignore that subscription: closing the connection
+    // A leaf node does not compare a subscription's queue group with its permissions, and so may
+    // pass on a subscription that they forbid. Ignore that subscription: closing the connection
     // would cut off all the leaf node's other clients.
     // The same holds below `$MQTT`, where a nats-server before 2.15.2 ignores the allow list.
     let is_excused = has_queue_rule(&permissions.rules().subscribe, subject)

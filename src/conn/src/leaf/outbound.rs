@@ -34,9 +34,7 @@ use super::compression::negotiate_with_hub;
 use super::extension;
 use super::loop_detection::{LOOP_RECONNECT_DELAY, reject_loop};
 use super::options::Hub;
-use super::permissions::{
-    are_valid, granted_subscriptions, hub_permissions, link_rules, set_jetstream_scope,
-};
+use super::permissions::{are_valid, hub_permissions, link_rules, set_jetstream_scope};
 use super::registry::{HubId, lock};
 use super::view::View;
 use crate::peer::KnownServers;
@@ -465,9 +463,7 @@ impl Outbound {
         // The origin cluster is used only if the peer acts as our leaf node.
         let origin = view.origin(name, session.cid);
         let leaf = session.state.init_leaf();
-        leaf.granted = granted_subscriptions(&info);
-        leaf.connect.ringmesh_fences = info.ringmesh_fences;
-        leaf.connect.ringmesh_queues_only = info.ringmesh_queues_only;
+        leaf.connect.is_ringmesh = info.is_ringmesh;
         set_jetstream_scope(leaf, view);
         // With `hub: true` the roles are reversed, and the accepting server is the leaf node.
         let acts_as_hub = hub.connect.is_hub;

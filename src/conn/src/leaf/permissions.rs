@@ -22,7 +22,7 @@ use ringmesh_proto::leaf_handshake::LeafInfo;
 use ringmesh_proto::route_info::SubjectRules;
 use ringmesh_routing::outbound::LeafLink;
 use ringmesh_routing::router::{
-    InterestKey, SESSIONS, fence, is_jetstream_subject, is_mqtt_session_subject, jetstream_subjects,
+    InterestKey, SESSIONS, is_jetstream_subject, is_mqtt_session_subject, jetstream_subjects,
 };
 
 use super::options::Hub;
@@ -33,6 +33,9 @@ use crate::{ConnectionKind, EngineOptions, Session};
 
 /// The interest that lets leaf nodes respond to requests from other clusters.
 pub(super) const GATEWAY_REPLIES: &str = "_GR_.>";
+
+/// The subjects to which servers subscribe to detect loops of leaf nodes.
+pub(super) const LOOP_SUBJECTS: &str = "$LDS.>";
 
 /// Decides which JetStream and MQTT subjects stay on this side of a connection.
 pub(super) fn set_jetstream_scope(leaf: &mut Leaf, view: &View<'_>) {
@@ -53,8 +56,7 @@ pub(super) fn link_rules(leaf: &Leaf, view: &View<'_>) -> LeafLink {
         hub_cluster: Name::parse(leaf.connect.cluster.as_bytes()).ok().map(Into::into),
         is_isolated: leaf.connect.isolate,
         denied: denied_subjects(leaf, view),
-        supports_fences: leaf.connect.ringmesh_fences,
-        supports_queues_only: leaf.connect.ringmesh_queues_only,
+        is_ringmesh: leaf.connect.is_ringmesh,
         ..LeafLink::default()
     }
 }
@@ -110,17 +112,9 @@ pub(super) fn may_publish_to(
     {
         return true;
     }
-    let is_granted = |granted: &Permissions| {
-        let queue = fence::for_permissions(key.queue.map(Name::as_bytes));
-        // A wildcard such as `>` may not be granted as a whole, and still match granted subjects.
-        subject::has_wildcard(key.subject) || granted.may_subscribe(key.subject, queue)
-    };
     // JetStream's replication traffic may cross even if other JetStream subjects stay local.
-    // `permissions` ignores queue groups, so if the peer is a hub that has granted us an entry such
-    // as `orders.* workers`, `leaf.granted` checks the subscription's group too.
     (!is_local_only(leaf, key.account, key.subject) || leaf.replicates(key.subject))
         && permissions.is_none_or(|permissions| permissions.may_publish_to_some(key.subject))
-        && leaf.granted.as_deref().is_none_or(is_granted)
 }
 
 /// The permissions that this server applies to its hub; `None` if there are no restrictions. They
@@ -132,7 +126,7 @@ pub(super) fn hub_permissions(info: &LeafInfo, hub: &Hub) -> Option<Arc<Permissi
         deny: [&rules.deny, denied].concat(),
     };
     let rules = Rules {
-        publish: without_queues(&lists(&info.import, &hub.connect.deny_pub)),
+        publish: without_queues(&lists(&info.import, &hub.connect.deny_pub), info),
         subscribe: lists(&info.export, &hub.denied_exports),
         responses: None,
     };
@@ -146,8 +140,7 @@ pub(super) fn hub_permissions(info: &LeafInfo, hub: &Hub) -> Option<Arc<Permissi
 /// leaf node withholds them. Only a Ringmesh leaf node tells us which kind it is.
 pub fn api_offer(session: &Session, options: &EngineOptions) -> Option<&'static Filter> {
     let leaf = session.state.leaf()?;
-    let is_nats_server = !leaf.connect.ringmesh_queues_only;
-    let has_effect = is_nats_server || leaf.connect.ringmesh_uses_api;
+    let has_effect = !leaf.connect.is_ringmesh || leaf.connect.ringmesh_uses_api;
     let account = options.accounts.get(session.account);
     let is_relayed = account.jetstream && (options.routes.enabled || options.has_gateways());
     (has_effect && may_offer_api(session) && (options.jetstream.is_some() || is_relayed))
@@ -168,25 +161,25 @@ fn may_offer_api(session: &Session) -> bool {
         && session.state.leaf().is_some_and(|leaf| !leaf.shares_jetstream_api)
 }
 
-/// The lists without their queue groups: the subjects that a subscription in at least one queue
-/// group may receive.
+/// The subscribe lists without their queue groups: the subjects to which `hub` lets a subscription
+/// in at least one queue group cross. The hub checks the group itself.
 ///
-/// An allow entry `orders.* workers` becomes `orders.*`. The same entry in the deny list is
-/// dropped, because other groups may still receive those subjects.
-fn without_queues(lists: &Lists) -> Lists {
-    Lists {
-        allow: lists.allow.iter().map(|entry| Entry::parse(entry).filter.to_owned()).collect(),
-        deny: lists.deny.iter().filter(|entry| !Entry::parse(entry).has_queue).cloned().collect(),
+/// A deny entry `orders.* workers` is dropped, because other groups may still receive those
+/// subjects. For a Ringmesh hub, the same entry in the allow list becomes `orders.*`. A nats-server
+/// hub disregards that entry, and closes the connection if we subscribe to `orders.new`, even in
+/// the group `workers`.
+fn without_queues(lists: &Lists, hub: &LeafInfo) -> Lists {
+    let filters = |entries: &[String], keeps_queue_entries: bool| -> Vec<String> {
+        let entries = entries.iter().map(|entry| Entry::parse(entry));
+        let kept = entries.filter(|entry| keeps_queue_entries || !entry.has_queue);
+        kept.map(|entry| entry.filter.to_owned()).collect()
+    };
+    let mut allow = filters(&lists.allow, hub.is_ringmesh);
+    if allow.is_empty() && !lists.allow.is_empty() {
+        // An empty list would allow everything. Loop detection is allowed in any case.
+        allow.push(LOOP_SUBJECTS.to_owned());
     }
-}
-
-/// The subscribe permissions that a hub has granted this server; `None` unless one of their entries
-/// names a queue group.
-pub(super) fn granted_subscriptions(info: &LeafInfo) -> Option<Box<Permissions>> {
-    let subscribe = Lists { allow: info.import.allow.clone(), deny: info.import.deny.clone() };
-    let has_queues =
-        subscribe.allow.iter().chain(&subscribe.deny).any(|entry| Entry::parse(entry).has_queue);
-    has_queues.then(|| Box::new(Permissions::new(Rules { subscribe, ..Rules::default() })))
+    Lists { allow, deny: filters(&lists.deny, false) }
 }
 
 /// Whether the subjects and queue groups of a hub's permissions are valid.

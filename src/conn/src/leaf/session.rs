@@ -3,7 +3,6 @@
 //! If a leaf node extends its hub's JetStream, the servers' Raft traffic crosses the system
 //! account's connection, on the *replication subjects*.
 
-use ringmesh_auth::permissions::Permissions;
 use ringmesh_base::subject::FilterBuf;
 use ringmesh_proto::leaf_handshake::LeafConnect;
 use ringmesh_transport::Compression;
@@ -25,9 +24,6 @@ pub struct Leaf {
     pub is_websocket: bool,
     /// The compression setting, once negotiated.
     pub compression: Option<Compression>,
-    /// The subscribe permissions that the hub has granted to this server. Set only if they depend
-    /// on queue groups, as the entry `orders.* workers` does.
-    pub(super) granted: Option<Box<Permissions>>,
     /// The peer has sent `LS+` at least once.
     pub(super) has_subscribed: bool,
     /// The account's loop detection subject, once it has been advertised to the peer.

@@ -471,8 +471,8 @@ mod tests {
             leafs: &table(&[]),
             import: &denying("denied"),
         };
-        for (supports_fences, expected) in [(true, "s=1 a=1 b=2"), (false, "a=1 b=2")] {
-            let mut interest = opened(supports_fences);
+        for (has_fences, expected) in [(true, "s=1 a=1 b=2"), (false, "a=1 b=2")] {
+            let mut interest = opened(has_fences);
             interest.start_sync(ROUTE, &origins, true);
             assert_eq!(drain(&mut interest, &view).0, expected);
         }

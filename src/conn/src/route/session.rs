@@ -128,12 +128,6 @@ pub struct Registration {
     pub headers: bool,
     /// The peer is a Ringmesh server.
     pub is_ringmesh: bool,
-    /// The peer understands the mark that keeps a second copy of a message, sent for a queue group,
-    /// from reaching its plain subscribers again.
-    pub supports_queues_only: bool,
-    /// The peer supports fence groups: the queue groups through which a stream's leader ignores
-    /// publishes that were routed before its election.
-    pub supports_fences: bool,
     /// The peer names the origin cluster in `LS-` as well as in `LS+`, so the interest of each such
     /// cluster is exchanged separately. False for nats-server up to 2.10.22.
     pub keeps_origins: bool,
@@ -276,7 +270,7 @@ impl Route {
         self.phase = RoutePhase::Registered;
         self.account = registration.dedicated_account(accounts);
         let exchange = Exchange {
-            has_fences: registration.supports_fences,
+            has_fences: registration.is_ringmesh,
             // Ringmesh servers need the system account for their own traffic, even with
             // `no_system_account`.
             has_system_account: options.has_system_account || registration.is_ringmesh,

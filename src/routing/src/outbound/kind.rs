@@ -30,8 +30,8 @@ pub enum LinkKind {
         sharing: Sharing,
         /// Whether the peer understands trace-only messages, and so does not deliver them.
         supports_trace_only: bool,
-        /// Whether the peer understands messages that are flagged for queue groups only.
-        supports_queues_only: bool,
+        /// Whether the peer [is Ringmesh](Self::is_ringmesh).
+        is_ringmesh: bool,
     },
     /// A connection from another cluster. It carries the peer's messages and our interest.
     InboundGateway {
@@ -101,22 +101,17 @@ impl LinkKind {
         )
     }
 
-    /// Whether the peer is a server that understands messages that are flagged for queue groups
-    /// only. Any other server would also deliver them to its subscribers outside those groups.
+    /// Whether the peer is a Ringmesh server to which we send messages. Only such a peer
+    /// understands [fence groups](crate::router::fence), and the flag that restricts a message to
+    /// queue groups. A nats-server would also deliver that message to its other subscribers.
     #[must_use]
-    pub fn supports_queues_only(&self) -> bool {
+    pub fn is_ringmesh(&self) -> bool {
         match self {
-            Self::Leaf(leaf) => leaf.supports_queues_only,
-            Self::Route(route) => route.supports_queues_only,
-            Self::OutboundGateway { supports_queues_only, .. } => *supports_queues_only,
+            Self::Leaf(leaf) => leaf.is_ringmesh,
+            Self::Route(route) => route.is_ringmesh,
+            Self::OutboundGateway { is_ringmesh, .. } => *is_ringmesh,
             Self::Client | Self::Adapted(_) | Self::InboundGateway { .. } => false,
         }
-    }
-
-    /// Whether the peer is a route that [supports fences](RouteLink::supports_fences).
-    #[must_use]
-    pub const fn supports_fences(&self) -> bool {
-        matches!(self, Self::Route(RouteLink { supports_fences: true, .. }))
     }
 
     /// Whether the peer is a server that understands trace-only messages. Any other peer would
@@ -138,10 +133,8 @@ pub struct RouteLink {
     /// Whether control lines include the account's name. A route that is dedicated to one account
     /// omits it.
     pub names_accounts: bool,
-    /// Whether the peer understands messages that are flagged for queue groups only.
-    pub supports_queues_only: bool,
-    /// Whether the peer understands the fence groups of streams.
-    pub supports_fences: bool,
+    /// Whether the peer [is Ringmesh](LinkKind::is_ringmesh).
+    pub is_ringmesh: bool,
     /// Whether the peer understands trace-only messages, and so does not deliver them.
     pub supports_trace_only: bool,
 }
@@ -149,12 +142,7 @@ pub struct RouteLink {
 impl Default for RouteLink {
     /// A route before its handshake, which assumes the protocol without extensions.
     fn default() -> Self {
-        Self {
-            names_accounts: true,
-            supports_queues_only: false,
-            supports_fences: false,
-            supports_trace_only: false,
-        }
+        Self { names_accounts: true, is_ringmesh: false, supports_trace_only: false }
     }
 }
 
@@ -180,10 +168,8 @@ pub struct LeafLink {
     /// The prefix of the replication subjects, which cross despite `denied` and `max_payload`. Set
     /// only in the system account, while the leaf node is a member of its hub's JetStream cluster.
     pub replication: Option<Box<str>>,
-    /// Whether the remote understands the fence groups of streams.
-    pub supports_fences: bool,
-    /// Whether the remote understands messages that are flagged for queue groups only.
-    pub supports_queues_only: bool,
+    /// Whether the remote [is Ringmesh](LinkKind::is_ringmesh).
+    pub is_ringmesh: bool,
     /// The PINGs that a hub [without fences](crate::router::fence::Unconfirmed) has not answered.
     pub pings: VecDeque<HubPing>,
     /// Whether the remote understands trace-only messages, and so does not deliver them.
@@ -204,7 +190,7 @@ impl LeafLink {
     /// instead.
     #[must_use]
     pub const fn is_fenced_by_ping(&self) -> bool {
-        self.is_hub && !self.supports_fences
+        self.is_hub && !self.is_ringmesh
     }
 
     /// Whether the remote is a hub that may be in the hub cluster `name`. If either name is

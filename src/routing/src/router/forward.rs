@@ -217,7 +217,7 @@ impl Router {
         let (header_len, from) = headers_for(link, message);
         let size = size_of_body(message.body) - from;
         link.count_out(1, size.into());
-        let can_mark = link.kind.supports_queues_only();
+        let can_mark = link.kind.is_ringmesh();
         let mut head = RoutedHead {
             // Only routes name the cluster of the leaf node that a message came from.
             origin: message.origin.provenance().leaf_cluster().filter(|_| !is_leaf && !is_gateway),

@@ -85,7 +85,7 @@ impl Router {
         // `matches.plain` are the subscriptions outside queue groups. Only a Ringmesh server can be
         // told to skip them.
         let repeats = |slot: ConnSlot| {
-            links.at(slot).is_some_and(|link| !link.kind.supports_queues_only())
+            links.at(slot).is_some_and(|link| !link.kind.is_ringmesh())
                 && matches
                     .plain
                     .iter()

@@ -402,8 +402,7 @@ impl Authorizer<'_> {
             return true;
         }
         let Some(session) = self.conns.sessions.known(sender.slot) else { return false };
-        // Only a Ringmesh server sets `ringmesh_fences` in its CONNECT.
-        let is_ringmesh = session.state.leaf().is_some_and(|leaf| leaf.connect.ringmesh_fences);
+        let is_ringmesh = session.state.leaf().is_some_and(|leaf| leaf.connect.is_ringmesh);
         session.permissions.as_deref().map_or(is_ringmesh, |permissions| {
             let lists = &permissions.rules().publish;
             (is_ringmesh && lists.allow.is_empty() && lists.deny.is_empty())

@@ -78,7 +78,7 @@ impl Subscriptions<'_> {
         let kind = |slot: ConnSlot| self.conns.links.at(slot).map(|link| &link.kind);
         let routes = self.peers.routes.registered().iter().filter(|slot| {
             self.conns.sessions.route(**slot).is_some_and(|route| route.interest.carries(account))
-                && kind(**slot).is_some_and(|kind| !kind.supports_fences())
+                && kind(**slot).is_some_and(|kind| !kind.is_ringmesh())
         });
         let hubs = self.peers.leafs.advertiser.slots_of(account).iter().filter(|slot| {
             kind(**slot).and_then(LinkKind::leaf).is_some_and(LeafLink::is_fenced_by_ping)

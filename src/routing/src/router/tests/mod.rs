@@ -263,10 +263,10 @@ fn a_fence_group_must_be_named_only_by_ringmesh_routes_and_hubs() {
 
 /// Checks the control line of a redirected message.
 #[track_caller]
-fn check_redirected(supports_queues_only: bool, expected: &str) {
+fn check_redirected(is_ringmesh: bool, expected: &str) {
     let mut shard = Shard::new(7);
     let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
-    link.kind = LinkKind::Route(RouteLink { supports_queues_only, ..RouteLink::default() });
+    link.kind = LinkKind::Route(RouteLink { is_ringmesh, ..RouteLink::default() });
     let route = shard.links.insert(link);
     for queue in [None, Some(GROUP)] {
         let key = InterestKey {
@@ -302,7 +302,7 @@ fn redirect_prefers_servers_that_do_not_repeat_it_and_then_this_cluster() {
     let gateway = LinkKind::OutboundGateway {
         sharing: crate::router::Sharing::Nothing,
         supports_trace_only: true,
-        supports_queues_only: true,
+        is_ringmesh: true,
     };
     let nats_server = || LinkKind::Route(RouteLink::default());
     // From the last choice to the first: each server replaces the one before.

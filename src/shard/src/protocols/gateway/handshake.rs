@@ -179,13 +179,9 @@ impl GatewayDriver<'_> {
                 sharing,
                 headers,
                 supports_trace_only,
-                supports_queues_only,
+                is_ringmesh,
             } => {
-                let kind = LinkKind::OutboundGateway {
-                    sharing,
-                    supports_trace_only,
-                    supports_queues_only,
-                };
+                let kind = LinkKind::OutboundGateway { sharing, supports_trace_only, is_ringmesh };
                 self.join(slot, server_name, kind);
                 self.open_outbound(slot, headers);
             }

@@ -63,7 +63,7 @@ impl LeafDriver<'_> {
         let cluster = leaf.cluster_name.clone();
         // Only a hub names fence groups in its messages. `cluster` is the name of a leaf node's
         // cluster, and is `None` exactly if the peer is a hub.
-        let fencing = Fencing::of(slot, leaf.supports_fences && cluster.is_none());
+        let fencing = Fencing::of(slot, leaf.is_ringmesh && cluster.is_none());
         // Servers take API requests and direct gets in queue groups. A leaf node that was offered
         // only `$JS.API.>` cannot name those groups, so its request is for all of them.
         let is_for_all = is_offered_request(session, routed.subject) && !routed.queues_only;

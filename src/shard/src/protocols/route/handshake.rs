@@ -163,13 +163,7 @@ impl RouteDriver<'_> {
         let slot = ConnSlot::of(token);
         // The route may have begun to close while the control plane decided.
         let Some(route) = self.conns.sessions.route_mut(slot) else { return };
-        let Registration {
-            headers,
-            supports_queues_only,
-            supports_trace_only,
-            supports_fences,
-            ..
-        } = registration;
+        let Registration { headers, is_ringmesh, supports_trace_only, .. } = registration;
         // A reply from another cluster names the requester's server by a hash of its id. `set_peer`
         // below lets all shards find this route by that hash.
         let peer = self.cx.options.has_gateways().then(|| Peer::Route {
@@ -190,8 +184,7 @@ impl RouteDriver<'_> {
             link.headers = headers;
             link.kind = LinkKind::Route(RouteLink {
                 names_accounts: route.names_accounts(),
-                supports_queues_only,
-                supports_fences,
+                is_ringmesh,
                 supports_trace_only,
             });
         }

@@ -41,8 +41,7 @@ impl RouteDriver<'_> {
         let leaf_cluster = routed.origin.and_then(|name| Name::new(name).ok());
         // A Ringmesh peer names fence groups in its messages. A nats-server does not, so its
         // messages count as delayed until it has answered a PING that followed the election.
-        let names_fences =
-            self.conns.links.known(slot).is_some_and(|link| link.kind.supports_fences());
+        let names_fences = self.conns.links.known(slot).is_some_and(|link| link.kind.is_ringmesh());
         // A redirected message was meant for a queue member that has left. It is only for the named
         // groups, and not for plain subscribers.
         let is_redirected = routed.queues_only;

@@ -38,8 +38,6 @@ fn register(rig: &mut Rig, token: Token) -> ConnSlot {
         pinned_accounts: Vec::new(),
         headers: true,
         is_ringmesh: true,
-        supports_queues_only: true,
-        supports_fences: true,
         keeps_origins: true,
         supports_trace_only: true,
         solicited: false,
