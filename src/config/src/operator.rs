@@ -331,6 +331,17 @@ impl OperatorOptions {
         CheckedAccount { options, validity, activations }
     }
 
+    /// What remains of a deleted account: an expired JWT, so that its clients get an expiry error.
+    #[must_use]
+    pub fn deleted_account(&self, mut jwt: Jwt<jwt::Account>) -> CheckedAccount {
+        // Any time in the past will do.
+        jwt.validity.expires_at = Some(1);
+        let mut checked = self.check_account(&jwt);
+        checked.options.jetstream = false;
+        checked.options.is_deleted = true;
+        checked
+    }
+
     /// A system account without limits, for a full resolver that does not have the account's JWT
     /// yet. `key` is the account's public key.
     ///

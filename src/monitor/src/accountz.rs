@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ringmesh_auth::account::Accounts;
+use ringmesh_auth::account::{Account, Accounts, Status};
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::report::{AccountReport, METRICS_ACCOUNTS_MAX, ReportRequest, ShardReport};
 use serde::{Deserialize, Serialize};
@@ -108,7 +108,10 @@ impl StatsParams {
     /// The options for `/metrics`. Unused accounts are included, as by prometheus-nats-exporter,
     /// unless there are more than [`METRICS_ACCOUNTS_MAX`] accounts.
     pub(super) fn for_metrics(accounts: &Accounts) -> Self {
-        let include_unused = accounts.present_names().count() <= METRICS_ACCOUNTS_MAX;
+        let exists =
+            |account: &Account| matches!(account.status, Status::Active | Status::Disabled);
+        let count = accounts.iter().filter(|(_, account)| exists(account)).count();
+        let include_unused = count <= METRICS_ACCOUNTS_MAX;
         Self { accounts: Vec::new(), include_unused }
     }
 
@@ -123,6 +126,7 @@ impl StatsParams {
         };
         let known = names.into_iter().filter_map(|name| accounts.find_present(name));
         known
+            .filter(|account| !accounts.is_deleted(*account))
             .map(|account| AccountReport::find(&reports, account))
             .filter(|report| self.include_unused || report.clients + report.leafs > 0)
             .map(|report| AccountStats::new(&accounts, &report))

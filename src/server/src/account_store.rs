@@ -647,11 +647,8 @@ impl AccountStore {
             if !is_soft {
                 self.deleted.insert(account.clone(), Tombstone::Local(recency(&jwt), signature));
             }
-            // Keep the account as an expired JWT, so that its clients get an expiry error. Any time
-            // in the past will do.
-            jwt.validity.expires_at = Some(1);
             self.changed.insert(account.clone());
-            self.expired.insert(account, operator.check_account(&jwt));
+            self.expired.insert(account, operator.deleted_account(jwt));
         }
         Ok(())
     }

@@ -178,7 +178,9 @@ fn define_account(
             None => accounts.refuse_jetstream(id),
         }
     }
-    if account.problem.is_some() {
+    if account.is_deleted {
+        accounts.delete(id);
+    } else if account.problem.is_some() {
         accounts.disable(id);
     }
     accounts.set_jwt(id, account.jwt.clone());

@@ -4,6 +4,8 @@ mod account_limits;
 mod arrival;
 pub(crate) mod callout;
 mod callout_jwt;
+#[cfg(feature = "jetstream")]
+mod deletion;
 mod denied;
 mod injection;
 mod least_privilege;

@@ -46,8 +46,10 @@ const RESERVED_IDS_MAX: usize = 60_000;
 pub enum Status {
     /// The account has been removed, or only other servers have it.
     Absent,
-    /// The account's JWT has expired, was deleted, or is not valid for another reason.
+    /// The account's JWT has expired, or is not valid for another reason.
     Disabled,
+    /// The operator has deleted the account from the resolver. The next reload makes it absent.
+    Deleted,
     /// The account can be used.
     Active,
 }
@@ -354,6 +356,17 @@ impl Accounts {
     /// Marks an account as [disabled](Status::Disabled), until it is added again.
     pub fn disable(&mut self, id: AccountId) {
         self.get_mut(id).status = Status::Disabled;
+    }
+
+    /// Marks an account as [deleted](Status::Deleted), until it is added again.
+    pub fn delete(&mut self, id: AccountId) {
+        self.get_mut(id).status = Status::Deleted;
+    }
+
+    /// Whether an account is [deleted](Status::Deleted). `false` for an id that this table lacks.
+    #[must_use]
+    pub fn is_deleted(&self, id: AccountId) -> bool {
+        self.list.get(id.index()).is_some_and(|account| account.status == Status::Deleted)
     }
 
     /// Whether `name` has no id yet, and [`reserve`](Self::reserve) would give it an id.

@@ -55,6 +55,8 @@ pub struct AccountOptions {
     pub jwt: Option<Arc<JwtAccount>>,
     /// Why the account's JWT is not in force, if it is invalid or outside its validity period.
     pub problem: Option<String>,
+    /// The operator has deleted the account from the resolver.
+    pub is_deleted: bool,
     /// `exports`: the streams and services that other accounts may import.
     pub exports: Vec<Export>,
     /// The `imports` that have not been matched with an export yet, or for which that has failed.

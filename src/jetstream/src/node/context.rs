@@ -69,6 +69,12 @@ impl Context {
         self.streams.core.accounts.name(account)
     }
 
+    /// Whether this server has an account of that name, with JetStream enabled.
+    pub(super) fn has_jetstream(&self, account: &str) -> bool {
+        let accounts = &self.streams.core.accounts;
+        accounts.find(account.as_bytes()).is_some_and(|id| accounts.get(id).jetstream)
+    }
+
     /// Runs stream code with a bus that captures its responses to forwarded requests.
     pub(super) fn with_streams<T>(
         &mut self,

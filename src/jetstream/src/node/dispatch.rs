@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use super::calls::{Owner, Target};
 use super::consumer_backup;
 use super::context::{Context, STANDALONE_BARRIER_TIMEOUT};
+use super::deleted_accounts::DeletedAccounts;
 use super::envelope::{Caller, Envelope, Forwarded, Head, Method, Outcome};
 use super::frontend::Frontend;
 use super::metadata::{self, Metadata};
@@ -47,6 +48,7 @@ pub(super) struct Handlers {
     surveys: Surveys,
     pub(super) replicas: Replicas,
     pub(super) missing_accounts: MissingAccounts,
+    pub(super) deleted_accounts: DeletedAccounts,
     /// Forwarded requests that the host must put into its inbox, behind earlier messages of the
     /// same account.
     pub(super) forwarded: Vec<Delivered>,
@@ -139,7 +141,10 @@ impl Handlers {
             }
             Event::Removed(group) => stop_reader(group, ctx, bus),
             Event::QuorumLost(group) => self.replicas.on_quorum_lost(group, ctx, bus),
-            Event::MetadataServing => announce_metadata_leader(ctx, bus),
+            Event::MetadataServing => {
+                announce_metadata_leader(ctx, bus);
+                self.deleted_accounts.delete_streams(ctx);
+            }
             Event::MetadataStopped => self.metadata.on_stopped(ctx, bus),
             Event::MetadataLeaderChanged(leader) => log_metadata_leader(leader, ctx),
             // The metadata leader responds to a request once its catalog changes have committed and

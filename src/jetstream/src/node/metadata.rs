@@ -289,7 +289,7 @@ fn decide(request: Request<'_>, is_checked: bool, ctx: &mut Context) -> Result<D
     Ok(Decision::Proceed(group, version))
 }
 
-fn delete(group: GroupId, ctx: &mut Context) -> Result<(), ApiError> {
+pub(super) fn delete(group: GroupId, ctx: &mut Context) -> Result<(), ApiError> {
     ctx.node.delete(group).map_err(api_error)?;
     ctx.index.refresh(group, ctx.node.catalog());
     Ok(())

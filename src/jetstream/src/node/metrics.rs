@@ -181,7 +181,9 @@ fn add_replica(
         (stream.consumers.with_dead_letters().len() + stream.inputs.sources.links().len()) as u64
     });
     let work = 2 + visited / 8;
-    if let Some(metrics) = stream_metrics(assignment, status.as_ref(), &own, ctx) {
+    if ctx.has_jetstream(&assignment.namespace)
+        && let Some(metrics) = stream_metrics(assignment, status.as_ref(), &own, ctx)
+    {
         let led = stream.map(|stream| leader_metrics(stream, followers, &ctx.streams.core));
         page.streams.push(StreamMetrics { led, ..metrics });
     }

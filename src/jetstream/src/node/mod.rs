@@ -21,6 +21,7 @@
 //! | `extension` | whether a leaf node joins its hub's JetStream, and for which accounts | all |
 //! | `nats_servers` | whether nats-server members store the cluster's streams | first |
 //! | `missing_accounts` | loads accounts from an on-demand resolver | all |
+//! | `deleted_accounts` | deletes the memory streams of deleted accounts | first |
 //! | `surveys` | what an account stores on all servers, to enforce its cluster-wide limits | all |
 //! | `usage`, `view`, `report`, `metrics`, `alerts` | accounting and monitoring | all |
 
@@ -30,6 +31,7 @@ mod calls;
 mod consumer_backup;
 mod context;
 mod definitions;
+mod deleted_accounts;
 mod deletion;
 mod dispatch;
 mod envelope;
@@ -290,7 +292,11 @@ impl JetStream {
     fn apply_accounts(&mut self, bus: &mut dyn MessageBus) {
         let ctx = &mut self.ctx;
         let accounts = self.access.accounts(&ctx.node);
+        let before = Arc::clone(&ctx.streams.core.accounts);
         ctx.with_streams(bus, |streams, bus| streams.set_accounts(&accounts, bus));
+        if ctx.address().shard == 0 {
+            self.handlers.deleted_accounts.on_accounts_changed(&before, ctx);
+        }
         self.handlers.replicas.set_missing_views(ctx);
         self.subscribe(bus);
         self.needs_turn = true;
