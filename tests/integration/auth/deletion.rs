@@ -50,7 +50,8 @@ fn check_deletion(tree: &Operator, servers: &[&Broker]) {
     for server in servers {
         eventually("the release of the account's memory and series", || {
             let jsz = server.monitor("/jsz");
-            ["memory", "reserved_memory", "accounts", "streams"].iter().all(|key| jsz[key] == 0)
+            ["memory", "reserved_memory", "accounts"].iter().all(|key| jsz[key] == 0)
+                && jsz["streams"] == 1
                 && jsz["reserved_storage"] == 1000
                 && !has_series(server)
         });
@@ -60,12 +61,27 @@ fn check_deletion(tree: &Operator, servers: &[&Broker]) {
     let mut client = connect();
     assert_eq!(client.js_ok("STREAM.NAMES", "")["streams"], json!(["file"]));
     client.store("file", 2, "added");
+
+    send("DELETE", &tree.operator, now() - 5, &deletion);
+    client.await_text("Account Authentication Expired");
+}
+
+fn check_purge(tree: &Operator, server: &Broker) {
+    assert_eq!(server.monitor("/jsz")["reserved_storage"], 1000);
+    let mut tool = login(server, &tree.system, &json!({})).unwrap();
+    tool.js_ok(&format!("ACCOUNT.PURGE.{}", tree.account.public_key()), "");
+    eventually("the purge", || server.monitor("/jsz")["reserved_storage"] == 0);
 }
 
 #[test]
 fn a_deleted_account_keeps_only_its_file_streams() {
     let tree = Operator::new();
-    check_deletion(&tree, &[&Broker::sharded(&config(&tree))]);
+    let mut broker = Broker::sharded(&config(&tree));
+    check_deletion(&tree, &[&broker]);
+    broker.stop();
+    broker.restart();
+    assert_eq!(broker.monitor("/jsz")["streams"], 1);
+    check_purge(&tree, &broker);
 }
 
 #[test]
@@ -74,4 +90,5 @@ fn a_deleted_account_keeps_only_its_file_streams_in_a_cluster() {
     let cluster = Cluster::new(3, &config(&tree));
     cluster.await_jetstream();
     check_deletion(&tree, &cluster.nodes.iter().map(|node| &**node).collect::<Vec<_>>());
+    check_purge(&tree, &cluster.nodes[0]);
 }

@@ -20,6 +20,7 @@ use ringmesh_ring::{Time, WallTime};
 use ringmesh_storage::Health;
 
 use super::context::Context;
+use super::missing_accounts::is_missing;
 use super::replicas::Replicas;
 use super::{report, view};
 use crate::consumer::{Consumer, SequencePair};
@@ -181,7 +182,10 @@ fn add_replica(
         (stream.consumers.with_dead_letters().len() + stream.inputs.sources.links().len()) as u64
     });
     let work = 2 + visited / 8;
-    if ctx.has_jetstream(&assignment.namespace)
+    // A deleted account keeps its file streams, but no series. An account that a resolver has yet
+    // to load keeps its series, or alerts would go blind during the resolver's outage.
+    let account = &assignment.namespace;
+    if (ctx.has_jetstream(account) || is_missing(account, &ctx.streams.core.accounts))
         && let Some(metrics) = stream_metrics(assignment, status.as_ref(), &own, ctx)
     {
         let led = stream.map(|stream| leader_metrics(stream, followers, &ctx.streams.core));

@@ -66,7 +66,7 @@ impl MissingAccounts {
 
 /// Whether an on-demand resolver has yet to load an account. Having an id is not enough: the
 /// interest of another server gives an account an id, but no JWT.
-fn is_missing(name: &str, accounts: &Accounts) -> bool {
+pub(super) fn is_missing(name: &str, accounts: &Accounts) -> bool {
     let lacks_jwt = |id| accounts.get(id).jwt.is_none();
     accounts.discovery == Discovery::OnDemand
         && ringmesh_auth::jwt::is_public_key(name, &['A'])

@@ -193,14 +193,10 @@ pub(super) fn add_totals(
     };
     *used += bytes;
     *reserved = reserved.saturating_add(assignment.spec.reserved_bytes);
-    report.ha_assets += u64::from(assignment.spec.replicas > 1);
-    // The stream of a deleted account still takes its space, but nobody can use it.
-    if !ctx.has_jetstream(&assignment.namespace) {
-        return;
-    }
     report.bytes += bytes;
     report.messages += totals.messages;
     report.streams += 1;
+    report.ha_assets += u64::from(assignment.spec.replicas > 1);
     let leads = replicas.leader_since(assignment.group).is_some();
     report.streams_led += u64::from(leads);
     let stream = if leads { ctx.streams.stream(assignment.group) } else { None };
