@@ -42,6 +42,7 @@
 //! | `report` | the output and the progress bar |
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 mod api;
 mod archive;
@@ -101,13 +102,15 @@ pub fn run(program: &str, args: Vec<OsString>) -> u8 {
     let options = match Options::try_parse_from(std::iter::once((&name).into()).chain(args)) {
         Ok(options) => options,
         Err(error) => {
-            _ = error.print();
+            #[expect(clippy::let_underscore_must_use, reason = "there is nowhere to report it")]
+            let _ = error.print();
             return if error.use_stderr() { 2 } else { 0 };
         }
     };
     // The client takes the process's provider, whose default would end a TLS 1.2 connection after
     // 2^24 records. A program that has chosen a provider keeps it.
     let provider = ringmesh_transport::tls::names::provider(&[], &[]);
+    #[expect(clippy::let_underscore_must_use, reason = "the program has chosen a provider")]
     let _ = std::sync::Arc::unwrap_or_clone(provider).install_default();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result = runtime.map_err(Error::failed).and_then(|runtime| {
@@ -127,7 +130,8 @@ pub fn run(program: &str, args: Vec<OsString>) -> u8 {
 
 fn exit_code(name: &str, result: Result<()>) -> u8 {
     let Err(error) = result else { return 0 };
-    _ = writeln!(std::io::stderr(), "{name}: {error}");
+    #[expect(clippy::let_underscore_must_use, reason = "the exit code tells of the failure")]
+    let _ = writeln!(std::io::stderr(), "{name}: {error}");
     match error.kind {
         Kind::OriginChanged => 3,
         Kind::NeedsConsent => 4,

@@ -47,7 +47,8 @@ impl Report {
     }
 
     pub(crate) fn line(&self, text: impl Display) {
-        self.bar.suspend(|| _ = writeln!(std::io::stdout(), "{text}"));
+        #[expect(clippy::let_underscore_must_use, reason = "a closed pipe must not stop a copy")]
+        let _ = self.bar.suspend(|| writeln!(std::io::stdout(), "{text}"));
     }
 
     /// Mentions something that needs no decision.

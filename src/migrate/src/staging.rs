@@ -85,7 +85,11 @@ pub(crate) async fn replace<'a>(destination: &'a System, config: &Config) -> Res
             let mut without_window = config.clone();
             without_window.remove(&["duplicate_window"]);
             for config in [config, &without_window] {
-                _ = destination
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "the next `remove` shows the effect"
+                )]
+                let _ = destination
                     .call_once::<Value>(&call, &json!(config), RESPONSE_TIMEOUT / 30)
                     .await;
             }

@@ -198,8 +198,15 @@ impl Frontend {
         } else if let Some(group) = find(message.account, name, ctx) {
             // The cluster has members of another domain, so a request must not be published without
             // the prefix. Send it straight to the stream's leader.
-            #[expect(clippy::let_underscore_must_use, reason = "the client repeats its pull")]
-            let _ = forward_with_reply(message, group, Owner::Nobody, ctx);
+            let is_pull = call.jetstream() == Some(JsOp::ConsumerNext);
+            if let Err(mut message) = forward_with_reply(message, group, Owner::Nobody, ctx) {
+                // The account has too many forwarded requests in progress. A pull expects error 429
+                // as a status, and a reset as an API response.
+                if is_pull {
+                    message.subscription = Subscription::Consumer.id();
+                }
+                ctx.with_streams(bus, |streams, bus| streams.reject(&message, bus));
+            }
         }
     }
 
