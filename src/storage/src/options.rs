@@ -22,8 +22,7 @@ pub struct Options {
     /// The WAL's I/O mode. [`Access::Direct`] falls back to buffered I/O where it is unsupported.
     pub wal_access: Access,
     /// The longest time that an [unsynced entry](crate::Partition::append_unsynced) stays
-    /// in the page cache without an fsync. With `None` it is synced at once, like a replicated
-    /// entry.
+    /// in the page cache without an fsync. With `None` it is synced at once.
     pub sync_interval: Option<Duration>,
     /// The size of a WAL file under light load, a multiple of the page size.
     pub wal_file_bytes_min: u64,
