@@ -85,7 +85,8 @@ impl Server {
     fn cold(payload: &str) -> Self {
         let mut server = Self::new(&json!({"allow_direct": true}));
         server.process.send("s.a", payload);
-        (0..3).for_each(|_| server.advance(10 * SECOND));
+        // The checkpoint after a minute moves the message out of the WAL.
+        (0..3).for_each(|_| server.advance(30 * SECOND));
         let mut server = server.restart();
         server.run_until_idle();
         server
