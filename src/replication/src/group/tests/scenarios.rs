@@ -256,8 +256,8 @@ fn a_snapshot_leaves_the_margin_of_a_followers_disk() {
         let mut cluster = cluster(seed, 1, true, false);
         cluster.crash(2, false);
         (0..12).for_each(|_| _ = commit(&mut cluster, 0, 500_000));
-        // The leader forgets its log when it has been idle.
-        cluster.run(20_000);
+        // The leader forgets its log when it has been idle for a minute.
+        cluster.run(70_000);
         restart_on_small_disk(&mut cluster, 2);
         cluster.run(3000);
         assert!(cluster.partition(2, 0).has_partial_snapshot());

@@ -82,6 +82,17 @@ impl Cluster {
         self.connect();
     }
 
+    /// A heartbeat that is still in the network can keep a killed server online for 2 s.
+    pub(super) fn kill_and_await_offline(&mut self, server: usize) {
+        let id = self.id(server);
+        self.kill(server);
+        self.run_for(Duration::from_millis(10));
+        self.wait(|cluster| {
+            let is_online = cluster.up().into_iter().any(|other| cluster.node(other).is_online(id));
+            (!is_online).then_some(()).ok_or_else(|| "it is online".into())
+        });
+    }
+
     /// Shuts a server down in good order.
     pub(super) fn stop(&mut self, server: usize) {
         for step in [Node::resign, Node::retire] {

@@ -72,7 +72,7 @@ fn replicas_and_leaders_are_spread() {
 #[test]
 fn offline_server_is_chosen_while_a_majority_is_online() {
     let mut cluster = Cluster::started(0, 3);
-    cluster.kill(2);
+    cluster.kill_and_await_offline(2);
     let groups = [cluster.create("F", &durable(3)), cluster.create("M", &volatile(3))];
     assert!(
         cluster

@@ -121,7 +121,7 @@ fn replicas_resume_if_their_pause_leads_to_no_takeover() {
 #[test]
 fn stream_does_not_wait_for_a_replica_that_never_started() {
     let mut cluster = Cluster::started(0, 3);
-    cluster.kill(2);
+    cluster.kill_and_await_offline(2);
     let group = cluster.create("M", &volatile(3));
     cluster.restart(1);
     cluster.fill(group);
