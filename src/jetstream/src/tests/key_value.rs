@@ -42,7 +42,7 @@ fn bucket(cache_bytes: u64, history: u64, extra: &Value) -> Server {
         server.process.send(&format!("s.{}", number % (KEYS / history)), &"x".repeat(200));
     }
     server.run_until_idle();
-    (0..3).for_each(|_| server.advance(10 * SECOND));
+    (0..3).for_each(|_| server.advance(30 * SECOND));
     let messages = &server.process.jetstream.streams[0].messages;
     (0..KEYS).for_each(|key| _ = blocking(|| messages.subject(format!("s.{key}").as_bytes())));
     server

@@ -62,8 +62,9 @@ pub(super) struct Schedule {
     /// When we last saw `appended_bytes` grow.
     appended_at: Option<Time>,
     idleness: Idleness,
-    /// The value of `appended_bytes` at the last pause. What was appended since is one burst.
-    paused_bytes: u64,
+    /// The value of `appended_bytes` when the last burst ended. What was appended since counts as
+    /// one burst, or a hiccup near the end of a load would keep its memory from being freed.
+    burst_ended_bytes: u64,
     /// A burst of writes has ended, and its memory is to be freed after the next checkpoint.
     has_burst_ended: bool,
     /// The running checkpoint was not caused by write load, so it keeps no WAL files for lagging
@@ -240,9 +241,8 @@ impl Durable {
         let idle = now.since(*schedule.appended_at.get_or_insert(now));
         if schedule.idleness == Idleness::Busy && idle >= self.options.idle_timeout {
             schedule.idleness = Idleness::Short;
-            let burst_bytes = schedule.appended_bytes - schedule.paused_bytes;
-            schedule.paused_bytes = schedule.appended_bytes;
-            if burst_bytes > self.burst_bytes_min() {
+            if schedule.appended_bytes - schedule.burst_ended_bytes > self.burst_bytes_min() {
+                self.schedule.burst_ended_bytes = self.schedule.appended_bytes;
                 self.schedule.has_burst_ended = true;
                 self.shrink();
             }
