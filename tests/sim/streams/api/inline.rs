@@ -72,8 +72,10 @@ fn the_progress_of_a_consumer_is_written_at_once_only_if_a_client_waits() {
         for _ in 0..ROUNDS {
             cluster.request(APP, &fetch("C"));
         }
+        // The delayed writes and the timers ring about 20 times. A write for each fetch would add
+        // one doorbell in each round.
         let rung = doorbells(&mut cluster) - before;
-        assert!(rung < ROUNDS * 2 / 3, "{rung} doorbells");
+        assert!(rung < ROUNDS, "{rung} doorbells");
     }
     // A delayed write would take 10 ms.
     let request_promptly = |cluster: &mut Cluster, message: &Message| {
