@@ -13,7 +13,6 @@ groups:
         annotations:
           summary: Prometheus cannot scrape {{ $labels.instance }}, so its other alerts cannot fire.
       # With `shard_cpus`, `cores` omits those CPUs, so this rule can miss what the log reports.
-      # With `napi_busy_poll`, remove this rule: the kernel's polling counts as work.
       - alert: RingmeshShardsBusy
         expr: >-
           min by (job, instance) (rate(ringmesh_shard_busy_seconds_total[5m])) > 0.8

@@ -1,13 +1,11 @@
-//! The options for a host that is dedicated to the server: `shard_cpus`, `lock_memory`,
-//! `busy_poll` and `napi_busy_poll`.
+//! The options for a host that is dedicated to the server: `shard_cpus`, `lock_memory` and
+//! `busy_poll`.
 //!
 //! They spend CPU time and memory to lower the latency of the shards. `shard_cpus` pins each shard
 //! to a CPU, and `lock_memory` keeps the process's pages resident. With `busy_poll` an idle shard
-//! spins instead of sleeping, and with `napi_busy_poll` the kernel polls the network card while the
-//! shard waits.
+//! spins instead of sleeping.
 
 use std::fmt;
-use std::time::Duration;
 
 use super::keys::{ConfigReader, decode};
 use super::options::{BusyPoll, Options, Shards};
@@ -16,8 +14,6 @@ use super::syntax::tree::{ConfigError, Node, Value};
 
 /// The number of CPUs that the C library's affinity mask can name.
 const CPUS_MAX: usize = 1024;
-/// io_uring polls no longer than this, whatever it is asked.
-const NAPI_MAX: Duration = Duration::from_millis(10);
 
 /// Distinct CPU numbers, in the order in which they were written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -70,26 +66,6 @@ impl ConfigReader {
         let texts = self.take(entries.iter().map(text).collect::<Result<Vec<_>, ConfigError>>())?;
         self.take(CpuList::parse(&texts.join(",")).map_err(|text| node.error(text)))
     }
-
-    /// Reads a duration. `None` for `off`.
-    pub(super) fn napi_busy_poll(&mut self, node: &Node) -> Option<Duration> {
-        let parsed = match &node.value {
-            Value::Bool(false) => Some(BusyPoll::Off),
-            Value::Text(text) => BusyPoll::parse(text).ok(),
-            _ => None,
-        };
-        match parsed {
-            Some(BusyPoll::Off) => None,
-            Some(BusyPoll::For(time)) if (Duration::from_micros(1)..=NAPI_MAX).contains(&time) => {
-                Some(time)
-            }
-            Some(_) | None => {
-                let text = "napi_busy_poll must be 'off' or a duration from \"1us\" to \"10ms\"";
-                self.errors.push(node.error(text));
-                None
-            }
-        }
-    }
 }
 
 impl Settings {
@@ -110,17 +86,11 @@ impl Settings {
             options.shards = Shards::Count(count);
             options.shard_cpus = cpus.clone();
         }
-        options.napi_busy_poll = self.napi_busy_poll;
-        // The kernel polls the network card only while the shard waits in a system call.
-        let is_kernel_polling = self.napi_busy_poll.is_some();
         options.busy_poll = match self.busy_poll {
-            Some(BusyPoll::Always | BusyPoll::For(_)) if is_kernel_polling => {
-                return Err("napi_busy_poll replaces busy_poll: remove one of them".into());
-            }
             Some(busy_poll) => busy_poll,
             // A shard that has its own CPU polls by default, because no other thread wants that
             // CPU.
-            None if self.shard_cpus.is_some() && !is_kernel_polling => BusyPoll::Always,
+            None if self.shard_cpus.is_some() => BusyPoll::Always,
             None => BusyPoll::Off,
         };
         Ok(options)

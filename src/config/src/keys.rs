@@ -203,7 +203,6 @@ impl ConfigReader {
             "busy_poll" => self.set(node, |s| &mut s.busy_poll),
             "shard_cpus" => self.settings.shard_cpus = self.shard_cpus(node),
             "lock_memory" => self.set(node, |s| &mut s.lock_memory),
-            "napi_busy_poll" => self.settings.napi_busy_poll = self.napi_busy_poll(node),
             "unix_socket" => self.settings.unix_socket = self.unix_socket(node),
             "io" => self.set(node, |s| &mut s.io),
             "max_pending_total" => self.set(node, |s| &mut s.max_pending_total),

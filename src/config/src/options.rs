@@ -187,8 +187,6 @@ pub struct Options {
     pub shard_cpus: crate::CpuList,
     /// `lock_memory` (Ringmesh only).
     pub lock_memory: bool,
-    /// `napi_busy_poll` (Ringmesh only): how long a waiting shard polls the network card.
-    pub napi_busy_poll: Option<Duration>,
     /// `unix_socket` (Ringmesh only): a second listener for clients.
     pub unix_socket: Option<crate::UnixSocket>,
     /// `io` (Ringmesh only).
@@ -421,7 +419,6 @@ impl Default for Options {
             busy_poll: BusyPoll::Off,
             shard_cpus: crate::CpuList::default(),
             lock_memory: false,
-            napi_busy_poll: None,
             unix_socket: None,
             io: Io::Auto,
             memory: ProcessMemory(MEMORY_BYTES_ASSUMED),

@@ -115,7 +115,6 @@ pub(super) struct Settings {
     pub(super) busy_poll: Option<BusyPoll>,
     pub(super) shard_cpus: Option<crate::CpuList>,
     pub(super) lock_memory: Option<bool>,
-    pub(super) napi_busy_poll: Option<Duration>,
     pub(super) unix_socket: Option<crate::UnixSocket>,
     pub(super) io: Option<Io>,
     pub(super) max_pending_total: Option<i64>,

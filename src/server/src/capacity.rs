@@ -28,10 +28,6 @@ pub(super) fn announce(options: &Options, shards: u16) {
 
 /// Warns whenever all shards stay busy although there are more CPUs. Runs until it is dropped.
 pub(super) async fn watch(control: Rc<Control>) {
-    // The kernel's polling counts as work, so such shards look busy under any steady traffic.
-    if control.options().napi_busy_poll.is_some() {
-        return;
-    }
     let mut load = Load::default();
     loop {
         let busy = control.query_shards(ShardCommand::BusyTime).await;

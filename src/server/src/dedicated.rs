@@ -2,13 +2,11 @@
 //!
 //! - `shard_cpus` pins each shard to a CPU, and keeps all other threads off those CPUs.
 //! - `lock_memory` keeps the process's memory resident, so that no message waits for a page fault.
-//! - `napi_busy_poll` lets a shard poll the network device instead of waiting for an interrupt.
 //!
 //! If the host cannot honour one of them, the server does not start. Otherwise it would run with a
 //! higher latency than the operator expects, for no visible reason.
 
 use std::io;
-use std::time::Duration;
 
 use ringmesh_base::files::os_error;
 use ringmesh_base::ids::ShardId;
@@ -64,27 +62,6 @@ pub(super) fn announce_polling(options: &Options) {
         BusyPoll::Always => tracing::info!("Busy polling: always; each shard takes a core"),
         time @ BusyPoll::For(_) => tracing::info!("Busy polling: for {time} after each arrival"),
     }
-    if let Some(time) = options.napi_busy_poll {
-        tracing::info!("Busy polling: the network card, for {}us in each wait", time.as_micros());
-    }
-}
-
-/// Calls `enable` with the microseconds of `napi_busy_poll`, if that is set.
-///
-/// # Errors
-/// The kernel lacks NAPI busy polling.
-pub(super) fn enable_napi(
-    time: Option<Duration>,
-    enable: impl FnOnce(u32) -> io::Result<()>,
-) -> Result<(), String> {
-    let Some(time) = time else { return Ok(()) };
-    enable(u32::try_from(time.as_micros()).unwrap_or(u32::MAX)).map_err(|error| {
-        format!(
-            "napi_busy_poll does not work here ({}): it needs Linux 6.9 with \
-             CONFIG_NET_RX_BUSY_POLL",
-            os_error(&error)
-        )
-    })
 }
 
 /// Whether the process may lock any amount of memory.

@@ -463,9 +463,6 @@ impl Changes {
         }
         require_unchanged("ShardCpus", &old.shard_cpus, &new.shard_cpus)?;
         require_unchanged("LockMemory", old.lock_memory, new.lock_memory)?;
-        if old.napi_busy_poll != new.napi_busy_poll {
-            return Err(needs_restart("NapiBusyPoll", "napi_busy_poll"));
-        }
         if old.unix_socket != new.unix_socket {
             return Err(needs_restart("UnixSocket", "unix_socket"));
         }

@@ -418,7 +418,6 @@ fn the_server_polls_only_when_told_to_or_on_dedicated_cores() {
         ("shard_cpus: 1", BusyPoll::Always),
         ("shard_cpus: 1, busy_poll: off", BusyPoll::Off),
         ("shard_cpus: 1, busy_poll: \"1ms\"", BusyPoll::For(Duration::from_millis(1))),
-        ("shard_cpus: 1, napi_busy_poll: \"50us\"", BusyPoll::Off),
     ] {
         assert_eq!(options(text).map(|options| options.busy_poll), Ok(expected), "{text}");
     }

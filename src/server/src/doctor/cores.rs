@@ -10,7 +10,6 @@ use std::thread;
 
 use ringmesh_base::ids::ShardId;
 use ringmesh_config::{BusyPoll, CpuList, Options};
-use ringmesh_ring::epoll::Epoll;
 
 use super::{Finding, ok, warning};
 use crate::dedicated;
@@ -23,11 +22,6 @@ const INTERRUPTS_SHOWN: usize = 8;
 /// Tries the options that a host may refuse, as the server does when it starts.
 pub(super) fn try_options(options: &Options) -> Result<(), String> {
     dedicated::check_memory_limit(options)?;
-    // Probe with epoll even if the server will use io_uring: both have had NAPI busy polling since
-    // the same kernel release.
-    dedicated::enable_napi(options.napi_busy_poll, |micros| {
-        Epoll::new(ringmesh_ring::BusyPoll::Off)?.enable_napi(micros)
-    })?;
     let pin = || {
         dedicated::leave_shard_cpus(options)?;
         let cpus = &options.shard_cpus.0;
