@@ -106,8 +106,11 @@ impl Mesh {
         step: &mut Step<'_>,
     ) {
         let peer = &self.remotes[id];
+        if !peer.has_lost_a_route {
+            return;
+        }
         for (other, remote) in &self.remotes {
-            if other != id && peer.has_lost_a_route && are_nats_servers(peer, remote) {
+            if other != id && are_nats_servers(peer, remote) {
                 self.announce_again(peer, account, remote, step);
             }
         }

@@ -231,13 +231,12 @@ impl Mesh {
 
         let is_new = !self.remotes.contains_key(&info.server_id);
         let pool_size = self.pool_size_with(&info);
-        let joined = self.joined_before(&info.server_id).unwrap_or(step.now);
         if is_new {
             // The new peer may refuse dedicated routes for accounts that only other peers have
             // pinned. Those accounts use the pool until it confirms them.
             let pooled = self.unconfirmed_accounts().collect();
-            let mut remote = Remote::new(&info, pool_size, joined, pooled);
-            remote.has_lost_a_route = self.was_lost(&info.server_id);
+            let mut remote = Remote::new(&info, pool_size, step.now, pooled);
+            self.recall_earlier_routes(&info.server_id, &mut remote);
             self.remotes.insert(info.server_id.clone(), remote);
             self.drop_previous_incarnation(&info);
         }
@@ -320,17 +319,15 @@ impl Mesh {
         }
     }
 
-    /// When a reconnecting peer originally joined.
-    fn joined_before(&self, id: &str) -> Option<Time> {
-        let targets = self.targets.values().filter(|target| target.remote.as_deref() == Some(id));
-        targets.filter(|target| target.lost_at.is_some()).filter_map(|target| target.joined).min()
-    }
-
-    /// Whether we were connected before to the server `id`, or to another server at its address.
-    fn was_lost(&self, id: &str) -> bool {
-        let mut targets =
-            self.targets.values().filter(|target| target.remote.as_deref() == Some(id));
-        targets.any(|target| target.joined.is_some() || target.lost_at.is_some())
+    /// Gives a reconnecting peer what its targets remember: that we were connected before to the
+    /// server `id` or to another server at its address, and when that server joined.
+    fn recall_earlier_routes(&self, id: &str, remote: &mut Remote) {
+        for target in self.targets.values().filter(|target| target.remote.as_deref() == Some(id)) {
+            remote.has_lost_a_route |= target.joined.is_some() || target.lost_at.is_some();
+            if let (Some(joined), Some(_)) = (target.joined, target.lost_at) {
+                remote.joined = remote.joined.min(joined);
+            }
+        }
     }
 
     /// Marks the whole pool as solicited if any of its routes is.

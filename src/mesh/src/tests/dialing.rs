@@ -409,9 +409,9 @@ fn clients_wait_for_the_interest_on_every_route_of_a_peer_that_dials_in() {
     let mut harness = Harness::new(one_seed());
     let dials = harness.wait(Duration::ZERO);
     let pooled = [0, 1, 2].map(|route_pool_idx| RouteInfo { route_pool_idx, ..info("NY") });
-    let dedicated = RouteInfo { route_account: "$SYS".to_owned(), ..info("NY") };
+    let system = dedicated(info("NY"), "$SYS");
     let mut conns = Vec::new();
-    for info in pooled.iter().chain([&dedicated]) {
+    for info in pooled.iter().chain([&system]) {
         let conn = harness.connected(2);
         assert!(summaries(&harness.info(conn, info)).contains(&"PING".to_owned()));
         conns.push(conn);

@@ -65,6 +65,11 @@ pub(super) fn info(id: &str) -> RouteInfo {
     }
 }
 
+/// The INFO with which the server of `info` opens its dedicated route for `account`.
+pub(super) fn dedicated(info: RouteInfo, account: &str) -> RouteInfo {
+    RouteInfo { route_account: account.to_owned(), ..info }
+}
+
 /// The JSON argument of an encoded INFO or CONNECT line.
 pub(super) fn json(encode: impl Fn(&mut Vec<u8>)) -> Vec<u8> {
     let mut line = Vec::new();

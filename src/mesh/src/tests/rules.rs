@@ -54,7 +54,7 @@ fn acceptor_sends_info_first_and_registers_the_requested_index() {
     assert!(!found.solicited && !found.ringmesh && found.headers);
     assert_eq!((found.pool_size, found.url.as_str()), (3, "nats-route://10.0.0.1:6222/"));
     let conn = harness.connected(1);
-    let out = harness.info(conn, &RouteInfo { route_account: "$SYS".to_owned(), ..info("NX") });
+    let out = harness.info(conn, &dedicated(info("NX"), "$SYS"));
     assert_eq!(summaries(&out), ["register Account(\"$SYS\")"]);
 }
 
@@ -267,7 +267,7 @@ fn full_pool_rejects_extra_routes_without_redialling() {
     for index in 0..3 {
         harness.joined(2, &RouteInfo { route_pool_idx: index, ..info("NX") });
     }
-    let conn = harness.joined(2, &RouteInfo { route_account: "$SYS".to_owned(), ..info("NX") });
+    let conn = harness.joined(2, &dedicated(info("NX"), "$SYS"));
     let out = dialed.iter().flat_map(|(conn, _)| summaries(&harness.info(*conn, &info("NX"))));
     let (closed, marks): (Vec<_>, Vec<_>) = out.partition(|summary| summary.starts_with("close"));
     assert_eq!(closed, ["close Duplicate Route", "close Duplicate Route"]);
@@ -409,7 +409,7 @@ fn peer_with_only_a_dedicated_route_is_gossiped() {
     let mut harness = Harness::new(options());
     harness.joined(1, &RouteInfo { ringmesh: Some(Ringmesh::default()), ..info("NX") });
     // Its pooled route was rejected because it carried a stale cluster name.
-    let for_account = RouteInfo { route_account: "$SYS".to_owned(), ..info("NY") };
+    let for_account = dedicated(info("NY"), "$SYS");
     let second = harness.connected(2);
     let out = summaries(&harness.info(second, &for_account));
     assert!(out.contains(&"INFO NY acc=$SYS gossip=1".to_owned()), "{out:?}");
@@ -468,7 +468,7 @@ fn a_nats_server_is_told_to_dial_each_route_of_a_returning_nats_server() {
         for route_pool_idx in 0..3 {
             harness.joined(2, &RouteInfo { route_pool_idx, ..other.clone() });
         }
-        harness.joined(2, &RouteInfo { route_account: "$SYS".to_owned(), ..other });
+        harness.joined(2, &dedicated(other, "$SYS"));
         let (mut out, system) = redial(&mut harness, lost, &returning);
         out.extend(confirm(&mut harness, system, &returning));
         out.extend(harness.handle(RouteEvent::Pong { conn: system, rtt: Duration::ZERO }));
@@ -478,15 +478,14 @@ fn a_nats_server_is_told_to_dial_each_route_of_a_returning_nats_server() {
 
 #[test]
 fn a_returning_nats_server_is_announced_although_its_own_dials_disable_gossip() {
-    let system = |info| RouteInfo { route_account: "$SYS".to_owned(), ..info };
     let mut harness = Harness::new(options());
     let lost = harness.joined(1, &info("NX"));
     harness.joined(2, &info("NY"));
-    harness.joined(2, &system(info("NY")));
+    harness.joined(2, &dedicated(info("NY"), "$SYS"));
     harness.handle(RouteEvent::Closed { conn: lost, reason: R::ClientClosed });
     let back = RouteInfo { gossip_mode: 1, ..info("NX") };
     for (route, expected) in
-        [(system(back.clone()), "INFO NX acc=$SYS gossip=1"), (back, "INFO NX gossip=1")]
+        [(dedicated(back.clone(), "$SYS"), "INFO NX acc=$SYS gossip=1"), (back, "INFO NX gossip=1")]
     {
         let conn = harness.connected(1);
         assert_eq!(announcements_of_nx(&harness.info(conn, &route)), [expected]);
@@ -497,7 +496,7 @@ fn a_returning_nats_server_is_announced_although_its_own_dials_disable_gossip() 
 fn a_nats_server_whose_dedicated_route_outlasts_a_partition_is_announced() {
     let mut harness = Harness::new(options());
     let lost = harness.joined(1, &info("NX"));
-    harness.joined(1, &RouteInfo { route_account: "$SYS".to_owned(), ..info("NX") });
+    harness.joined(1, &dedicated(info("NX"), "$SYS"));
     harness.joined(2, &info("NY"));
     harness.handle(RouteEvent::Closed { conn: lost, reason: R::ClientClosed });
     let conn = harness.connected(1);
@@ -532,16 +531,15 @@ fn two_nats_servers_that_return_at_once_get_their_dedicated_route() {
 fn a_nats_server_is_told_again_to_dial_each_route_when_gossip_may_be_lost() {
     // NY does not pin account A, and NX does not pin B, so neither route may be dialled.
     let accounts = ["$SYS", "A", "B"].map(str::to_owned).into();
-    let dedicated = |id, account: &str| RouteInfo { route_account: account.to_owned(), ..info(id) };
     let mut harness = Harness::new(MeshOptions { accounts, ..options() });
     let lost = harness.joined(2, &info("NY"));
     harness.joined(2, &RouteInfo { route_pool_idx: 1, ..info("NY") });
-    harness.joined(2, &dedicated("NY", "$SYS"));
-    harness.joined(2, &dedicated("NY", "B"));
+    harness.joined(2, &dedicated(info("NY"), "$SYS"));
+    harness.joined(2, &dedicated(info("NY"), "B"));
     harness.wait(Duration::from_millis(1));
     harness.joined(1, &info("NX"));
-    harness.joined(1, &dedicated("NX", "$SYS"));
-    harness.joined(1, &dedicated("NX", "A"));
+    harness.joined(1, &dedicated(info("NX"), "$SYS"));
+    harness.joined(1, &dedicated(info("NX"), "A"));
     let out = harness.handle(RouteEvent::Closed { conn: lost, reason: R::ClientClosed });
     assert_eq!(announcements_of_nx(&out), ["INFO NX gossip=1", "INFO NX acc=$SYS gossip=1"]);
 }
@@ -756,7 +754,7 @@ fn pin_request_drops_the_account_from_the_pool() {
     assert_eq!(summaries(&harness.info(conn, &request)), ["forget A", "apart $SYS A", "INFO "]);
     let (own, _) = harness.accept(1);
     harness.connect(own, &connect());
-    let registering = RouteInfo { route_account: "A".to_owned(), ..info("NX") };
+    let registering = dedicated(info("NX"), "A");
     let out = harness.info(own, &registering);
     assert!(summaries(&out).contains(&"register Account(\"A\")".to_owned()), "{out:?}");
     let reason = R::ClientClosed;
