@@ -161,3 +161,19 @@ def parse_release(text):
 def tool(name):
     """The path of a program of `scripts/tools`, which installs it if necessary."""
     return subprocess.check_output([ROOT / "scripts/tools", name], text=True).strip()
+
+
+def newest_nats_server():
+    """The nats-server that benchmarks compare with: `NATS_SERVER_BIN`, or the newest release.
+
+    Only Go can build that release. Without a Go that is recent enough, this says so and returns
+    the packaged release of the tests, which can be older.
+    """
+    if named := os.environ.get("NATS_SERVER_BIN"):
+        return named
+    try:
+        return tool("newest")
+    except subprocess.CalledProcessError:
+        packaged = tool("server")
+        print(f"The newest nats-server cannot be built here; using {packaged}", file=sys.stderr)
+        return packaged
