@@ -41,9 +41,9 @@ fn an_ignored_setting_fails_neither_the_check_nor_startup() {
 fn the_check_names_each_setting_that_differs() {
     let remote = "leafnodes { remotes: [{url: \"nats://h\", account: \"$SYS\"}] }";
     for (text, keys) in [
-        ("jetstream { key: k, SYNC: \"1m\", strict: false }", &["SYNC"][..]),
-        ("jetstream { sync: always, strict: true }", &[]),
-        ("jetstream { enabled: false, sync: \"1m\" }", &[]),
+        ("jetstream { key: k, sync: \"1m\", strict: false }", &[][..]),
+        ("JETSTREAM: on\ncluster { routes: [\"nats://h:1\"] }", &["JETSTREAM"]),
+        ("jetstream { enabled: false }\ncluster { routes: [\"nats://h:1\"] }", &[]),
         ("jetstream: on\ncluster { routes: [\"nats://h:1\"] }", &["jetstream"]),
         (&format!("jetstream: on\n{remote}"), &["jetstream"]),
         (&format!("jetstream {{ extension_hint: no_extend }}\n{remote}"), &[]),
