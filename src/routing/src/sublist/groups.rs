@@ -61,22 +61,22 @@ type Head<'a> = (u32, &'a mut u32);
 
 /// Restricts which queue group members may be selected.
 #[derive(Clone, Copy, Debug)]
-pub struct Eligible<F> {
+pub(crate) struct Eligible<F> {
     /// Whether local clients are eligible.
-    pub clients: bool,
+    pub(crate) clients: bool,
     /// A client to exclude.
-    pub except: Option<ConnSlot>,
+    pub(crate) except: Option<ConnSlot>,
     /// A predicate for the members that are not local clients, such as other shards and servers.
-    pub others: F,
+    pub(crate) others: F,
 }
 
 /// A member that was chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Chosen {
+pub(crate) struct Chosen {
     /// The member.
-    pub member: Member,
+    pub(crate) member: Member,
     /// The owning client, if it is a local client's subscription.
-    pub client: Option<ConnSlot>,
+    pub(crate) client: Option<ConnSlot>,
     /// Where the member is stored.
     place: Place,
 }
@@ -191,7 +191,7 @@ impl Groups {
     ///
     /// The cost is linear in the filters and non-client members, which are few, and logarithmic in
     /// the clients.
-    pub fn choose(
+    pub(crate) fn choose(
         &self,
         queue: &QueueMatch,
         eligible: &Eligible<impl Fn(Member) -> bool>,
@@ -272,7 +272,7 @@ impl Groups {
 
     /// Excludes the chosen member's client from selection in its group if `is_counted` is false,
     /// and otherwise includes it again.
-    pub fn set_selectable(&mut self, chosen: &Chosen, is_counted: bool) {
+    pub(crate) fn set_selectable(&mut self, chosen: &Chosen, is_counted: bool) {
         if let (Some(client), Place::Group(group)) = (chosen.client, chosen.place)
             && let Some(group) = self.groups.get_mut(group as usize)
         {

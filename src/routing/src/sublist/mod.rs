@@ -27,7 +27,8 @@ mod trie;
 mod weighted;
 
 pub use cache::Publishers;
-pub use groups::{Chosen, Eligible, Groups};
+pub use groups::Groups;
+pub(crate) use groups::{Chosen, Eligible};
 pub use subscription::{Importer, OwnedKey, Owner, SharedKey, Subscription};
 
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
