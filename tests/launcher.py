@@ -1,5 +1,6 @@
 """Server processes for the Python tests and for `scripts/`. Works with Ringmesh and nats-server."""
 
+import contextlib
 import functools
 import http.client
 import json
@@ -171,9 +172,11 @@ def newest_nats_server():
     """
     if named := os.environ.get("NATS_SERVER_BIN"):
         return named
-    try:
+    with contextlib.suppress(subprocess.CalledProcessError):
         return tool("newest")
-    except subprocess.CalledProcessError:
+    try:
         packaged = tool("server")
-        print(f"The newest nats-server cannot be built here; using {packaged}", file=sys.stderr)
-        return packaged
+    except subprocess.CalledProcessError as error:
+        raise Failed("no nats-server to compare with: set NATS_SERVER_BIN") from error
+    print(f"The newest nats-server cannot be built here; using {packaged}", file=sys.stderr)
+    return packaged
