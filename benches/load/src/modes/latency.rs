@@ -55,6 +55,9 @@ fn one_rate(bench: &Bench, args: &LatencyArgs, rate: f64) -> Result<(Run, Option
     run.add_count("sent", found.sent);
     run.add_count("delivered", found.delivered);
     run.add_latencies(found.latencies);
+    run.add("send_lag_p50_us", found.send_lag.lags.percentile_us(50.0));
+    run.add("send_lag_p99_us", found.send_lag.lags.percentile_us(99.0));
+    run.add_count("held_back", found.send_lag.held_back);
     let counts = [("cpu_per_message_us", found.sent), ("cpu_per_delivery_us", found.delivered)];
     meter.add_to(&mut run, &counts);
     Ok((run, found.fault))

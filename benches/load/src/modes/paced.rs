@@ -164,6 +164,39 @@ impl<'a> Burst<'a> {
     }
 }
 
+/// How late the generator has sent its messages, apart from the delay that the server has caused.
+///
+/// A server that stops reading for 50 ms makes every message of that time late. Such messages are
+/// *held back*. If they counted as lag, an overloaded server would look like a slow generator.
+pub(crate) struct SendLag {
+    /// The end of the warm-up.
+    recorded_from_ns: u64,
+    /// The last time at which the socket could not take a whole burst.
+    socket_full_at_ns: Option<u64>,
+    /// For each message that was not held back, the time from being due to being sent.
+    pub(crate) lags: Latencies,
+    /// The number of messages that were overdue while the socket was full.
+    pub(crate) held_back: u64,
+}
+
+impl SendLag {
+    fn new(recorded_from_ns: u64) -> Self {
+        Self { recorded_from_ns, socket_full_at_ns: None, lags: Latencies::new(), held_back: 0 }
+    }
+
+    #[inline]
+    fn record(&mut self, due_ns: u64, sent_ns: u64) {
+        if due_ns < self.recorded_from_ns {
+            return;
+        }
+        if self.socket_full_at_ns.is_some_and(|full_at_ns| due_ns <= full_at_ns) {
+            self.held_back += 1;
+        } else {
+            self.lags.record(sent_ns - due_ns);
+        }
+    }
+}
+
 /// The settings that an open loop needs besides its connections.
 pub(crate) struct Pace<'a> {
     pub(crate) subject: &'a str,
@@ -180,6 +213,7 @@ pub(crate) struct Outcome {
     pub(crate) sent: u64,
     pub(crate) delivered: u64,
     pub(crate) latencies: Latencies,
+    pub(crate) send_lag: SendLag,
     /// Messages lost or disordered.
     pub(crate) fault: Option<Fault>,
 }
@@ -216,6 +250,7 @@ pub(crate) fn run(
         stamp: 0,
         ping_checked_ns: 0,
         latencies: Latencies::new(),
+        send_lag: SendLag::new(plan.recorded_from_ns()),
     };
     open_loop.turn_until_done(&mut poller, progress)?;
     Ok(open_loop.outcome())
@@ -235,6 +270,7 @@ struct Loop<'a> {
     stamp: u64,
     ping_checked_ns: u64,
     latencies: Latencies,
+    send_lag: SendLag,
 }
 
 impl Loop<'_> {
@@ -260,11 +296,15 @@ impl Loop<'_> {
         if self.burst.is_empty() && self.publisher.owes_pong() {
             self.answer_ping()?;
         }
+        if self.burst.blocked {
+            self.send_lag.socket_full_at_ns = Some(now);
+        }
         while self.sent < self.plan.count && self.burst.has_capacity() {
             let due = self.plan.due_ns(self.sent);
             if due > now {
                 break;
             }
+            self.send_lag.record(due, now);
             let counts_from = match self.pace.wait {
                 Wait::Sleep if !self.burst.blocked => now,
                 Wait::Sleep | Wait::Spin => due,
@@ -333,7 +373,8 @@ impl Loop<'_> {
         } else {
             None
         };
-        Outcome { sent: self.sent, delivered: self.delivered, latencies: self.latencies, fault }
+        let Self { sent, delivered, latencies, send_lag, .. } = self;
+        Outcome { sent, delivered, latencies, send_lag, fault }
     }
 }
 
@@ -396,6 +437,17 @@ mod tests {
             assert_eq!(burst.is_empty(), !publisher.has_unsent());
         }
         assert!(!burst.has_capacity());
+    }
+
+    #[test]
+    fn a_message_that_waited_for_the_server_is_not_the_generators_lag() {
+        let mut send_lag = SendLag::new(100);
+        send_lag.record(99, 900);
+        send_lag.socket_full_at_ns = Some(1000);
+        send_lag.record(100, 1010);
+        send_lag.record(1005, 1010);
+        assert_eq!((send_lag.held_back, send_lag.lags.len()), (1, 1));
+        assert_eq!(send_lag.lags.max_us(), 0.005);
     }
 
     #[test]

@@ -26,6 +26,16 @@ fn every_message_of_an_open_loop_arrives() {
 }
 
 #[test]
+fn the_send_lag_is_part_of_the_latency() {
+    let Some(server) = Server::start(&[]) else { return };
+    // These 1,000 messages are due faster than the generator can write them one by one.
+    let found = runs(&server, &["latency", "--rate", "1m", "--duration", "1ms", "--size", "8"]);
+    check(&found[0], &[("delivered", 1000.0)]);
+    let figure = |key: &str| found[0]["figures"][key].as_f64().unwrap();
+    assert!(0.0 < figure("send_lag_p99_us") && figure("send_lag_p99_us") <= figure("max_us"));
+}
+
+#[test]
 fn every_request_is_answered() {
     let Some(server) = Server::start(&[]) else { return };
     check(&runs(&server, &["request", "--count", "500"])[0], &[("answered", 500.0)]);
