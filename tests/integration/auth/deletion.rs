@@ -80,6 +80,8 @@ fn a_deleted_account_keeps_only_its_file_streams() {
     check_deletion(&tree, &[&broker]);
     broker.stop();
     broker.restart();
+    // The server is ready for clients before it has opened its streams.
+    eventually("health", || broker.monitor("/healthz")["status"] == "ok");
     assert_eq!(broker.monitor("/jsz")["streams"], 1);
     check_purge(&tree, &broker);
 }
