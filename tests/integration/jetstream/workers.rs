@@ -167,9 +167,11 @@ fn a_dead_letter_that_is_too_large_blocks_no_other_and_is_reported() {
     assert!(String::from_utf8(page).unwrap().contains(series));
 }
 
+/// What a forger sends to confirm a dead letter.
+const PUB_ACK: &str = r#"{"stream":"DEAD","seq":1}"#;
+
 #[test]
 fn only_a_stream_confirms_a_dead_letter() {
-    const FORGED: &str = r#"{"stream":"DEAD","seq":1}"#;
     let cluster = Cluster::new(3, CONFIG);
     let mut client = cluster.client(0);
     narrow_queue(&mut client);
@@ -181,7 +183,7 @@ fn only_a_stream_confirms_a_dead_letter() {
     terminate_next(&mut client);
     for (forger, sid) in forgers.iter_mut().zip(sids) {
         let reply = forger.message_of(sid).reply.unwrap();
-        forger.publish(&reply, FORGED);
+        forger.publish(&reply, PUB_ACK);
         forger.publish_with_reply("other.a", &reply, "");
         assert_eq!(forger.errors().len(), 2);
     }
@@ -189,7 +191,7 @@ fn only_a_stream_confirms_a_dead_letter() {
     let relay = json!({"name": "RELAY", "subjects": ["relay.>"], "republish": republish});
     client.js_ok("STREAM.CREATE.RELAY", relay);
     let reply = forgers[0].message().reply.unwrap();
-    client.store(&reply.replace("$JS.DEAD", "relay"), 1, FORGED);
+    client.store(&reply.replace("$JS.DEAD", "relay"), 1, PUB_ACK);
     add_stream(&mut client, "DEAD", json!({}));
     eventually("the copy", || state(&mut client, "DEAD")["messages"] == 1);
     eventually("its PubAck", || state(&mut client, "S")["messages"] == 0);
@@ -218,24 +220,30 @@ fn dead_letters_cross_a_leaf_node_connection_in_both_directions() {
     }
 }
 
+/// With this field of CONNECT, a leaf node claims to run Ringmesh.
+const RINGMESH: &str = r#","ringmesh":true"#;
+
+/// A hub with the unrestricted user `app`, and the user `edge` with `permissions`.
+fn hub(permissions: &str) -> Broker {
+    Broker::new(&format!(
+        "{CONFIG}
+        leafnodes {{ listen: {{leaf}} }}
+        accounts {{ A {{ jetstream: enabled, users: [
+          {{ user: app, password: p }}
+          {{ user: edge, password: p, permissions: {permissions} }}
+        ] }} }}"
+    ))
+}
+
 #[test]
 fn a_leaf_node_confirms_a_dead_letter_only_if_it_is_trusted_to() {
-    const PUB_ACK: &str = r#"{"stream":"DEAD","seq":1}"#;
-    const RINGMESH: &str = r#","ringmesh":true"#;
     for (permissions, claim, is_trusted) in [
         ("{}", "", false),
         (r#"{ publish { deny: "$JS.ACK.>" } }"#, RINGMESH, false),
         ("{}", RINGMESH, true),
         (r#"{ publish { allow: [">", "$JS.DEAD.>"] } }"#, "", true),
     ] {
-        let broker = Broker::new(&format!(
-            "{CONFIG}
-            leafnodes {{ listen: {{leaf}} }}
-            accounts {{ A {{ jetstream: enabled, users: [
-              {{ user: app, password: p }}
-              {{ user: edge, password: p, permissions: {permissions} }}
-            ] }} }}"
-        ));
+        let broker = hub(permissions);
         let mut client = broker.login("app", "p");
         narrow_queue(&mut client);
         add_stream(&mut client, "OTHER", json!({}));
@@ -252,6 +260,23 @@ fn a_leaf_node_confirms_a_dead_letter_only_if_it_is_trusted_to() {
         let left = left.map(|state| state["messages"].clone());
         assert_eq!(left, if is_trusted { [1, 0] } else { [0, 1] }, "{permissions} {claim}");
     }
+}
+
+#[test]
+fn the_right_to_respond_is_no_right_to_confirm_a_dead_letter() {
+    let broker = hub("{ allow_responses: true }");
+    let mut client = broker.login("app", "p");
+    narrow_queue(&mut client);
+    let mut leaf = broker.leaf(&(credentials("edge", "p") + RINGMESH));
+    leaf.subscribe("dead.>");
+    leaf.flush();
+    client.store("s.a", 1, "job");
+    terminate_next(&mut client);
+    let reply = leaf.message().reply.unwrap();
+    leaf.publish(&reply, PUB_ACK);
+    leaf.flush();
+    assert_eq!(state(&mut client, "S")["messages"], 1);
+    broker.await_log("dead letters cross only to and from unrestricted Ringmesh leaf nodes");
 }
 
 #[test]

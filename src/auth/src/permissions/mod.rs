@@ -125,6 +125,19 @@ impl Permissions {
             && !self.publish.deny.find(subject, None).plain
     }
 
+    /// Whether any rule limits what the user may publish, be it only `allow_responses`.
+    #[must_use]
+    pub const fn restricts_publishing(&self) -> bool {
+        self.publish.allow.is_some() || !self.rules.publish.deny.is_empty()
+    }
+
+    /// Whether an entry of the publish allow list begins with `prefix`. An entry such as `>` covers
+    /// the subjects below `$MQTT.`, but does not show that the operator has thought of them.
+    #[must_use]
+    pub fn allow_list_names(&self, prefix: &str) -> bool {
+        self.rules.publish.allow.iter().any(|entry| entry.starts_with(prefix))
+    }
+
     /// Whether the publish deny list matches a subject.
     #[must_use]
     pub fn denies_publish(&self, subject: &[u8]) -> bool {

@@ -404,9 +404,8 @@ impl Authorizer<'_> {
         let Some(session) = self.conns.sessions.known(sender.slot) else { return false };
         let is_ringmesh = session.state.leaf().is_some_and(|leaf| leaf.connect.is_ringmesh);
         session.permissions.as_deref().map_or(is_ringmesh, |permissions| {
-            let lists = &permissions.rules().publish;
-            (is_ringmesh && lists.allow.is_empty() && lists.deny.is_empty())
-                || lists.allow.iter().any(|entry| entry.starts_with("$JS.DEAD."))
+            (is_ringmesh && !permissions.restricts_publishing())
+                || permissions.allow_list_names("$JS.DEAD.")
         })
     }
 
@@ -415,9 +414,7 @@ impl Authorizer<'_> {
     /// needs `$MQTT.` in its allow list.
     fn may_use_mqtt_internals(&self, sender: Sender) -> bool {
         self.strict_permissions_of(sender).is_none_or(|permissions| {
-            let lists = &permissions.rules().publish;
-            (lists.allow.is_empty() && lists.deny.is_empty())
-                || lists.allow.iter().any(|entry| entry.starts_with("$MQTT."))
+            !permissions.restricts_publishing() || permissions.allow_list_names("$MQTT.")
         })
     }
 
