@@ -77,6 +77,9 @@ const TEXT_BYTES_MAX: usize = 256;
 /// The memory of a failure, not counting its text, in bytes.
 const FAILURE_BYTES: usize = 128;
 const HOPS: &str = "Ringmesh-Dead-Hops";
+/// The beginning of a copy's reply subject. It must lie below `$JS.`, which tells other servers that
+/// the copy is no user's request. Otherwise whoever may create a stream could choose a prefix that
+/// a hub imports as the JetStream API, and the hub would execute the copy.
 const REPLY_PREFIX: &str = "$JS.DEAD.";
 
 /// The persistent record of a failed message.
