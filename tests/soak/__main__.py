@@ -190,7 +190,7 @@ def complete(deployment, work):
 
 
 def run_with_faults(program, home, options):
-    run, samples = Run(Deployment(program, home), options.rate), []
+    run, samples = Run(Deployment(program, home, options.sync_interval), options.rate), []
     problems = complete(run.deployment, soak(run, options, samples))
     is_complete = not problems
     problems += check_ledgers(run)
@@ -202,7 +202,7 @@ def run_with_faults(program, home, options):
 
 
 def run_light(program, home, options):
-    churn, samples = Churn(TenantDeployment(program, home)), []
+    churn, samples = Churn(TenantDeployment(program, home, options.sync_interval)), []
     problems = complete(
         churn.deployment, light.run(churn, options.duration, options.round_interval, samples)
     )
@@ -223,6 +223,12 @@ def main():
     )
     parser.add_argument(
         "--fault-interval", type=seconds, default=20, metavar="DURATION", help="default: 20s"
+    )
+    parser.add_argument(
+        "--sync-interval",
+        type=seconds,
+        metavar="DURATION",
+        help="sets jetstream.sync_interval; the faults end processes, so nothing may be lost",
     )
     parser.add_argument("--seed", type=int, default=1, help="chooses the faults")
     parser.add_argument(

@@ -60,13 +60,21 @@ class Server(launcher.Server):
 
 
 class Deployment:
-    """A JetStream cluster of three, and a leaf node without JetStream."""
+    """A JetStream cluster of three, and a leaf node without JetStream.
 
-    def __init__(self, program, home):
+    `sync_interval` is in seconds. With None, the servers keep their default, and sync every write.
+    """
+
+    def __init__(self, program, home, sync_interval):
+        self.sync_interval = sync_interval
         self.members = [Server(program, home, f"n{number}") for number in (1, 2, 3)]
         self.leaf = Server(program, home, "leaf")
         self.servers = [*self.members, self.leaf]
         self.reloads = 0
+
+    def jetstream(self, member):
+        interval = f', sync_interval: "{self.sync_interval}s"' if self.sync_interval else ""
+        return f'jetstream {{ store_dir: "{member.store}"{interval} }}'
 
     def configure(self):
         urls = lambda kind: ", ".join(f'"nats://{member.address(kind)}"' for member in self.members)
@@ -77,7 +85,7 @@ class Deployment:
                 + f"""
                 server_tags: [{member.name}]
                 accounts {{ $SYS {{ users: [{{ user: admin, password: admin }}] }} }}
-                jetstream {{ store_dir: "{member.store}" }}
+                {self.jetstream(member)}
                 cluster {{ name: soak, listen: {member.address("route")}, routes: [{urls("route")}] }}
                 leafnodes {{ listen: {member.address("leaf")} }}
                 mqtt {{ listen: {member.address("mqtt")}, ack_wait: "3s" }}
@@ -121,8 +129,8 @@ class Deployment:
 class TenantDeployment(Deployment):
     """A JetStream cluster of three with a lasting account, `APP`, and a tenant that is replaced."""
 
-    def __init__(self, program, home):
-        super().__init__(program, home)
+    def __init__(self, program, home, sync_interval):
+        super().__init__(program, home, sync_interval)
         self.servers = self.members
 
     @property
@@ -151,7 +159,7 @@ class TenantDeployment(Deployment):
                         ]
                     }}
                 }}
-                jetstream {{ store_dir: "{member.store}" }}
+                {self.jetstream(member)}
                 cluster {{ name: soak, listen: {member.address("route")}, routes: [{routes}] }}
             """)
 
