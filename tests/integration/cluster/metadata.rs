@@ -13,12 +13,17 @@ no_auth_user: a";
 
 /// Starts servers `a`, `b`, ... that have formed a JetStream. Each has its name as a tag.
 pub(super) fn start(kinds: &[Kind]) -> Cluster {
+    start_with(kinds, "jetstream { store_dir: {dir} }")
+}
+
+/// Like [`start`], with this `jetstream` block on every server.
+pub(super) fn start_with(kinds: &[Kind], jetstream: &str) -> Cluster {
     let routes: Vec<_> = (0..kinds.len()).map(|node| format!("nats://{{{node}}}")).collect();
     let plan = Plan::new(&Layout(kinds.to_vec())).each(|_, node| {
         node.routes.clone_from(&routes);
         node.top = format!("server_tags: [{}]\n", node.name);
     });
-    let cluster = plan.top("jetstream { store_dir: {dir} }").top(ACCOUNTS).start();
+    let cluster = plan.top(jetstream).top(ACCOUNTS).start();
     cluster.await_jetstream();
     cluster
 }

@@ -6,11 +6,32 @@ use ringmesh_test_support::layout::ringmesh;
 use ringmesh_test_support::{Broker, Client, Cluster, Kind, eventually, root};
 use serde_json::json;
 
-use super::metadata::start;
+use super::metadata::{start, start_with};
 
 const FINALIZE: &str = "META.UPGRADE.FINALIZE";
-const STANDALONE: &str = "jetstream { store_dir: {dir} }";
+const DEFAULTS: &str = "jetstream { store_dir: {dir} }";
 const ENCRYPTED: &str = "jetstream { store_dir: {dir}, key: fixture }";
+/// With an interval, writes share the pages of the WAL, and Raft's state records that they do.
+const DEFERRED: &str = r#"jetstream { store_dir: {dir}, sync_interval: "2m" }"#;
+
+/// How a server ended before its store was copied into a fixture.
+enum End {
+    /// Leaves a checkpoint.
+    Stop,
+    /// Leaves writes in the WAL.
+    Kill,
+}
+
+/// The single servers of a fixture, each with the name of its store and its configuration.
+const SERVERS: [(&str, &str, End); 3] = [
+    ("standalone", DEFAULTS, End::Stop),
+    ("encrypted", ENCRYPTED, End::Stop),
+    ("deferred", DEFERRED, End::Kill),
+];
+/// The clusters of a fixture, all of which were killed: the names of the stores, and their
+/// configuration.
+const CLUSTERS: [([&str; 3], &str); 2] =
+    [(["a", "b", "c"], DEFAULTS), (["deferred-a", "deferred-b", "deferred-c"], DEFERRED)];
 
 /// The level that a server uses, and the highest that it supports.
 fn levels(server: &Broker) -> [u64; 2] {
@@ -62,7 +83,7 @@ fn an_upgrade_can_be_undone_until_it_is_finalized() {
 #[test]
 fn a_single_server_takes_the_same_command() {
     let accounts = "accounts { SYS { users: [{ user: sys, password: p }] } }, system_account: SYS";
-    let broker = Broker::new(&format!("{STANDALONE}\n{accounts}"));
+    let broker = Broker::new(&format!("{DEFAULTS}\n{accounts}"));
     let mut system = broker.login("sys", "p");
     let [level, supported] = levels(&broker);
     assert_eq!([&system.js_ok(FINALIZE, "")["level"], &json!(level)], [supported; 2]);
@@ -71,13 +92,13 @@ fn a_single_server_takes_the_same_command() {
 
 #[test]
 fn any_client_may_finalize_unless_accounts_are_configured() {
-    let cluster = Cluster::new(2, STANDALONE);
+    let cluster = Cluster::new(2, DEFAULTS);
     for node in 0..2 {
         assert_eq!(cluster.client(node).js_when_available(FINALIZE, "")["success"], true);
     }
     let users = "authorization { users: [{ user: app, password: p }] }";
     let accounts = "accounts { $SYS { users: [{ user: sys, password: p }] } }";
-    let broker = Broker::new(&format!("{STANDALONE}\n{users}\n{accounts}"));
+    let broker = Broker::new(&format!("{DEFAULTS}\n{users}\n{accounts}"));
     let refusal = broker.login("app", "p").js(FINALIZE, "")["error"].to_string();
     assert!(refusal.contains("a user of the system account"), "{refusal}");
 }
@@ -157,7 +178,7 @@ fn the_stores_of_every_supported_level_open() {
     for entry in std::fs::read_dir(fixtures()).unwrap() {
         let unpacked = tempfile::tempdir().unwrap();
         run("tar", &["-xf", entry.unwrap().path().to_str().unwrap()], unpacked.path());
-        for (name, config) in [("standalone", STANDALONE), ("encrypted", ENCRYPTED)] {
+        for (name, config, _) in SERVERS {
             let mut broker = Broker::new(config);
             broker.stop();
             mount(unpacked.path(), name, broker.dir());
@@ -166,39 +187,46 @@ fn the_stores_of_every_supported_level_open() {
             let [level, supported] = levels(&broker);
             has_newest |= level == supported;
         }
-        let mut cluster = start(&[0, 1, 2].map(ringmesh));
-        (0..3).for_each(|node| cluster.kill(node));
-        for (node, name) in ["a", "b", "c"].into_iter().enumerate() {
-            mount(unpacked.path(), name, cluster.nodes[node].dir());
-            cluster.restart(node);
+        for (names, config) in CLUSTERS {
+            let mut cluster = start_with(&[0, 1, 2].map(ringmesh), config);
+            (0..3).for_each(|node| cluster.kill(node));
+            for (node, name) in names.into_iter().enumerate() {
+                mount(unpacked.path(), name, cluster.nodes[node].dir());
+                cluster.restart(node);
+            }
+            cluster.await_jetstream();
+            check(&mut cluster.client(0));
         }
-        cluster.await_jetstream();
-        check(&mut cluster.client(0));
     }
     assert!(has_newest, "the newest level has no fixture: see docs/replication.md");
 }
 
-/// Writes the fixture of this version's format level. The standalone stores are checkpointed. Those
-/// of the cluster have writes in their WALs.
+/// Writes the fixture of this version's format level.
 fn write_fixture() {
     let stores = tempfile::tempdir().unwrap();
     let save = |dir: &Path, name| {
         run("cp", &["-r", dir.join("jetstream").to_str().unwrap(), name], stores.path());
     };
-    for (name, config) in [("standalone", STANDALONE), ("encrypted", ENCRYPTED)] {
+    for (name, config, end) in SERVERS {
         let mut broker = Broker::sharded(config);
         fill(&mut broker.client(), 1);
-        broker.stop();
+        match end {
+            End::Stop => assert!(broker.stop().success()),
+            End::Kill => broker.kill(),
+        }
         save(broker.dir(), name);
     }
-    let mut cluster = start(&[0, 1, 2].map(ringmesh));
-    fill(&mut cluster.client(0), 3);
-    for node in &cluster.nodes {
-        eventually("the replica's messages", || node.monitor("/jsz")["messages"] == 5);
+    for (names, config) in CLUSTERS {
+        let mut cluster = start_with(&[0, 1, 2].map(ringmesh), config);
+        fill(&mut cluster.client(0), 3);
+        for node in &cluster.nodes {
+            eventually("the replica's messages", || node.monitor("/jsz")["messages"] == 5);
+        }
+        (0..3).for_each(|node| cluster.kill(node));
+        cluster.nodes.iter().zip(names).for_each(|(node, name)| save(node.dir(), name));
     }
-    let [level, _] = levels(&cluster.nodes[0]);
-    (0..3).for_each(|node| cluster.kill(node));
-    cluster.nodes.iter().zip(["a", "b", "c"]).for_each(|(node, name)| save(node.dir(), name));
+    // A new store has the highest level that its server supports.
+    let [_, level] = levels(&Broker::new(DEFAULTS));
     std::fs::create_dir_all(fixtures()).unwrap();
     let archive = fixtures().join(format!("level-{level}.tar.xz"));
     assert!(
