@@ -494,6 +494,19 @@ fn a_client_reaches_neither_mqtt_sessions_nor_the_storage_of_a_denied_topic() {
 }
 
 #[test]
+fn the_right_to_respond_opens_no_mqtt_session_to_a_leaf_node() {
+    let broker = Broker::new(&strict_config(&json!({"allow_responses": true})));
+    let mut leaf = broker.leaf(&credentials("limited", "p"));
+    leaf.subscribe("ask");
+    leaf.flush();
+    let mut requester = broker.leaf(&credentials("a", "p"));
+    requester.publish_with_reply("ask", "$MQTT.JSA.x", "");
+    let reply = leaf.message().reply.unwrap();
+    leaf.publish(&reply, "forged");
+    broker.await_log("strict_permissions closes $MQTT.> to clients and restricted leaf nodes");
+}
+
+#[test]
 fn a_member_without_jetstream_knows_the_domain_of_its_cluster() {
     let cluster = |peer: &str| {
         format!("cluster {{ name: C, listen: {{route}}, routes: [\"nats://{peer}\"] }}")
