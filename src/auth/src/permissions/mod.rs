@@ -125,7 +125,8 @@ impl Permissions {
             && !self.publish.deny.find(subject, None).plain
     }
 
-    /// Whether any rule limits what the user may publish, be it only `allow_responses`.
+    /// Whether any rule limits what the user may publish. `allow_responses` counts, because without
+    /// an allow list it allows only responses.
     #[must_use]
     pub const fn restricts_publishing(&self) -> bool {
         self.publish.allow.is_some() || !self.rules.publish.deny.is_empty()
@@ -134,7 +135,7 @@ impl Permissions {
     /// Whether an entry of the publish allow list begins with `prefix`. An entry such as `>` covers
     /// the subjects below `$MQTT.`, but does not show that the operator has thought of them.
     #[must_use]
-    pub fn allow_list_names(&self, prefix: &str) -> bool {
+    pub fn has_publish_allow_entry_below(&self, prefix: &str) -> bool {
         self.rules.publish.allow.iter().any(|entry| entry.starts_with(prefix))
     }
 

@@ -405,7 +405,7 @@ impl Authorizer<'_> {
         let is_ringmesh = session.state.leaf().is_some_and(|leaf| leaf.connect.is_ringmesh);
         session.permissions.as_deref().map_or(is_ringmesh, |permissions| {
             (is_ringmesh && !permissions.restricts_publishing())
-                || permissions.allow_list_names("$JS.DEAD.")
+                || permissions.has_publish_allow_entry_below("$JS.DEAD.")
         })
     }
 
@@ -414,7 +414,8 @@ impl Authorizer<'_> {
     /// needs `$MQTT.` in its allow list.
     fn may_use_mqtt_internals(&self, sender: Sender) -> bool {
         self.strict_permissions_of(sender).is_none_or(|permissions| {
-            !permissions.restricts_publishing() || permissions.allow_list_names("$MQTT.")
+            !permissions.restricts_publishing()
+                || permissions.has_publish_allow_entry_below("$MQTT.")
         })
     }
 
