@@ -294,6 +294,18 @@ impl Durable {
             || self.wal.retry_at().is_some()
             || !self.schedule.began_full
             || self.schedule.is_incomplete
+            || self.may_cover_needed_files()
+    }
+
+    /// Whether the entries for which the last checkpoint kept WAL files may have been applied since.
+    ///
+    /// On a full disk, an entry of 1 MB starts a checkpoint before it has committed, so its four
+    /// files stay. While writes go on, their growth soon starts the next checkpoint. In a pause, the
+    /// files would keep the disk full, or tight, for the rest of the checkpoint interval.
+    fn may_cover_needed_files(&self) -> bool {
+        !self.is_busy()
+            && self.schedule.needed_bytes >= self.options.wal_file_bytes_min
+            && self.wal.changes() != self.schedule.began.changes
     }
 
     /// The WAL growth that starts a checkpoint.

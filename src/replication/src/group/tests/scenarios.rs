@@ -298,8 +298,8 @@ fn is_empty_everywhere(cluster: &Cluster) -> bool {
 #[test]
 fn a_full_follower_keeps_its_margin_when_the_quorum_needs_it() {
     for_each_seed(1, |seed| {
-        // After an idle time the leader has forgotten its log, and sends a snapshot.
-        for idle_millis in [0, 20_000] {
+        // After an idle minute the leader has forgotten its log, and sends a snapshot.
+        for idle_millis in [0, 70_000] {
             let mut cluster = cluster(seed, 1, true, false);
             cluster.crash(2, false);
             (0..12).for_each(|_| _ = commit(&mut cluster, 0, 500_000));

@@ -442,3 +442,32 @@ fn every_shard_counts_an_entry_that_is_applied_after_a_probe() {
     follower.run();
     assert_eq!(rooms(&mut follower), before);
 }
+
+#[test]
+fn a_full_disk_gets_the_wal_files_of_an_applied_entry_back_in_the_next_pause() {
+    const BYTES: usize = 1_500_000;
+    let mut leader = Server::with(Options::new("/store".into(), 1), 1);
+    let source = leader.create(A);
+    append(&source, &vec![0; BYTES]);
+    propose(&source);
+    let entries = entries(&source, 1);
+
+    let mut follower = Server::with(Options::new("/store".into(), 1), 1);
+    follower.disk.set_free_space(Some(2 * BYTES as u64 + (1 << 20)));
+    follower.restart();
+    let partition = follower.create(A);
+    follower.store(A).await_room(u64::MAX);
+    partition.append_entries(&entries);
+    follower.wait(Duration::from_secs(1));
+    // No checkpoint can release the files until the entry commits.
+    let checkpoints = follower.store(A).stats().checkpoints;
+    follower.wait(Duration::from_secs(2));
+    assert_eq!(follower.store(A).stats().checkpoints, checkpoints);
+
+    let before = follower.bytes(".wal");
+    apply(&partition, &entries[0]);
+    follower.wait(Duration::from_secs(1));
+    assert_eq!(follower.store(A).health(), Health::Full);
+    assert!(follower.bytes(".wal") < before, "{:?}", follower.files(".wal"));
+    assert_eq!(follower.store(A).stats().checkpoints, checkpoints + 1);
+}
