@@ -78,6 +78,8 @@ pub(super) struct Report {
     pub(super) has_removals: bool,
     /// The bytes of entries that the checkpoint does not cover.
     pub(super) needed_bytes: u64,
+    /// The partition with the oldest of those entries.
+    pub(super) oldest_needed: Option<PartitionId>,
     /// The checkpoint has left out changes that some partition had when the checkpoint began.
     pub(super) is_partial: bool,
 }
@@ -107,6 +109,9 @@ struct Assembly {
     remaining: Vec<PartitionId>,
     /// The first WAL record that recovery needs after this transaction.
     first_needed: u64,
+    /// The WAL record and the partition of the oldest entry that the transaction does not cover.
+    /// The record may not be durable yet.
+    oldest_needed: Option<(u64, PartitionId)>,
     updates: Vec<Update>,
     images: BTreeMap<PartitionId, SharedImage>,
     tables: BTreeMap<PartitionId, CowMap>,
@@ -343,6 +348,7 @@ impl Checkpointer {
     fn write(&mut self, assembly: Assembly, members: &Members, needs_scrub: bool) -> Phase {
         let Assembly { first_needed, mut updates, images, tables, frozen, mut publication, .. } =
             assembly;
+        publication.report.oldest_needed = assembly.oldest_needed.map(|(_, id)| id);
         publication.removed = std::mem::take(&mut self.removed);
         for id in publication.removed.iter().map(|member| member.log.id()) {
             // If the transaction updates a new partition that has reused the id, the removal must
@@ -440,11 +446,13 @@ impl Assembly {
             erased: Vec::new(),
             has_removals: false,
             needed_bytes: 0,
+            oldest_needed: None,
             is_partial,
         };
         Self {
             remaining: wal.active(),
             first_needed: wal.durable_record() + 1,
+            oldest_needed: None,
             updates: Vec::new(),
             images: BTreeMap::new(),
             tables: BTreeMap::new(),
@@ -470,6 +478,10 @@ impl Assembly {
         let log = member.log.begin_publication(capture.as_ref().map(|capture| capture.index));
         report.needed_bytes += log.needed_bytes;
         self.first_needed = self.first_needed.min(log.first_needed);
+        if log.needed_bytes > 0 {
+            let oldest = (log.first_needed, id);
+            self.oldest_needed = Some(self.oldest_needed.map_or(oldest, |other| other.min(oldest)));
+        }
         // `None` means that the manifest is up to date for this partition.
         let Some(state) = log.state else { return };
         let Capture { mut edits, subjects, .. } = capture.unwrap_or_default();

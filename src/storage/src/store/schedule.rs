@@ -9,7 +9,9 @@
 //!   shrink and its memory be freed;
 //! - in a pause, if the checkpoint frees 8 MiB of segments, as after a purge;
 //! - on request, for example for a snapshot, an erasure or a shutdown;
-//! - on a full disk, after 256 KiB of WAL growth, or at once if the checkpoint can free space.
+//! - on a full disk, after 256 KiB of WAL growth, or at once if the checkpoint can free space;
+//! - in a pause on a full disk, if the last checkpoint left 256 KiB of entries uncovered, and the
+//!   partition with the oldest entry has changed since.
 //!
 //! Any other pause starts no checkpoint. A checkpoint writes about 100 kB, so a sensor that
 //! publishes every two seconds would wear out its flash memory.
@@ -29,8 +31,8 @@ use ringmesh_ring::Time;
 
 use super::checkpointer::{Conditions, Report};
 use super::durable::Durable;
-use crate::Pending;
 use crate::wal::Log;
+use crate::{PartitionId, Pending};
 
 /// The pause after a checkpoint that failed, left out a partition's changes, or did not relieve a
 /// full disk or an overlong WAL. Repeating it at once would only spin.
@@ -76,6 +78,9 @@ pub(super) struct Schedule {
     is_incomplete: bool,
     /// The bytes of the entries that the last checkpoint did not cover.
     needed_bytes: u64,
+    /// The partition with the oldest of those entries. No checkpoint can release a WAL file until
+    /// that entry is applied, overwritten or relocated.
+    oldest_needed: Option<PartitionId>,
     relocation: Option<Relocation>,
     /// The WAL is moving to small files. That may need one relocation of the entries in the large
     /// files.
@@ -299,13 +304,17 @@ impl Durable {
 
     /// Whether the entries for which the last checkpoint kept WAL files may have been applied since.
     ///
-    /// On a full disk, an entry of 1 MB starts a checkpoint before it has committed, so its four
-    /// files stay. While writes go on, their growth soon starts the next checkpoint. In a pause, the
-    /// files would keep the disk full, or tight, for the rest of the checkpoint interval.
+    /// On a full disk, 256 KiB of growth starts a checkpoint. So an entry of 1 MB starts a
+    /// checkpoint before the entry commits, and the entry's four files stay. While writes go on,
+    /// their growth soon starts the next checkpoint. In a pause, the files would keep the disk full,
+    /// or tight, for the rest of the checkpoint interval. Entries that fill less than a file do not
+    /// justify another checkpoint.
     fn may_cover_needed_files(&self) -> bool {
+        // The partition may have been removed since, which requests a checkpoint anyway.
+        let oldest = self.schedule.oldest_needed.and_then(|id| self.members.get(&id));
         !self.is_busy()
             && self.schedule.needed_bytes >= self.options.wal_file_bytes_min
-            && self.wal.changes() != self.schedule.began.changes
+            && oldest.is_some_and(|member| member.log.wants_capture())
     }
 
     /// The WAL growth that starts a checkpoint.
@@ -390,6 +399,7 @@ impl Durable {
         if report.is_published {
             self.schedule.checkpoints += 1;
             self.schedule.needed_bytes = report.needed_bytes;
+            self.schedule.oldest_needed = report.oldest_needed;
         }
         // Of the files that recovery no longer needs, `retained` bytes stay readable for lagging
         // followers, and up to `recycled` bytes are written again.

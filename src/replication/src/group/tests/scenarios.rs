@@ -297,7 +297,7 @@ fn is_empty_everywhere(cluster: &Cluster) -> bool {
 
 #[test]
 fn a_full_follower_keeps_its_margin_when_the_quorum_needs_it() {
-    for_each_seed(1, |seed| {
+    for_each_seed(4, |seed| {
         // After an idle minute the leader has forgotten its log, and sends a snapshot.
         for idle_millis in [0, 70_000] {
             let mut cluster = cluster(seed, 1, true, false);
@@ -306,6 +306,9 @@ fn a_full_follower_keeps_its_margin_when_the_quorum_needs_it() {
             cluster.run(idle_millis);
             restart_on_small_disk(&mut cluster, 2);
             cluster.run(1000);
+            if idle_millis > 0 {
+                cluster.run_until(|cluster| cluster.partition(2, 0).has_partial_snapshot());
+            }
             cluster.crash(1, false);
             cluster.run(20_000);
             assert!(!cluster.process(2).store.is_tight(), "after {idle_millis} ms");

@@ -450,24 +450,38 @@ fn a_full_disk_gets_the_wal_files_of_an_applied_entry_back_in_the_next_pause() {
     let source = leader.create(A);
     append(&source, &vec![0; BYTES]);
     propose(&source);
+    for _ in 0..5 {
+        append(&source, b"small");
+        propose(&source);
+    }
     let entries = entries(&source, 1);
+    assert_eq!(entries.len(), 6);
 
     let mut follower = Server::with(Options::new("/store".into(), 1), 1);
     follower.disk.set_free_space(Some(2 * BYTES as u64 + (1 << 20)));
     follower.restart();
     let partition = follower.create(A);
+    let other = follower.create(B);
     follower.store(A).await_room(u64::MAX);
     partition.append_entries(&entries);
     follower.wait(Duration::from_secs(1));
-    // No checkpoint can release the files until the entry commits.
+    // No checkpoint can release the files until the entry commits, whatever else changes.
     let checkpoints = follower.store(A).stats().checkpoints;
-    follower.wait(Duration::from_secs(2));
+    for _ in 0..10 {
+        follower.publish(&other, b"small");
+        follower.wait(Duration::from_millis(200));
+    }
     assert_eq!(follower.store(A).stats().checkpoints, checkpoints);
 
     let before = follower.bytes(".wal");
     apply(&partition, &entries[0]);
     follower.wait(Duration::from_secs(1));
     assert_eq!(follower.store(A).health(), Health::Full);
-    assert!(follower.bytes(".wal") < before, "{:?}", follower.files(".wal"));
+    assert!(follower.bytes(".wal") + BYTES as u64 / 2 < before, "{before} bytes before");
+    // The small entries that remain are not worth a checkpoint each.
+    for entry in &entries[1..] {
+        apply(&partition, entry);
+        follower.wait(Duration::from_millis(200));
+    }
     assert_eq!(follower.store(A).stats().checkpoints, checkpoints + 1);
 }
