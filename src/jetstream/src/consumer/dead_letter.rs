@@ -77,10 +77,10 @@ const TEXT_BYTES_MAX: usize = 256;
 /// The memory of a failure, not counting its text, in bytes.
 const FAILURE_BYTES: usize = 128;
 const HOPS: &str = "Ringmesh-Dead-Hops";
-/// The beginning of a copy's reply subject. It must lie below `$JS.`, which tells other servers that
-/// the copy is no user's request. Suppose that a hub imports or maps `js.>` as the JetStream API,
-/// and a stream on its leaf node has the dead letter prefix `js.STREAM.PURGE`. With any other reply
-/// subject, the hub would execute the copy, although no publish permission has applied to it.
+/// The beginning of a copy's reply subject. It must lie below `$JS.`, which tells other servers
+/// that the copy is no user's request. Suppose that a hub imports or maps `js.>` as the JetStream
+/// API, and a stream on its leaf node has the dead letter prefix `js.STREAM.PURGE`. With any other
+/// reply subject, the hub would execute the copy, although no publish permission has applied to it.
 const REPLY_PREFIX: &str = "$JS.DEAD.";
 
 /// The persistent record of a failed message.

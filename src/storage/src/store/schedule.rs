@@ -302,13 +302,13 @@ impl Durable {
             || self.may_cover_needed_files()
     }
 
-    /// Whether the entries for which the last checkpoint kept WAL files may have been applied since.
+    /// Whether the entries for which the last checkpoint kept WAL files may be applied by now.
     ///
     /// On a full disk, 256 KiB of growth starts a checkpoint. So an entry of 1 MB starts a
     /// checkpoint before the entry commits, and the entry's four files stay. While writes go on,
-    /// their growth soon starts the next checkpoint. In a pause, the files would keep the disk full,
-    /// or tight, for the rest of the checkpoint interval. Entries that fill less than a file do not
-    /// justify another checkpoint.
+    /// their growth soon starts the next checkpoint. In a pause, the files would keep the disk
+    /// full, or tight, for the rest of the checkpoint interval. Entries that fill less than a file
+    /// do not justify another checkpoint.
     fn may_cover_needed_files(&self) -> bool {
         // The partition may have been removed since, which requests a checkpoint anyway.
         let oldest = self.schedule.oldest_needed.and_then(|id| self.members.get(&id));
