@@ -59,6 +59,10 @@ pub(crate) struct Refusal {
 }
 
 impl Shortages {
+    pub(crate) fn contains(&self, shortage: Shortage) -> bool {
+        self.0.borrow().contains_key(&shortage)
+    }
+
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         self.0.borrow().values().map(|ongoing| ongoing.check_at).min()
     }

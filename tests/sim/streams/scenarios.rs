@@ -5,7 +5,7 @@ use std::time::Duration;
 use ringmesh_ring::sim::{DiskFaults, Faults};
 
 use super::audit;
-use super::client::Client;
+use super::client::{Client, Message};
 use super::model::{Ack, Consumer, Kind, Spec, Stream};
 use super::nemesis::{self, Fault};
 use super::plan::Plan;
@@ -140,4 +140,34 @@ fn a_follower_acknowledges_only_persisted_entries() {
     }
     audit::insist(&mut world, 0, &Request::Publish(WRITES + 1));
     audit::check(&mut world, leader);
+}
+
+#[test]
+fn a_rejected_message_fits_once_another_program_has_freed_space() {
+    let (mut world, leader) = start();
+    let mut client = Client::connect(world.sim.world(), &world.machines[leader], "app", 0).unwrap();
+    let mut call = |world: &mut World, subject: &str, payload: &str| {
+        client.request(0, &Message::new(subject, payload));
+        world.run_for(3_000 * MILLISECOND);
+        let mut responses = Vec::new();
+        client.read(&mut responses);
+        responses[0].json()
+    };
+    let config = r#"{"name": "LARGE"}"#;
+    let info = call(&mut world, "$JS.API.STREAM.CREATE.LARGE", config);
+    let holder = world.machines.iter().find(|machine| info["cluster"]["leader"] == machine.name);
+    let disk = holder.unwrap().disk.clone();
+
+    // The disk is not full, but has no room for both copies of a large message.
+    disk.set_free_space(Some(1_500_000));
+    let large = "x".repeat(1_000_000);
+    assert_eq!(call(&mut world, "LARGE", "small")["seq"], 1);
+    assert_eq!(call(&mut world, "LARGE", &large)["error"]["err_code"], 10047);
+    // The rejection does not hold up the messages that fit.
+    assert_eq!(call(&mut world, "LARGE", "small")["seq"], 2);
+
+    assert_eq!(call(&mut world, "LARGE", &large)["error"]["err_code"], 10047);
+    disk.set_free_space(None);
+    world.run_for(3_000 * MILLISECOND);
+    assert_eq!(call(&mut world, "LARGE", &large)["seq"], 3);
 }

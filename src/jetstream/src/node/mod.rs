@@ -97,6 +97,7 @@ use super::bus::{MessageBus, Subscription};
 use super::ledger::SharedUsage;
 use super::overload::StreamBacklog;
 use super::quotas::{Quotas, SharedQuotas};
+use super::shortage::{self, Shortage};
 use super::stream::config::Retention;
 use super::streams::Streams;
 
@@ -434,7 +435,7 @@ impl JetStream {
         ctx.alerts.set_health(&health);
         alerts::poll(ctx, bus);
         ctx.with_streams(bus, |streams, bus| streams.set_health(health, bus));
-        crate::shortage::poll(&ctx.streams.core, &ctx.streams.streams);
+        shortage::poll(&ctx.streams.core, &ctx.streams.streams);
         gets::expire(ctx, bus);
         gets::readmit(ctx, bus);
         ctx.with_calls(Calls::expire);
@@ -556,6 +557,11 @@ impl JetStream {
         // `dispatch` handles the events of the replication node, and may give the node new work. So
         // it runs on both sides of `node.end_turn`. Work from the second run needs another turn.
         handlers.dispatch(ctx, bus);
+        // A rejected message writes nothing, so the store would not measure the disk again. The
+        // shortage schedules the turns for this, about every 2 s.
+        if ctx.streams.core.shortages.contains(Shortage::Disk) {
+            ctx.node.store().request_probe();
+        }
         ctx.node.end_turn(ctx.now);
         self.needs_turn = handlers.dispatch(ctx, bus);
         // Publishes may wait for a probe of the disk that has just ended, with no I/O to follow.

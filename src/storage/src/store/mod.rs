@@ -289,6 +289,18 @@ impl Store {
             .map_or(u64::MAX, |durable| durable.space.message_bytes_max(durable.writes()))
     }
 
+    /// Asks the store to measure the free space again, in the first turn that ends a second or more
+    /// after the last measurement. The store schedules no turn for this.
+    ///
+    /// A store that is not full measures only after writes. A caller that rejects every message
+    /// because of [`message_bytes_max`](Self::message_bytes_max) writes nothing, and would never
+    /// learn that an operator has freed space.
+    pub const fn request_probe(&mut self) {
+        if let Some(durable) = &mut self.durable {
+            durable.space.request_probe();
+        }
+    }
+
     /// An estimate of the bytes that may still be appended before the disk is full.
     #[must_use]
     pub fn available_bytes(&self) -> u64 {

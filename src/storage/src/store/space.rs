@@ -30,7 +30,7 @@ use crate::error::Result;
 use crate::io::{Access, Fs, Io, Queue, Task};
 use crate::wal::RETRY_INTERVAL;
 
-/// The maximum age of the free space measurement while the store is written to.
+/// The age of the measurement at which a turn probes again, after a write or on request.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the store stays full for a write that did not fit. The writer may never come back, and
 /// on a tiny disk the write may never fit.
@@ -70,8 +70,9 @@ pub(super) struct Space {
     /// The writes of all stores when the probe of `measured` began. While a later probe runs, the
     /// estimate must go on subtracting what was appended since.
     probed: Writes,
-    /// Whether this store has appended anything since the last probe began.
-    has_appended: bool,
+    /// Since the last probe began, this store has appended something, or its caller has asked for
+    /// another probe.
+    wants_probe: bool,
     probed_at: Time,
     /// The running probe, with the value that `probed` takes when it ends.
     probe: Option<(Task<Probe>, Writes)>,
@@ -143,7 +144,7 @@ impl Space {
             measured: free,
             free,
             probed: Writes::default(),
-            has_appended: false,
+            wants_probe: false,
             probed_at: Time::ZERO,
             probe: None,
             is_exhausted: false,
@@ -163,7 +164,7 @@ impl Space {
     }
 
     fn publish(&mut self, own: Writes) {
-        self.has_appended |= own.appended > self.own_writes.appended;
+        self.wants_probe |= own.appended > self.own_writes.appended;
         update_sum(&self.shared.appended, &mut self.own_writes.appended, own.appended);
         update_sum(&self.shared.unflushed, &mut self.own_writes.unflushed, own.unflushed);
         update_sum(&self.shared.unapplied, &mut self.own_writes.unapplied, own.unapplied);
@@ -258,6 +259,11 @@ impl Space {
         self.is_full = true;
     }
 
+    /// See [`Store::request_probe`](crate::Store::request_probe).
+    pub(super) const fn request_probe(&mut self) {
+        self.wants_probe = true;
+    }
+
     /// Measures the free space again when that is due.
     pub(super) fn poll(&mut self, own: Writes) {
         self.publish(own);
@@ -287,12 +293,13 @@ impl Space {
         let age = self.io.now().since(self.probed_at);
         // Probe at once after a failed write, because the probe deletes the reserve. A full store
         // probes regularly to notice freed space. If the estimate is used up, writers wait for a
-        // probe to release them or to find the disk full. Otherwise we probe only after writes: a
-        // second after our own, or as soon as all shards together have used an eighth of the space.
+        // probe to release them or to find the disk full. Otherwise we probe at most once a second
+        // after our own writes or on request, and as soon as all shards together have used an
+        // eighth of the space.
         let is_due = (self.is_exhausted && self.has_reserve)
             || (self.is_full && age >= RETRY_INTERVAL)
             || (!self.is_full && self.available(own) == 0)
-            || (self.has_appended && age >= PROBE_INTERVAL)
+            || (self.wants_probe && age >= PROBE_INTERVAL)
             || written > self.free.saturating_sub(self.margin()) / 8;
         if is_due && self.probe.is_none() {
             self.start_probe(writes);
@@ -305,7 +312,7 @@ impl Space {
 
     fn start_probe(&mut self, writes: Writes) {
         self.probed_at = self.io.now();
-        self.has_appended = false;
+        self.wants_probe = false;
         let reserve = self.reserve.clone();
         let has_reserve = self.has_reserve;
         let is_exhausted = std::mem::take(&mut self.is_exhausted);
