@@ -9,6 +9,7 @@
 //! control loop, and its result goes back to the state machine as an event.
 
 use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
 use std::future::Future;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use ringmesh_base::system::{ClientCommand, Scope};
 use ringmesh_config::Options;
 use ringmesh_monitor::{ProcessMeter, Source, cores, jetstream_statsz, resident_bytes};
 use ringmesh_proto::info::COMPATIBLE_VERSION;
+use ringmesh_routing::mailbox::BarrierGuard;
 use ringmesh_routing::router::InternalId;
 use ringmesh_shard::{InternalCommand, ShardCommand};
 use ringmesh_system_account::{
@@ -316,7 +318,7 @@ impl Control {
         }
         self.step_events(Some(Event::Shutdown));
         if timeout(SHUTDOWN_TIMEOUT, self.barrier()).await.is_err() {
-            tracing::warn!("The shutdown event may be lost: a shard does not respond");
+            tracing::warn!("The shutdown event may be lost: a shard is stuck or overloaded");
         }
     }
 
@@ -325,20 +327,23 @@ impl Control {
         self.step_events(None);
         // A stuck shard must not block startup.
         if timeout(QUERY_TIMEOUT, self.barrier()).await.is_err() {
-            tracing::warn!("System requests may go unanswered at first: a shard does not respond");
+            tracing::warn!(
+                "System requests may go unanswered at first: a shard is stuck or overloaded"
+            );
         }
     }
 
     /// Waits until the shards have executed all earlier commands, and have handled the messages
     /// that those commands sent to other shards.
     ///
-    /// The reports themselves are ignored: a shard's answer shows that it has executed the earlier
-    /// commands. One round is not enough, because a shard answers before it reads its mailboxes
-    /// from the other shards.
-    async fn barrier(self: &Rc<Self>) {
-        for _ in 0..4 {
-            self.reports(ReportRequest::default()).await;
-        }
+    /// A shard's response to a later command would not show that. A shard runs its commands before
+    /// it reads its mailboxes, and a busy shard needs many turns to empty a mailbox.
+    async fn barrier(&self) {
+        let (sender, receiver) = oneshot::channel::<Infallible>();
+        let guard: BarrierGuard = Arc::new(sender);
+        self.send_to_each(|| ShardCommand::Barrier(Arc::clone(&guard)));
+        drop(guard);
+        let Err(_all_dropped) = receiver.await;
     }
 
     /// Queries every shard, omitting any that have stopped.

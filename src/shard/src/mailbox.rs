@@ -370,6 +370,7 @@ impl Engine {
             ShardMessage::RoutesBarrier(token) => {
                 self.barriers().begin_cluster_barrier(BarrierWaiter { shard: from, token });
             }
+            ShardMessage::ControlBarrier(guard) => drop(guard),
             ShardMessage::BarrierDone(token) => self.on_barrier_done(from, token),
             ShardMessage::UnansweredRequest(request) => self.mailbox().on_no_responders(&request),
             ShardMessage::Recipients { publisher, all_lag } => {

@@ -1,11 +1,14 @@
 //! Hand-written scenarios for rare interleavings.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use ringmesh_base::ids::ShardId;
 use ringmesh_base::report::Stage;
 use ringmesh_ring::Ring;
 use ringmesh_ring::sim::{Faults, SimOptions};
+use ringmesh_routing::mailbox::BarrierGuard;
+use ringmesh_shard::ShardCommand;
 
 use super::client::{Behaviour, Client, ConnectOptions};
 use super::oracle::History;
@@ -204,6 +207,26 @@ fn deferred_mailbox_messages_wake_the_receiver() {
     scenario.turn_only(0, 20);
     scenario.run_for(Duration::from_millis(500));
     assert!(scenario.clients[0].is_flushed());
+    scenario.server.end();
+}
+
+#[test]
+fn a_barrier_of_the_control_thread_waits_for_a_long_mailbox() {
+    let mut scenario = Scenario::new(&Config { shards: 2, ..Config::default() }, 2);
+    let sub = scenario.subscribe(1, "last");
+    // Shard 1 needs several turns for these changes of interest, and the message is behind them.
+    for number in 0..900 {
+        let filter = format!("s.{number}");
+        scenario.clients[0].subscribe(&mut scenario.history, &filter, None, 0, None);
+    }
+    scenario.publish(0, "last", 16);
+    scenario.turn_only(0, 20);
+    let guard: BarrierGuard = Arc::new(());
+    scenario.server.broadcast(|| ShardCommand::Barrier(Arc::clone(&guard)));
+    scenario.server.run_until("the barrier", || Arc::strong_count(&guard) == 1);
+    scenario.server.broadcast(|| ShardCommand::End);
+    scenario.run_for(Duration::from_millis(500));
+    assert_eq!(scenario.got(sub), 1);
     scenario.server.end();
 }
 

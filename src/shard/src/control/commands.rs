@@ -10,6 +10,7 @@ use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::system::ClientCommand;
 use ringmesh_conn::{EngineOptions, HandshakeProgress, Publisher, Session};
+use ringmesh_routing::mailbox::ShardMessage;
 use ringmesh_routing::outbound::Closing;
 
 use crate::Engine;
@@ -53,6 +54,13 @@ impl Engine {
             }
             ShardCommand::Report { request, respond } => respond(self.monitor().report(&request)),
             ShardCommand::BusyTime(respond) => respond(self.telemetry.busy),
+            ShardCommand::Barrier(guard) => {
+                // An earlier command may have closed MQTT clients. At the end of this turn, their
+                // wills would be behind the barrier, and a shutdown would not wait for them.
+                self.mqtt().finish_disconnects();
+                let others = self.cx.mail.others();
+                self.cx.mail.post_all(others, || ShardMessage::ControlBarrier(Arc::clone(&guard)));
+            }
             ShardCommand::Options { options, recheck, announce } => {
                 self.reloader().set_options(options, recheck, announce);
             }

@@ -17,6 +17,7 @@ use ringmesh_conn::leaf::Hub;
 use ringmesh_conn::route::RouteCommand;
 use ringmesh_conn::{ConnectionKind, EngineOptions};
 use ringmesh_ring::{Clocks, Token};
+use ringmesh_routing::mailbox::BarrierGuard;
 use ringmesh_routing::router::Delivery;
 
 use crate::auth::domains::ClusterDomains;
@@ -113,6 +114,8 @@ pub enum ShardCommand {
     },
     /// Asks how long the shard has worked. Unlike a report, this visits no connection.
     BusyTime(Box<dyn FnOnce(std::time::Duration) + Send>),
+    /// Posts the guard to every other shard, behind all that earlier commands have posted.
+    Barrier(BarrierGuard),
     /// Applies reloaded options.
     Options {
         /// The options.
