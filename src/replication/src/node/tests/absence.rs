@@ -43,6 +43,12 @@ fn waits(cluster: &Cluster) -> Vec<(WaitCause, String)> {
     waits
 }
 
+/// The health of the replica of `group` on `server`.
+fn health(cluster: &Cluster, server: usize, group: GroupId) -> Result<(), Unhealthy> {
+    let mut hosts = cluster.servers[server].shards.iter();
+    hosts.find(|host| host.node.hosted(group).is_some()).unwrap().node.group_health(group)
+}
+
 #[track_caller]
 fn assert_healthy(cluster: &Cluster, group: GroupId) {
     for host in cluster.servers.iter().flat_map(|server| &server.shards) {
@@ -143,19 +149,37 @@ fn replica_forms_no_quorum_with_members_that_were_given_up() {
 fn stream_with_one_copy_for_good_is_unhealthy() {
     let mut cluster = Cluster::started(0, 3);
     let group = cluster.create("S", &durable(3));
-    let health = |cluster: &Cluster| {
-        let mut hosts = cluster.servers[0].shards.iter();
-        hosts.find(|host| host.node.hosted(group).is_some()).unwrap().node.group_health(group)
-    };
     for (server, expected) in [(2, Ok(())), (1, Err(Unhealthy::OnlyCopy(3)))] {
         let id = cluster.id(server);
         cluster.mutate(|node| node.remove_server(id)).unwrap();
         cluster.run_for(seconds(3));
         cluster.fill(group);
-        assert_eq!(health(&cluster), expected);
+        assert_eq!(health(&cluster, 0, group), expected);
     }
     (1..3).for_each(|server| cluster.restart(server));
     cluster.converge();
+}
+
+#[test]
+fn stream_that_grows_onto_an_absent_server_has_one_copy_until_that_server_is_removed() {
+    let mut cluster = Cluster::for_transfers(0, 3);
+    let group = cluster.create_large("S", &durable(1));
+    cluster.slow_down();
+    cluster.update(group, &durable(2)).unwrap();
+    cluster.run_for(seconds(1));
+    let [leader, newcomer] = cluster.cast(group);
+    let (id, name) = (cluster.id(newcomer), cluster.servers[newcomer].profile.name.clone());
+    cluster.kill(newcomer);
+    cluster.run_for(seconds(10));
+    cluster.fill(group);
+    assert_eq!(health(&cluster, leader, group), Err(Unhealthy::OnlyCopy(2)));
+    assert_eq!(waits(&cluster), [(WaitCause::Joining, name)]);
+
+    cluster.mutate(|node| node.remove_server(id)).unwrap();
+    cluster.converge();
+    assert_eq!(cluster.holders(group), cluster.up());
+    assert_eq!((cluster.assignment(group).epoch, waits(&cluster)), (0, vec![]));
+    cluster.compare(&cluster.up(), group);
 }
 
 #[test]

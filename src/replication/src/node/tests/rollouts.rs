@@ -6,7 +6,8 @@
 //! - A new epoch has every write that was committed on a server which has neither restarted nor
 //!   been removed since. That includes the servers that are away.
 //! - In the end each stream serves and has only healthy replicas, or reports a wait for a server
-//!   that could have a write which the others lack.
+//!   that could have a write which the others lack. A stream that was growing onto servers that are
+//!   away may report that it has only one copy, if it also names those servers.
 //! - Once the operator has removed those servers, all streams serve, and their replicas are equal.
 
 #![expect(clippy::print_stdout, reason = "the test harness shows it after a failure")]
@@ -19,7 +20,7 @@ use super::transfers::{BALLAST, body};
 use super::{durable, seconds, volatile};
 use crate::catalog::StartPermit;
 use crate::sim::for_each_seed;
-use crate::{GroupId, NodeId, Role, Spec};
+use crate::{GroupId, Node, NodeId, Role, Spec, Unhealthy, WaitCause};
 
 #[test]
 #[ignore = "slow"]
@@ -275,9 +276,24 @@ impl Rollout {
         if leader.node.partition(group).unwrap().has_uncommitted() {
             return Err("nothing commits".into());
         }
-        hosts()
-            .filter(|host| host.node.hosted(group).is_some())
-            .try_for_each(|host| host.node.group_health(group).map_err(|why| why.to_string()))
+        hosts().filter(|host| host.node.hosted(group).is_some()).try_for_each(|host| {
+            match host.node.group_health(group) {
+                Err(Unhealthy::OnlyCopy(_)) if self.awaits_all_others(&host.node, group) => Ok(()),
+                health => health.map_err(|why| why.to_string()),
+            }
+        })
+    }
+
+    /// Whether `node` reports that all other replicas of the target have yet to join, and their
+    /// servers really are away. An offline server keeps its replicas, so no present server can get
+    /// a copy in their place.
+    fn awaits_all_others(&self, node: &Node, group: GroupId) -> bool {
+        let Some(wait) = node.wait(group).filter(|wait| wait.cause == WaitCause::Joining) else {
+            return false;
+        };
+        let away = self.away.iter().map(|server| &self.cluster.servers[*server].profile.name);
+        let awaited = away.filter(|name| wait.servers.contains(name)).count();
+        awaited + 1 == self.cluster.assignment(group).target().count()
     }
 
     fn justify_wait(&self, group: GroupId) -> Result<(), &'static str> {
