@@ -326,8 +326,8 @@ pub enum Unhealthy {
     /// The group should have this many replicas, but has only the local replica, and no online
     /// server is getting another.
     #[error(
-        "has only one copy, although it should have {0}: start or add servers that can take the \
-         others, or set its replicas to 1"
+        "has only one copy, although it should have {0}: start its missing servers, remove and \
+         replace those that are gone for good, or set its replicas to 1"
     )]
     OnlyCopy(usize),
     /// The named server has a replica that the group has continued without, and whose history
