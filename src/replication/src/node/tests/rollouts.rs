@@ -6,8 +6,8 @@
 //! - A new epoch has every write that was committed on a server which has neither restarted nor
 //!   been removed since. That includes the servers that are away.
 //! - In the end each stream serves and has only healthy replicas, or reports a wait for a server
-//!   that could have a write which the others lack. A stream that was growing onto servers that are
-//!   away may report that it has only one copy, if it also names those servers.
+//!   that could have a write which the others lack. A stream that was growing from one replica, or
+//!   being rebuilt, may report that it has only one copy, if it names absent servers for the rest.
 //! - Once the operator has removed those servers, all streams serve, and their replicas are equal.
 
 #![expect(clippy::print_stdout, reason = "the test harness shows it after a failure")]
@@ -284,16 +284,18 @@ impl Rollout {
         })
     }
 
-    /// Whether `node` reports that all other replicas of the target have yet to join, and their
-    /// servers really are away. An offline server keeps its replicas, so no present server can get
-    /// a copy in their place.
+    /// Whether the group has a reason to have one copy, and `node` reports that each missing copy
+    /// waits for a server that really is away. An offline server keeps its replicas, so no present
+    /// server can get a copy in its place.
     fn awaits_all_others(&self, node: &Node, group: GroupId) -> bool {
         let Some(wait) = node.wait(group).filter(|wait| wait.cause == WaitCause::Joining) else {
             return false;
         };
+        let assignment = self.cluster.assignment(group);
+        let has_grown = assignment.origin.as_ref().is_some_and(|origin| origin.spec.replicas == 1);
         let away = self.away.iter().map(|server| &self.cluster.servers[*server].profile.name);
         let awaited = away.filter(|name| wait.servers.contains(name)).count();
-        awaited + 1 == self.cluster.assignment(group).target().count()
+        (has_grown || assignment.epoch > 0) && awaited + 1 == assignment.spec.replicas
     }
 
     fn justify_wait(&self, group: GroupId) -> Result<(), &'static str> {
