@@ -15,7 +15,6 @@ from .session import Session
 # The keys of a result that say what a connection can do.
 RIGHTS = ("publishes", "receives")
 REVOKED, VIOLATION = "'User Authentication Revoked'", "'Authorization Violation'"
-ACCOUNT_EXPIRED = "'Account Authentication Expired'"
 
 
 class Case:
@@ -28,6 +27,9 @@ class Case:
         self.visitor = sessions[0].visitors[name]
         self.login, self.user = self.visitor.login, self.visitor.login.user
         self.statuses = reference["status"], ours["status"]
+        self.statuses_before_expiry = tuple(
+            session.statuses_before_expiry.get(name) for session in sessions
+        )
 
     def differs_only_in(self, *keys):
         others = (self.reference | self.ours).keys() - keys
@@ -92,21 +94,6 @@ class Case:
     @property
     def has_account_expired(self):
         return self.user.account in self.registry.expired
-
-    @property
-    def is_closed_before_expiry(self):
-        """Whether the reference has kept the visitor until its account expired, while our server
-        has closed the visitor for another reason, and so without an error.
-
-        The step pushes a JWT with an expiry time, and waits for that time. The same JWT also brings
-        any change that the visitor's server has missed, for example while its link was cut.
-        """
-        return (
-            self.step.action == "expire_account"
-            and self.statuses == ("disconnected", "disconnected")
-            and self.differs_only_in("error")
-            and (self.reference["error"], self.ours["error"]) == ([ACCOUNT_EXPIRED], [])
-        )
 
     @property
     def account(self):
@@ -260,7 +247,7 @@ INTENDED = (
             and case.is_after_reload
             and case.has_account_expired
             and case.statuses == ("connected", "disconnected")
-            and case.ours["error"] == [ACCOUNT_EXPIRED]
+            and case.ours["error"] == ["'Account Authentication Expired'"]
         ),
     ),
     Intended(
@@ -277,8 +264,9 @@ INTENDED = (
         "A hub closes a leaf node whose credentials or permissions have changed",
         lambda case: (
             case.login.listener == "leaf"
+            # The JWT that sets an expiry time also brings any change that the hub has missed.
+            and ("connected", "disconnected") in (case.statuses, case.statuses_before_expiry)
             and case.has_new_rights
-            and (case.statuses == ("connected", "disconnected") or case.is_closed_before_expiry)
         ),
     ),
     Intended(

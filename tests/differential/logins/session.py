@@ -34,9 +34,12 @@ class Session:
         self.visitors, self.staff_peers, self.callouts = {}, {}, {}
         self.tokens = map(str, itertools.count())
         self.reloaded = set()  # the servers that the last step has reloaded
+        # If the last step has expired an account: each visitor's status while it was still valid.
+        self.statuses_before_expiry = {}
 
     def execute(self, step):
         self.reloaded.clear()
+        self.statuses_before_expiry.clear()
         getattr(self, step.action)(**step.arguments)
 
     def close(self):
@@ -113,6 +116,13 @@ class Session:
     def expire_account(self, server, account):
         expires = int(time.time()) + 1 + self.deployment.response_timeout
         self.push(server, account, expires=expires)
+        time.sleep(max(expires - 0.5 - time.time(), 0))
+        statuses = {
+            name: "connected" if visitor.peer.flush() else "disconnected"
+            for name, visitor in self.visitors.items()
+        }
+        if time.time() < expires:
+            self.statuses_before_expiry = statuses
         # nats-server counts in whole seconds, so its timer fires up to a second after `exp`.
         time.sleep(max(expires + 1.1 - time.time(), 0))
 
