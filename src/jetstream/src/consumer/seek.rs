@@ -248,7 +248,9 @@ impl Consumer {
             DeliverPolicy::Last if self.filters.is_empty() => {
                 (messages.nth_newest(1)?.unwrap_or(end), Goal::Count(0))
             }
-            DeliverPolicy::Last => (end, Goal::Last(None)),
+            // If nothing matches, the cursor stays at the first message, as in nats-server. If an
+            // update changes the filter before the first pull, the stored messages then count.
+            DeliverPolicy::Last => (first, Goal::Last(None)),
             DeliverPolicy::ByStartSequence => {
                 (self.config.opt_start_seq.max(first), Goal::Count(0))
             }

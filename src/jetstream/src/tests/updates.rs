@@ -101,6 +101,20 @@ fn a_new_filter_applies_to_the_messages_that_no_pull_has_passed() {
 }
 
 #[test]
+fn a_consumer_of_the_last_message_passes_nothing_before_a_pull_if_none_matches() {
+    for (pulls_first, expected) in [(false, vec![(1, 1), (2, 1)]), (true, vec![])] {
+        let mut server = Server::new(&json!({}));
+        server.publish(["s.b", "s.b"]);
+        server.consumer("C", &json!({"deliver_policy": "last", "filter_subject": "s.a"}));
+        if pulls_first {
+            assert_eq!(server.pull("C", 9), []);
+        }
+        server.consumer("C", &json!({"deliver_policy": "last", "filter_subject": "s.b"}));
+        assert_eq!(server.pull("C", 9), expected);
+    }
+}
+
+#[test]
 fn nothing_expires_during_a_restore() {
     let config = json!({"max_age": SECOND, "subject_delete_marker_ttl": 100 * SECOND});
     let mut server = Server::new(&config);
