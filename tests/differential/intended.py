@@ -61,7 +61,7 @@ INTENDED = (
     Intended(
         "The `seq` of a source with a filter includes the messages that it skipped",
         r"/sources/\w+/seq$",
-        lambda _, it: is_count(it.ours) and "filter_subject" in it.context["config"]["sources"][0],
+        lambda _, it: is_count(it.ours) and has_filter(it.context["config"]["sources"][0]),
     ),
     Intended(
         "That of a source that has received nothing includes the messages that were removed",
@@ -268,6 +268,24 @@ DIVERGENT = (
             and it.context["config"].get("num_replicas", 1) > 1
         ),
     ),
+    Intended(
+        "A replacement has to fit `max_bytes` only without the message that it replaces",
+        r"^store/error$",
+        lambda steps, it: (
+            isinstance(it.reference, dict)
+            and it.reference["description"] == "maximum bytes exceeded"
+            and fits_as_replacement(steps, it)
+        ),
+    ),
+    Intended(
+        "A consumer whose `opt_start_seq` is beyond the end of its stream keeps that start",
+        r"^consumers/\w+/delivered/stream_seq$",
+        lambda steps, it: (
+            steps[-1].action == "restart"
+            and is_less(it.reference, it.ours)
+            and it.ours + 1 == it.context["config"].get("opt_start_seq")
+        ),
+    ),
 )
 
 # Sessions skip a purge or a restart while a redelivery is queued.
@@ -298,15 +316,37 @@ def ends_with_purge(steps):
     return is_purge(steps[-1].arguments.get("operation"), steps[-1].arguments.get("headers"))
 
 
+def stored_size(step, config):
+    """The bytes that the message of a `store` step counts for in a stream."""
+    lines = "".join(
+        f"{name}: {value}\r\n" for name, value in step.arguments.get("headers", {}).items()
+    )
+    block = f"NATS/1.0\r\n{lines}\r\n" if lines else ""
+    overhead = {"file": 34 if block else 30, "memory": 16}[config["storage"]]
+    return overhead + len(step.arguments["subject"] + block + step.arguments["payload"])
+
+
+def fits_as_replacement(steps, difference):
+    """Whether the last step's message fits its stream in place of an earlier message."""
+    config, (*earlier, last) = difference.before["config"], steps
+    replaceable = [
+        stored_size(step, config)
+        for step in earlier
+        if step.action == "store" and step.arguments["subject"] == last.arguments["subject"]
+    ]
+    total = difference.before["state"]["bytes"] + stored_size(last, config)
+    return (
+        0 < config["max_msgs_per_subject"] <= len(replaceable)
+        and total - max(replaceable) <= config["max_bytes"]
+    )
+
+
 def rolls_up_full_stream(step, difference):
     """Whether a step rolls up a subject with a message that exceeds a limit of its stream."""
     config, headers = difference.context["config"], step.arguments.get("headers", {})
     if step.arguments.get("stream") != config["name"] or headers.get("Nats-Rollup") != "sub":
         return False
-    block = "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n"
-    overhead = {"file": 34, "memory": 16}[config["storage"]]
-    size = overhead + len(step.arguments["subject"] + block + step.arguments["payload"])
-    state = difference.before["state"]
+    size, state = stored_size(step, config), difference.before["state"]
     return (
         0 < config["max_msgs"] <= state["messages"]
         or 0 < config["max_bytes"] < state["bytes"] + size
@@ -347,6 +387,11 @@ def changes_filter(steps, consumer):
         for update in updates
         for name in update["changes"]
     )
+
+
+def has_filter(source):
+    transforms = source.get("subject_transforms", ())
+    return "filter_subject" in source or any(rule["src"] not in ("", ">") for rule in transforms)
 
 
 def has_overlapping_filters(source):
