@@ -327,7 +327,7 @@ def stored_size(step, config):
 
 
 def fits_as_replacement(steps, difference):
-    """Whether the last step's message fits its stream in place of an earlier message."""
+    """Whether the last step's message fits its stream, whichever earlier message it replaces."""
     config, (*earlier, last) = difference.before["config"], steps
     replaceable = [
         stored_size(step, config)
@@ -337,7 +337,7 @@ def fits_as_replacement(steps, difference):
     total = difference.before["state"]["bytes"] + stored_size(last, config)
     return (
         0 < config["max_msgs_per_subject"] <= len(replaceable)
-        and total - max(replaceable) <= config["max_bytes"]
+        and total - min(replaceable) <= config["max_bytes"]
     )
 
 

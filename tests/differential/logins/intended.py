@@ -264,9 +264,14 @@ INTENDED = (
         "A hub closes a leaf node whose credentials or permissions have changed",
         lambda case: (
             case.login.listener == "leaf"
-            # The JWT that sets an expiry time also brings any change that the hub has missed.
-            and ("connected", "disconnected") in (case.statuses, case.statuses_before_expiry)
             and case.has_new_rights
+            and (
+                case.statuses == ("connected", "disconnected")
+                # The JWT that sets an expiry time also brings any change that the hub has missed.
+                or case.statuses_before_expiry == ("connected", "disconnected")
+                and case.differs_only_in("error")
+                and not case.ours["error"]
+            )
         ),
     ),
     Intended(
