@@ -6,8 +6,8 @@
 //! - A new epoch has every write that was committed on a server which has neither restarted nor
 //!   been removed since. That includes the servers that are away.
 //! - In the end each stream serves and has only healthy replicas, or reports a wait for a server
-//!   that could have a write which the others lack. A stream that was growing from one replica, or
-//!   being rebuilt, may report that it has only one copy, if it names absent servers for the rest.
+//!   that could have a write which the others lack. A stream that is growing from one replica, or
+//!   has had a new epoch, may report only one copy, if it names absent servers for all others.
 //! - Once the operator has removed those servers, all streams serve, and their replicas are equal.
 
 #![expect(clippy::print_stdout, reason = "the test harness shows it after a failure")]
