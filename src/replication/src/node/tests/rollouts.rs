@@ -304,9 +304,14 @@ impl Rollout {
         let statuses = self.present.iter().filter_map(|server| self.cluster.status(*server, group));
         let complete: Vec<_> = statuses.filter(|status| status.role != Role::Joining).collect();
         let target = || assignment.target().map(|replica| server(replica.member.node));
-        let has_majority =
-            2 * target().filter(|server| self.present.contains(server)).count() > target().count();
-        if let Some(latest) = complete.iter().max_by_key(|status| status.applied) {
+        let present = target().filter(|server| self.present.contains(server)).count();
+        let has_majority = 2 * present > target().count();
+        // The sole survivor of a memory stream has every commit, but may wait for a second copy.
+        // That wait cannot end if the rest of the target is away, which leaves no quorum anyway.
+        let lacks_second_copy = !assignment.spec.durable && present == 1 && !has_majority;
+        if let Some(latest) = complete.iter().max_by_key(|status| status.applied)
+            && !lacks_second_copy
+        {
             // Half of the voters have every commit between them, which suffices for a memory
             // stream. The log's unapplied entries may have changed the voters, though.
             let half_suffices =
