@@ -44,7 +44,8 @@ pub(super) struct HardState {
 pub(super) struct Syncs {
     /// The replica may have acknowledged entries that are not synced.
     pub(super) is_deferring: bool,
-    /// The replica is unsure while its last entry has a lower term.
+    /// The replica is unsure while its last entry has a lower term. It is reset to 0 if the leader
+    /// of the preceding term has given the replica its log back.
     pub(super) sure_from_term: u64,
 }
 
@@ -72,9 +73,7 @@ impl HardState {
     pub(super) fn distrust_deferred_log(&mut self) -> bool {
         let was_deferring = self.syncs.is_deferring;
         if was_deferring {
-            self.term = self.term.saturating_add(1);
-            self.vote = 0;
-            self.syncs = Syncs { is_deferring: false, sure_from_term: self.term };
+            self.syncs = Syncs { is_deferring: false, sure_from_term: self.term.saturating_add(1) };
         }
         was_deferring
     }

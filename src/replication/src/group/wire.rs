@@ -64,6 +64,17 @@ pub(super) enum Body {
     Retired {
         last: Position,
     },
+    /// The sender is unsure, and may have forgotten the entries after `commit` that it has
+    /// acknowledged to this leader. Requests `LogEnd`.
+    Unsure {
+        commit: u64,
+    },
+    /// The leader's log ended at `index` when it got `Unsure` from the process `boot_id`. That entry
+    /// has the term of the envelope.
+    LogEnd {
+        boot_id: u64,
+        index: u64,
+    },
 }
 
 /// A message of a snapshot transfer or a repair. It travels with the transfer's id, which the

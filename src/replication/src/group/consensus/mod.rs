@@ -216,6 +216,17 @@ impl Consensus {
         self.sure_from_term > 0 && self.persisted_term() < self.sure_from_term
     }
 
+    /// Whether the replica is unsure, and still in the term in which it has crashed. That term's
+    /// leader may believe that the replica has entries which it has forgotten.
+    pub(super) fn is_in_unsure_term(&self) -> bool {
+        self.term() < self.sure_from_term
+    }
+
+    /// Records that the replica has all entries again that it may have forgotten.
+    pub(super) const fn become_sure(&mut self) {
+        self.sure_from_term = 0;
+    }
+
     pub(super) fn has_entry(&self, index: u64, term: u64) -> bool {
         self.node.raft.raft_log.match_term(index, term)
     }
@@ -586,6 +597,25 @@ impl Consensus {
             term => self.node.raft.raft_log.find_conflict_by_term(response.reject_hint, term).0,
         };
         response.index <= matched || common < matched
+    }
+
+    /// Forgets that a member has acknowledged the entries after `index`, and searches for the end
+    /// of its log again.
+    ///
+    /// Departure: the library lowers `matched` only when it wins an election. Safety argument: that
+    /// has the same effect as the loss of the acknowledgements. The commit index never falls.
+    pub(super) fn forget_acknowledgements(&mut self, id: u64, index: u64) {
+        assert!(self.is_leader() && id != self.node.raft.id, "a leader tracks its followers");
+        let progress = self.node.raft.mut_prs().get_mut(id).expect("the follower is a member");
+        if progress.matched <= index {
+            return;
+        }
+        // The search begins at the old `matched`, because most crashes lose nothing.
+        if progress.state != ProgressState::Snapshot {
+            progress.become_probe();
+        }
+        progress.matched = index;
+        self.send_entries(id);
     }
 
     /// Asks a voter to campaign at once, although it lacks some of this leader's entries.

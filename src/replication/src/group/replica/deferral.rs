@@ -10,22 +10,29 @@
 //! 1. A replica *defers* its syncs only while its hard state says so. It syncs that flag before it
 //!    acknowledges an unsynced entry, and clearing the flag syncs all earlier entries. Terms,
 //!    votes, memberships and the first entry of a term are always synced.
-//! 2. A replica that starts with the flag set begins a new term, and is *unsure* until it has an
-//!    entry of that term or a later term. Any unclean exit counts, because a failed fsync or a
-//!    detached volume loses pages without a reboot.
+//! 2. A replica that starts with the flag set is *unsure*. Any unclean exit counts, because a failed
+//!    fsync or a detached volume loses pages without a reboot. The replica is sure again when it has
+//!    an entry of a later term, or the whole log that its term's leader had after the restart.
 //! 3. A candidate needs the votes of a majority of sure voters, or of all voters. Until then it
 //!    holds back the votes that it has received, which to the library is only a delay.
 //! 4. A replica defers only while its group has a leader, is not changing, and has all its voters
 //!    within reach. After one failure, the others therefore stay sure through a second.
 //!
+//! A follower's return causes no election, which would cost the publishes in flight. Suppose that B
+//! has acknowledged entry 12, and restarts with 9. It tells the leader that it is unsure. The leader
+//! forgets B's acknowledgements, and responds that its log ends at 15. B is sure once it has entry
+//! 15.
+//!
 //! # Safety argument
 //!
 //! A sure replica has every entry that it has acknowledged, unless a later leader has replaced it.
-//! Either the replica has forgotten nothing, or it has an entry of a later term than any in which
-//! it has forgotten. That term's leader had all earlier commits, and the replica has its log. The
-//! new term also deposes the old leader, which would go on counting the forgotten acknowledgements.
-//! A majority of sure voters thus shares a member with the quorum of each commit, and that member
-//! has the entry, as in Raft.
+//! Terms are synced, so a replica that crashes in term 5 has acknowledged nothing in a later term.
+//! If it now has an entry of term 6, it has the log of a leader that had all earlier commits. And
+//! the leader of term 5 has had all that the replica has acknowledged in term 5, ever since the
+//! crash: its log only grows, and if it crashes itself, it never leads that term again. A majority
+//! of sure voters thus shares a member with the quorum of each commit, and that member has the
+//! entry, as in Raft. That also holds if a leader counts an acknowledgement after its sender has
+//! forgotten the entry.
 //!
 //! A candidate that all voters accept has the latest log that exists. That log has each commit
 //! which any replica still has, because a later term's leader had the commit too. So a commit is
@@ -43,6 +50,7 @@ use ringmesh_storage::{Entry, LogMark};
 use super::Replica;
 use crate::group::consensus::{Durability, Flow, KIND_CHANGES, Kind, Message, RaftRole};
 use crate::group::shard::Shard;
+use crate::group::wire::Body;
 use crate::group::{DiskHealth, Event, Failure, Member};
 
 /// The volatile state of deferred syncs. The flag and the unsure term are in the hard state.
@@ -52,15 +60,70 @@ pub(super) struct Deferral {
     cleared_at: LogMark,
     /// The votes of the present campaign that the library has not seen yet, by voter.
     votes: BTreeMap<u64, Message>,
+    /// The term and the index of the entry with which an unsure replica becomes sure, once its
+    /// leader has named that entry.
+    log_end: Option<(u64, u64)>,
 }
 
 impl Deferral {
     pub(super) fn forget_votes(&mut self) {
         self.votes.clear();
     }
+
+    /// The first response is enough. A busy leader's later responses would move the goal.
+    pub(super) fn on_log_end(&mut self, term: u64, index: u64) {
+        self.log_end.get_or_insert((term, index));
+    }
 }
 
 impl Replica {
+    /// Responds to a heartbeat with [`Body::Unsure`], if the leader may count forgotten entries.
+    ///
+    /// The replica repeats that until it is sure. A message may be lost, and an acknowledgement
+    /// from before the crash may reach the leader late.
+    pub(super) fn report_if_unsure(&self, shard: &mut Shard) {
+        if self.consensus.is_in_unsure_term()
+            && let Some(leader) = self.leader()
+        {
+            self.send(&leader, Body::Unsure { commit: self.committed() }, shard);
+        }
+    }
+
+    /// Handles [`Body::Unsure`] from the process `boot_id` of a follower.
+    pub(super) fn handle_unsure_follower(
+        &mut self,
+        from: &Member,
+        boot_id: u64,
+        commit: u64,
+        shard: &mut Shard,
+    ) {
+        // The group may have removed the sender.
+        if self.progress(from).is_none() {
+            return;
+        }
+        self.wake();
+        // Entry 1 begins a term, so it was synced. A follower with no acknowledgement at all would
+        // count as one that has never run, and that may therefore start on an empty disk.
+        self.consensus.forget_acknowledgements(from.replica.0, commit.max(1));
+        self.send(from, Body::LogEnd { boot_id, index: self.last_index() }, shard);
+    }
+
+    /// Makes the replica sure once the log that its leader has named is durable here.
+    pub(super) fn update_sureness(&mut self) {
+        let Some(log_end) = self.deferral.log_end else { return };
+        let persisted = (self.consensus.persisted_term(), self.consensus.persisted());
+        // An installed snapshot is in the log before it is durable.
+        if persisted < log_end || self.needs_snapshot() {
+            return;
+        }
+        self.deferral.log_end = None;
+        if self.consensus.is_unsure() {
+            self.consensus.become_sure();
+            self.hard.syncs.sure_from_term = 0;
+            self.save();
+        }
+    }
+
     /// Sets or clears the flag, to match the state of the group.
     pub(in crate::group) fn update_deferral(&mut self, shard: &Shard) {
         let defers = self.may_defer(shard);

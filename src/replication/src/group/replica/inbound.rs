@@ -1,7 +1,8 @@
 //! Handles the messages that a replica receives from other replicas of its group.
 //!
 //! Raft's own messages go to the `Consensus`, after the checks here. The others are our additions,
-//! for follower reads, snapshot transfers and hibernation. They go to the modules for those.
+//! for follower reads, snapshot transfers, deferred syncs and hibernation. They go to the modules
+//! for those.
 //!
 //! A sender need not be in the membership that this replica knows. A new replica, for example,
 //! knows no members at all until it has a snapshot. Such a sender is remembered as a *guest*, so
@@ -70,7 +71,20 @@ impl Replica {
             Body::Diverged if is_from_leader && term == self.consensus.term() => {
                 self.handle_mismatch(shard);
             }
-            Body::Hibernate { .. } | Body::NotLeader | Body::Diverged => {}
+            Body::Unsure { commit } if self.is_leader() && term == self.consensus.term() => {
+                self.handle_unsure_follower(&from, header.boot_id, commit, shard);
+            }
+            // A response to an earlier process may lack entries that we have acknowledged since.
+            Body::LogEnd { boot_id, index }
+                if is_from_leader && term == self.consensus.term() && boot_id == shard.boot_id =>
+            {
+                self.deferral.on_log_end(term, index);
+            }
+            Body::Hibernate { .. }
+            | Body::NotLeader
+            | Body::Diverged
+            | Body::Unsure { .. }
+            | Body::LogEnd { .. } => {}
             Body::Retired { last } => self.handle_retirement(from.replica, last),
             Body::Wake => self.handle_wake(&from, shard),
             Body::ReadRequest { token } => self.handle_read_request(from, term, token),
@@ -163,9 +177,11 @@ impl Replica {
             .on_leader_contact(boot_id, if is_append { message.commit } else { message.index });
         self.wake();
         match message.kind {
-            Kind::Heartbeat if self.needs_snapshot() => {
-                // The snapshot will replace our log, so the commit index and the hash do not apply
-                // to it. We only want the leader to get its response.
+            Kind::Heartbeat if self.needs_snapshot() || self.consensus.is_in_unsure_term() => {
+                self.report_if_unsure(shard);
+                // A snapshot will replace our log, or the leader takes the log for longer than it
+                // is. So the commit index and the hash do not apply to it. We only want the leader
+                // to get its response.
                 message.commit = 0;
                 message.position = None;
                 self.consensus.step(message)?;

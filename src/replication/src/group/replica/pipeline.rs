@@ -47,6 +47,7 @@ impl Replica {
     pub(super) fn persist(&mut self, shard: &mut Shard) {
         self.complete_writes(shard);
         loop {
+            self.update_sureness();
             self.update_deferral(shard);
             let Some(mut ready) = self.consensus.take_ready() else { break };
             self.reads.on_confirmed(ready.confirmed_read);

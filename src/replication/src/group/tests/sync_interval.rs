@@ -151,6 +151,53 @@ fn a_follower_that_has_lost_power_catches_up_with_its_former_leader() {
 }
 
 #[test]
+fn the_return_of_a_crashed_follower_causes_no_election() {
+    // The longer pause lets the group hibernate.
+    for (loses_power, pause) in [(false, 0), (true, 0), (false, 3000), (true, 3000)] {
+        let mut cluster = cluster(0, &ALL);
+        let term = cluster.status(0, 0).unwrap().term;
+        (0..10).for_each(|_| _ = commit(&mut cluster, 0, 5000));
+        cluster.run(pause);
+        cluster.crash(1, loses_power);
+        cluster.run(pause);
+        cluster.boot(1);
+        cluster.converge(0);
+        let status = cluster.status(1, 0).unwrap();
+        assert_eq!((status.term, status.unsure), (term, false), "{loses_power} {pause}");
+        assert_eq!(count(&cluster, |event| matches!(event, Event::Stopped(_))), 0);
+    }
+}
+
+#[test]
+fn a_follower_that_has_caught_up_stays_sure_through_a_clean_restart() {
+    let mut cluster = cluster(0, &ALL);
+    commit(&mut cluster, 0, 10);
+    cluster.crash(1, true);
+    cluster.boot(1);
+    cluster.converge(0);
+    cluster.stop(1);
+    cluster.crash(0, true);
+    cluster.run(2000);
+    cluster.boot(1);
+    cluster.converge(0);
+}
+
+#[test]
+fn a_follower_that_has_heard_from_its_leader_is_unsure_until_it_has_the_entries() {
+    let mut cluster = forget_commits(0, 1);
+    cluster.network.heal();
+    cluster.isolate(2);
+    // A congested follower gets heartbeats, but no entries.
+    cluster.servers[1].health = Some(DiskHealth::Congested);
+    cluster.run(600);
+    assert!(cluster.status(1, 0).unwrap().leader.is_some());
+    cluster.network.heal();
+    cluster.isolate(0);
+    cluster.servers[1].health = None;
+    expect_wait_and_no_loss(&mut cluster);
+}
+
+#[test]
 #[ignore = "slow"]
 fn a_group_returns_with_a_prefix_after_all_have_lost_power() {
     for_each_seed(4, |seed| {

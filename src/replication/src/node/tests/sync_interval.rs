@@ -79,8 +79,7 @@ fn transfer_to_an_unsure_voter() -> (Cluster, GroupId, [usize; 2]) {
         is_partial.then_some(()).ok_or_else(|| "no transfer".into())
     });
     assert!(cluster.status(unsure, group).unwrap().unsure);
-    // The replica's return has caused an election.
-    let leader = cluster.wait(|cluster| cluster.leader(group).ok_or_else(|| "no leader".into()));
+    let leader = cluster.leader(group).unwrap();
     (cluster, group, [leader, 3 - leader - unsure])
 }
 
