@@ -58,12 +58,12 @@ pub struct Assignment {
     /// made the Raft membership match the target, or the epoch continues from a restored replica.
     /// From then on, a replica without state needs a valid [`StartPermit`] to start empty.
     pub(crate) is_formed: bool,
-    /// Whether an operator has agreed that the group starts a new epoch if it has lost its
-    /// majority.
+    /// Whether an operator has agreed that the group continues without its lost replicas, even if
+    /// they have the only copy of a write.
     pub(crate) may_force: bool,
     /// How the current epoch starts.
     pub(crate) seed: Seed,
-    /// The replicas of earlier epochs whose data stays on disk, oldest first.
+    /// The replicas that the group has left behind, and whose data stays on disk, oldest first.
     pub abandoned: Vec<Abandoned>,
 }
 
@@ -156,6 +156,20 @@ impl Assignment {
     pub(crate) fn removed_replicas(&self) -> impl Iterator<Item = ReplicaId> {
         let removed = self.replicas.iter().filter(|replica| replica.loss == Some(Loss::Removed));
         removed.map(|replica| replica.member.replica)
+    }
+
+    /// The lost replicas that an election does not wait for: an operator has given them up, and
+    /// their data is already recorded as abandoned.
+    pub(crate) fn given_up_voters(&self) -> impl Iterator<Item = ReplicaId> {
+        let given_up = self.replicas.iter().filter(|replica| {
+            self.may_force && !replica.may_have_data() && self.has_abandoned(replica)
+        });
+        given_up.map(|replica| replica.member.replica)
+    }
+
+    /// Whether a replica of this epoch is abandoned, although it has not left the group yet.
+    pub(crate) fn has_abandoned(&self, replica: &Replica) -> bool {
+        self.abandoned.iter().any(|record| record.member == replica.member)
     }
 
     /// Whether the membership differs from the target.

@@ -49,16 +49,8 @@ impl Controller<'_> {
             assignment.change_standing(Standing::Copied, Standing::GivenUp);
         }
         if assignment.spec.durable {
-            for replica in assignment.replicas.iter().filter(|replica| keeps(replica)) {
-                let server = self.catalog().server(replica.member.node);
-                assignment.abandoned.push(Abandoned {
-                    member: replica.member,
-                    server: server.map(|server| server.profile.name.clone()).unwrap_or_default(),
-                    standing: if assignment.is_blank { Standing::Blank } else { standing },
-                    epoch: assignment.epoch,
-                    data_loss: assignment.data_loss,
-                });
-            }
+            let standing = if assignment.is_blank { Standing::Blank } else { standing };
+            self.abandon(assignment, standing, keeps);
         }
         assignment.epoch = self.next_version(assignment.epoch);
         // The old epoch's state ends with it: the reconfiguration that a user could cancel
@@ -70,6 +62,28 @@ impl Controller<'_> {
         assignment.is_restored = false;
     }
 
+    /// Records the replicas for which `keeps` is true as abandoned, unless they are already.
+    pub(super) fn abandon(
+        &self,
+        assignment: &mut Assignment,
+        standing: Standing,
+        keeps: impl Fn(&Replica) -> bool,
+    ) {
+        let kept = assignment.replicas.iter().filter(|replica| keeps(replica));
+        let records = kept.filter(|replica| !assignment.has_abandoned(replica)).map(|replica| {
+            let server = self.catalog().server(replica.member.node);
+            Abandoned {
+                member: replica.member,
+                server: server.map(|server| server.profile.name.clone()).unwrap_or_default(),
+                standing,
+                epoch: assignment.epoch,
+                data_loss: assignment.data_loss,
+            }
+        });
+        let records: Vec<_> = records.collect();
+        assignment.abandoned.extend(records);
+    }
+
     /// Marks a divergent replica as damaged, so that it is replaced, and also as abandoned, so that
     /// its data is kept. It may be the only copy of acknowledged writes. Returns false if there is
     /// nothing to change.
@@ -79,15 +93,7 @@ impl Controller<'_> {
             return false;
         };
         replica.loss = Some(Loss::Damaged);
-        let member = replica.member;
-        let server = self.catalog().server(member.node);
-        assignment.abandoned.push(Abandoned {
-            member,
-            server: server.map(|server| server.profile.name.clone()).unwrap_or_default(),
-            standing: Standing::GivenUp,
-            epoch: assignment.epoch,
-            data_loss: assignment.data_loss,
-        });
+        self.abandon(assignment, Standing::GivenUp, |replica| replica.member.replica == id);
         assignment.data_loss = Some(DataLoss::Diverged);
         // If an operator has agreed that the group may continue without its majority, that consent
         // covered only the losses known at the time.

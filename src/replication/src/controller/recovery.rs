@@ -18,7 +18,9 @@
 //! blocked: those two may have committed a write that the third has never seen.
 //!
 //! A replica that is *unsure*, because it has crashed with unsynced writes, counts as intact only
-//! if all voters are. It can still be the survivor.
+//! if all voters are. It can still be the survivor. If an operator has given up the other voters and
+//! a majority remains, that majority elects its latest log by itself. A new epoch would choose the
+//! same log, but would copy it again beside each intact copy.
 //!
 //! A replica that does not respond is awaited, unless it has never started, or `takeover` can prove
 //! that a volatile group does not need it.
@@ -71,6 +73,8 @@ enum Verdict {
     Wait,
     /// The lost replicas must return, or an operator must accept the loss.
     Blocked,
+    /// Abandon the replicas that an operator has given up, so that the others elect a leader.
+    Elect,
     /// Start a new epoch with `survivor` as its only voter.
     Force {
         survivor: ReplicaId,
@@ -217,6 +221,7 @@ impl Controller<'_> {
                 assignment.is_blocked = true;
                 return self.save(assignment);
             }
+            Verdict::Elect => return self.abandon_given_up(assignment),
             // If a replica of an earlier epoch is back with its data, the group continues from that
             // replica instead of restarting empty.
             Verdict::RestartEmpty if self.review_abandoned(&mut assignment, true) => {
@@ -236,6 +241,30 @@ impl Controller<'_> {
         self.save(assignment);
     }
 
+    /// Lets a group elect a leader without the replicas that an operator has given up. Those may
+    /// have the only copy of a write, so they are abandoned, or their servers would delete them.
+    fn abandon_given_up(&mut self, mut assignment: Assignment) {
+        let known = assignment.abandoned.len();
+        self.abandon(&mut assignment, Standing::GivenUp, |replica| self.is_out_of_reach(replica));
+        // The probes go on during the election, and repeat the verdict.
+        if assignment.abandoned.len() == known && !assignment.is_blocked {
+            return;
+        }
+        tracing::error!(
+            "JetStream stream {assignment} continues without the replicas that were given up. If \
+             its other servers have lost power, it may have lost messages"
+        );
+        assignment.change_standing(Standing::Copied, Standing::GivenUp);
+        assignment.data_loss = Some(DataLoss::Forced);
+        assignment.is_blocked = false;
+        self.save(assignment);
+    }
+
+    /// Whether a replica is lost, and its data is in a store that no probe reaches.
+    fn is_out_of_reach(&self, replica: &Replica) -> bool {
+        !replica.may_have_data() && self.is_away(replica)
+    }
+
     /// Whether the positions of the running round show that `assignment` has no quorum, but a
     /// survivor with every commit.
     pub(super) fn has_lossless_recovery(&self, assignment: &Assignment) -> bool {
@@ -245,7 +274,10 @@ impl Controller<'_> {
     fn verdict(&self, assignment: &Assignment) -> Verdict {
         let round = &self.state.recoveries.rounds[&assignment.group];
         let unstarted = self.unstarted_replicas(assignment);
-        judge(assignment, round, &unstarted, self.lost_servers(assignment))
+        let given_up = (assignment.replicas.iter())
+            .filter(|replica| assignment.may_force && self.is_out_of_reach(replica));
+        let given_up: Vec<_> = given_up.map(|replica| replica.member.replica).collect();
+        judge(assignment, round, &unstarted, &given_up, self.lost_servers(assignment))
     }
 
     /// The replicas whose servers have been offline since their placement, so that they have no
@@ -400,6 +432,7 @@ fn judge(
     assignment: &Assignment,
     Round { positions, unsure, .. }: &Round,
     unstarted: &[ReplicaId],
+    given_up: &[ReplicaId],
     lost_servers: usize,
 ) -> Verdict {
     let replicas = &assignment.replicas;
@@ -446,6 +479,16 @@ fn judge(
             || voters.halves().flatten().all(|id| can_vote(&id))
         {
             return Verdict::Wait;
+        }
+        // A voter with a partial snapshot cannot be elected, and may have data that the others
+        // have forgotten. So the voters that remain must all be complete.
+        let is_complete = |id: &&ReplicaId| survivors().any(|(survivor, _)| survivor == **id);
+        if voters
+            .halves()
+            .all(|voters| 2 * voters.iter().filter(is_complete).count() > voters.len())
+            && voters.halves().flatten().all(|id| is_complete(&id) || given_up.contains(id))
+        {
+            return Verdict::Elect;
         }
         // If at least half of a set's voters have survived, every majority includes a survivor. So
         // some survivor has every committed entry.

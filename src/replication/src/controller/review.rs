@@ -110,11 +110,12 @@ impl Controller<'_> {
             Some(Loss::Damaged) | None => false,
         };
         // The returned server still has the data only if the replica was on disk. The replica also
-        // stays lost if the server's replicas were given up (`is_gone`), or if the group has an
-        // intact replica on that server by now.
+        // stays lost if the server's replicas were given up (`is_gone`), if the group may have
+        // continued without its writes, or if the group has an intact replica on that server by now.
         let is_back = has_returned
             && assignment.spec.durable
             && !server.is_gone
+            && !assignment.has_abandoned(replica)
             && assignment.replica_on(node).is_none();
         match replica.loss {
             // A loss stands until the replica is back. But a damaged replica still has data, which

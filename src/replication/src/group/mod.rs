@@ -199,6 +199,13 @@ impl Groups {
         self.update(group, |replica, shard| replica.ignore(members, shard));
     }
 
+    /// Lets unsure voters elect a leader without `voters`, which an operator has given up, in place
+    /// of any earlier such list. The commits that only `voters` still have are then lost. The list
+    /// is not persisted.
+    pub(crate) fn elect_without(&mut self, group: GroupId, voters: Vec<ReplicaId>) {
+        self.update(group, |replica, _| replica.elect_without(voters));
+    }
+
     /// Lets the pending writes commit, and then transfers the leadership to `to`, or else to the
     /// most current voter. Returns false if this replica does not lead, or if no such voter is
     /// reachable.

@@ -356,6 +356,7 @@ impl Replicas {
             self.entries.insert(group, Entry { assignment: Rc::clone(&assignment), replica });
         }
         shard.groups.ignore(group, assignment.removed_replicas().collect());
+        shard.groups.elect_without(group, assignment.given_up_voters().collect());
         let voters: Vec<_> = assignment.target().map(|replica| replica.member).collect();
         if !voters.is_empty() {
             let target = Target { version: assignment.revision, voters, learners: Vec::new() };

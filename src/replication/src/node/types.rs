@@ -319,8 +319,9 @@ pub enum Unhealthy {
     Behind,
     /// The group [is blocked](crate::Assignment::is_blocked).
     #[error(
-        "a majority of its replicas is lost: start their servers with their volumes, or accept the \
-         loss of messages by removing a lost peer or its server"
+        "a replica is lost, and the others may lack acknowledged messages: start each such server \
+         with its volume. To accept the loss instead, name it in $JS.API.STREAM.PEER.REMOVE, or \
+         stop it and then remove it from the cluster"
     )]
     ReplicasLost,
     /// The group should have this many replicas, but has only the local replica, and no online

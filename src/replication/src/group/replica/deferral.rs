@@ -13,8 +13,9 @@
 //! 2. A replica that starts with the flag set is *unsure*. Any unclean exit counts, because a failed
 //!    fsync or a detached volume loses pages without a reboot. The replica is sure again when it has
 //!    an entry of a later term, or the whole log that its term's leader had after the restart.
-//! 3. A candidate needs the votes of a majority of sure voters, or of all voters. Until then it
-//!    holds back the votes that it has received, which to the library is only a delay.
+//! 3. A candidate needs the votes of a majority of sure voters, or of all voters that an operator
+//!    has not given up. Until then it holds back the votes that it has received, which to the
+//!    library is only a delay. The library still needs a majority of all voters.
 //! 4. A replica defers only while its group has a leader, is not changing, and has all its voters
 //!    within reach. After one failure, the others therefore stay sure through a second.
 //!
@@ -42,6 +43,18 @@
 //! No replica knows of a commit beyond that prefix. A voter saves its commit index behind the
 //! entries. Learners and the receivers of transfers may have data that is in no log of theirs, so a
 //! group with a learner does not defer, and neither does the sender of a transfer.
+//!
+//! # A voter that an operator has given up
+//!
+//! Suppose that B is unsure, and that the operator has given up C. A and B then elect the later of
+//! their logs, which has each commit that either of them still has. So a commit is lost only if it
+//! is on C alone, and those are the messages that the operator has given up.
+//!
+//! C may only be cut off, and may still lead its term. But it can neither commit nor be elected
+//! without a majority, which includes a voter of the new leader. That voter has synced the new term,
+//! so the two sides never both acknowledge writes. C may know of commits that the new leader lacks.
+//! It never counts again, though: the controller has recorded it as abandoned before the election,
+//! so its server stops it, and keeps its data.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +64,7 @@ use super::Replica;
 use crate::group::consensus::{Durability, Flow, KIND_CHANGES, Kind, Message, RaftRole};
 use crate::group::shard::Shard;
 use crate::group::wire::Body;
-use crate::group::{DiskHealth, Event, Failure, Member};
+use crate::group::{DiskHealth, Event, Failure, Member, ReplicaId};
 
 /// The volatile state of deferred syncs. The flag and the unsure term are in the hard state.
 #[derive(Default)]
@@ -63,6 +76,8 @@ pub(super) struct Deferral {
     /// The term and the index of the entry with which an unsure replica becomes sure, once its
     /// leader has named that entry.
     log_end: Option<(u64, u64)>,
+    /// The voters that an election does not wait for.
+    pub(super) given_up: Vec<ReplicaId>,
 }
 
 impl Deferral {
@@ -200,7 +215,8 @@ impl Replica {
             }
     }
 
-    /// Holds a vote back until the campaign has a majority of sure voters, or all voters.
+    /// Holds a vote back until the campaign has a majority of sure voters, or all voters that are
+    /// not given up.
     pub(super) fn handle_vote(&mut self, vote: Message, shard: &mut Shard) -> Result<(), Failure> {
         let kind = vote.kind;
         // A sender that is no voter would take memory, and never count.
@@ -213,7 +229,10 @@ impl Replica {
             id => self.deferral.votes.get(&id).map(|vote| vote.is_unsure),
         };
         let has_sure_quorum = self.membership.has_quorum(|voter| is_unsure(voter) == Some(false));
-        if !has_sure_quorum && !self.membership.voters().all(|voter| is_unsure(voter).is_some()) {
+        let is_awaited = |voter: &Member| {
+            is_unsure(voter).is_none() && !self.deferral.given_up.contains(&voter.replica)
+        };
+        if !has_sure_quorum && self.membership.voters().any(is_awaited) {
             return Ok(());
         }
         if kind == Kind::VoteResponse

@@ -373,6 +373,10 @@ impl Replica {
         }
     }
 
+    pub(super) fn elect_without(&mut self, voters: Vec<ReplicaId>) {
+        self.deferral.given_up = voters;
+    }
+
     pub(super) fn watch(&mut self) {
         self.is_watched = true;
         self.consensus.set_announces_commits(true);

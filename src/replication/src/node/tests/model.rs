@@ -20,7 +20,7 @@ pub(super) struct Model {
 struct History {
     acknowledged: BTreeMap<u64, u64>,
     /// Whether the test has exceeded the faults that the stream must survive. Even then, writes
-    /// may only be lost together with the epoch.
+    /// may only be lost together with the epoch, or with a voter that an operator has given up.
     may_lose: bool,
     epoch: u64,
 }
@@ -39,6 +39,13 @@ impl Model {
         if let Some(history) = self.history(group, epoch) {
             let old = history.acknowledged.insert(seq, value);
             assert_eq!(old, None, "sequence {seq} of {group:x?} was acknowledged twice");
+        }
+    }
+
+    /// A leader that was elected without a voter begins to serve, with messages up to `last_seq`.
+    pub(super) fn on_voter_given_up(&mut self, group: GroupId, last_seq: u64) {
+        if let Some(history) = self.histories.get_mut(&group).filter(|history| history.may_lose) {
+            history.acknowledged.retain(|seq, _| *seq <= last_seq);
         }
     }
 

@@ -204,7 +204,14 @@ impl Host {
         outcomes: &mut BTreeMap<u64, bool>,
     ) {
         match *event {
-            Event::Serving(group) => assert!(self.serving.insert(group, VecDeque::new()).is_none()),
+            Event::Serving(group) => {
+                assert!(self.serving.insert(group, VecDeque::new()).is_none());
+                let hosted = self.node.hosted(group);
+                if hosted.is_some_and(|assignment| assignment.given_up_voters().count() > 0) {
+                    let last_seq = self.node.partition(group).unwrap().totals().last_seq;
+                    model.on_voter_given_up(group, last_seq);
+                }
+            }
             Event::Draining(group) => _ = self.draining.insert(group),
             Event::Stopped(group, _) => {
                 self.draining.remove(&group);

@@ -2,9 +2,10 @@
 
 use ringmesh_storage::Partition;
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, host};
 use super::{durable, seconds};
-use crate::{DataLoss, GroupId, WaitCause};
+use crate::sim::for_each_seed;
+use crate::{DataLoss, GroupId, Standing, WaitCause};
 
 impl Cluster {
     /// Like [`for_transfers`](Self::for_transfers), with a sync interval.
@@ -42,13 +43,26 @@ fn stream_with_an_unsure_voter_continues_when_the_third_returns() {
     assert_eq!(cluster.assignment(group).epoch, 0);
 }
 
+/// Checks that the group has continued without a new epoch or a copy, and has kept the replica of
+/// server 2.
+#[track_caller]
+fn expect_election(cluster: &mut Cluster, group: GroupId) {
+    cluster.converge();
+    cluster.fill(group);
+    let assignment = cluster.assignment(group);
+    assert_eq!((assignment.epoch, assignment.data_loss), (0, Some(DataLoss::Forced)));
+    let kept: Vec<_> =
+        assignment.abandoned.iter().map(|record| (&*record.server, record.standing)).collect();
+    assert_eq!(kept, [("n2", Standing::GivenUp)]);
+    assert_eq!([0, 1].map(|server| cluster.stored(server)), [1, 1]);
+}
+
 #[test]
 fn stream_with_an_unsure_voter_continues_when_the_third_is_removed() {
     let (mut cluster, group) = wait_for_a_third_voter();
     let third = cluster.node(0).catalog().server_named("n2").unwrap().id;
     cluster.mutate(|node| node.remove_server(third)).unwrap();
-    cluster.converge();
-    assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Forced));
+    expect_election(&mut cluster, group);
 }
 
 #[test]
@@ -57,7 +71,51 @@ fn stream_with_an_unsure_voter_and_a_new_disk_waits_for_the_operator() {
     cluster.wipe(2);
     cluster.start(2);
     cluster.accept_loss(group);
-    cluster.converge();
+    expect_election(&mut cluster, group);
+}
+
+/// Server 2 leads, and commits writes that server 0 misses and server 1 forgets. It is then cut
+/// off, and clients go on writing to it.
+#[test]
+#[ignore = "slow"]
+fn given_up_voter_that_was_only_cut_off_keeps_the_writes_that_the_stream_has_lost() {
+    for_each_seed(2, |seed| {
+        let mut cluster = Cluster::with_sync_interval(seed, 3);
+        let group = cluster.create("S", &durable(3));
+        cluster.converge();
+        let [leader, lagging, forgetful] = cluster.cast(group);
+        let id = cluster.id(leader);
+        cluster.network.cut(host(leader), host(lagging));
+        for _ in 0..20 {
+            cluster.write(group);
+            cluster.run_for(seconds(1) / 100);
+        }
+        cluster.partition(&[leader]);
+        cluster.servers[forgetful].crash(true);
+        cluster.start(forgetful);
+        let written = cluster.copy(leader, group).unwrap().committed_seq();
+        for _ in 0..8 {
+            cluster.write(group);
+            cluster.run_for(seconds(1));
+        }
+        assert_eq!(cluster.leader(group), None);
+
+        cluster.model.allow_loss(group);
+        cluster.mutate(|node| node.remove_server(id)).unwrap();
+        // The server returns before, during or after the election.
+        let pause = seconds(2).mul_f64(cluster.rng.f64());
+        cluster.run_for(pause);
+        cluster.network.heal();
+        cluster.restart(leader);
+        cluster.converge();
+        cluster.fill(group);
+        cluster.converge();
+        cluster.compare(&cluster.up(), group);
+        assert_eq!(cluster.assignment(group).epoch, 0);
+        if cluster.assignment(group).data_loss.is_some() {
+            assert_eq!(cluster.stored(leader), 2, "the only copy of {written} writes is deleted");
+        }
+    });
 }
 
 /// A crashed replica is receiving a snapshot, and so is still unsure. Returns the leader and the
