@@ -91,7 +91,8 @@ pub use catalog::{
     ServerState, Spec, Stage, Standing,
 };
 pub use group::{
-    Address, GroupId, Limits, Member, MemberStatus, NodeId, ReplicaId, Role, Status, Voters,
+    Address, GroupId, Limits, Member, MemberStatus, NodeId, ReplicaId, Role, Status, SyncReason,
+    Voters,
 };
 pub use node::{
     Barrier, Create, Destination, Error, Event, FRAME_HEADER_BYTES, Frame, Levels, Node, OpenError,

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
-use ringmesh_replication::{Assignment, GroupId, MemberStatus, NodeId, Role, Status};
+use ringmesh_replication::{Assignment, GroupId, MemberStatus, NodeId, Role, Status, SyncReason};
 use ringmesh_ring::Time;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -258,7 +258,7 @@ pub(super) fn raft_group(status: &Status, ctx: &Context) -> Value {
         }
         (peer_id(name), info)
     };
-    json!({
+    let mut group = json!({
         "id": peer_id(&ctx.options().server_name),
         "state": state,
         "size": status.members.len(),
@@ -274,7 +274,26 @@ pub(super) fn raft_group(status: &Status, ctx: &Context) -> Value {
         "system_account": true,
         "traffic_account": ctx.account_name(AccountId::SYSTEM),
         "peers": others.map(describe).collect::<Map<_, _>>(),
-    })
+    });
+    if let Some(reason) = status.sync_reason {
+        group["sync_reason"] = json!(describe_sync_reason(reason, ctx));
+    }
+    group
+}
+
+fn describe_sync_reason(reason: SyncReason, ctx: &Context) -> String {
+    match reason {
+        SyncReason::Metadata => "the metadata is always synced".into(),
+        SyncReason::ShuttingDown => "this server is shutting down".into(),
+        SyncReason::NoLeader => "the stream has no leader".into(),
+        SyncReason::Unsure => "this replica is catching up after a crash".into(),
+        SyncReason::Transfer => "a replica is being copied or repaired".into(),
+        SyncReason::Changing => "the stream's replicas are changing".into(),
+        SyncReason::Unreachable(node) => format!("server '{}' is unreachable", name_of(node, ctx)),
+        SyncReason::Unwritable(node) => {
+            format!("the disk of server '{}' is full, stalled or has failed", name_of(node, ctx))
+        }
+    }
 }
 
 #[cfg(test)]

@@ -272,6 +272,9 @@ pub struct Status {
     pub unsure: bool,
     /// Whether an fsync covers all entries that the replica has acknowledged to other replicas.
     pub synced: bool,
+    /// Why the replica syncs before it acknowledges. `None` if it does not, or if its store has no
+    /// sync interval, so that it always does.
+    pub sync_reason: Option<SyncReason>,
     /// Whether the replica is idle, and has stopped its Raft timers.
     pub hibernating: bool,
     /// The current term.
@@ -293,6 +296,27 @@ pub struct Status {
     pub voters: Voters,
     /// All members, including this replica.
     pub members: Vec<MemberStatus>,
+}
+
+/// Why a replica syncs before it acknowledges, although its store has a sync interval.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SyncReason {
+    /// The metadata group always does.
+    Metadata,
+    /// This server is shutting down.
+    ShuttingDown,
+    /// The replica knows no leader.
+    NoLeader,
+    /// The replica is [unsure](Status::unsure).
+    Unsure,
+    /// A member is getting a snapshot or a repair.
+    Transfer,
+    /// The membership is changing.
+    Changing,
+    /// The link to a member on this server is down.
+    Unreachable(NodeId),
+    /// The disk of a member on this server is full, stalled or has failed.
+    Unwritable(NodeId),
 }
 
 /// The voters of a group, in the two halves of Raft's joint consensus.

@@ -64,7 +64,7 @@ use super::Replica;
 use crate::group::consensus::{Durability, Flow, KIND_CHANGES, Kind, Message, RaftRole};
 use crate::group::shard::Shard;
 use crate::group::wire::Body;
-use crate::group::{DiskHealth, Event, Failure, Member, ReplicaId};
+use crate::group::{DiskHealth, Event, Failure, Member, ReplicaId, SyncReason};
 
 /// The volatile state of deferred syncs. The flag and the unsure term are in the hard state.
 #[derive(Default)]
@@ -141,7 +141,9 @@ impl Replica {
 
     /// Sets or clears the flag, to match the state of the group.
     pub(in crate::group) fn update_deferral(&mut self, shard: &Shard) {
-        let defers = self.may_defer(shard);
+        let defers = self.partition.has_sync_interval()
+            && !self.is_alone()
+            && self.reason_to_sync(shard).is_none();
         if defers == self.hard.syncs.is_deferring || self.failure.is_some() {
             return;
         }
@@ -153,33 +155,51 @@ impl Replica {
         }
     }
 
-    fn may_defer(&self, shard: &Shard) -> bool {
-        let is_steady = |member: &Member| {
-            let peer = self.peer(member, shard);
-            self.membership.is_voter(member.replica.0)
-                && self.target.as_ref().is_none_or(|target| target.voters.contains(member))
-                && peer.health < DiskHealth::Full
-                && !peer.is_down
-                && (!self.is_leader()
-                    || self.progress(member).is_none_or(|progress| progress.flow != Flow::Snapshot))
-        };
-        self.partition.has_sync_interval()
-            && !self.is_watched
-            && !self.is_alone()
-            && !shard.is_shutting_down
-            && self.leader().is_some()
-            && !self.consensus.is_unsure()
-            && !self.needs_snapshot()
-            && self.outgoing.is_empty()
-            && self.membership_index_max <= self.hard.commit.min(self.applied)
-            && !self.membership.is_joint()
-            && self.membership.members().all(is_steady)
+    /// Why the replica syncs before it acknowledges, if its store has a sync interval.
+    pub(super) fn reason_to_sync(&self, shard: &Shard) -> Option<SyncReason> {
+        if !self.partition.has_sync_interval() {
+            None
+        } else if self.is_watched {
+            Some(SyncReason::Metadata)
+        } else if shard.is_shutting_down {
+            Some(SyncReason::ShuttingDown)
+        } else if self.leader().is_none() {
+            Some(SyncReason::NoLeader)
+        } else if self.consensus.is_unsure() {
+            Some(SyncReason::Unsure)
+        } else if self.needs_snapshot() || !self.outgoing.is_empty() {
+            Some(SyncReason::Transfer)
+        } else if self.membership_index_max > self.hard.commit.min(self.applied)
+            || self.membership.is_joint()
+        {
+            Some(SyncReason::Changing)
+        } else {
+            self.membership.members().find_map(|member| self.unsteadiness_of(member, shard))
+        }
+    }
+
+    /// Why `member`, which may be this replica, keeps the group from deferring its syncs.
+    fn unsteadiness_of(&self, member: &Member, shard: &Shard) -> Option<SyncReason> {
+        let peer = self.peer(member, shard);
+        let stays = self.target.as_ref().is_none_or(|target| target.voters.contains(member));
+        let progress = if self.is_leader() { self.progress(member) } else { None };
+        if peer.is_down {
+            Some(SyncReason::Unreachable(member.node))
+        } else if peer.health >= DiskHealth::Full {
+            Some(SyncReason::Unwritable(member.node))
+        } else if !stays || !self.membership.is_voter(member.replica.0) {
+            Some(SyncReason::Changing)
+        } else if progress.is_some_and(|progress| progress.flow == Flow::Snapshot) {
+            Some(SyncReason::Transfer)
+        } else {
+            None
+        }
     }
 
     /// Whether the replica has an fsync behind all that it has applied, and so may pass it on in a
     /// transfer.
     pub(super) fn has_synced_log(&self) -> bool {
-        !self.hard.syncs.is_deferring && self.is_durable(self.deferral.cleared_at)
+        !self.hard.syncs.is_deferring && self.is_persisted(self.deferral.cleared_at)
     }
 
     /// What must have happened to these entries before the replica acknowledges them.

@@ -56,10 +56,10 @@ impl Replica {
             // A leader sends entries in parallel with its own write, but not before its term is
             // durable. A sole voter can lead that early, and after a crash it would reuse a term
             // that its learners have already seen.
-            let may_send = self.is_durable(self.vote_mark);
+            let may_send = self.is_persisted(self.vote_mark);
             // A heartbeat response says nothing about entries, so it need not wait for them. It
             // waits only for the hard state.
-            let may_respond = self.is_durable(self.hard_state_mark);
+            let may_respond = self.is_persisted(self.hard_state_mark);
             for message in mem::take(&mut ready.messages) {
                 // A follower saves the index of an offered snapshot, so we must not forget it.
                 let is_early = message.kind == Kind::Snapshot && !self.has_synced_log();
@@ -103,7 +103,7 @@ impl Replica {
     }
 
     fn complete_writes(&mut self, shard: &mut Shard) {
-        while self.writes.front().is_some_and(|write| self.is_durable(write.mark)) {
+        while self.writes.front().is_some_and(|write| self.is_persisted(write.mark)) {
             let write = self.writes.pop_front().expect("it was just inspected");
             self.consensus.on_persisted(write.number);
             for message in write.messages {
@@ -224,7 +224,7 @@ impl Replica {
 
     /// Whether the writes up to `mark` are durable, or are written and
     /// [need no fsync](Self::durability_of) yet.
-    pub(super) fn is_durable(&self, mark: LogMark) -> bool {
+    pub(super) fn is_persisted(&self, mark: LogMark) -> bool {
         mark == LogMark(0) || mark <= self.partition.persisted_mark()
     }
 

@@ -179,7 +179,7 @@ impl Replica {
         }
         if let Some(Stage::Installing(mark)) =
             self.incoming.as_ref().map(|incoming| &incoming.stage)
-            && self.is_durable(*mark)
+            && self.is_persisted(*mark)
         {
             self.finish_snapshot(shard);
         }

@@ -127,7 +127,7 @@ impl Replica {
         let index = self.membership.index;
         self.membership.has_quorum(|member| {
             if member.replica.0 == self.id() {
-                return self.is_durable(self.hard_state_mark);
+                return self.is_persisted(self.hard_state_mark);
             }
             self.progress(member).is_some_and(|progress| progress.committed >= index)
         })

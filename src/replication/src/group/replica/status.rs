@@ -39,6 +39,7 @@ impl Replica {
             current,
             unsure: self.consensus.is_unsure(),
             synced: self.has_synced_log(),
+            sync_reason: self.reason_to_sync(shard),
             hibernating: !self.needs_ticks(),
             term: self.consensus.term(),
             commit: self.committed(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::cluster::{Cluster, id};
 use super::scenarios::{ALL, commit, count};
-use crate::group::{DiskHealth, Event};
+use crate::group::{DiskHealth, Event, SyncReason};
 use crate::sim::for_each_seed;
 
 const INTERVAL: Duration = Duration::from_secs(20);
@@ -78,8 +78,11 @@ fn the_others_sync_while_a_voter_is_away() {
     let mut cluster = cluster(0, &ALL);
     commit(&mut cluster, 0, 10);
     cluster.run(3000);
+    assert_eq!(cluster.status(0, 0).unwrap().sync_reason, None);
     cluster.crash(2, true);
     cluster.run(2000);
+    let status = cluster.status(1, 0).unwrap();
+    assert_eq!(status.sync_reason, Some(SyncReason::Unreachable(status.members[2].member.node)));
     // Both were idle when they noticed, and are sure after their own power failure.
     for server in [0, 1] {
         cluster.crash(server, true);
