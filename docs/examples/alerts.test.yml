@@ -49,6 +49,8 @@ tests:
         values: 0x27 1x2
       - series: ringmesh_jetstream_leaderless_streams
         values: 0x29 1
+      - series: ringmesh_jetstream_waiting_streams
+        values: 0x29 1
       - series: ringmesh_jetstream_under_replicated_streams
         values: 0x27 1x2
       - series: ringmesh_jetstream_replica_lag_max
@@ -131,6 +133,8 @@ tests:
         values: 1x30
       - series: ringmesh_jetstream_leaderless_streams
         values: 1x30
+      - series: ringmesh_jetstream_waiting_streams
+        values: 1x30
       - series: ringmesh_jetstream_under_replicated_streams
         values: 1x30
       - series: ringmesh_jetstream_replica_lag_max
@@ -184,6 +188,7 @@ tests:
           - { labels: '{alertname="RingmeshNoMetadataLeader"}', value: 1 }
           - { labels: '{alertname="RingmeshServerOffline"}', value: 1 }
           - { labels: '{alertname="RingmeshStreamsWithoutLeader"}', value: 1 }
+          - { labels: '{alertname="RingmeshStreamsWaiting"}', value: 1 }
           - { labels: '{alertname="RingmeshStreamsUnderReplicated"}', value: 1 }
           - { labels: '{alertname="RingmeshReplicaLag"}', value: 1 }
           - { labels: '{alertname="RingmeshStreamRejectsPublishes"}', value: 2 }

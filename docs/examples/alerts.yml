@@ -96,7 +96,13 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: Streams have no leader. See /healthz?details=1.
+          summary: Streams have no leader. See /healthz?account=NAME.
+      - alert: RingmeshStreamsWaiting
+        expr: ringmesh_jetstream_waiting_streams > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Streams wait for a server, or have only one copy. See waits in /healthz?details=1.
       - alert: RingmeshStreamsUnderReplicated
         expr: ringmesh_jetstream_under_replicated_streams > 0
         for: 10m

@@ -165,6 +165,7 @@ fn metrics_show_the_loss_of_a_replica_and_of_the_quorum() {
     });
     cluster.kill(1);
     eventually("no leader", || sum(&cluster, 1, "ringmesh_jetstream_leaderless_streams") == 1);
+    eventually("a wait", || sum(&cluster, 1, "ringmesh_jetstream_waiting_streams") == 1);
     eventually("no quorum", || sum(&cluster, 1, "ringmesh_jetstream_metadata_current") == 0);
 }
 

@@ -80,6 +80,8 @@ pub struct ReplicaHealth {
     pub leaderless: u64,
     /// Streams that this server leads, and that have a replica that is offline or missing.
     pub under_replicated: u64,
+    /// Streams that wait for another server, or have only one of several copies.
+    pub waiting: u64,
     /// Streams that lost their quorum for good and were forced to continue, possibly without some
     /// of their messages.
     pub forced: u64,
@@ -99,6 +101,7 @@ impl ReplicaHealth {
     pub fn merge(&mut self, other: &Self) {
         self.leaderless += other.leaderless;
         self.under_replicated += other.under_replicated;
+        self.waiting += other.waiting;
         self.forced += other.forced;
         self.undecided += other.undecided;
         self.diverged += other.diverged;

@@ -117,8 +117,12 @@ fn first_page(ctx: &mut Context) -> MetricsPage {
     let server = (ctx.address().shard == 0).then(|| server_metrics(ctx));
     // Stored streams that the catalog does not know wait for an operator to decide about them.
     let undecided = ctx.node.unknown_partitions() as u64;
-    let health =
-        ReplicaHealth { undecided, diverged: ctx.node.divergences(), ..ReplicaHealth::default() };
+    let health = ReplicaHealth {
+        waiting: ctx.node.wait_count() as u64,
+        undecided,
+        diverged: ctx.node.divergences(),
+        ..ReplicaHealth::default()
+    };
     MetricsPage {
         totals,
         server,

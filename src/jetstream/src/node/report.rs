@@ -265,7 +265,7 @@ fn add_status(
     }
 }
 
-/// Describes the requested streams that wait for a server.
+/// Describes the requested streams that wait for a server, or have only one copy.
 fn waits(request: &JetStreamRequest, ctx: &Context) -> Vec<String> {
     let requested = ctx.node.waits().filter(|(assignment, _)| {
         (request.account.is_empty() || request.account == assignment.namespace)
@@ -336,42 +336,51 @@ fn server_problem(ctx: &mut Context) -> Option<String> {
 }
 
 /// Why a replica is unhealthy, as text that follows the stream's name.
+///
+/// A request without an account asks about the server, and a probe takes a server that fails it out
+/// of service. So only a request that names an account fails for the condition of a stream.
 fn stream_problem(
     assignment: &Assignment,
     request: &JetStreamRequest,
     replicas: &Replicas,
     ctx: &Context,
 ) -> Option<String> {
-    if let Some(error) = replicas.error_of(assignment.group) {
+    let group = assignment.group;
+    if let Some(error) = replicas.error_of(group) {
         return Some(format!("is offline: {error}"));
     }
-    let data = || data_problem(assignment, request, ctx);
-    match (ctx.node.group_health(assignment.group), ctx.node.wait(assignment.group)) {
-        (Ok(()), _) => data(),
+    if request.account.is_empty() {
+        return match ctx.node.replica_health(group) {
+            Ok(()) => own_conflict(assignment, ctx),
+            Err(problem) => Some(format!("is not current: {problem}")),
+        };
+    }
+    let data = || data_problem(assignment, ctx);
+    match ctx.node.group_health(group) {
+        Ok(()) => data(),
         // The replica serves, and may have been left alone by the recovery that has lost messages.
-        (Err(problem @ Unhealthy::OnlyCopy(_)), _) => {
-            Some(data().map_or_else(|| problem.to_string(), |data| format!("{data}. It {problem}")))
+        Err(Unhealthy::Waits(wait)) if matches!(wait.cause, WaitCause::OnlyCopy(_)) => {
+            Some(data().map_or_else(|| wait.to_string(), |data| format!("{data}. It {wait}")))
         }
-        (Err(_), Some(wait)) if wait.cause != WaitCause::Joining => {
-            Some(format!("is not current: it {wait}"))
-        }
-        (Err(problem), Some(_) | None) => Some(format!("is not current: {problem}")),
+        Err(Unhealthy::Waits(wait)) => Some(format!("is not current: it {wait}")),
+        Err(problem) => Some(format!("is not current: {problem}")),
     }
 }
 
-/// What the stream may have lost, or has twice, as text that follows its name.
-fn data_problem(
-    assignment: &Assignment,
-    request: &JetStreamRequest,
-    ctx: &Context,
-) -> Option<String> {
+/// The problem of a server that has had the stream's other history.
+fn own_conflict(assignment: &Assignment, ctx: &Context) -> Option<String> {
+    // A server that has started on another store has another node id, but the same name.
+    let record = assignment.conflicts().find(|record| {
+        record.member.node == ctx.address().node || record.server == ctx.options().server_name
+    })?;
+    Some(Unhealthy::TwoHistories(record.server.clone()).to_string())
+}
+
+/// What the stream may have lost, or has twice, as text that follows its name. A loss is permanent,
+/// so a server that failed its own probes for it would be restarted forever.
+fn data_problem(assignment: &Assignment, ctx: &Context) -> Option<String> {
     if let Some(record) = assignment.conflicts().next() {
         return Some(Unhealthy::TwoHistories(record.server.clone()).to_string());
-    }
-    // A loss is permanent, so only a health check that names an account reports it. Failing the
-    // server's own probes would get the server restarted forever.
-    if request.account.is_empty() {
-        return None;
     }
     match (assignment.data_loss, ctx.node.partition(assignment.group)?.lost().first()) {
         (_, Some(lost)) => Some(format!("has lost messages {} to {}", lost.first, lost.last)),

@@ -160,6 +160,7 @@ impl Inventory {
         let ReplicaHealth {
             leaderless,
             under_replicated,
+            waiting,
             forced,
             undecided,
             diverged,
@@ -176,6 +177,7 @@ impl Inventory {
                 "Led streams that lack a replica.",
                 under_replicated,
             ),
+            ("jetstream_waiting_streams", "Streams that wait for a server or a copy.", waiting),
             ("jetstream_forced_streams", "Streams recovered without a quorum.", forced),
             ("jetstream_undecided_streams", "Replicas that wait for an operator.", undecided),
             ("jetstream_diverged_replicas", "Divergent replicas since the start.", diverged),

@@ -104,9 +104,8 @@ fn clip(value: &mut Value) {
             items.iter_mut().for_each(clip);
         }
         Value::Object(members) => {
-            // Do not cut `error`. The text of a failed health check ends with what the operator can
-            // do about it.
-            let others = members.iter_mut().filter(|(key, _)| *key != "error");
+            // Do not cut the texts of a health check. Each ends with what the operator can do.
+            let others = members.iter_mut().filter(|(key, _)| *key != "error" && *key != "waits");
             others.for_each(|(_, member)| clip(member));
         }
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}

@@ -131,6 +131,7 @@ export class Cluster {
       };
       return {
         name: answer.name, isRingmesh: answer.ringmesh, isOrigin: answer.isOrigin, state: status, varz,
+        waits: ((varz && health.get(answer.name)?.data?.waits) ?? []).map((detail) => state("warn", "waiting stream", detail)),
         latency: varz && latency.get(answer.name),
         messagesIn: traffic("in", "msgs"), messagesOut: traffic("out", "msgs"),
         bytesIn: traffic("in", "bytes"), bytesOut: traffic("out", "bytes"),

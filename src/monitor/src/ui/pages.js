@@ -33,6 +33,9 @@ export function trafficCharts(owner, params) {
 export function findProblems(cluster, streams) {
   const problems = cluster.servers.filter((server) => server.state.detail)
     .map((server) => [server.state, [link(["server", server.name]), ` ${server.state.detail}`]]);
+  // Each server reports its first wait, and the servers of a stream report the same wait.
+  const waits = new Map(cluster.servers.flatMap((server) => server.waits).map((wait) => [wait.detail, wait]));
+  for (const wait of waits.values()) problems.push([wait, [wait.detail]]);
   for (const label of STREAM_PROBLEMS) {
     const stateOf = (stream) => [stream.replicaState, ...stream.faults].find((state) => state.label === label);
     const affected = streams.filter(stateOf);

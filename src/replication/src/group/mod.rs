@@ -193,6 +193,12 @@ impl Groups {
         self.update(group, |replica, _| replica.set_target(target));
     }
 
+    /// Lets a replica count as [keeping up](Status::keeps_up) until a leader shows otherwise. Call
+    /// it for a group that was created while the server ran, so that the replica has missed nothing.
+    pub(crate) fn assume_current(&mut self, group: GroupId) {
+        self.update(group, |replica, _| replica.assume_current());
+    }
+
     /// Makes the replica drop the Raft messages of `members`, in place of any earlier such list.
     /// Like the target, the list is not persisted.
     pub(crate) fn ignore(&mut self, group: GroupId, members: Vec<ReplicaId>) {

@@ -267,6 +267,11 @@ pub struct Status {
     /// Whether the replica knows a leader, has applied what it knows to be committed, and has no
     /// lost messages to repair.
     pub current: bool,
+    /// Whether the replica is current, or was at its last comparison with a leader. Unlike
+    /// `current`, this stays true during an election, and while the group has no leader.
+    pub keeps_up: bool,
+    /// Whether the replica has known no leader for 5 s.
+    pub has_lost_quorum: bool,
     /// Whether the replica may lack entries that it has acknowledged, because its process has ended
     /// before their fsync. It is not current then.
     pub unsure: bool,

@@ -14,6 +14,7 @@
 mod abandoned;
 mod admin;
 mod feed;
+mod health;
 mod launch;
 mod metadata;
 mod replicas;

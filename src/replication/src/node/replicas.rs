@@ -25,7 +25,7 @@ use super::launch::{self, Run};
 use super::reports::{Reports, Topic};
 use super::shard::Shard;
 use super::{Event, StopReason, Unhealthy};
-use crate::catalog::{Assignment, Loss, Replica, Seed, Stage, StartPermit, is_managed, shard_of};
+use crate::catalog::{Assignment, Loss, Replica, Seed, StartPermit, is_managed, shard_of};
 use crate::group::{self, Address, DiskHealth, GroupId, Member, ReplicaId, Role, Target};
 use crate::protocol::{Control, FeedState, Inquiry, Kind, Position, Report, Update};
 
@@ -51,6 +51,8 @@ pub(super) struct Replicas {
     /// Groups with a single replica that has started, but does not handle requests yet. Such a
     /// group needs no other server, so `is_recovered` waits for it.
     starting: BTreeSet<GroupId>,
+    /// Hosted groups that are blocked, or have a server for only one of several replicas.
+    depleted: BTreeSet<GroupId>,
     /// Stored partitions that no assignment mentions.
     unclaimed: BTreeSet<u64>,
     /// Stored partitions with messages whose ids the catalog has not issued.
@@ -80,6 +82,7 @@ impl Replicas {
             blank: BTreeSet::new(),
             waiting: BTreeSet::new(),
             starting: BTreeSet::new(),
+            depleted: BTreeSet::new(),
             // The other partitions hold the server's identity and metadata. No assignment mentions
             // them, and they must never be swept.
             unclaimed: stored.filter(|id| is_managed(*id)).collect(),
@@ -271,46 +274,29 @@ impl Replicas {
         self.feed.is_recovered && self.incoming.is_empty() && self.starting.is_empty()
     }
 
-    /// Whether the local replica of `group` is healthy, and if not, why.
-    pub(super) fn health(&self, shard: &Shard, group: GroupId) -> Result<(), Unhealthy> {
-        let replica = self.entries.get(&group).and_then(|entry| entry.replica.as_ref());
-        let (Some((member, run)), Some(assignment)) = (replica, self.get(group)) else {
-            return Err(Unhealthy::Behind);
-        };
-        let status = match run {
-            Run::Running(_) => shard.groups.status(group).ok_or(Unhealthy::Behind)?,
-            Run::Waiting => return Err(Unhealthy::Behind),
-            Run::Lost(_) if self.diverged.contains(&member.replica) => {
-                return Err(Unhealthy::Diverged);
+    /// The assignment and the status of the local replica of `group`, or why that replica does not
+    /// run.
+    pub(super) fn running(
+        &self,
+        shard: &Shard,
+        group: GroupId,
+    ) -> Result<(&Assignment, group::Status), Unhealthy> {
+        let Entry { assignment, replica } = self.entries.get(&group).ok_or(Unhealthy::Behind)?;
+        match replica {
+            Some((_, Run::Running(_))) => {
+                Ok((assignment, shard.groups.status(group).ok_or(Unhealthy::Behind)?))
             }
-            Run::Lost(_) => return Err(Unhealthy::Lost),
-        };
-        // A replica is healthy only once it counts toward the quorum. A rolling restart relies on
-        // that before it stops the next server.
-        let votes =
-            status.voters.incoming.contains(&member.replica) && status.voters.outgoing.is_empty();
-        // A replica that is joining has no leader if the stream is moving here and its old server
-        // is down. This server is not at fault then, so it counts as healthy.
-        let awaits_source = status.role == Role::Joining
-            && status.leader.is_none()
-            && assignment.replicas.iter().any(|replica| replica.stage == Stage::Leaving)
-            && assignment.replicas.iter().all(|replica| replica.loss.is_none());
-        // The replica acknowledges writes alone, and no other server is about to get a copy.
-        let is_only_copy = assignment.spec.replicas > 1
-            && status.voters.halves().all(|voters| voters == [member.replica])
-            && status.role == Role::Leader
-            && assignment.target().all(|replica| {
-                replica.member == *member || shard.view.absent.contains(&replica.member.node)
-            });
-        match assignment.replica(member.replica).map(|replica| replica.stage) {
-            _ if assignment.is_blocked && status.leader.is_none() => Err(Unhealthy::ReplicasLost),
-            Some(Stage::Leaving) => Ok(()),
-            _ if is_only_copy => Err(Unhealthy::OnlyCopy(assignment.spec.replicas)),
-            Some(Stage::Joining) if awaits_source => Ok(()),
-            Some(_) | None if status.leader.is_none() => Err(Unhealthy::NoLeader),
-            Some(Stage::Joining) if !votes => Err(Unhealthy::Behind),
-            Some(_) | None => status.current.then_some(()).ok_or(Unhealthy::Behind),
+            Some((_, Run::Waiting)) | None => Err(Unhealthy::Behind),
+            Some((member, Run::Lost(_))) if self.diverged.contains(&member.replica) => {
+                Err(Unhealthy::Diverged)
+            }
+            Some((_, Run::Lost(_))) => Err(Unhealthy::Lost),
         }
+    }
+
+    /// The hosted groups that can wait although no server is absent.
+    pub(super) const fn depleted(&self) -> &BTreeSet<GroupId> {
+        &self.depleted
     }
 
     /// Applies a new version of a group's assignment, or its deletion if `new` is `None`.
@@ -330,12 +316,21 @@ impl Replicas {
             self.reports.update(Topic::Abandoned(record.member.partition), group, None);
         }
         let had_conflict = old.as_ref().is_some_and(|entry| entry.assignment.has_conflict());
+        let is_created = old.is_none() && self.has_synced;
         let current = old.and_then(|entry| entry.replica);
+        self.depleted.remove(&group);
         let Some(assignment) = new else {
             self.stop(shard, group, current, StopReason::Deleted);
             return self.reports.clear(group);
         };
         let replica = self.transition(shard, &assignment, current);
+        if is_created {
+            shard.groups.assume_current(group);
+        }
+        let has_one_server = assignment.spec.replicas > 1 && assignment.target().count() == 1;
+        if replica.is_some() && (assignment.is_blocked || has_one_server) {
+            self.depleted.insert(group);
+        }
         if let Some((_, Run::Running(partition))) = &replica {
             match assignment.is_blank {
                 true => self.blank.insert(partition.id()),

@@ -1,5 +1,5 @@
-//! The methods of `Node` that only read: this shard's replicas, the catalog, the cluster's servers,
-//! and the health of each.
+//! The methods of `Node` that only read: this shard's replicas, the catalog and the cluster's
+//! servers.
 //!
 //! A group is *hosted* if its assignment puts one of its replicas on this shard. Only shard 0 has
 //! the catalog, so on other shards it looks empty.
@@ -79,11 +79,6 @@ impl Node {
         // After a start, the shard is unhealthy until it has had its assignments from an up-to-date
         // catalog.
         self.replicas.has_synced().then_some(()).ok_or(Unhealthy::MetadataBehind)
-    }
-
-    /// The health of a hosted replica.
-    pub fn group_health(&self, group: GroupId) -> Result<(), Unhealthy> {
-        self.replicas.health(&self.shard, group)
     }
 
     /// The number of replicas in this shard's store that have messages, and that the catalog does

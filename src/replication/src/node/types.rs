@@ -10,6 +10,7 @@ use bytes::Bytes;
 use ringmesh_storage::{ChangeId, Gather};
 use serde::{Deserialize, Serialize};
 
+use super::Wait;
 use crate::catalog::{Profile, Server, Spec};
 use crate::group::{Address, GroupId, Limits, NodeId};
 use crate::placement::PlacementError;
@@ -317,20 +318,9 @@ pub enum Unhealthy {
     /// The replica is starting, catching up or being repaired.
     #[error("the replica is catching up")]
     Behind,
-    /// The group [is blocked](crate::Assignment::is_blocked).
-    #[error(
-        "a replica is lost, and the others may lack acknowledged messages: start each such server \
-         with its volume. To accept the loss instead, name it in $JS.API.STREAM.PEER.REMOVE, or \
-         stop it and then remove it from the cluster"
-    )]
-    ReplicasLost,
-    /// The group should have this many replicas, but has only the local replica, and no online
-    /// server is getting another.
-    #[error(
-        "has only one copy, although it should have {0}: start its missing servers, remove and \
-         replace those that are gone for good, or set its replicas to 1"
-    )]
-    OnlyCopy(usize),
+    /// The group waits for a server, or has only one copy.
+    #[error("{0}")]
+    Waits(Wait),
     /// The named server has a replica that the group has continued without, and whose history
     /// [conflicts](crate::Assignment::has_conflict) with the history that is served.
     #[error(

@@ -4,8 +4,7 @@
 //! wait. If all replicas are on absent servers, shard 0 of every server reports the wait from the
 //! catalog. Neither needs a metadata leader.
 //!
-//! A wait is an explanation, and has no part in a server's health. If a server failed its probes
-//! because the only replica of some stream is down elsewhere, one outage would stop every rollout.
+//! A wait counts against the group, and never against the server that reports it; see `health`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,7 +13,7 @@ use std::time::Duration;
 
 use ringmesh_ring::Time;
 
-use super::{Node, Unhealthy};
+use super::Node;
 use crate::catalog::{Assignment, Replica, Stage};
 use crate::group::GroupId;
 
@@ -23,7 +22,7 @@ use crate::group::GroupId;
 pub struct Wait {
     /// Why the group needs the servers.
     pub cause: WaitCause,
-    /// The names of the servers, in ascending order.
+    /// The names of the servers, in ascending order. Only [`WaitCause::OnlyCopy`] can have none.
     pub servers: Vec<String>,
     /// There is no metadata leader, without which no server can be removed.
     needs_rescue: bool,
@@ -42,6 +41,9 @@ pub enum WaitCause {
     /// The group has one complete copy in memory, and serves again when the replica on any of the
     /// servers has caught up.
     SecondCopy,
+    /// The group should have this many replicas, but acknowledges writes on one. Its other replicas
+    /// have no servers, or are new and on servers that have been offline for 5 s.
+    OnlyCopy(usize),
 }
 
 impl Wait {
@@ -72,9 +74,23 @@ impl fmt::Display for Wait {
                 "waits for {servers}: {way_out}, which gives up, in every stream, the messages \
                  that no other server has"
             ),
-            WaitCause::Lost => {
-                write!(f, "waits for {servers}, because {}", Unhealthy::ReplicasLost)
-            }
+            WaitCause::Lost => write!(
+                f,
+                "waits for {servers}, because a replica is lost, and the others may lack \
+                 acknowledged messages: start {them} with the old store. To accept the loss \
+                 instead, send {{\"peer\":\"{name}\"}} to $JS.API.STREAM.PEER.REMOVE.<stream>, or \
+                 stop {them} and then run `nats server cluster peer-remove {name}`"
+            ),
+            WaitCause::OnlyCopy(replicas) if self.servers.is_empty() => write!(
+                f,
+                "has only one copy, although it should have {replicas}: add servers, or set its \
+                 replicas to 1"
+            ),
+            WaitCause::OnlyCopy(replicas) => write!(
+                f,
+                "has only one copy, although it should have {replicas}, and waits for {servers}: \
+                 {way_out}. To keep one copy, set its replicas to 1"
+            ),
             WaitCause::Joining => {
                 write!(f, "serves, but its new replicas wait for {servers}: {way_out}")
             }
@@ -99,7 +115,10 @@ impl Node {
             None if hosted.is_none() && !intact.all(is_absent) => return None,
             None if assignment.is_blocked => WaitCause::Lost,
             Some(leader) if leader.node != shard.view.node => return None,
-            Some(_) if shard.groups.is_serving(group) => WaitCause::Joining,
+            Some(_) if shard.groups.is_serving(group) => match self.has_only_copy(assignment) {
+                true => WaitCause::OnlyCopy(assignment.spec.replicas),
+                false => WaitCause::Joining,
+            },
             Some(_) if shard.groups.awaits_second_voter(group) => WaitCause::SecondCopy,
             // A leader does not serve while it has corrupt messages that an absent replica may have
             // intact.
@@ -108,12 +127,38 @@ impl Node {
         let awaited = assignment.replicas.iter().filter(|replica| match cause {
             WaitCause::Absent => replica.may_have_data() && is_absent(replica),
             WaitCause::Lost => replica.loss.is_some(),
-            WaitCause::Joining => replica.stage == Stage::Joining && is_absent(replica),
+            WaitCause::Joining | WaitCause::OnlyCopy(_) => {
+                replica.stage == Stage::Joining && is_absent(replica)
+            }
             WaitCause::SecondCopy => replica.stage == Stage::Joining,
         });
         let names = awaited.filter_map(|replica| self.server_name(replica.member.node));
         let wait = Wait { needs_rescue: shard.view.leader.is_none(), ..Wait::new(cause, names) };
-        (!wait.servers.is_empty()).then_some(wait)
+        (!wait.servers.is_empty() || matches!(cause, WaitCause::OnlyCopy(_))).then_some(wait)
+    }
+
+    /// Whether the local leader of a replicated group is its only voter, and no online server is
+    /// getting another copy.
+    fn has_only_copy(&self, assignment: &Assignment) -> bool {
+        let view = &self.shard.view;
+        let is_own_or_absent = |replica: &Replica| {
+            replica.member.node == view.node || view.absent.contains(&replica.member.node)
+        };
+        assignment.spec.replicas > 1
+            && assignment.target().all(is_own_or_absent)
+            && self.status(assignment.group).is_some_and(|status| {
+                status.voters.halves().all(|voters| voters == [status.identity.replica])
+            })
+    }
+
+    /// How many [waits](Self::wait) this shard had about a second ago.
+    pub const fn wait_count(&self) -> usize {
+        self.wait_log.count
+    }
+
+    /// False if no group can have a lasting wait.
+    fn may_have_waits(&self) -> bool {
+        !self.shard.view.absent.is_empty() || !self.replicas.depleted().is_empty()
     }
 
     /// All [waits](Self::wait) that this shard reports.
@@ -121,6 +166,7 @@ impl Node {
         self.known_groups_after(GroupId(0))
             .filter(|assignment| {
                 assignment.is_blocked
+                    || self.replicas.depleted().contains(&assignment.group)
                     || !self.shard.view.absent.is_empty()
                     || self.shard.groups.awaits_second_voter(assignment.group)
             })
@@ -135,16 +181,19 @@ impl Node {
     }
 }
 
-/// Logs each wait once. While a server is absent, it passes over the groups every second.
+/// Logs each wait once, and counts the waits. While there can be any, it passes over the groups
+/// every second.
 #[derive(Debug, Default)]
 pub(super) struct WaitLog {
-    /// When the next batch of groups is due; `None` while no server is absent.
+    /// When the next batch of groups is due; `None` while no group can wait.
     due: Option<Time>,
     /// The last group that the running pass has examined.
     cursor: GroupId,
     /// The waits of the running pass, each with the number of consecutive passes that found it.
     current: BTreeMap<GroupId, (Wait, u8)>,
     previous: BTreeMap<GroupId, (Wait, u8)>,
+    /// The number of waits that the last complete pass has found.
+    count: usize,
 }
 
 impl WaitLog {
@@ -154,12 +203,12 @@ impl WaitLog {
 
     /// Whether `poll` has anything to do.
     pub(super) fn is_due(&self, node: &Node) -> bool {
-        self.due.map_or(!node.shard.view.absent.is_empty(), |due| due <= node.shard.now)
+        self.due.map_or_else(|| node.may_have_waits(), |due| due <= node.shard.now)
     }
 
     /// Examines one batch of groups.
     pub(super) fn poll(&mut self, node: &Node) {
-        if node.shard.view.absent.is_empty() {
+        if !node.may_have_waits() {
             *self = Self::default();
             return;
         }
@@ -181,6 +230,7 @@ impl WaitLog {
             self.due = Some(node.shard.now + PASS_INTERVAL);
             self.cursor = GroupId(0);
             self.previous = std::mem::take(&mut self.current);
+            self.count = self.previous.len();
         }
     }
 }

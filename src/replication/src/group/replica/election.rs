@@ -47,6 +47,9 @@ pub(super) struct Election {
     /// The value of `leader_commit` up to half a second ago. A follower that has applied this much
     /// counts as current.
     recent_commit: Option<u64>,
+    /// Whether the replica had applied `recent_commit` when that last changed, or has led since.
+    /// Unlike `recent_commit`, this outlasts a leader.
+    was_caught_up: bool,
     ticks: u32,
 }
 
@@ -92,6 +95,15 @@ impl Election {
     pub(super) fn is_caught_up(&self, applied: u64) -> bool {
         self.recent_commit.is_some_and(|commit| applied >= commit)
     }
+
+    pub(super) const fn was_caught_up(&self) -> bool {
+        self.was_caught_up
+    }
+
+    /// Whether the replica has had no leader for 5 s.
+    pub(super) const fn has_lost_quorum(&self) -> bool {
+        self.leaderless_ticks >= QUORUM_LOST_TICKS
+    }
 }
 
 impl Replica {
@@ -114,10 +126,16 @@ impl Replica {
             observed_term: self.consensus.term(),
             observed_leader: NO_LEADER,
             countdown,
+            was_caught_up: self.election.was_caught_up,
             ..Election::default()
         };
         self.is_hibernating = false;
         self.broadcast(|| Body::Wake, shard);
+    }
+
+    /// See [`Groups::assume_current`](crate::group::Groups::assume_current).
+    pub(in crate::group) const fn assume_current(&mut self) {
+        self.election.was_caught_up = true;
     }
 
     /// Reacts to a change of term or leader. Call it after anything that may cause such a change.
@@ -127,7 +145,9 @@ impl Replica {
         if term == self.election.observed_term && leader == previous_leader {
             return;
         }
+        let has_led = previous_leader == self.id();
         let election = &mut self.election;
+        election.was_caught_up |= has_led || election.is_caught_up(self.applied);
         if std::mem::replace(&mut election.observed_term, term) != term {
             // After a majority's power failure, the new leader's log can end before the old commit.
             election.leader_commit = 0;
@@ -150,7 +170,7 @@ impl Replica {
         self.leadership = Leadership::default();
         self.wake();
         self.cancel_snapshot_transfers();
-        if previous_leader == self.id() {
+        if has_led {
             self.stop_serving(shard);
             self.broadcast(|| Body::NotLeader, shard);
         }
@@ -200,6 +220,7 @@ impl Replica {
         election.silent_ticks += 1;
         election.ticks = election.ticks.wrapping_add(1);
         if election.ticks.is_multiple_of(LAG_TICKS) {
+            election.was_caught_up = election.is_caught_up(self.applied);
             election.recent_commit = Some(election.leader_commit);
         }
         if election.silent_ticks >= shard.timeouts.replica_silence_ticks() {

@@ -18,11 +18,11 @@ impl Replica {
         } else {
             self.leader().is_some() && self.election.is_caught_up(self.applied)
         };
-        let current = has_caught_up
-            && !self.consensus.is_unsure()
+        let is_complete = !self.consensus.is_unsure()
             && !self.needs_snapshot()
             && self.repair.is_none()
             && self.partition.is_consistent();
+        let current = is_complete && has_caught_up;
         let members = self.membership.members();
         // A replica that still waits for its snapshot reports neither half of a joint
         // configuration.
@@ -37,6 +37,8 @@ impl Replica {
             leader: self.leader(),
             serving: self.is_serving(),
             current,
+            keeps_up: is_complete && (has_caught_up || self.election.was_caught_up()),
+            has_lost_quorum: self.election.has_lost_quorum(),
             unsure: self.consensus.is_unsure(),
             synced: self.has_synced_log(),
             sync_reason: self.reason_to_sync(shard),

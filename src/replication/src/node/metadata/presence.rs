@@ -375,12 +375,12 @@ impl Metadata {
     }
 }
 
-/// Whether the metadata replica is current and has its vote. It needs no vote if it is an observer,
+/// Whether the metadata replica keeps up and has its vote. It needs no vote if it is an observer,
 /// or if the group already has the most voters.
 fn is_full_member(shard: &Shard, status: &Status) -> bool {
     let voters = &status.voters.incoming;
     let needs_no_vote = shard.view.is_observer || voters.len() >= VOTERS_MAX;
-    status.current && (voters.contains(&status.identity.replica) || needs_no_vote)
+    status.keeps_up && (voters.contains(&status.identity.replica) || needs_no_vote)
 }
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);

@@ -43,10 +43,16 @@ fn waits(cluster: &Cluster) -> Vec<(WaitCause, String)> {
     waits
 }
 
-/// The health of the replica of `group` on `server`.
-fn health(cluster: &Cluster, server: usize, group: GroupId) -> Result<(), Unhealthy> {
+/// Why `group` is unhealthy, according to `server`, which must be healthy itself.
+#[track_caller]
+fn problem(cluster: &Cluster, server: usize, group: GroupId) -> Option<WaitCause> {
     let mut hosts = cluster.servers[server].shards.iter();
-    hosts.find(|host| host.node.hosted(group).is_some()).unwrap().node.group_health(group)
+    let node = &hosts.find(|host| host.node.hosted(group).is_some()).unwrap().node;
+    assert_eq!(node.replica_health(group), Ok(()));
+    match node.group_health(group).err()? {
+        Unhealthy::Waits(wait) => Some(wait.cause),
+        other => panic!("{other}"),
+    }
 }
 
 #[track_caller]
@@ -149,12 +155,14 @@ fn replica_forms_no_quorum_with_members_that_were_given_up() {
 fn stream_with_one_copy_for_good_is_unhealthy() {
     let mut cluster = Cluster::started(0, 3);
     let group = cluster.create("S", &durable(3));
-    for (server, expected) in [(2, Ok(())), (1, Err(Unhealthy::OnlyCopy(3)))] {
+    for (server, expected) in [(2, None), (1, Some(WaitCause::OnlyCopy(3)))] {
         let id = cluster.id(server);
         cluster.mutate(|node| node.remove_server(id)).unwrap();
         cluster.run_for(seconds(3));
         cluster.fill(group);
-        assert_eq!(health(&cluster, 0, group), expected);
+        assert_eq!(problem(&cluster, 0, group), expected);
+        let shards = cluster.servers[0].shards.iter();
+        assert_eq!(shards.map(|host| host.node.wait_count()).sum::<usize>(), expected.iter().len());
     }
     (1..3).for_each(|server| cluster.restart(server));
     cluster.converge();
@@ -172,8 +180,8 @@ fn stream_that_grows_onto_an_absent_server_has_one_copy_until_that_server_is_rem
     cluster.kill(newcomer);
     cluster.run_for(seconds(10));
     cluster.fill(group);
-    assert_eq!(health(&cluster, leader, group), Err(Unhealthy::OnlyCopy(2)));
-    assert_eq!(waits(&cluster), [(WaitCause::Joining, name)]);
+    assert_eq!(problem(&cluster, leader, group), Some(WaitCause::OnlyCopy(2)));
+    assert_eq!(waits(&cluster), [(WaitCause::OnlyCopy(2), name)]);
 
     cluster.mutate(|node| node.remove_server(id)).unwrap();
     cluster.converge();

@@ -14,7 +14,7 @@ use crate::catalog::is_managed;
 use crate::sim::{Drive, Network};
 use crate::{
     Address, Assignment, Create, Destination, Error, Frame, GroupId, Node, NodeId, Spec, Topology,
-    Unhealthy,
+    Unhealthy, WaitCause,
 };
 
 pub(super) struct Cluster {
@@ -137,7 +137,9 @@ impl Cluster {
         assert_eq!(self.leader(group), None);
         let hosts = self.servers.iter().flat_map(|server| &server.shards);
         for host in hosts.filter(|host| host.node.status(group).is_some()) {
-            assert_eq!(host.node.group_health(group), Err(Unhealthy::ReplicasLost));
+            let wait = host.node.wait(group).unwrap();
+            assert_eq!(wait.cause, WaitCause::Lost);
+            assert_eq!(host.node.group_health(group), Err(Unhealthy::Waits(wait)));
         }
         let assignment = self.assignment(group);
         let lost = assignment.replicas.iter().find(|replica| replica.loss.is_some()).unwrap();
@@ -349,6 +351,9 @@ impl Cluster {
                     return Err(format!("server {server} hosts an old version of {stale}"));
                 }
             }
+            if self.node(server).metadata_status().is_some_and(|status| !status.current) {
+                return Err(format!("the metadata of server {server} is not current"));
+            }
             let local = self.node(server).catalog();
             if !local.assignments().eq(catalog.assignments())
                 || !local.servers().eq(catalog.servers())
@@ -374,6 +379,9 @@ impl Cluster {
             let host = &self.servers[server].shards[shard as usize];
             host.node.group_health(group).map_err(|error| format!("server {server}: {error}"))?;
             let status = host.node.status(group).unwrap();
+            if !status.current {
+                return Err(format!("server {server} is not current"));
+            }
             let partition = host.node.partition(group).unwrap();
             let members: BTreeSet<_> = status.members.iter().map(|member| member.member).collect();
             if members != assignment.replicas.iter().map(|replica| replica.member).collect()

@@ -413,5 +413,5 @@ fn destination_of_a_move_is_healthy_while_the_source_is_down() {
     cluster.run_for(seconds(5));
     let shards = cluster.servers.iter().flat_map(|server| &server.shards);
     let hosts = shards.filter(|host| host.node.hosted(group).is_some());
-    assert!(hosts.map(|host| host.node.group_health(group)).eq([Ok(())]));
+    assert!(hosts.map(|host| host.node.replica_health(group)).eq([Ok(())]));
 }

@@ -5,6 +5,7 @@ mod bootstrap;
 mod cluster;
 mod divergence;
 mod forming;
+mod health;
 mod membership;
 mod memory_only;
 mod model;

@@ -20,7 +20,7 @@ use super::transfers::{BALLAST, body};
 use super::{durable, seconds, volatile};
 use crate::catalog::StartPermit;
 use crate::sim::for_each_seed;
-use crate::{GroupId, Node, NodeId, Role, Spec, Unhealthy, WaitCause};
+use crate::{GroupId, NodeId, Role, Spec, Unhealthy, Wait, WaitCause};
 
 #[test]
 #[ignore = "slow"]
@@ -278,24 +278,23 @@ impl Rollout {
         }
         hosts().filter(|host| host.node.hosted(group).is_some()).try_for_each(|host| {
             match host.node.group_health(group) {
-                Err(Unhealthy::OnlyCopy(_)) if self.awaits_all_others(&host.node, group) => Ok(()),
+                Err(Unhealthy::Waits(wait)) if self.awaits_all_others(&wait, group) => Ok(()),
                 health => health.map_err(|why| why.to_string()),
             }
         })
     }
 
-    /// Whether the group has a reason to have one copy, and `node` reports that each missing copy
+    /// Whether the group has a reason to have one copy, and `wait` says that each missing copy
     /// waits for a server that really is away. An offline server keeps its replicas, so no present
     /// server can get a copy in its place.
-    fn awaits_all_others(&self, node: &Node, group: GroupId) -> bool {
-        let Some(wait) = node.wait(group).filter(|wait| wait.cause == WaitCause::Joining) else {
-            return false;
-        };
+    fn awaits_all_others(&self, wait: &Wait, group: GroupId) -> bool {
         let assignment = self.cluster.assignment(group);
         let has_grown = assignment.origin.as_ref().is_some_and(|origin| origin.spec.replicas == 1);
         let away = self.away.iter().map(|server| &self.cluster.servers[*server].profile.name);
         let awaited = away.filter(|name| wait.servers.contains(name)).count();
-        (has_grown || assignment.epoch > 0) && awaited + 1 == assignment.spec.replicas
+        matches!(wait.cause, WaitCause::OnlyCopy(_))
+            && (has_grown || assignment.epoch > 0)
+            && awaited + 1 == assignment.spec.replicas
     }
 
     fn justify_wait(&self, group: GroupId) -> Result<(), &'static str> {
@@ -306,9 +305,13 @@ impl Rollout {
         let target = || assignment.target().map(|replica| server(replica.member.node));
         let present = target().filter(|server| self.present.contains(server)).count();
         let has_majority = 2 * present > target().count();
+        let hosts = self.present.iter().flat_map(|server| &self.cluster.servers[*server].shards);
+        let waits: Vec<_> = hosts.filter_map(|host| host.node.wait(group)).collect();
         // The sole survivor of a memory stream has every commit, but may wait for a second copy.
         // That wait cannot end if the rest of the target is away, which leaves no quorum anyway.
-        let lacks_second_copy = !assignment.spec.durable && present == 1 && !has_majority;
+        let lacks_second_copy = present == 1
+            && !has_majority
+            && waits.iter().any(|wait| wait.cause == WaitCause::SecondCopy);
         if let Some(latest) = complete.iter().max_by_key(|status| status.applied)
             && !lacks_second_copy
         {
@@ -325,9 +328,7 @@ impl Rollout {
                 return Err("the present replicas have every commit");
             }
         }
-        let hosts = self.present.iter().flat_map(|server| &self.cluster.servers[*server].shards);
-        let awaited: Vec<_> =
-            hosts.filter_map(|host| host.node.wait(group)).flat_map(|wait| wait.servers).collect();
+        let awaited: Vec<_> = waits.into_iter().flat_map(|wait| wait.servers).collect();
         let is_justified = assignment.replicas.iter().any(|replica| {
             let server = server(replica.member.node);
             !self.present.contains(&server)

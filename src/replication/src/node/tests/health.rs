@@ -1,0 +1,119 @@
+//! What makes a server fail its probes, and what counts only against a stream.
+
+use std::time::Duration;
+
+use super::cluster::Cluster;
+use super::{durable, seconds, volatile};
+use crate::{Create, GroupId, Unhealthy, WaitCause};
+
+impl Cluster {
+    /// The first of a server's own problems.
+    fn probe(&self, server: usize) -> Result<(), Unhealthy> {
+        self.servers[server].shards.iter().try_for_each(|host| {
+            host.node.health()?;
+            host.node.hosted_groups().try_for_each(|hosted| host.node.replica_health(hosted.group))
+        })
+    }
+
+    /// Checks that `server` reports `group` as waiting, for `cause`.
+    #[track_caller]
+    fn expect_waiting(&self, server: usize, group: GroupId, cause: WaitCause) {
+        let mut hosts = self.servers[server].shards.iter();
+        let node = &hosts.find(|host| host.node.hosted(group).is_some()).unwrap().node;
+        let wait = node.waits().find(|(assignment, _)| assignment.group == group).unwrap().1;
+        assert_eq!(wait.cause, cause);
+        assert_eq!(node.group_health(group), Err(Unhealthy::Waits(wait)));
+    }
+
+    /// Probes `servers` after each `step`, for `duration`.
+    #[track_caller]
+    fn expect_healthy_for(&mut self, servers: &[usize], duration: Duration, step: Duration) {
+        let end = self.now + duration;
+        while self.now < end {
+            self.run_for(step);
+            servers.iter().for_each(|server| assert_eq!(self.probe(*server), Ok(())));
+        }
+    }
+}
+
+#[test]
+fn restarted_servers_are_healthy_while_their_streams_wait_for_the_third() {
+    let mut cluster = Cluster::with_sync_interval(0, 3);
+    let groups = [cluster.create("F", &durable(3)), cluster.create("M", &volatile(3))];
+    cluster.converge();
+    cluster.kill_all();
+    (0..2).for_each(|server| cluster.start(server));
+    cluster.run_for(seconds(8));
+    for server in 0..2 {
+        assert_eq!(cluster.probe(server), Ok(()));
+        for group in groups {
+            cluster.expect_waiting(server, group, WaitCause::Absent);
+        }
+    }
+}
+
+#[test]
+fn running_server_stays_healthy_when_its_stream_loses_its_quorum() {
+    let mut cluster = Cluster::started(0, 3);
+    let leader = cluster.metadata_leader().unwrap();
+    let groups = ["A", "B", "C"].map(|name| cluster.create(name, &durable(2)));
+    cluster.converge();
+    let absent = (leader + 1) % 3;
+    assert!(groups.iter().any(|group| cluster.holders(*group).contains(&absent)));
+    cluster.kill(absent);
+    cluster.expect_healthy_for(&cluster.up(), seconds(7), seconds(1) / 20);
+}
+
+#[test]
+fn creating_a_stream_fails_no_probe() {
+    let mut cluster = Cluster::started(0, 3);
+    let leader = cluster.metadata_leader().unwrap();
+    for (name, spec) in [("F", durable(3)), ("M", volatile(3)), ("R1", durable(1))] {
+        let request = Create { name: name.into(), spec, ..Create::default() };
+        let (group, _) = cluster.node_mut(leader).create(request).unwrap();
+        cluster.expect_healthy_for(&[0, 1, 2], seconds(1) / 4, Duration::from_micros(200));
+        assert!(cluster.leader(group).is_some());
+    }
+}
+
+#[test]
+fn server_that_has_missed_the_creation_of_a_stream_is_unhealthy_until_it_has_caught_up() {
+    let mut cluster = Cluster::started(0, 3);
+    cluster.kill_and_await_offline(2);
+    let group = cluster.create("S", &durable(3));
+    cluster.fill(group);
+    let last_seq = cluster.copy(cluster.leader(group).unwrap(), group).unwrap().committed_seq();
+    cluster.start(2);
+    while cluster.probe(2).is_err() {
+        cluster.run_for(Duration::from_micros(200));
+    }
+    assert_eq!(cluster.copy(2, group).unwrap().committed_seq(), last_seq);
+}
+
+#[test]
+fn only_the_server_that_has_lost_its_files_is_unhealthy() {
+    let mut cluster = Cluster::with_sync_interval(0, 3);
+    let group = cluster.create("S", &durable(3));
+    cluster.converge();
+    cluster.kill_all();
+    cluster.wipe(2);
+    cluster.start_all();
+    cluster.run_for(seconds(10));
+    assert_eq!(
+        [0, 1, 2].map(|server| cluster.probe(server)),
+        [Ok(()), Ok(()), Err(Unhealthy::Lost)]
+    );
+    cluster.expect_waiting(0, group, WaitCause::Lost);
+}
+
+#[test]
+fn restarted_server_stops_a_rollout_while_another_has_the_last_copy_in_memory() {
+    let mut cluster = Cluster::started(0, 3);
+    let group = cluster.create("S", &volatile(3));
+    cluster.converge();
+    (1..3).for_each(|server| cluster.kill(server));
+    cluster.start(1);
+    cluster.run_for(seconds(10));
+    assert_eq!([0, 1].map(|server| cluster.probe(server)), [Ok(()), Err(Unhealthy::Lost)]);
+    cluster.expect_waiting(0, group, WaitCause::Absent);
+}
