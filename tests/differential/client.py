@@ -70,8 +70,7 @@ class Client:
         target = f"{subject} {reply}".rstrip()
         if not headers:
             return self.send(f"PUB {target} {len(payload)}\r\n{payload}\r\n")
-        block = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-        block = f"NATS/1.0\r\n{block}\r\n"
+        block = header_block(headers)
         self.send(f"HPUB {target} {len(block)} {len(block + payload)}\r\n{block}{payload}\r\n")
 
     def handle_readable(self):
@@ -107,6 +106,12 @@ class Client:
         elif verb == "-ERR":
             self.errors.append(" ".join(fields))
         return True
+
+
+def header_block(headers):
+    """The headers of a message on the wire, and in a stream. No headers take no bytes."""
+    lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+    return f"NATS/1.0\r\n{lines}\r\n" if lines else ""
 
 
 def parse_message(subject, reply, body, header_size):

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 
 import launcher
 
+from .client import header_block
+
 HERE = pathlib.Path(__file__).resolve().parent
 DOCUMENTS = [HERE / "../../docs/differences.md", HERE / "README.md"]
 
@@ -318,10 +320,7 @@ def ends_with_purge(steps):
 
 def stored_size(step, config):
     """The bytes that the message of a `store` step counts for in a stream."""
-    lines = "".join(
-        f"{name}: {value}\r\n" for name, value in step.arguments.get("headers", {}).items()
-    )
-    block = f"NATS/1.0\r\n{lines}\r\n" if lines else ""
+    block = header_block(step.arguments.get("headers", {}))
     overhead = {"file": 34 if block else 30, "memory": 16}[config["storage"]]
     return overhead + len(step.arguments["subject"] + block + step.arguments["payload"])
 
