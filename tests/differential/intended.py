@@ -1,6 +1,7 @@
 """The differences that are not failures. Each quotes its entry in one of the `DOCUMENTS`."""
 
 import itertools
+import json
 import pathlib
 import re
 from collections.abc import Callable
@@ -288,6 +289,11 @@ DIVERGENT = (
             and it.ours + 1 == it.context["config"].get("opt_start_seq")
         ),
     ),
+    Intended(
+        "If an interest stream removes that message, it gets no `MAX_DELIVERIES` advisory",
+        r"^advisories/max_deliver ",
+        lambda steps, it: (it.reference, it.ours) == (1, "(absent)") and drops_nak(steps, it),
+    ),
 )
 
 # Sessions skip a purge or a restart while a redelivery is queued.
@@ -385,6 +391,26 @@ def changes_filter(steps, consumer):
         update["consumer"] == consumer and name.startswith("filter")
         for update in updates
         for name in update["changes"]
+    )
+
+
+def drops_nak(steps, difference):
+    """Whether the last step pulls from the consumer of an advisory, whose stream has interest
+    retention, and whose filter has changed after a NAK and since its previous pull."""
+    advisory = json.loads(difference.path.partition(" ")[2])
+    consumer = advisory["consumer"]
+    pulls = [
+        at
+        for at, step in enumerate(steps)
+        if step.action == "pull" and step.arguments["consumer"] == consumer
+    ]
+    if len(pulls) < 2 or pulls[-1] != len(steps) - 1:
+        return False
+    streams = (step.arguments["config"] for step in steps if step.action == "create_stream")
+    retentions = {config["name"]: config.get("retention") for config in streams}
+    return retentions.get(advisory["stream"]) == "interest" and any(
+        acks_of([steps[at]], consumer) == ["-NAK"] and changes_filter(steps[at:], consumer)
+        for at in range(pulls[-2], len(steps))
     )
 
 
