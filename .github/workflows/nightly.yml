@@ -43,9 +43,14 @@ jobs:
         run: >
           sudo apt-get install -y --no-install-recommends
           busybox-static debian-archive-keyring mmdebstrap qemu-system-x86
-      - run: .ci/nightly ${{ matrix.step }}
+      - run: .ci/nightly ${{ matrix.step }} | tee "$RUNNER_TEMP/nightly.log"
+        # A named shell sets `pipefail`.
+        shell: bash
         env:
           NIGHTLY_SEED: ${{ inputs.seed }}
+      # A difference in a fresh program may be harmless, so it is a warning on the run's page.
+      - if: always() && (matrix.step == 'differential' || matrix.step == 'newest')
+        run: sed -n 's/^seed [0-9]* is different.*/::warning::&/p' "$RUNNER_TEMP/nightly.log"
       - if: failure() && matrix.step == 'fuzz'
         uses: actions/upload-artifact@v4
         with:

@@ -49,6 +49,7 @@ class Result:
     pairs: set
     counts: collections.Counter
     signature: str = ""
+    is_defect: bool = False  # a confirmed difference that can never be harmless
 
 
 def main():
@@ -78,11 +79,15 @@ def main():
                 plan = suite.plan_of_seed(min(done))
                 print(f"[{len(results)}/{len(seeds)}] {plan}: {tally(done)}", flush=True)
     print_summary(results, suite.possible_pairs)
-    failing = VERDICTS[3:] if options.strict else ("different",)
-    verdicts = {result.verdict for result in results.values()}
-    return int(
-        len(results) < len(seeds) or "same" not in verdicts or not verdicts.isdisjoint(failing)
-    )
+    has_compared = any(result.verdict == "same" for result in results.values())
+    has_failed = any(fails(result, options) for result in results.values())
+    return int(len(results) < len(seeds) or not has_compared or has_failed)
+
+
+def fails(result, options):
+    if options.explore:
+        return result.is_defect
+    return result.verdict in (VERDICTS[3:] if options.strict else ("different",))
 
 
 def parse_arguments():
@@ -141,7 +146,13 @@ def parse_arguments():
     add(
         "--no-confirm", action="store_true", help="report a difference without reproducing it first"
     )
+    add = parser.add_mutually_exclusive_group().add_argument
     add("--strict", action="store_true", help="also fail on unstable and inconclusive programs")
+    add(
+        "--explore",
+        action="store_true",
+        help="report all differences, but fail only on a crash, a stall or a login that gets more",
+    )
     return parser.parse_args()
 
 
@@ -195,11 +206,12 @@ def run_seed(runner, seed, options):
     # A crash counts even if it does not happen again.
     is_certain = options.no_confirm or "exited with" in signature
     verdict = "different" if is_certain else runner.classify(outcome)
+    is_defect = verdict == "different" and any(map(runner.is_defect, outcome.differences))
     if verdict == "different" and signature not in shrunk and options.steps is None:
         shrunk.add(signature)
         outcome = runner.shrink(outcome, options.shrink)
     print_report(seed, verdict, outcome, options)
-    return Result(verdict, pairs, counts, signature)
+    return Result(verdict, pairs, counts, signature, is_defect)
 
 
 def print_report(seed, verdict, outcome, options):

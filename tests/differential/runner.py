@@ -181,6 +181,10 @@ class Runner:
                 return "unstable"
         return "different"
 
+    def is_defect(self, difference):
+        """Whether a difference can never be harmless, so that nobody has to judge it."""
+        return difference.path.startswith("stalled/")
+
     def has_reference_adopted(self, outcome, again):
         """Whether the reference, run again, has the very result for which ours was reported."""
         if outcome.differences[0].path.startswith(("stalled/", "listeners")):

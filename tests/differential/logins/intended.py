@@ -17,6 +17,15 @@ RIGHTS = ("publishes", "receives")
 REVOKED, VIOLATION = "'User Authentication Revoked'", "'Authorization Violation'"
 
 
+def allows_more(ours, other):
+    """Whether a visitor can do anything in the result `ours` that it cannot in `other`."""
+    if ours["status"] != "connected":
+        return False
+    if other["status"] != "connected" or other["account"] != ours["account"]:
+        return True
+    return any(set(ours.get(key, ())) - set(other.get(key, ())) for key in RIGHTS)
+
+
 class Case:
     """A visitor whose results differ after the last of the `steps`."""
 
@@ -37,11 +46,7 @@ class Case:
 
     def allows_more_than(self, result):
         """Whether the visitor can do anything on our server that it cannot in `result`."""
-        if self.ours["status"] != "connected":
-            return False
-        if result["status"] != "connected" or result["account"] != self.ours["account"]:
-            return True
-        return any(set(self.ours.get(key, ())) - set(result.get(key, ())) for key in RIGHTS)
+        return allows_more(self.ours, result)
 
     @cached_property
     def new_login(self):

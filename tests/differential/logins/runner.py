@@ -7,7 +7,7 @@ from .. import coverage, runner
 from ..polling import Stalled, attempts
 from ..runner import FINISH, START, Difference, Inconclusive, Outcome, both
 from .deployment import Deployment
-from .intended import Case, explain
+from .intended import Case, allows_more, explain
 from .session import Session
 
 # Seconds to wait for what may rightly never happen, such as a response to a lookup. Too short a
@@ -77,6 +77,9 @@ class Runner(runner.Runner):
                 if not any(re.search(pattern, first.path) for pattern in self.ignored):
                     differences.append(Difference(first.path, expected, actual))
         return differences
+
+    def is_defect(self, difference):
+        return super().is_defect(difference) or allows_more(difference.ours, difference.reference)
 
     def covered_pairs(self, outcome):
         """Only an admitted visitor counts, with the events that it was connected for."""
