@@ -115,6 +115,20 @@ fn a_consumer_of_the_last_message_passes_nothing_before_a_pull_if_none_matches()
 }
 
 #[test]
+fn a_consumer_of_the_last_message_keeps_its_start_across_a_restart_and_with_replicas() {
+    let create = |mut server: Server| {
+        server.publish(["s.b", "s.b"]);
+        server.consumer("C", &json!({"deliver_policy": "last", "filter_subject": "s.a"}));
+        server
+    };
+    for mut server in [create(Server::new(&json!({}))).restart(), create(Server::replicated())] {
+        server.run_until_idle();
+        server.consumer("C", &json!({"deliver_policy": "last", "filter_subject": "s.b"}));
+        assert_eq!(server.pull("C", 9), [(1, 1), (2, 1)]);
+    }
+}
+
+#[test]
 fn nothing_expires_during_a_restore() {
     let config = json!({"max_age": SECOND, "subject_delete_marker_ttl": 100 * SECOND});
     let mut server = Server::new(&config);
