@@ -119,14 +119,3 @@ fn a_truncated_replica_is_unhealthy_until_it_is_repaired() {
         });
     }
 }
-
-#[test]
-fn the_journal_of_an_earlier_version_is_refused() {
-    let root = tempfile::tempdir().unwrap();
-    let journal = root.path().join("jetstream/journal");
-    fs::create_dir_all(&journal).unwrap();
-    fs::write(journal.join("00000000.journal"), "records").unwrap();
-    let config = format!("jetstream {{ store_dir: {:?} }}", root.path());
-    let Err(output) = Broker::try_new(&config) else { panic!("it started") };
-    assert!(output.contains("another version of Ringmesh"), "{output}");
-}

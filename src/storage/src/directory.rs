@@ -476,13 +476,6 @@ pub(crate) fn shard_directories(fs: &Fs, root: &Path) -> Result<Vec<PathBuf>> {
 /// Finds the current layout. The file's name has all the information, so corrupt contents do no
 /// harm.
 fn read_layout(fs: &Fs, root: &Path) -> Result<Option<Layout>> {
-    // Journal files belong to another format, which must not be mistaken for an empty store.
-    let sibling = root.parent().map(|parent| parent.join("journal"));
-    for path in [root.to_owned(), root.join("journal")].into_iter().chain(sibling) {
-        if fs.list(&path)?.iter().any(|name| name.ends_with(".journal")) {
-            return Err(Error::UnsupportedVersion { path });
-        }
-    }
     let Some(layout) = fs.list(root)?.iter().filter_map(|name| Layout::parse(name)).max() else {
         return Ok(None);
     };

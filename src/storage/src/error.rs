@@ -40,7 +40,7 @@ pub enum Error {
         path.display()
     )]
     UnsupportedVersion {
-        /// The file or directory.
+        /// The file.
         path: PathBuf,
     },
     /// The file is intact, but no configured key decrypts it.

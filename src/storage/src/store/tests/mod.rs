@@ -334,18 +334,6 @@ fn keys_are_required_and_can_be_rotated() {
 }
 
 #[test]
-fn the_old_journal_is_refused() {
-    let disk = Arc::new(SimDisk::new(0));
-    crate::io::Fs::new(disk.clone())
-        .replace(Path::new("/js/journal/00000000.journal"), vec![])
-        .unwrap();
-    for path in ["/js", "/js/store"] {
-        let error = Directory::open(disk.clone(), Options::new(path.into(), 0), 1).unwrap_err();
-        assert!(error.to_string().contains("back its streams up"), "{error}");
-    }
-}
-
-#[test]
 fn a_real_disk_works_with_direct_and_buffered_writes() {
     let home = tempfile::tempdir().unwrap();
     let mut options = Options::tiny(home.path().join("a/b"), 1);
