@@ -1,5 +1,7 @@
 //! Streams whose voters have crashed with unsynced writes, and whose servers then leave.
 
+use std::time::Duration;
+
 use ringmesh_storage::Partition;
 
 use super::cluster::{Cluster, host};
@@ -74,47 +76,60 @@ fn stream_with_an_unsure_voter_and_a_new_disk_waits_for_the_operator() {
     expect_election(&mut cluster, group);
 }
 
-/// Server 2 leads, and commits writes that server 0 misses and server 1 forgets. It is then cut
-/// off, and clients go on writing to it.
+/// The leader commits writes that one follower misses and the other forgets. It is then cut off
+/// while clients go on writing to it, is removed, and returns after `absence`. Returns its server
+/// too.
+fn give_up_leader_that_is_cut_off(seed: u64, absence: Duration) -> (Cluster, GroupId, usize) {
+    let mut cluster = Cluster::with_sync_interval(seed, 3);
+    let group = cluster.create("S", &durable(3));
+    cluster.converge();
+    let [leader, lagging, forgetful] = cluster.cast(group);
+    let id = cluster.id(leader);
+    cluster.network.cut(host(leader), host(lagging));
+    for _ in 0..100 {
+        cluster.write(group);
+        cluster.run_for(Duration::from_millis(3));
+    }
+    cluster.partition(&[leader]);
+    cluster.servers[forgetful].crash(true);
+    cluster.start(forgetful);
+    for _ in 0..8 {
+        cluster.write(group);
+        cluster.run_for(seconds(1));
+    }
+    assert_eq!(cluster.leader(group), None);
+
+    cluster.model.allow_loss(group);
+    cluster.mutate(|node| node.remove_server(id)).unwrap();
+    cluster.run_for(absence);
+    cluster.network.heal();
+    cluster.restart(leader);
+    cluster.converge();
+    assert_eq!(cluster.assignment(group).epoch, 0);
+    (cluster, group, leader)
+}
+
+#[test]
+fn given_up_voter_keeps_the_writes_that_the_stream_has_lost() {
+    // A simulated power failure keeps a random part of the unsynced writes, and sometimes all.
+    let mut runs = (0..8).map(|seed| give_up_leader_that_is_cut_off(seed, seconds(3)));
+    let (mut cluster, _, leader) = runs
+        .find(|(cluster, group, leader)| {
+            cluster.copy(*leader, *group).unwrap().committed_seq() < 100
+        })
+        .expect("the disks have kept everything");
+    assert_eq!(cluster.stored(leader), 2, "the only copy of some writes is deleted");
+}
+
 #[test]
 #[ignore = "slow"]
-fn given_up_voter_that_was_only_cut_off_keeps_the_writes_that_the_stream_has_lost() {
-    for_each_seed(2, |seed| {
-        let mut cluster = Cluster::with_sync_interval(seed, 3);
-        let group = cluster.create("S", &durable(3));
-        cluster.converge();
-        let [leader, lagging, forgetful] = cluster.cast(group);
-        let id = cluster.id(leader);
-        cluster.network.cut(host(leader), host(lagging));
-        for _ in 0..20 {
-            cluster.write(group);
-            cluster.run_for(seconds(1) / 100);
-        }
-        cluster.partition(&[leader]);
-        cluster.servers[forgetful].crash(true);
-        cluster.start(forgetful);
-        let written = cluster.copy(leader, group).unwrap().committed_seq();
-        for _ in 0..8 {
-            cluster.write(group);
-            cluster.run_for(seconds(1));
-        }
-        assert_eq!(cluster.leader(group), None);
-
-        cluster.model.allow_loss(group);
-        cluster.mutate(|node| node.remove_server(id)).unwrap();
-        // The server returns before, during or after the election.
-        let pause = seconds(2).mul_f64(cluster.rng.f64());
-        cluster.run_for(pause);
-        cluster.network.heal();
-        cluster.restart(leader);
-        cluster.converge();
+fn given_up_voter_may_return_before_during_or_after_the_election() {
+    for_each_seed(4, |seed| {
+        let absence = seconds(2).mul_f64(fastrand::Rng::with_seed(seed).f64());
+        let (mut cluster, group, _) = give_up_leader_that_is_cut_off(seed, absence);
         cluster.fill(group);
         cluster.converge();
         cluster.compare(&cluster.up(), group);
-        assert_eq!(cluster.assignment(group).epoch, 0);
-        if cluster.assignment(group).data_loss.is_some() {
-            assert_eq!(cluster.stored(leader), 2, "the only copy of {written} writes is deleted");
-        }
     });
 }
 
