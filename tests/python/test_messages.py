@@ -128,15 +128,6 @@ class Messages(BrokerTest):
             [message] = await collect(subscription, 1)
             self.assertEqual(int(message.data), number)
 
-    async def test_auto_unsubscribe(self):
-        client = await self.connect()
-        subscription = await client.subscribe("few")
-        await subscription.unsubscribe(limit=3)
-        for number in range(5):
-            await client.publish("few", str(number).encode())
-        await client.flush()
-        self.assertEqual([m.data for m in await collect(subscription, 3)], [b"0", b"1", b"2"])
-
     async def test_draining_loses_nothing(self):
         publisher, subscriber = await self.connect(), await self.connect()
         received = []

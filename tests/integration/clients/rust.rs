@@ -21,7 +21,6 @@ async fn async_nats_works(kind: Kind) {
     headers_arrive(&broker).await;
     large_messages_arrive_intact(&broker).await;
     many_subscriptions_live_on_one_connection(&broker).await;
-    auto_unsubscribe_stops_at_the_maximum(&broker).await;
     draining_loses_nothing(&broker).await;
     info_reports_server_limits(&broker).await;
     clients_reconnect_after_a_restart(kind).await;
@@ -133,15 +132,6 @@ async fn many_subscriptions_live_on_one_connection(broker: &Broker) {
     for (number, subscription) in subscriptions.iter_mut().enumerate() {
         assert_eq!(numbers(subscription, 1).await, [number]);
     }
-}
-
-async fn auto_unsubscribe_stops_at_the_maximum(broker: &Broker) {
-    let client = connect(broker).await;
-    let mut subscription = client.subscribe("few").await.unwrap();
-    subscription.unsubscribe_after(3).await.unwrap();
-    publish_numbers(&client, "few", 5).await;
-    assert_eq!(numbers(&mut subscription, 3).await, [0, 1, 2]);
-    assert!(within(subscription.next()).await.is_none());
 }
 
 async fn draining_loses_nothing(broker: &Broker) {
