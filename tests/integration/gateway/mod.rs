@@ -6,7 +6,7 @@ mod peers;
 mod supercluster;
 
 use ringmesh_test_support::client::{Client, await_interest};
-use ringmesh_test_support::{Broker, Kind, on_each_kind, poll};
+use ringmesh_test_support::{Broker, Kind, Listener, on_each_kind, poll};
 
 on_each_kind! {
     messages_and_requests_cross_in_both_directions
@@ -223,20 +223,25 @@ fn cross_account_replies_cross_gateways(kind: Kind) {
     }
 }
 
-/// The cluster restarts on the same address and leaves no stale interest.
+/// The cluster restarts on the same address and leaves no stale interest. It knows no other
+/// cluster, so the link returns only if the other cluster dials again.
 fn gateway_reconnects_after_a_restart(kind: Kind) {
     for kinds in pairs(kind) {
-        let [a, b] = two(kinds, "");
+        let mut b = Broker::with_config(kinds[1], "gateway { name: B, listen: {gateway} }");
+        let remote = format!("{{ name: B, url: \"nats://{}\" }}", b.address(Listener::Gateway));
+        let config = format!("gateway {{ name: A, listen: {{gateway}}, gateways: [{remote}] }}");
+        let a = Broker::with_config(kinds[0], &config);
         let (mut here, mut there) = (a.client(), b.client());
         there.subscribe("x");
         await_interest(&mut here, &mut there);
-        drop((there, b));
+        b.kill();
         let gone = poll(|| here.has_no_responders("x").then_some(()));
         assert!(gone.is_some(), "{kinds:?}");
-        let b = Site::start(kinds[1], "B", &[&a], "");
+        b.restart();
         let mut there = b.client();
         await_interest(&mut here, &mut there);
         await_interest(&mut there, &mut here);
+        assert!(here.has_no_responders("x"), "{kinds:?}");
     }
 }
 
