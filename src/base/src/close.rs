@@ -91,11 +91,19 @@ pub enum CloseReason {
     UnknownSession,
     /// A remembered address has led to a server that nothing has introduced.
     UnexpectedServer,
+    /// The subjects that may cross a leaf node connection have changed.
+    PermissionsChanged,
+    /// The limits of a leaf node's user or account have changed.
+    LimitsChanged,
+    /// A leaf node's user now belongs to another account, or has to log in differently.
+    LoginChanged,
+    /// A reload has removed, disabled or changed the remote of a leaf node.
+    RemoteReconfigured,
 }
 
 impl CloseReason {
     /// Every reason, in order of declaration.
-    pub const ALL: [Self; 40] = [
+    pub const ALL: [Self; 44] = [
         Self::ClientClosed,
         Self::AuthenticationTimeout,
         Self::AuthenticationFailure,
@@ -136,6 +144,10 @@ impl CloseReason {
         Self::SessionResumed,
         Self::UnknownSession,
         Self::UnexpectedServer,
+        Self::PermissionsChanged,
+        Self::LimitsChanged,
+        Self::LoginChanged,
+        Self::RemoteReconfigured,
     ];
 
     /// The text that `connz` reports.
@@ -181,6 +193,10 @@ impl CloseReason {
             Self::SessionResumed => "Session Resumed",
             Self::UnknownSession => "Unknown Session",
             Self::UnexpectedServer => "Unexpected Server",
+            Self::PermissionsChanged => "Permissions Changed",
+            Self::LimitsChanged => "Limits Changed",
+            Self::LoginChanged => "Login Changed",
+            Self::RemoteReconfigured => "Remote Reconfigured",
         }
     }
 
@@ -213,6 +229,10 @@ impl CloseReason {
             Self::UnknownSession => Some(ErrorText::UnknownSession),
             Self::ClientClosed
             | Self::UnexpectedServer
+            | Self::PermissionsChanged
+            | Self::LimitsChanged
+            | Self::LoginChanged
+            | Self::RemoteReconfigured
             | Self::TlsHandshakeFailure
             | Self::SlowConsumerPendingBytes
             | Self::SlowConsumerWriteDeadline

@@ -431,15 +431,23 @@ impl Reloader<'_> {
     /// Applies the permissions and limits that a reload has given a session.
     pub(super) fn on_identity_changed(&mut self, slot: ConnSlot, identity: Identity) {
         // Any new JWT of an account gets here, even if it only revokes another user.
-        let keeps_handshake = self.conns.sessions.get(slot).is_some_and(|session| {
-            session.has_rights_of(&identity)
-                && (session.identity_limits == identity.limits
-                    || session.identity_limits.differs_only_in_rate(identity.limits))
+        let session = self.conns.sessions.get(slot);
+        let keeps_rights = session.is_some_and(|session| session.has_rights_of(&identity));
+        let keeps_limits = session.is_some_and(|session| {
+            session.identity_limits == identity.limits
+                || session.identity_limits.differs_only_in_rate(identity.limits)
         });
+        let keeps_handshake = keeps_rights && keeps_limits;
         match self.conns.protocol(slot) {
             Some(Protocol::Leaf) if keeps_handshake => self.login().open_session(slot, identity),
-            // A leaf node learns its permissions in the handshake, so it has to reconnect.
-            Some(Protocol::Leaf) => self.closer().close(slot, CloseReason::ClientClosed.into()),
+            // A leaf node learns its permissions and limits in the handshake, so it has to
+            // reconnect.
+            Some(Protocol::Leaf) if keeps_rights => {
+                self.closer().close(slot, CloseReason::LimitsChanged.into());
+            }
+            Some(Protocol::Leaf) => {
+                self.closer().close(slot, CloseReason::PermissionsChanged.into());
+            }
             Some(Protocol::Client | Protocol::Mqtt | Protocol::Gateway) | None => {
                 self.login().open_session(slot, identity);
                 // This empties the account's match cache, which must not happen for each of 100,000

@@ -1,4 +1,4 @@
-//! Remotes that a reload adds, changes and removes.
+//! Remotes that a reload adds, changes and removes, and leaf nodes that a hub's reload closes.
 
 use ringmesh_test_support::{
     Broker, Client, Cluster, Kind, Listener, await_interest, eventually, on_each_kind,
@@ -56,6 +56,7 @@ fn a_changed_remote_reconnects_with_its_new_options() {
     await_interest(&mut below, &mut above);
     let before = leaf_ids(&hub);
     leaf.reload(&remotes(&hub, "deny_exports: up.secret"));
+    leaf.await_log("Leafnode connection closed: Remote Reconfigured");
     eventually("it reconnects", || matches!(leaf_ids(&hub)[..], [id] if id != before[0]));
     await_interest(&mut below, &mut above);
     eventually("the interest is back", || !below.has_no_responders("up.probe"));
@@ -65,6 +66,37 @@ fn a_changed_remote_reconnects_with_its_new_options() {
     let mut received = subjects(&mut above);
     received.retain(|subject| subject != "up.probe");
     assert_eq!(received, ["up.open"]);
+}
+
+/// nats-server keeps the connection, with its old permissions.
+#[test]
+fn a_hub_says_why_a_reload_closes_a_leaf_node() {
+    let config = |accounts: &str| {
+        format!(
+            "leafnodes {{ listen: {{leaf}} }}\nsystem_account: SYS
+             accounts {{ SYS {{ users: [{{ user: sys, password: p }}] }}\n{accounts} }}"
+        )
+    };
+    let hub = Broker::new(&config("A { users: [{ user: site, password: p }] }"));
+    let mut system = hub.login("sys", "p");
+    let [connects, disconnects] =
+        ["CONNECT", "DISCONNECT"].map(|event| system.subscribe(&format!("$SYS.ACCOUNT.A.{event}")));
+    system.flush();
+    let url = format!("nats-leaf://site:p@{}", hub.address(Listener::Leaf));
+    let _leaf =
+        Broker::new(&format!("leafnodes {{ reconnect: 10ms, remotes: [{{ url: {url:?} }}] }}"));
+    let users = "users: [{ user: site, password: p, permissions { publish: up } }]";
+    for (accounts, reason) in [
+        (format!("A {{ {users} }}"), "Permissions Changed"),
+        (format!("A {{ {users}, limits {{ max_payload: 4096 }} }}"), "Limits Changed"),
+        (format!("A {{ limits {{ max_payload: 4096 }} }}, B {{ {users} }}"), "Login Changed"),
+    ] {
+        system.message_of(connects);
+        hub.reload(&config(&accounts));
+        hub.await_log(&format!("Leafnode connection closed: {reason}"));
+        assert_eq!(system.message_of(disconnects).json()["reason"], reason);
+    }
+    assert!(!hub.log().contains("Client Closed"), "{}", hub.log());
 }
 
 /// The interest table of leaf nodes is built at that reload, and must count each subscriber once.

@@ -106,7 +106,7 @@ impl Extension {
         if was_active && !is_valid {
             // The peer is no longer entitled to JetStream's subjects. Closing is the simplest way
             // to withdraw the interest that has been exchanged.
-            return Err(CloseReason::ClientClosed.into());
+            return Err(CloseReason::PermissionsChanged.into());
         }
         // A hub reveals its proof only to a leaf node that has proven itself.
         if (is_valid || self.end == End::Leaf)

@@ -333,7 +333,7 @@ impl Outbound {
             Phase::Joined { import, export }
                 if info.connect_info && (*import != info.import || *export != info.export) =>
             {
-                Err(CloseReason::ClientClosed.into())
+                Err(CloseReason::PermissionsChanged.into())
             }
             Phase::Connecting { .. } | Phase::Joined { .. } => Ok(()),
         }
@@ -521,7 +521,7 @@ impl Outbound {
             out.push(Action::Log(Severity::Info, text.into()));
             out.push(Action::Report(self.hub.index, HubEvent::Standby(hub_id)));
             self.reconnect_delay = Some(LOOP_RECONNECT_DELAY);
-            return Err(CloseReason::ClientClosed.into());
+            return Err(CloseReason::DuplicateRemoteLeafNodeConnection.into());
         }
         connections.add_outbound(view.conn, hub_id);
         Ok(())

@@ -115,7 +115,8 @@ impl Reloader<'_> {
         if client.is_some_and(|client| self.cx.options.auth.repeats_callout(&client)) {
             self.logins.callout_rechecks.waiting.insert(slot);
         } else {
-            self.closer().close(slot, CloseReason::ClientClosed.into());
+            let reason = self.reason_for_new_login(slot);
+            self.closer().close(slot, reason.into());
         }
     }
 
@@ -166,7 +167,7 @@ impl Reloader<'_> {
         let client = login.conns.sessions.known(slot);
         let client = client.filter(|client| client.callout_account == service);
         if client.ok_or(CloseReason::AuthenticationFailure)?.account != account {
-            return Err(CloseReason::ClientClosed);
+            return Err(self.reason_for_new_login(slot));
         }
         let Verdict::Accepted(identity) = login.take_issued_jwt(slot, admission) else {
             return Err(CloseReason::AuthenticationFailure);

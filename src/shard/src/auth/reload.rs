@@ -162,7 +162,7 @@ impl Reloader<'_> {
             };
             // A leaf node learns its payload limit in the handshake, so it has to reconnect.
             if has_changed {
-                self.closer().close(slot, CloseReason::ClientClosed.into());
+                self.closer().close(slot, CloseReason::LimitsChanged.into());
             } else if now.leafs_max != before.leafs_max && now.leafs_max.is_some_and(is_excess) {
                 self.closer().close(slot, CloseReason::MaxAccountConnectionsExceeded.into());
             }
@@ -200,6 +200,13 @@ impl Reloader<'_> {
         }
     }
 
+    /// The reason for closing a connection so that its peer logs in again. For a client,
+    /// nats-server reports that as `Client Closed`, and so do we.
+    pub(super) fn reason_for_new_login(&self, slot: ConnSlot) -> CloseReason {
+        let is_leaf = self.conns.sessions.get(slot).is_some_and(|session| session.kind.is_leaf());
+        if is_leaf { CloseReason::LoginChanged } else { CloseReason::ClientClosed }
+    }
+
     fn apply_recheck(&mut self, slot: ConnSlot, standing: Recheck) {
         if !matches!(standing, Recheck::Unchanged) {
             self.logins.rechecks.remove(slot);
@@ -209,7 +216,10 @@ impl Reloader<'_> {
             Recheck::Valid(identity) => self.on_identity_changed(slot, identity),
             // The user is no longer in this account, or must log in differently. Close without an
             // error, so that the client reconnects.
-            Recheck::Moved => self.closer().close(slot, CloseReason::ClientClosed.into()),
+            Recheck::Moved => {
+                let reason = self.reason_for_new_login(slot);
+                self.closer().close(slot, reason.into());
+            }
             Recheck::Invalid => {
                 self.closer().close(slot, CloseReason::AuthenticationFailure.into())
             }

@@ -165,7 +165,7 @@ impl Closer<'_> {
             self.dialer().on_dial_timeout(token);
         }
         while let Some(slot) = self.peers.leafs.slot_of_hub(index) {
-            self.close(slot, CloseReason::ClientClosed.into());
+            self.close(slot, CloseReason::RemoteReconfigured.into());
         }
     }
 }

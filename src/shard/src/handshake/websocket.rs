@@ -248,7 +248,11 @@ impl Connections {
 /// The status code of the close frame.
 pub(crate) const fn status(reason: CloseReason) -> u16 {
     match reason {
-        CloseReason::ClientClosed => 1000,
+        CloseReason::ClientClosed
+        | CloseReason::PermissionsChanged
+        | CloseReason::LimitsChanged
+        | CloseReason::LoginChanged
+        | CloseReason::RemoteReconfigured => 1000,
         CloseReason::ServerShutdown | CloseReason::StaleConnection => 1001,
         CloseReason::ProtocolViolation
         | CloseReason::ParseError

@@ -1,6 +1,9 @@
 //! The inbound and outbound handshakes, alone and connected to each other.
 
-use CloseReason::{AuthenticationFailure, ClientClosed, IncorrectPort, ProtocolViolation};
+use CloseReason::{
+    AuthenticationFailure, DuplicateRemoteLeafNodeConnection, IncorrectPort, PermissionsChanged,
+    ProtocolViolation,
+};
 use ringmesh_proto::leaf_handshake::ExtensionRequest;
 use ringmesh_transport::websocket::upgrade::ClientHandshake;
 
@@ -192,7 +195,7 @@ fn outbound_reacts_to_each_response_of_a_hub() {
         (&[first, "LS+ a\r\n"], Some(ProtocolViolation), None),
         (&[first, invalid], Some(ProtocolViolation), None),
         (&[first, bound, CONNECT], Some(ProtocolViolation), None),
-        (&[first, bound, restricted], Some(ClientClosed), None),
+        (&[first, bound, restricted], Some(PermissionsChanged), None),
         (&[first, "-ERR 'Authorization Violation'\r\n"], None, None),
         (&[first, too_old], None, Some(5)),
         (&[first, "-ERR 'remote leafnode has same cluster name'\r\n"], None, Some(30)),
@@ -236,7 +239,10 @@ fn a_second_remote_to_the_same_hub_stands_by_until_the_first_closes() {
     };
     let mut first = dial(1);
     let mut second = dial(2);
-    assert_eq!((second.closed, second.finish().0), (Some(ClientClosed), Some(30)));
+    assert_eq!(
+        (second.closed, second.finish().0),
+        (Some(DuplicateRemoteLeafNodeConnection), Some(30))
+    );
     first.finish();
     assert_eq!(dial(3).closed, None);
 }
@@ -327,7 +333,7 @@ fn an_account_shares_jetstream_only_while_both_ends_prove_the_same_cluster() {
     assert!(!is_local_only(hub.leaf(), ACCOUNT, b"$JS.API.INFO"));
 
     hub.set_status(ExtensionStatus { is_observer: false, cluster: Some(43) });
-    assert_eq!(hub.closed, Some(ClientClosed));
+    assert_eq!(hub.closed, Some(PermissionsChanged));
 }
 
 #[test]
