@@ -39,7 +39,9 @@ pub struct HubConnect {
     /// The roles are reversed (`hub: true`): this server acts as the hub, although it has dialled.
     #[serde(skip_serializing_if = "is_default")]
     pub is_hub: bool,
-    /// The name of the leaf node's cluster, or the leaf node's own name if it is in no cluster.
+    /// The name of the leaf node's cluster, or its `server_name` if it is in no cluster; empty if
+    /// it has neither.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub cluster: String,
     /// Whether messages may have headers.
     #[serde(skip_serializing_if = "is_default")]

@@ -414,10 +414,11 @@ pub(super) async fn due(cluster: Option<&Rc<Cluster>>) {
 pub(super) type Handle = Option<Rc<Cluster>>;
 
 /// The current cluster information. Without routes there is only the configured name. A standalone
-/// leaf node uses its server name, so that hubs can distinguish it.
-pub(super) fn info_of(cluster: &Handle, options: &Options, server_name: &str) -> ClusterInfo {
+/// leaf node uses its `server_name`, if it has one, as nats-server does. A hub returns no message
+/// to the cluster that it came from, not even to another account there.
+pub(super) fn info_of(cluster: &Handle, options: &Options) -> ClusterInfo {
     let configured = || options.cluster.as_ref().and_then(|cluster| cluster.name.clone());
-    let own = || (!options.leaf_remotes.is_empty()).then(|| server_name.to_owned());
+    let own = || options.server_name.clone().filter(|_| !options.leaf_remotes.is_empty());
     let name = || configured().or_else(own).unwrap_or_default();
     let alone = || ClusterInfo { name: name(), ..ClusterInfo::default() };
     cluster.as_ref().map_or_else(alone, |cluster| cluster.info())

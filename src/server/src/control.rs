@@ -497,7 +497,7 @@ impl Control {
     }
 
     fn cluster_info(&self, options: &Options) -> ClusterInfo {
-        cluster::info_of(&self.cluster, options, &self.info().server_name)
+        cluster::info_of(&self.cluster, options)
     }
 
     fn on_signal(

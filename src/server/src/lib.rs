@@ -194,7 +194,7 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
     let (mesh, mesh_results) = start_mesh(&loaded.options, &identity, count, routes_at);
     let derived = DerivedOptions {
         accounts: Arc::new(derived::accounts(&loaded.options, None)),
-        cluster: cluster::info_of(&mesh, &loaded.options, &identity.info.server_name),
+        cluster: cluster::info_of(&mesh, &loaded.options),
         tls,
         bindings,
     };
@@ -279,7 +279,7 @@ pub fn derive_options(
     id.clone_into(&mut identity.info.server_id);
     let derived = DerivedOptions {
         accounts: Arc::new(derived::accounts(options, None)),
-        cluster: cluster::info_of(&None, options, &identity.info.server_name),
+        cluster: cluster::info_of(&None, options),
         tls: Certificates::default(),
         bindings: leaf_bindings::Bindings::default(),
     };

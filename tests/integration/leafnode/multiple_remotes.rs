@@ -4,13 +4,14 @@ use super::clusters::Cluster;
 use super::hubs::{HUBS, count};
 use super::{Hub, Leaf, start};
 use ringmesh_test_support::client::{Client, await_interest};
-use ringmesh_test_support::{Kind, on_each_kind, poll};
+use ringmesh_test_support::{Broker, Kind, on_each_kind, poll};
 
 on_each_kind! {
     an_account_has_several_hubs
     hubs_of_a_leaf_node_stay_isolated
     two_remotes_of_a_cluster_bring_each_message_once
     a_server_is_the_hub_of_those_that_it_dials
+    accounts_of_an_unnamed_leaf_node_meet_at_the_hub
 }
 
 /// Starts a leaf node and waits for `connected` of its remotes.
@@ -108,5 +109,21 @@ fn two_remotes_of_a_cluster_bring_each_message_once(kind: Kind) {
             count(client, &mut there, "x");
             count(&mut there, client, "x");
         }
+    }
+}
+
+/// A `server_name` would serve as the name of a cluster, to which a hub returns no messages.
+fn accounts_of_an_unnamed_leaf_node_meet_at_the_hub(kind: Kind) {
+    for of in HUBS {
+        let hub = Hub::start(of, "", "");
+        let url = format!("nats-leaf://{}", hub.leaf_address());
+        let config = format!(
+            "accounts {{ A {{ users: [{{ user: a, password: p }}] }}
+                         B {{ users: [{{ user: b, password: p }}] }} }}
+             leafnodes {{ remotes: [{{ url: {url:?}, account: A }}
+                                    {{ url: {url:?}, account: B }}] }}"
+        );
+        let leaf = Broker::with_config(kind, &config);
+        count(&mut leaf.login("a", "p"), &mut leaf.login("b", "p"), "x");
     }
 }
