@@ -99,7 +99,8 @@ fn gateways_and_leaf_nodes_carry_requests_both_ways() {
     let gateway = |name: &str, more: &str| {
         format!("gateway {{ name: {name}, listen: \"127.0.0.1:-1\"\n{more} }}")
     };
-    let hub = "leafnodes { listen: \"127.0.0.1:-1\" }";
+    // The Helm chart writes `no_advertise`.
+    let hub = "leafnodes { listen: \"127.0.0.1:-1\", no_advertise: true }";
     let leaf_of = |hub: &Broker| {
         format!("leafnodes {{ remotes: [{{ url: \"nats://{}\" }}] }}", hub.address(Listener::Leaf))
     };

@@ -226,8 +226,9 @@ pub struct LeafInfo {
     /// The compression that the connection may have; in the first INFO only.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub compression: String,
-    /// Where else leaf nodes can connect.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    /// Where else leaf nodes can connect. The list is sent even if `no_advertise` leaves it empty:
+    /// without it, nats-server before 2.15 concludes that it has dialled the wrong port.
+    #[serde(deserialize_with = "lenient")]
     pub leafnode_urls: Vec<String>,
     /// Where else leaf nodes can connect by WebSocket.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]

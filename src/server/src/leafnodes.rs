@@ -35,9 +35,13 @@ pub(super) fn rules(
     let of_cluster = &derived.cluster.urls.leafnodes;
     let urls =
         if of_cluster.is_empty() { client_urls(options).leafnodes } else { of_cluster.clone() };
-    let own = client_urls(options).websocket;
-    let by_websocket = &derived.cluster.urls.websocket;
-    let ws_urls = if by_websocket.is_empty() { own } else { by_websocket.clone() };
+    // WebSocket URLs are advertised as they are to clients: only in a cluster, and not with
+    // `cluster.no_advertise`. Behind an ingress, leaf nodes would otherwise dial a pod's address.
+    let ws_urls = derived.cluster.urls.websocket.clone();
+    // The ids say who listens at the URLs. Without URLs, the ids would only cause a new INFO to
+    // every leaf node whenever a server joins or leaves.
+    let has_urls = !urls.is_empty() || !ws_urls.is_empty();
+    let servers = if has_urls { derived.cluster.server_ids(&info.server_id) } else { Vec::new() };
     let info = LeafInfo {
         server_id: info.server_id.clone(),
         server_name: info.server_name.clone(),
@@ -55,7 +59,7 @@ pub(super) fn rules(
         domain: info.domain.clone(),
         leafnode_urls: urls,
         ws_connect_urls: ws_urls,
-        ringmesh_servers: derived.cluster.server_ids(&info.server_id),
+        ringmesh_servers: servers,
         ..LeafInfo::own()
     };
     Some(Arc::new(LeafnodeRules {

@@ -33,17 +33,3 @@ fn info_has_the_fields_and_values_of_nats_server() {
         assert!(same.is_some(), "{config}: {:#?}", info());
     }
 }
-
-/// Other implementations may rely on any field that nats-server always sends.
-#[test]
-fn info_for_routes_lacks_no_field() {
-    let dir = tempfile::tempdir().unwrap();
-    let config = "cluster { name: testing, listen: \"127.0.0.1:-1\" }";
-    let [reference, ours] = both(config, &[], dir.path()).map(|server| {
-        server.await_log("Listening for route connections on ");
-        let fields = server.route_info();
-        fields.keys().cloned().collect::<Vec<_>>()
-    });
-    let missing: Vec<_> = reference.iter().filter(|field| !ours.contains(field)).collect();
-    assert!(missing.is_empty(), "missing: {missing:?}");
-}

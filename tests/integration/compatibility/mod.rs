@@ -6,6 +6,7 @@ mod account_details;
 mod command_lines;
 mod generated;
 mod greeting;
+mod handshakes;
 mod listeners;
 mod monitoring;
 mod option_effects;

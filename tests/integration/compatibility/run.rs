@@ -66,14 +66,6 @@ impl Server {
         stream
     }
 
-    /// The INFO sent on routes.
-    pub(crate) fn route_info(&self) -> Map<String, Value> {
-        let address = self.address("Listening for route connections on ").expect("a cluster");
-        let stream = TcpStream::connect(address).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        read_info(stream)
-    }
-
     /// The client INFO, without instance-specific fields.
     pub(crate) fn info(&self) -> Map<String, Value> {
         let mut info = read_info(self.connect());
