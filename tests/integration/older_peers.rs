@@ -1,6 +1,7 @@
 //! Ringmesh beside the oldest nats-server that it supports.
 //!
-//! `.ci/nightly older` runs the other tests of mixed clusters with that version too.
+//! `.ci/nightly older` runs the other tests of mixed clusters, leaf nodes and gateways with that
+//! version too.
 
 use std::process::Command;
 

@@ -144,6 +144,12 @@ fn nats_server_cluster(name: &str, others: &[&Site]) -> Cluster {
     Cluster(vec![first, second])
 }
 
+/// Whether [`request`] works on a nats-server. With gateways, 2.10.7 drops a request to `$JS.API`
+/// that precedes the interest, and does not report that there are no responders.
+fn nats_server_reports_missing_jetstream() -> bool {
+    Kind::NatsServer.is_at_least("2.10.26")
+}
+
 /// Uses a bucket of `east` from a new cluster without JetStream, which it returns.
 fn use_bucket_from(kind: Kind, east: &Cluster) -> Site {
     await_members(&east.0[0], 2);
@@ -168,6 +174,9 @@ fn a_cluster_without_jetstream_uses_the_streams_of_nats_server() {
 #[test]
 #[ignore = "slow"]
 fn a_tenant_cannot_pose_as_the_jetstream_of_nats_server() {
+    if !nats_server_reports_missing_jetstream() {
+        return;
+    }
     let east = cluster("east", 2, &[], "");
     let north = use_bucket_from(Kind::NatsServer, &east);
     let mut client = north.client();
@@ -187,6 +196,9 @@ fn a_tenant_cannot_pose_as_the_jetstream_of_nats_server() {
 #[test]
 #[ignore = "slow"]
 fn nats_servers_use_our_streams_until_they_have_jetstream_themselves() {
+    if !nats_server_reports_missing_jetstream() {
+        return;
+    }
     let east = cluster("east", 2, &[], "");
     let north = use_bucket_from(Kind::NatsServer, &east);
     let _west = nats_server_cluster("west", &[&east.0[0]]);

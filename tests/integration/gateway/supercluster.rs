@@ -3,7 +3,7 @@
 use super::{Site, await_gateways, pairs};
 use ringmesh_test_support::client::{Client, await_interest, await_interest_all, exchange_all};
 use ringmesh_test_support::tls::Authority;
-use ringmesh_test_support::{Kind, on_each_kind};
+use ringmesh_test_support::{Kind, chart_options, on_each_kind};
 
 on_each_kind! {
     every_subscriber_receives_each_message_once
@@ -24,6 +24,7 @@ impl Cluster {
     pub(super) fn start(name: &str, kinds: &[Kind], others: &[&Site], more: &str) -> Self {
         let mut servers: Vec<Site> = Vec::new();
         let remotes: Vec<_> = others.iter().map(|other| other.remote("")).collect();
+        let chart = chart_options();
         for (number, kind) in kinds.iter().enumerate() {
             let routes = servers.first().map_or_else(String::new, |first| {
                 let at = first.logged("Listening for route connections on ");
@@ -31,7 +32,7 @@ impl Cluster {
             });
             let text = format!(
                 "server_name: {name}{number}\n\
-                 cluster {{ name: {name}, listen: \"127.0.0.1:-1\"\n{routes} }}\n\
+                 cluster {{ name: {name}, listen: \"127.0.0.1:-1\"\n{routes}\n{chart} }}\n\
                  gateway {{ name: {name}, listen: \"127.0.0.1:-1\"\ngateways: [ {} ] }}\n{more}\n",
                 remotes.join(", ")
             );

@@ -38,7 +38,7 @@ accounts {
 }"#;
 
 fn hub(kind: Kind, config: &str) -> Broker {
-    let config = format!("leafnodes {{ listen: {{leaf}}, compression: off }}\n{config}");
+    let config = format!("{}{config}", super::listener());
     Broker::with_args(kind, &config, &["-m", "-1"])
 }
 

@@ -1,8 +1,8 @@
 //! Leaf nodes of a clustered hub: interest and messages cross the hub's routes.
 
-use super::{Leaf, client_of, start};
+use super::{Leaf, client_of, listener, start};
 use ringmesh_test_support::client::{Client, await_interest, exchange_all};
-use ringmesh_test_support::{Broker, Kind, on_each_kind};
+use ringmesh_test_support::{Broker, Kind, chart_options, on_each_kind};
 
 on_each_kind! {
     #[ignore = "slow"]
@@ -16,15 +16,13 @@ on_each_kind! {
     leaf_node_fails_over_to_another_hub
 }
 
-const LEAFNODES: &str = "leafnodes { listen: \"127.0.0.1:-1\", compression: off }";
-
 /// A cluster of hubs.
 pub(super) struct Cluster(Vec<(Broker, tempfile::TempDir)>);
 
 impl Cluster {
     pub(super) fn start(kinds: &[Kind]) -> Self {
         let mut cluster = Self(Vec::new());
-        kinds.iter().for_each(|kind| cluster.join(*kind, LEAFNODES));
+        kinds.iter().for_each(|kind| cluster.join(*kind, &listener()));
         cluster
     }
 
@@ -35,8 +33,9 @@ impl Cluster {
         });
         let text = format!(
             "{leafnodes}\n\
-             cluster {{ name: HUBS, listen: \"127.0.0.1:-1\"\n{} }}\n",
-            routes.unwrap_or_default()
+             cluster {{ name: HUBS, listen: \"127.0.0.1:-1\"\n{}\n{} }}\n",
+            routes.unwrap_or_default(),
+            chart_options()
         );
         self.0.push(start(kind, &text, &[]));
     }
@@ -136,11 +135,13 @@ fn a_queue_group_behind_two_hubs_is_served_once(kind: Kind) {
             (0..MESSAGES).for_each(|_| client.publish("work", "near"));
             await_interest(client, &mut near);
             await_interest(client, &mut member);
-            assert_eq!(
-                (near.take_all().len(), member.take_all().len()),
-                (MESSAGES, 0),
-                "{kinds:?}"
-            );
+            let (at_hub, at_leaf) = (near.take_all().len(), member.take_all().len());
+            assert_eq!(at_hub + at_leaf, MESSAGES, "{kinds:?}");
+            // Over a route, an older release cannot tell a client's interest from the interest of
+            // an unnamed leaf node.
+            if kinds.iter().all(|hub| hub.is_at_least("2.15.0")) {
+                assert_eq!(at_leaf, 0, "{kinds:?}");
+            }
         }
     }
 }
@@ -152,7 +153,7 @@ fn client_interest_survives_a_leaf_node_unsubscribe(kind: Kind) {
 fn non_hub_member_distinguishes_leaf_and_client_interest(kind: Kind) {
     let mut hubs = Cluster(Vec::new());
     hubs.join(kind, "");
-    hubs.join(Kind::NatsServer, LEAFNODES);
+    hubs.join(Kind::NatsServer, &listener());
     check_shared_subjects(&hubs);
 }
 
@@ -186,7 +187,7 @@ fn late_member_receives_leaf_interest(kind: Kind) {
         let mut leaf_client = leaf.client();
         leaf_client.subscribe("x");
         await_interest(&mut hubs.client(0), &mut leaf_client);
-        hubs.join(later, LEAFNODES);
+        hubs.join(later, &listener());
         let mut from = hubs.client(1);
         await_interest(&mut from, &mut leaf_client);
         from.publish("x", "hello");
@@ -197,9 +198,11 @@ fn late_member_receives_leaf_interest(kind: Kind) {
 /// Only one hub is configured.
 fn leaf_node_fails_over_to_another_hub(kind: Kind) {
     for other in [kind, Kind::NatsServer] {
-        let mut hubs = Cluster::start(&[kind]);
+        let advertising = "leafnodes { listen: \"127.0.0.1:-1\", compression: off }";
+        let mut hubs = Cluster(Vec::new());
+        hubs.join(kind, advertising);
         let leaf = hubs.leaf(0);
-        hubs.join(other, LEAFNODES);
+        hubs.join(other, advertising);
         let mut leaf_client = leaf.client();
         await_interest(&mut hubs.client(1), &mut leaf_client);
         drop(hubs.0.remove(0));

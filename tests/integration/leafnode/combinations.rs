@@ -1,5 +1,6 @@
 //! Leaf nodes together with wildcards, permissions, mappings, imports and gateways.
 
+use super::listener;
 use ringmesh_test_support::client::{Client, await_interest, await_interest_all};
 use ringmesh_test_support::{Broker, Kind, Listener, eventually, on_each_kind};
 
@@ -18,13 +19,14 @@ on_each_kind! {
     leaf_nodes_cause_connection_events
 }
 
-const LISTEN: &str = "leafnodes { listen: \"127.0.0.1:-1\", compression: off }\n";
-
 /// A hub with the unrestricted user `a` and the user `l` with these permissions.
 fn restricting(kind: Kind, permissions: &str, more: &str) -> Broker {
     let users =
         format!("{{user: a, password: p}}, {{user: l, password: p, permissions: {permissions}}}");
-    Broker::with_config(kind, &format!("{LISTEN}authorization {{ users: [{users}] }}\n{more}"))
+    Broker::with_config(
+        kind,
+        &format!("{}authorization {{ users: [{users}] }}\n{more}", listener()),
+    )
 }
 
 fn remote(hub: &Broker, login: &str, more: &str) -> String {
@@ -37,7 +39,7 @@ fn subjects(client: &mut Client) -> Vec<String> {
 }
 
 fn subjects_with_wildcards_cross(kind: Kind) {
-    let hub = Broker::with_config(kind, LISTEN);
+    let hub = Broker::with_config(kind, &listener());
     let leaf = Broker::with_config(kind, &remote(&hub, "", ""));
     for (from, to) in [(&hub, &leaf), (&leaf, &hub)] {
         let (mut from, mut to) = (from.client(), to.client());
@@ -50,7 +52,7 @@ fn subjects_with_wildcards_cross(kind: Kind) {
 }
 
 fn a_hub_request_reaches_a_service_behind_a_leaf_cluster_once(kind: Kind) {
-    let hub = Broker::with_config(kind, LISTEN);
+    let hub = Broker::with_config(kind, &listener());
     let member = |name: &str, routes: &str| {
         let config = format!(
             "server_name: {name}\n{}cluster {{ name: C, listen: \"127.0.0.1:-1\", routes: [{routes}] }}
@@ -137,7 +139,7 @@ fn permissions_apply_to_the_subject_before_its_mapping(kind: Kind) {
 }
 
 fn a_mapped_message_reaches_the_queue_groups_of_its_new_subject(kind: Kind) {
-    let hub = Broker::with_config(kind, &format!("{LISTEN}mappings {{ old: new }}"));
+    let hub = Broker::with_config(kind, &format!("{}mappings {{ old: new }}", listener()));
     let mut worker = hub.client();
     worker.queue_subscribe("new", "workers");
     worker.flush();
@@ -232,7 +234,7 @@ fn a_leaf_node_sends_what_it_may_not_receive(kind: Kind) {
 }
 
 fn a_connection_is_listed_only_after_its_handshake(kind: Kind) {
-    let hub = Broker::with_args(kind, LISTEN, &["-m", "-1"]);
+    let hub = Broker::with_args(kind, &listener(), &["-m", "-1"]);
     let _greeted = hub.connect(Listener::Leaf);
     let _joined = hub.leaf(r#""name":"N""#);
     eventually("the leaf node is counted", || hub.monitor("/varz")["leafnodes"] == 1);
@@ -243,7 +245,7 @@ fn a_connection_is_listed_only_after_its_handshake(kind: Kind) {
 }
 
 fn a_remote_may_deny_all_exports(kind: Kind) {
-    let hub = Broker::with_config(kind, LISTEN);
+    let hub = Broker::with_config(kind, &listener());
     let leaf = Broker::with_config(kind, &remote(&hub, "", "deny_exports: \">\""));
     let (mut here, mut there) = (hub.client(), leaf.client());
     here.subscribe("up");
@@ -268,7 +270,7 @@ fn websocket_no_auth_user_admits_leaf_nodes(kind: Kind) {
 fn leaf_nodes_cause_connection_events(kind: Kind) {
     let accounts = "accounts { A { users: [{user: a, password: p}] }
                     SYS { users: [{user: s, password: p}] } }\nsystem_account: SYS";
-    let hub = Broker::with_config(kind, &format!("{LISTEN}{accounts}"));
+    let hub = Broker::with_config(kind, &format!("{}{accounts}", listener()));
     let mut system = hub.login("s", "p");
     let sids =
         ["CONNECT", "DISCONNECT"].map(|event| system.subscribe(&format!("$SYS.ACCOUNT.A.{event}")));

@@ -42,6 +42,11 @@ on_each_kind! {
 pub(super) const HUBS: [Kind; 2] = [Kind::NatsServer, Kind::SHARDED];
 const RECONNECT: &str = "reconnect: \"50ms\"";
 
+/// The kinds of hub that have the options of this release of nats-server.
+fn hubs_since(release: &str) -> impl Iterator<Item = Kind> {
+    HUBS.into_iter().filter(move |hub| hub.is_at_least(release))
+}
+
 fn leaf(kind: Kind, hub: &Hub) -> Leaf {
     hub.leaf_of(kind, "SP", "", "", RECONNECT)
 }
@@ -219,6 +224,10 @@ fn a_server_may_be_a_leaf_node_and_a_hub(kind: Kind) {
 }
 
 fn an_isolated_leaf_node_reaches_the_hub_of_its_hub(kind: Kind) {
+    // The leaf node is a nats-server, and older releases have no `request_isolation`.
+    if !Kind::NatsServer.is_at_least("2.12.0") {
+        return;
+    }
     for of in HUBS {
         let top = Hub::start(of, "", "");
         let url = format!("nats-leaf://{}", top.leaf_address());
@@ -332,7 +341,8 @@ fn messages_denied_by_the_hub_are_not_forwarded(kind: Kind) {
 
 /// Two connections would form a loop; none would partition the servers.
 fn two_servers_that_dial_each_other_keep_one_connection(kind: Kind) {
-    for of in HUBS {
+    // 2.10.7 has no `first_info_timeout`.
+    for of in hubs_since("2.10.26") {
         // A held connection that timed out would count as closed, too.
         let dialling = |address: &str| {
             let remote = format!("url: \"nats-leaf://{address}\", first_info_timeout: \"10m\"");
@@ -381,7 +391,8 @@ fn two_servers_that_dial_each_other_at_once_agree(kind: Kind) {
 fn leaf_node_authenticates_with_an_nkey(kind: Kind) {
     let key = KeyPair::new_user();
     let (seed, public) = (key.seed().unwrap(), key.public_key());
-    for hub in HUBS {
+    // 2.10.7 has no `nkey` for leaf nodes.
+    for hub in hubs_since("2.10.26") {
         let users = format!("authorization {{ nkey: {public}, account: A }}");
         let hub = Hub::start(hub, &users, ACCOUNTS);
         let leaf = hub.leaf_of(kind, "SP", "", &format!("nkey: {seed}"), RECONNECT);
@@ -430,7 +441,7 @@ impl Realm {
 
     /// A leaf node that authenticates with the user's JWT.
     fn leaf(&self, kind: Kind, hub: &Hub, name: &str) -> Leaf {
-        hub.leaf_of(kind, name, "", &format!("credentials: {:?}", self.creds), RECONNECT)
+        hub.leaf_of(kind, name, "", &format!("credentials: {:?}", self.creds), "")
     }
 }
 

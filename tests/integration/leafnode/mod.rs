@@ -26,7 +26,7 @@ use std::net::TcpStream;
 
 use ringmesh_test_support::client::{Client, await_interest};
 use ringmesh_test_support::tls::Authority;
-use ringmesh_test_support::{Broker, Kind, http, on_each_kind, poll};
+use ringmesh_test_support::{Broker, Kind, chart_options, http, on_each_kind, poll};
 
 on_each_kind! {
     messages_and_requests_cross_in_both_directions
@@ -170,7 +170,7 @@ impl Hub {
 
     /// Starts a hub on a fixed address, for restart tests.
     fn start_at(kind: Kind, address: &str, inside: &str, top_level: &str) -> Self {
-        let listen = format!("listen: {address:?}\ncompression: off");
+        let listen = format!("listen: {address:?}\ncompression: off\n{}", chart_options());
         let text = format!("server_name: HUB\nleafnodes {{\n{listen}\n{inside}\n}}\n{top_level}\n");
         let (broker, home) = start(kind, &text, &["-m", "-1"]);
         Self { broker, _home: home }
@@ -235,6 +235,11 @@ fn start(kind: Kind, text: &str, args: &[&str]) -> (Broker, tempfile::TempDir) {
     std::fs::write(&path, text).unwrap();
     let args = [&["-c", path.to_str().unwrap()], args].concat();
     (Broker::start(kind, &args), home)
+}
+
+/// The `leafnodes` block of a hub.
+fn listener() -> String {
+    format!("leafnodes {{ listen: \"127.0.0.1:-1\", compression: off\n{} }}\n", chart_options())
 }
 
 /// The line that names a server; none for an empty name.

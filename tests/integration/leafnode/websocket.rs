@@ -73,9 +73,9 @@ fn a_hub_is_reached_by_websocket_under_tls(kind: Kind) {
 fn user_can_be_restricted_to_websocket(kind: Kind) {
     let users = "authorization { users: [
       { user: a, password: p, allowed_connection_types: [LEAFNODE_WS] }
-      { user: b, password: p, allowed_connection_types: [LEAFNODE] } ] }";
+      { user: b, password: p, allowed_connection_types: [LEAFNODE] } ]";
     for of in HUBS {
-        let (hub, address) = hub(of, &format!("no_tls: true }}\n{users}\nserver_metadata {{"));
+        let (hub, address) = hub(of, &format!("no_tls: true }}\n{users}"));
         let refused = hub.raw(r#","user":"a","pass":"p""#).read_to_end();
         assert!(refused.contains("-ERR 'Authorization Violation'"), "{refused}");
         let rejected = leaf(kind, &format!("ws://b:p@{address}"), "");

@@ -38,7 +38,7 @@ pub use client::{Client, Event, Message, await_interest, credentials};
 pub use cluster::{Cluster, Plan};
 pub use jetstream::establish_store;
 pub use layout::{Layout, on_each_layout};
-pub use matrix::{Kind, is_full, scaled};
+pub use matrix::{Kind, chart_options, is_full, scaled};
 pub use mutate::mutate;
 pub use node::NodePlan;
 pub use process::{Log, run, send_signal, wait_exit};

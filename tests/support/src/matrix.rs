@@ -18,6 +18,12 @@ pub fn scaled<T>(default: T, full: T) -> T {
     if is_full() { full } else { default }
 }
 
+/// The line for a `cluster` or `leafnodes` block that the Helm chart adds to the defaults, if
+/// `RINGMESH_TEST_CHART` is set, as by `.ci/nightly older`. Otherwise it is empty.
+pub fn chart_options() -> &'static str {
+    if std::env::var_os("RINGMESH_TEST_CHART").is_some() { "no_advertise: true" } else { "" }
+}
+
 /// A server implementation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
