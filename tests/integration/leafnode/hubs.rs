@@ -388,6 +388,25 @@ fn two_servers_that_dial_each_other_at_once_agree(kind: Kind) {
     }
 }
 
+/// A server without a `server_name` names no cluster, so the ids decide. An id begins with `N`.
+#[test]
+fn two_unnamed_servers_that_dial_each_other_at_once_agree() {
+    for (id, end) in [("A", "-ERR 'Loop detected"), ("Z", "LS+ $LDS.")] {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("nats-leaf://{}", listener.local_addr().unwrap());
+        let inside =
+            format!("listen: \"127.0.0.1:-1\", compression: off, remotes: [{{ url: {url:?} }}]");
+        let (broker, _home) = start(Kind::DEFAULT, &format!("leafnodes {{ {inside} }}"), &[]);
+        let own = Hub { broker, _home };
+        let mut hub = greet(&listener, INFO);
+        hub.await_text("CONNECT");
+        let mut leaf = own.raw(&format!(r#","name":{id:?}"#));
+        leaf.drain();
+        hub.send(JOINED.replace("NX", id));
+        hub.await_text(end);
+    }
+}
+
 fn leaf_node_authenticates_with_an_nkey(kind: Kind) {
     let key = KeyPair::new_user();
     let (seed, public) = (key.seed().unwrap(), key.public_key());

@@ -200,7 +200,7 @@ impl Inbound {
 /// The name that identifies where a leaf node's interest comes from, so that the interest is not
 /// sent back there. Normally the leaf node's cluster name; empty if CONNECT gives none.
 ///
-/// A nats-server without a `server_name` names no cluster, so its id (in `name`) and its account
+/// A server without a `server_name` names no cluster, so its id (in `name`) and its account
 /// stand in. Both stay the same if it reconnects while this server still has its old connection. If
 /// each connection had its own origin, the new connection would be sent the interest of the old
 /// connection. The leaf node would find its own loop detection subject in that, and report a loop.

@@ -512,7 +512,8 @@ impl Outbound {
         let connections = registry.of(view.account.id);
         // The hub's cluster is already connected to us as a leaf node, so this connection would
         // close a loop.
-        if connections.is_dialled_by(&info.cluster, view.cluster_name) {
+        let own = if view.cluster_name.is_empty() { view.server_id } else { view.cluster_name };
+        if connections.is_dialled_by(&hub_id.0, own) {
             return Err(self.on_loop(view, out));
         }
         if !self.hub.connect.is_hub && connections.has_outbound(&hub_id) {

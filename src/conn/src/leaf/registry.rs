@@ -116,13 +116,15 @@ impl Connections {
 
     /// Whether the cluster `hub`, which we are dialling, has already connected to us as a leaf
     /// node, and that connection should be kept instead of ours. `own` is the name of this cluster.
+    /// A server without a cluster name goes by its id, which it also sends as its name.
     ///
     /// The inbound connection wins if it has sent subscriptions. If both clusters have dialled at
     /// the same moment, neither connection has sent any yet, and the cluster names break the tie:
     /// between `east` and `west`, the connection that `east` dialled survives.
     pub(super) fn is_dialled_by(&self, hub: &str, own: &str) -> bool {
         let wins = |(id, inbound): (&LeafId, &Inbound)| {
-            id.cluster == hub && (inbound.has_subscribed || own >= hub)
+            let name = if id.cluster.is_empty() { &id.name } else { &id.cluster };
+            name == hub && (inbound.has_subscribed || own >= hub)
         };
         !hub.is_empty() && self.inbound.iter().any(wins)
     }
