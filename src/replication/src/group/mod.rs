@@ -194,7 +194,7 @@ impl Groups {
     }
 
     /// Lets a replica count as [keeping up](Status::keeps_up) until a leader shows otherwise. Call
-    /// it for a group that was created while the server ran, so that the replica has missed nothing.
+    /// it for a group that has just been created, and so has nothing to catch up on.
     pub(crate) fn assume_current(&mut self, group: GroupId) {
         self.update(group, |replica, _| replica.assume_current());
     }

@@ -1,8 +1,8 @@
 //! Tells a server's own problems from the problems of its streams.
 //!
 //! Kubernetes sends no client to a pod that has not passed its startup probe. Suppose that A, B and
-//! C crash, and C stays away. A stream may then wait for C. If A and B failed their probes for that,
-//! core messages would stop too, and nobody could send the command that removes C.
+//! C crash, and C stays away. A stream may then wait for C. If A and B failed their probes for
+//! that, core messages would stop too, and nobody could send the command that removes C.
 //!
 //! So a server fails for a replica only while that replica has something to catch up on, or has
 //! lost its data. A rolling restart relies on that before it stops the next server. What depends on
@@ -49,6 +49,7 @@ impl Node {
             return Err(Unhealthy::Waits(wait));
         }
         let (assignment, status) = self.replicas.running(&self.shard, group)?;
+        // A group that has just been created is still electing its first leader.
         let is_new = status.commit == 0 && status.keeps_up && !status.has_lost_quorum;
         let stays =
             assignment.target().any(|replica| replica.member.replica == status.identity.replica);

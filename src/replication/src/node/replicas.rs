@@ -316,7 +316,7 @@ impl Replicas {
             self.reports.update(Topic::Abandoned(record.member.partition), group, None);
         }
         let had_conflict = old.as_ref().is_some_and(|entry| entry.assignment.has_conflict());
-        let is_created = old.is_none() && self.has_synced;
+        let is_first_sight = old.is_none();
         let current = old.and_then(|entry| entry.replica);
         self.depleted.remove(&group);
         let Some(assignment) = new else {
@@ -324,7 +324,9 @@ impl Replicas {
             return self.reports.clear(group);
         };
         let replica = self.transition(shard, &assignment, current);
-        if is_created {
+        // A group that this shard finds at its start, or that has formed without this replica, may
+        // already have many messages.
+        if is_first_sight && self.has_synced && !assignment.is_formed {
             shard.groups.assume_current(group);
         }
         let has_one_server = assignment.spec.replicas > 1 && assignment.target().count() == 1;

@@ -84,7 +84,9 @@ fn server_that_has_missed_the_creation_of_a_stream_is_unhealthy_until_it_has_cau
     cluster.fill(group);
     let last_seq = cluster.copy(cluster.leader(group).unwrap(), group).unwrap().committed_seq();
     cluster.start(2);
-    while cluster.probe(2).is_err() {
+    let deadline = cluster.now + seconds(10);
+    while let Err(problem) = cluster.probe(2) {
+        assert!(cluster.now < deadline, "{problem}");
         cluster.run_for(Duration::from_micros(200));
     }
     assert_eq!(cluster.copy(2, group).unwrap().committed_seq(), last_seq);
