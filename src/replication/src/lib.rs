@@ -57,7 +57,8 @@
 //! - The host mutates a partition only between [`Event::Serving`] and [`Event::Stopped`].
 //! - A replica id never runs with less state than it had synced. A replica that may have forgotten
 //!   a vote or a synced entry is replaced under a new id. A replica that may have forgotten an
-//!   unsynced entry counts in an election only if every voter takes part.
+//!   unsynced entry counts in an election only if every voter takes part, except those that an
+//!   operator has given up.
 //! - A replica never applies an entry on top of another history. A divergent replica is replaced,
 //!   and its data is kept.
 //! - The controller keeps all work in progress in the catalog, so any leader can resume it.

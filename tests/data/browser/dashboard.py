@@ -399,6 +399,9 @@ def failure(stack, broker, chromium, home):
             killed,
         )
     browser.expect("new leaders", "#problems", "degraded3 streams", killed)
+    browser.expect(
+        "wait", "#problems", r"waiting stream.*SINGLE' waits for server 'n3'.*peer-remove"
+    )
     browser.resize(390, 800)
     assert browser.evaluate(
         "[...document.querySelectorAll('#streams .chip')].every((chip) => chip.getBoundingClientRect().right < 390)"

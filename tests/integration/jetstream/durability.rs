@@ -1,6 +1,6 @@
 //! `sync_interval`, on a real disk.
 
-use ringmesh_test_support::{Broker, Cluster, Listener, http};
+use ringmesh_test_support::{Broker, Cluster, Listener, eventually, http};
 use serde_json::json;
 
 const MESSAGES: u64 = 200;
@@ -58,4 +58,8 @@ fn a_sync_interval_saves_the_fsyncs_of_three_replicas_and_crashes_lose_nothing()
     cluster.nodes.iter_mut().for_each(|node| node.wait_exit());
     (0..2).for_each(|node| cluster.restart(node));
     cluster.client(0).store("s", MESSAGES + 2, "hello");
+    let reason = r#""sync_reason":"server 'c' is unreachable""#;
+    eventually("the reason for the fsyncs", || {
+        cluster.nodes[0].monitor("/raftz?acc=$G").to_string().contains(reason)
+    });
 }

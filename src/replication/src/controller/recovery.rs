@@ -18,9 +18,9 @@
 //! blocked: those two may have committed a write that the third has never seen.
 //!
 //! A replica that is *unsure*, because it has crashed with unsynced writes, counts as intact only
-//! if all voters are. It can still be the survivor. If an operator has given up the other voters and
-//! a majority remains, that majority elects its latest log by itself. A new epoch would choose the
-//! same log, but would copy it again beside each intact copy.
+//! if all voters are. It can still be the survivor. If an operator has given up the other voters
+//! and a majority remains, that majority elects its latest log by itself. A new epoch would choose
+//! the same log, but would copy it again beside each intact copy.
 //!
 //! A replica that does not respond is awaited, unless it has never started, or `takeover` can prove
 //! that a volatile group does not need it.

@@ -111,7 +111,8 @@ impl Controller<'_> {
         };
         // The returned server still has the data only if the replica was on disk. The replica also
         // stays lost if the server's replicas were given up (`is_gone`), if the group may have
-        // continued without its writes, or if the group has an intact replica on that server by now.
+        // continued without its writes, or if the group has an intact replica on that server by
+        // now.
         let is_back = has_returned
             && assignment.spec.durable
             && !server.is_gone

@@ -69,8 +69,8 @@ pub(super) enum Body {
     Unsure {
         commit: u64,
     },
-    /// The leader's log ended at `index` when it got `Unsure` from the process `boot_id`. That entry
-    /// has the term of the envelope.
+    /// The leader's log ended at `index` when it got `Unsure` from the process `boot_id`. That
+    /// entry has the term of the envelope.
     LogEnd {
         boot_id: u64,
         index: u64,

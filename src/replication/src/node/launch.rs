@@ -2,8 +2,8 @@
 //!
 //! A replica id must never run with less state than it has synced, or it could vote twice in a term
 //! and forget entries that its group relies on. A replica that may have lost only unsynced entries
-//! knows that, and runs as [unsure](crate::Status::unsure). The hard case is an assigned replica for
-//! which the store has no partition: is it new, or was its disk wiped?
+//! knows that, and runs as [unsure](crate::Status::unsure). The hard case is an assigned replica
+//! for which the store has no partition: is it new, or was its disk wiped?
 //!
 //! The assignment's start permit tells the two apart. It usually names the boot id that the server
 //! had when the replica was placed. If we still run under that boot id, the replica cannot have run

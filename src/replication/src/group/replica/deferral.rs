@@ -5,14 +5,16 @@
 //! entry 12, and C lags. B loses power and forgets the entry, and A is cut off. If B and C could
 //! elect a leader, entry 12 would be overwritten, although only one server has failed.
 //!
-//! So **a replica that may have forgotten counts in an election only if every voter takes part**:
+//! So **a replica that may have forgotten counts in an election only if every voter takes part**,
+//! or has been given up by an operator:
 //!
 //! 1. A replica *defers* its syncs only while its hard state says so. It syncs that flag before it
 //!    acknowledges an unsynced entry, and clearing the flag syncs all earlier entries. Terms,
 //!    votes, memberships and the first entry of a term are always synced.
-//! 2. A replica that starts with the flag set is *unsure*. Any unclean exit counts, because a failed
-//!    fsync or a detached volume loses pages without a reboot. The replica is sure again when it has
-//!    an entry of a later term, or the whole log that its term's leader had after the restart.
+//! 2. A replica that starts with the flag set is *unsure*. Any unclean exit counts, because a
+//!    failed fsync or a detached volume loses pages without a reboot. The replica is sure again
+//!    when it has an entry of a later term, or the whole log that its term's leader had after the
+//!    restart.
 //! 3. A candidate needs the votes of a majority of sure voters, or of all voters that an operator
 //!    has not given up. Until then it holds back the votes that it has received, which to the
 //!    library is only a delay. The library still needs a majority of all voters.
@@ -20,9 +22,9 @@
 //!    within reach. After one failure, the others therefore stay sure through a second.
 //!
 //! A follower's return causes no election, which would cost the publishes in flight. Suppose that B
-//! has acknowledged entry 12, and restarts with 9. It tells the leader that it is unsure. The leader
-//! forgets B's acknowledgements, and responds that its log ends at 15. B is sure once it has entry
-//! 15.
+//! has acknowledged entry 12, and restarts with 9. It tells the leader that it is unsure. The
+//! leader forgets B's acknowledgements, and responds that its log ends at 15. B is sure once it has
+//! entry 15.
 //!
 //! # Safety argument
 //!
@@ -51,10 +53,10 @@
 //! is on C alone, and those are the messages that the operator has given up.
 //!
 //! C may only be cut off, and may still lead its term. But it can neither commit nor be elected
-//! without a majority, which includes a voter of the new leader. That voter has synced the new term,
-//! so the two sides never both acknowledge writes. C may know of commits that the new leader lacks.
-//! It never counts again, though: the controller has recorded it as abandoned before the election,
-//! so its server stops it, and keeps its data.
+//! without a majority, which includes a voter of the new leader. That voter has synced the new
+//! term, so the two sides never both acknowledge writes. C may know of commits that the new leader
+//! lacks. It never counts again, though: the controller has recorded it as abandoned before the
+//! election, so its server stops it, and keeps its data.
 
 use std::collections::BTreeMap;
 

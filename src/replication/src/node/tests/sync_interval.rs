@@ -90,6 +90,10 @@ fn give_up_leader_that_is_cut_off(seed: u64, absence: Duration) -> (Cluster, Gro
         cluster.write(group);
         cluster.run_for(Duration::from_millis(3));
     }
+    cluster.run_for(Duration::from_millis(20));
+    // Each write has an entry of its own, so this turns a log index into a sequence.
+    let offset = cluster.status(leader, group).unwrap().commit
+        - cluster.copy(leader, group).unwrap().committed_seq();
     cluster.partition(&[leader]);
     cluster.servers[forgetful].crash(true);
     cluster.start(forgetful);
@@ -98,6 +102,8 @@ fn give_up_leader_that_is_cut_off(seed: u64, absence: Duration) -> (Cluster, Gro
         cluster.run_for(seconds(1));
     }
     assert_eq!(cluster.leader(group), None);
+    let last_index = |server| cluster.status(server, group).unwrap().last_index;
+    let last_kept = last_index(lagging).max(last_index(forgetful)) - offset;
 
     cluster.model.allow_loss(group);
     cluster.mutate(|node| node.remove_server(id)).unwrap();
@@ -106,6 +112,8 @@ fn give_up_leader_that_is_cut_off(seed: u64, absence: Duration) -> (Cluster, Gro
     cluster.restart(leader);
     cluster.converge();
     assert_eq!(cluster.assignment(group).epoch, 0);
+    let last_seq = cluster.copy(lagging, group).unwrap().committed_seq();
+    assert!(last_seq >= last_kept, "the stream ends at {last_seq}, but a survivor had {last_kept}");
     (cluster, group, leader)
 }
 
@@ -118,7 +126,8 @@ fn given_up_voter_keeps_the_writes_that_the_stream_has_lost() {
             cluster.copy(*leader, *group).unwrap().committed_seq() < 100
         })
         .expect("the disks have kept everything");
-    assert_eq!(cluster.stored(leader), 2, "the only copy of some writes is deleted");
+    let kept = cluster.list(leader).into_iter().find_map(|item| item.totals);
+    assert!(kept.is_some_and(|kept| kept.last_seq >= 100), "the only copy of a write is deleted");
 }
 
 #[test]
