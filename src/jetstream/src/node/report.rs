@@ -388,7 +388,7 @@ fn data_problem(assignment: &Assignment, ctx: &Context) -> Option<String> {
             Some("has lost all its replicas, and restarted empty".into())
         }
         (Some(DataLoss::Forced), None) => {
-            Some("was recovered without a quorum, and may have lost messages".into())
+            Some("was recovered without replicas that it needed, and may have lost messages".into())
         }
         (Some(DataLoss::Diverged), None) => Some(
             "had a divergent replica, and may lack messages that its abandoned data has".into(),

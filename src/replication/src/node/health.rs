@@ -8,6 +8,8 @@
 //! lost its data. A rolling restart relies on that before it stops the next server. What depends on
 //! another server is a [`Wait`](super::Wait), and counts against the group alone.
 
+use std::time::Duration;
+
 use super::{Node, Unhealthy, WaitCause};
 use crate::catalog::{Assignment, Loss, Replica, Stage};
 use crate::group::{GroupId, Role};
@@ -22,16 +24,19 @@ impl Node {
         let id = status.identity.replica;
         // A new replica is ready only once it counts toward the quorum.
         let votes = status.voters.incoming.contains(&id) && status.voters.outgoing.is_empty();
+        // A server can run for a while before its routes connect, as with slow DNS. Silence in that
+        // time says nothing about the other servers.
+        let has_listened =
+            self.replicas.synced_at().is_some_and(|at| self.shard.now.since(at) >= LISTEN_FOR);
         let is_ready = match (assignment.replica(id).map(|replica| replica.stage), status.leader) {
             (Some(Stage::Leaving), _) => true,
             (_, None) if status.role == Role::Joining => {
                 if self.must_stop_rollout(assignment) {
                     return Err(Unhealthy::Lost);
                 }
-                self.wait(group).is_some()
+                has_listened && self.wait(group).is_some()
             }
-            // After a restart, the replica first needs time to find its leader.
-            (_, None) => status.keeps_up || status.has_lost_quorum,
+            (_, None) => status.keeps_up || (has_listened && status.has_lost_quorum),
             (Some(Stage::Joining), Some(_)) => status.keeps_up && votes,
             (Some(Stage::Member) | None, Some(_)) => status.keeps_up,
         };
@@ -59,24 +64,34 @@ impl Node {
         self.replica_health(group)
     }
 
-    /// Whether this server has lost its copy of a group, and the next restart could cost more data.
+    /// Whether this server lacks a copy that it once had, and the next restart could cost more
+    /// data.
     ///
     /// A server that is back without its files may have a wrong volume, and so may the next server.
-    /// A copy in memory is lost in every restart, so that loss matters only while another server
-    /// still has a copy. That server has not restarted, and so still takes clients.
+    /// A group in memory may have its last copy on the next server, even if that server is silent.
+    /// But once most of the group's servers have restarted together, they cannot all stay out of
+    /// service for a silent server. They do so only for a copy on a server that takes clients.
     fn must_stop_rollout(&self, assignment: &Assignment) -> bool {
         let view = &self.shard.view;
         // A server that is back with an empty store has a new node id, but its old name.
-        let is_own_loss = |replica: &Replica| {
+        let has_own_loss = assignment.replicas.iter().any(|replica| {
             matches!(replica.loss, Some(Loss::Wiped | Loss::Damaged))
                 && self.server_name(replica.member.node) == self.server_name(view.node)
-        };
-        let is_present_copy = |replica: &Replica| {
-            replica.loss.is_none()
-                && replica.stage != Stage::Joining
-                && !view.absent.contains(&replica.member.node)
-        };
-        assignment.replicas.iter().any(is_own_loss)
-            && (assignment.spec.durable || assignment.replicas.iter().any(is_present_copy))
+        });
+        if assignment.spec.durable {
+            return has_own_loss;
+        }
+        // A new epoch erases the records of losses, so their absence alone proves nothing.
+        let is_leaving = |replica: &Replica| replica.stage == Stage::Leaving;
+        let is_moving = !assignment.has_losses()
+            && (assignment.origin.is_some() || assignment.replicas.iter().any(is_leaving));
+        let (empty, copies): (Vec<_>, Vec<_>) = (assignment.replicas.iter())
+            .filter(|replica| replica.loss.is_none() && !view.absent.contains(&replica.member.node))
+            .partition(|replica| replica.stage == Stage::Joining);
+        let has_majority_restarted = has_own_loss && 2 * empty.len() > assignment.target().count();
+        !(is_moving || (has_majority_restarted && copies.is_empty()))
     }
 }
+
+/// How long a server that has joined its cluster gives its replicas to find their leaders.
+const LISTEN_FOR: Duration = Duration::from_secs(5);

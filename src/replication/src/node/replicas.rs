@@ -37,8 +37,8 @@ pub(super) struct Replicas {
     incoming: BTreeMap<GroupId, Option<Rc<Assignment>>>,
     /// How complete and how recent the assignments from shard 0 are.
     feed: FeedState,
-    /// Whether the shard has caught up with a current catalog at least once since it started.
-    has_synced: bool,
+    /// When the shard first caught up with a current catalog.
+    synced_at: Option<Time>,
     /// The groups of the running replicas.
     running: BTreeMap<PartitionId, GroupId>,
     /// The running replicas of groups that lost their data and have restarted empty. The controller
@@ -77,7 +77,7 @@ impl Replicas {
             entries: BTreeMap::new(),
             incoming: BTreeMap::new(),
             feed: FeedState::default(),
-            has_synced: false,
+            synced_at: None,
             running: BTreeMap::new(),
             blank: BTreeSet::new(),
             waiting: BTreeSet::new(),
@@ -265,8 +265,8 @@ impl Replicas {
         self.running.get(&partition).copied()
     }
 
-    pub(super) fn has_synced(&self) -> bool {
-        self.has_synced
+    pub(super) const fn synced_at(&self) -> Option<Time> {
+        self.synced_at
     }
 
     /// Whether the shard has started everything that it can start without other servers.
@@ -326,7 +326,7 @@ impl Replicas {
         let replica = self.transition(shard, &assignment, current);
         // A group that this shard finds at its start, or that has formed without this replica, may
         // already have many messages.
-        if is_first_sight && self.has_synced && !assignment.is_formed {
+        if is_first_sight && self.synced_at.is_some() && !assignment.is_formed {
             shard.groups.assume_current(group);
         }
         let has_one_server = assignment.spec.replicas > 1 && assignment.target().count() == 1;
@@ -551,7 +551,7 @@ impl Replicas {
             // What is still unclaimed has an id that the catalog has not issued. An outdated
             // catalog may yet learn of that id, so only a current catalog makes the partition
             // unknown.
-            self.has_synced = true;
+            self.synced_at.get_or_insert(shard.now);
             for partition in std::mem::take(&mut self.unclaimed) {
                 let stored = shard.store.partition(PartitionId(partition));
                 if stored.as_ref().is_some_and(abandoned::may_have_messages) {

@@ -78,7 +78,7 @@ impl Node {
         self.metadata.as_ref().map_or(Ok(()), |metadata| metadata.health(&self.shard))?;
         // After a start, the shard is unhealthy until it has had its assignments from an up-to-date
         // catalog.
-        self.replicas.has_synced().then_some(()).ok_or(Unhealthy::MetadataBehind)
+        self.replicas.synced_at().map(drop).ok_or(Unhealthy::MetadataBehind)
     }
 
     /// The number of replicas in this shard's store that have messages, and that the catalog does

@@ -77,19 +77,27 @@ fn creating_a_stream_fails_no_probe() {
 }
 
 #[test]
-fn server_that_has_missed_the_creation_of_a_stream_is_unhealthy_until_it_has_caught_up() {
+fn restarted_server_is_unhealthy_until_it_has_caught_up() {
     let mut cluster = Cluster::started(0, 3);
+    let old = cluster.create("OLD", &durable(3));
+    cluster.converge();
     cluster.kill_and_await_offline(2);
-    let group = cluster.create("S", &durable(3));
-    cluster.fill(group);
-    let last_seq = cluster.copy(cluster.leader(group).unwrap(), group).unwrap().committed_seq();
+    let groups = [old, cluster.create("NEW", &durable(3))];
+    let last_seqs = groups.map(|group| {
+        cluster.fill(group);
+        cluster.copy(cluster.leader(group).unwrap(), group).unwrap().committed_seq()
+    });
+    // Its routes connect late, so its replicas have long had no leader.
+    cluster.partition(&[2]);
     cluster.start(2);
+    cluster.run_for(seconds(8));
+    cluster.network.heal();
     let deadline = cluster.now + seconds(10);
     while let Err(problem) = cluster.probe(2) {
         assert!(cluster.now < deadline, "{problem}");
         cluster.run_for(Duration::from_micros(200));
     }
-    assert_eq!(cluster.copy(2, group).unwrap().committed_seq(), last_seq);
+    assert_eq!(groups.map(|group| cluster.copy(2, group).unwrap().committed_seq()), last_seqs);
 }
 
 #[test]
@@ -118,4 +126,20 @@ fn restarted_server_stops_a_rollout_while_another_has_the_last_copy_in_memory() 
     cluster.run_for(seconds(10));
     assert_eq!([0, 1].map(|server| cluster.probe(server)), [Ok(()), Err(Unhealthy::Lost)]);
     cluster.expect_waiting(0, group, WaitCause::Absent);
+}
+
+#[test]
+fn restarted_server_stops_a_rollout_while_the_last_copy_in_memory_is_silent() {
+    // The holder falls silent before the restart, or while it sends its copy.
+    for head_start in [Duration::ZERO, seconds(2)] {
+        let mut cluster = Cluster::for_transfers(0, 3);
+        let group = cluster.create_large("S", &volatile(2));
+        let [holder, restarted] = cluster.cast(group);
+        cluster.slow_down();
+        cluster.restart(restarted);
+        cluster.run_for(head_start);
+        cluster.servers[holder].is_paused = true;
+        cluster.run_for(seconds(15));
+        assert_eq!(cluster.probe(restarted), Err(Unhealthy::Lost), "after {head_start:?}");
+    }
 }

@@ -410,7 +410,7 @@ fn destination_of_a_move_is_healthy_while_the_source_is_down() {
     let id = cluster.id(source);
     cluster.kill(source);
     cluster.mutate(|node| node.evacuate_server(id)).unwrap();
-    cluster.run_for(seconds(5));
+    cluster.run_for(seconds(6));
     let shards = cluster.servers.iter().flat_map(|server| &server.shards);
     let hosts = shards.filter(|host| host.node.hosted(group).is_some());
     assert!(hosts.map(|host| host.node.replica_health(group)).eq([Ok(())]));
