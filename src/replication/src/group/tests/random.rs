@@ -78,6 +78,7 @@ fn run(seed: u64, storage: Storage) -> Cluster {
     }
     heal(&mut cluster);
     for group in 0..GROUPS {
+        force_if_blocked(&mut cluster, group);
         expect_progress(&mut cluster, group);
     }
     cluster
@@ -180,13 +181,8 @@ fn cut_power(cluster: &mut Cluster) {
 }
 
 fn can_lose_replica(cluster: &Cluster, group: usize, server: usize) -> bool {
-    // An unsure voter would wait for the lost voter's vote, until an operator forces the group.
-    let defers = cluster.servers.iter().any(|server| server.sync_interval.is_some());
     let group = &cluster.groups[group];
-    !defers
-        && group.is_stable
-        && group.target.voters.len() >= 3
-        && group.members.contains_key(&server)
+    group.is_stable && group.target.voters.len() >= 3 && group.members.contains_key(&server)
 }
 
 fn crash(cluster: &mut Cluster, server: usize) {
@@ -231,6 +227,32 @@ fn heal(cluster: &mut Cluster) {
             cluster.boot(server);
         }
         cluster.process(server);
+    }
+}
+
+/// An unsure voter counts only if all voters vote. So a group that has also lost a voter may elect
+/// no leader, until an operator forces it. The model checks any leader that it does elect.
+fn force_if_blocked(cluster: &mut Cluster, group: usize) {
+    let statuses = |cluster: &Cluster| -> Vec<_> {
+        (0..SERVERS).filter_map(|server| Some((server, cluster.status(server, group)?))).collect()
+    };
+    let may_be_blocked = |cluster: &Cluster| {
+        let (statuses, members) = (statuses(cluster), &cluster.groups[group].members);
+        let mut known = statuses.iter().flat_map(|(_, status)| &status.members);
+        known.any(|known| known.voter && !members.values().any(|member| *member == known.member))
+            && statuses.iter().any(|(_, status)| status.unsure)
+    };
+    for _ in 0..20 {
+        if !may_be_blocked(cluster) {
+            return;
+        }
+        cluster.run(1000);
+    }
+    if cluster.serving(group).is_empty() {
+        let mut intact = statuses(cluster);
+        intact.retain(|(server, _)| !cluster.partition(*server, group).has_partial_snapshot());
+        let (survivor, _) = intact.into_iter().max_by_key(|(_, status)| status.commit).unwrap();
+        cluster.force(group, survivor);
     }
 }
 

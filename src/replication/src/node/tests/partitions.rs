@@ -6,7 +6,8 @@
 //!
 //! Each seed runs two clusters. In the first, an operator removes running servers. The network is
 //! so slow that their replicas are still moving when the partitions begin. The second cluster has
-//! one of the [`DISASTERS`], and the partitions interrupt its recovery.
+//! one of the [`DISASTERS`], and the partitions interrupt its recovery. With every third seed, the
+//! servers of a cluster with file streams have a sync interval.
 
 #![expect(clippy::print_stdout, reason = "the test harness shows it after a failure")]
 
@@ -35,11 +36,16 @@ fn streams_keep_one_history() {
     }
 }
 
+/// Starts servers with a sync interval for every third seed, and otherwise with `without_interval`.
+fn start(seed: u64, count: usize, without_interval: fn(u64, usize) -> Cluster) -> Cluster {
+    match seed % 3 {
+        1 => Cluster::with_sync_interval(seed, count),
+        _ => without_interval(seed, count),
+    }
+}
+
 fn remove_running_servers(seed: u64) {
-    let mut cluster = match seed % 3 {
-        1 => Cluster::with_sync_interval(seed, 5),
-        _ => Cluster::for_transfers(seed, 5),
-    };
+    let mut cluster = start(seed, 5, Cluster::for_transfers);
     let [files, memory] = [(); 2].map(|()| cluster.rng.usize(2..=4));
     let groups = [
         cluster.create_large("R3", &durable(3)),
@@ -86,7 +92,7 @@ const DISASTERS: [fn(u64); 8] = [
 ];
 
 fn half_of_the_disks_are_new(seed: u64) {
-    let mut cluster = Cluster::for_transfers(seed, 5);
+    let mut cluster = start(seed, 5, Cluster::for_transfers);
     let replicas = 2 * cluster.rng.usize(1..=2);
     let group = cluster.create_large("F", &durable(replicas));
     cluster.slow_down();
@@ -121,8 +127,12 @@ fn server_restarts_during_an_outage(seed: u64) {
 
 /// The stream restarts empty, and continues from the volume when that is back.
 fn volume_is_missing(seed: u64) {
-    let mut cluster = Cluster::started(seed, 3);
+    let mut cluster = start(seed, 3, Cluster::started);
     cluster.create("F", &tagged(durable(1), &["n0"]));
+    if let Some(interval) = cluster.servers[0].sync_interval {
+        // Otherwise the only replica may lose its last writes with its power.
+        cluster.run_for(interval + seconds(1));
+    }
     let volume = cluster.unmount(0);
     cluster.resume();
     cluster.swap_volume(0, volume);
@@ -152,7 +162,7 @@ fn standalone_server_is_damaged(seed: u64) {
 }
 
 fn one_of_two_servers_is_wiped(seed: u64) {
-    let mut cluster = Cluster::started(seed, 2);
+    let mut cluster = start(seed, 2, Cluster::started);
     cluster.create("F", &durable(2));
     cluster.create("M", &volatile(2));
     cluster.converge();
@@ -172,7 +182,7 @@ fn servers_without_volumes_restart(seed: u64) {
 /// The operator rescues the catalog and accepts the loss, but later prefers a replica that has
 /// turned up again.
 fn majority_is_lost_for_good(seed: u64) {
-    let mut cluster = Cluster::started(seed, 3);
+    let mut cluster = start(seed, 3, Cluster::started);
     cluster.create("F", &durable(3));
     cluster.converge();
     let lost = [1, 2].map(|server| cluster.id(server));
