@@ -6,6 +6,7 @@ use ringmesh_base::report::JetStreamReport;
 use serde_json::{Value, json};
 
 use super::model::{Ack, Kind, Phase, SUBJECTS, Stream};
+use super::power;
 use super::request::Request;
 use super::workload::{acknowledge_next, live_streams, publish};
 use super::world::{TIMEOUT, World};
@@ -14,6 +15,9 @@ use super::world::{TIMEOUT, World};
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const OPERATOR_DELAY: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How a health check says that a stream has lost messages, or may have.
+const LOSSES: [&str; 4] =
+    ["has lost messages", "restarted empty", "may have lost messages", "may lack messages"];
 
 /// Checks that the servers recover, and reads everything back.
 pub fn check(world: &mut World, victim: usize) {
@@ -25,6 +29,7 @@ pub fn check(world: &mut World, victim: usize) {
         }
         healthy_reports(world)
     });
+    power::settle_doubts(world);
     for index in 0..world.streams.len() {
         match world.streams[index].phase {
             Phase::Creating => create(world, index),
@@ -42,7 +47,7 @@ pub fn check(world: &mut World, victim: usize) {
             world.call(index, Request::StepDown);
         }
         if !world.streams[index].spec.kind.is_derived() {
-            read_back(world, index);
+            read_back(world, index, 1);
             eventually(world, |world| probe(world, index));
         }
     }
@@ -54,11 +59,15 @@ pub fn check(world: &mut World, victim: usize) {
     world.streams.iter_mut().for_each(Stream::on_healthy);
 }
 
-/// A file stream that has lost its majority may wait until an operator removes the lost peer.
+/// A file stream that has lost its majority may wait until an operator removes the lost peer. With
+/// a sync interval, so may a stream that has lost one replica while another has crashed.
 fn accept_losses(world: &mut World, victim: usize) {
+    let has_interval = world.machines[victim].page_cache.is_some();
     for index in 0..world.streams.len() {
         let stream = &mut world.streams[index];
-        if !stream.is_strict() && !stream.spec.is_memory && stream.phase != Phase::Deleted {
+        let may_wait =
+            !stream.is_strict() || (has_interval && stream.exposure().0.contains(&victim));
+        if may_wait && !stream.spec.is_memory && stream.phase != Phase::Deleted {
             stream.on_unreliable(victim);
             world.coverage.count("accepted losses");
             world.send(index, Request::RemovePeer(world.machines[victim].name.clone()));
@@ -70,7 +79,7 @@ const fn is_forgotten(stream: &Stream) -> bool {
     stream.spec.is_memory && !stream.is_strict()
 }
 
-/// Starts the servers that are down, and waits until all pass their health checks.
+/// Starts the servers that are down, and waits until they and their streams are healthy.
 pub fn await_health(world: &mut World) {
     eventually(world, healthy_reports);
 }
@@ -117,7 +126,7 @@ pub fn drain_consumers(world: &mut World) {
 }
 
 /// Repeats an attempt until it succeeds.
-fn eventually<T>(world: &mut World, attempt: impl FnMut(&mut World) -> Result<T, String>) -> T {
+pub fn eventually<T>(world: &mut World, attempt: impl FnMut(&mut World) -> Result<T, String>) -> T {
     within(world, RECOVERY_TIMEOUT, attempt)
 }
 
@@ -152,9 +161,16 @@ pub fn healthy_reports(world: &mut World) -> Result<Vec<JetStreamReport>, String
     for server in 0..world.machines.len() {
         let machine = &mut world.machines[server];
         machine.start(&mut world.sim);
-        let process = machine.process.as_ref().filter(|process| process.is_running());
-        let report =
-            process.ok_or_else(|| format!("n{server} is shutting down"))?.report(&mut world.sim);
+        let process = machine.process.as_mut().filter(|process| process.is_running());
+        let process = process.ok_or_else(|| format!("n{server} is shutting down"))?;
+        let mut report = process.report(&mut world.sim);
+        // Only a check of the account fails for a stream that waits. It also reports losses, which
+        // are permanent.
+        let of_account = process.health(&mut world.sim, "APP").problems.into_iter();
+        let is_loss = |error: &str| {
+            LOSSES.iter().any(|loss| error.contains(loss)) && !error.contains("only one copy")
+        };
+        report.problems.extend(of_account.filter(|problem| !is_loss(&problem.error)));
         // A removed server joins as a new member when it restarts. One that has found its WAL
         // corrupt while it was running repairs it during recovery.
         let needs_restart =
@@ -172,14 +188,14 @@ pub fn healthy_reports(world: &mut World) -> Result<Vec<JetStreamReport>, String
     }
 }
 
-/// Gets every sequence and every key. The model checks the responses.
-fn read_back(world: &mut World, index: usize) {
+/// Gets every key, and every sequence from `first` on. The model checks the responses.
+pub fn read_back(world: &mut World, index: usize, first: u64) {
     let last = insist(world, index, &Request::Info)["state"]["last_seq"].as_u64().unwrap();
     let stream = &world.streams[index];
     // A damaged WAL makes an unreplicated stream skip as many sequences as it could have held.
     let last =
         if stream.is_strict() { last } else { last.min(stream.messages.writes.len() as u64) };
-    let mut requests: Vec<_> = (1..=last).map(Request::Get).collect();
+    let mut requests: Vec<_> = (first..=last).map(Request::Get).collect();
     if matches!(stream.spec.kind, Kind::KeyValue(_)) {
         requests.extend((0..SUBJECTS).map(Request::GetLast));
     }

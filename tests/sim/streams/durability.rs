@@ -18,10 +18,15 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
 pub fn add_stream(world: &mut World, kind: Kind, replicas: usize, is_memory: bool) -> usize {
+    let index = add_to_model(world, kind, replicas, is_memory);
+    audit::create(world, index);
+    index
+}
+
+pub fn add_to_model(world: &mut World, kind: Kind, replicas: usize, is_memory: bool) -> usize {
     let index = world.streams.len();
     let spec = Spec { kind, max_msgs: None, is_memory, is_compressed: false, replicas };
     world.streams.push(Stream::new(format!("S{index}"), spec));
-    audit::create(world, index);
     index
 }
 

@@ -6,7 +6,7 @@ use super::model::Kind;
 use super::nemesis::{self, Fault, Nemesis};
 use super::request::Request;
 use super::world::World;
-use super::{audit, workload};
+use super::{audit, probes, workload};
 
 /// How long a majority may take to serve again. It covers the timeout of a route.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
@@ -46,12 +46,13 @@ fn outage(world: &mut World, nemesis: &mut Nemesis) {
     match fault {
         Fault::Pause => world.pause(server),
         Fault::Isolate => nemesis::partition(world, fault, server),
-        Fault::StalledDisk => world.machines[server].disk.set_stalled(true),
+        Fault::StalledDisk => world.machines[server].set_stalled(true),
         _ => world.kill(server, fault == Fault::PowerLoss),
     }
     nemesis.work(world, 10);
     world.avoided = Some(server);
     expect_progress(world);
+    probes::await_passing(world);
     world.avoided = None;
 }
 

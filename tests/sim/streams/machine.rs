@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use ringmesh_jetstream::SealedStore;
 use ringmesh_ring::file::Disk;
@@ -11,6 +12,7 @@ use ringmesh_ring::{FileOp, Time};
 use ringmesh_storage::Directory;
 
 use super::plan::Plan;
+use super::power::PageCache;
 use crate::process::{CLIENT_PORT, MQTT_PORT, Process, ROUTE_PORT, Sim};
 
 const STORE: &str = "/store";
@@ -25,11 +27,14 @@ pub struct Machine {
     pub disk: SimDisk,
     pub process: Option<Process>,
     pub faults: DiskState,
+    /// What a power failure can take. `None` without a sync interval.
+    pub page_cache: Option<PageCache>,
     /// The process is killed when the disk's mutation count reaches this.
     pub crash_at: Option<u64>,
     pub config: String,
     /// The contents of its volume, while that is not mounted.
     unmounted: Option<StoreCopy>,
+    sync_interval: Option<Duration>,
     shards: usize,
     shards_max: usize,
     rng: Rng,
@@ -39,6 +44,7 @@ pub struct Machine {
 #[derive(Default)]
 pub struct DiskState {
     pub is_full: bool,
+    is_stalled: bool,
     /// An operation of this process may have failed, which only a restart repairs.
     pub has_failed: bool,
     /// The streams that were on a failed store when the last process ended.
@@ -64,6 +70,11 @@ impl Machine {
             disk,
             process: None,
             faults: DiskState::default(),
+            page_cache: plan.sync_interval.map(|interval| {
+                let checkpoints = ringmesh_storage::Options::tiny(STORE.into(), 0);
+                PageCache::new(interval.min(checkpoints.checkpoint_interval))
+            }),
+            sync_interval: plan.sync_interval,
             crash_at: None,
             unmounted: None,
             shards: rng.between(1, plan.shards_max),
@@ -92,6 +103,9 @@ impl Machine {
         if self.disk.is_off() || (self.faults.is_full && stores.is_err()) {
             tracing::info!("{} fails to start", self.name);
             drop(stores);
+            if self.disk.is_off() {
+                self.page_cache.iter_mut().for_each(PageCache::lose);
+            }
             return self.disk.crash();
         }
         let stores = stores.unwrap_or_else(|error| panic!("{} cannot start: {error}", self.name));
@@ -103,7 +117,8 @@ impl Machine {
     }
 
     fn recover(&mut self, now: Time) -> Result<Vec<SealedStore>, ringmesh_storage::Error> {
-        let options = ringmesh_storage::Options::tiny(STORE.into(), self.rng.any());
+        let tiny = ringmesh_storage::Options::tiny(STORE.into(), self.rng.any());
+        let options = ringmesh_storage::Options { sync_interval: self.sync_interval, ..tiny };
         if !self.faults.is_corrupt {
             self.verify(&options);
         }
@@ -129,6 +144,13 @@ impl Machine {
     pub fn kill(&mut self, sim: &mut Sim, loses_power: bool) {
         tracing::info!("{} {}", self.name, if loses_power { "loses power" } else { "exits" });
         self.faults.failed_streams = self.streams_on_failed_stores(sim);
+        if let Some(cache) = &mut self.page_cache {
+            cache.on_blocked();
+            // A failed fsync drops its pages too.
+            if loses_power || self.disk.is_off() || self.faults.has_failed {
+                cache.lose();
+            }
+        }
         match self.process.take() {
             Some(process) => process.kill(sim, loses_power),
             None if loses_power => self.disk.lose_power(),
@@ -137,6 +159,18 @@ impl Machine {
         self.disk.set_error_rate(0);
         self.crash_at = None;
         self.faults.has_failed = false;
+    }
+
+    pub fn set_stalled(&mut self, is_stalled: bool) {
+        self.disk.set_stalled(is_stalled);
+        self.faults.is_stalled = is_stalled;
+    }
+
+    /// Whether nothing keeps the server from syncing in time.
+    pub fn can_sync(&self) -> bool {
+        let DiskState { is_full, is_stalled, has_failed, .. } = self.faults;
+        self.process.as_ref().is_some_and(Process::is_running)
+            && !(is_full || is_stalled || has_failed)
     }
 
     /// See [`Process::streams_on_failed_stores`].
@@ -229,10 +263,14 @@ fn ip_of(index: usize) -> IpAddr {
 }
 
 fn config(name: &str, ip: IpAddr, plan: &Plan) -> String {
+    let sync = plan.sync_interval.map_or("always".into(), |span| format!("{}ms", span.as_millis()));
     let standalone = format!(
         "server_name: {name}
         listen: \"{ip}:{CLIENT_PORT}\"
-        jetstream {{ store_dir: \"{STORE}\", max_memory_store: 1GB, max_file_store: 1GB }}
+        jetstream {{
+            store_dir: \"{STORE}\", max_memory_store: 1GB, max_file_store: 1GB
+            sync_interval: \"{sync}\"
+        }}
         mqtt {{ listen: \"{ip}:{MQTT_PORT}\", ack_wait: \"2s\", js_api_timeout: \"2s\" }}
         accounts {{
             APP {{ jetstream: enabled, users: [{{ user: app, password: app }}] }}

@@ -6,6 +6,7 @@
 //! `SEEDS=0..1000` runs a range and lists all failures. `SEEDS=7` replays one, and
 //! prints its faults, requests, responses and server logs. `STREAM_SIM_FAULTS=Pause,Scale` allows
 //! only those faults, and `STREAM_SIM_EXTRA=Workers` gives every seed that [workload](Extra).
+//! Seeds 2, 5, 8 and so on have a sync interval, and `STREAM_SIM_INTERVAL=1` skips all others.
 
 #![allow(clippy::print_stderr, reason = "a failure names its seed")]
 
@@ -23,7 +24,10 @@ mod machine;
 mod model;
 mod nemesis;
 mod plan;
+mod power;
+mod probes;
 mod request;
+mod returns;
 mod scenarios;
 mod workload;
 mod world;
@@ -96,6 +100,7 @@ fn ignoring_any_class_of_fsync_is_detected() {
             faults: faults.clone(),
             ignores_sync,
             extra: Extra::None,
+            sync_interval: None,
             ..Plan::standalone(seed)
         };
         let failed = (0..50).find(|seed| try_run(&plan(*seed)).is_err());
@@ -111,7 +116,8 @@ fn run_seeds(name: &str, usual: Range<u64>, plan: fn(u64) -> Plan) {
         return seeds(usual).for_each(|seed| log::printing(|| drop(World::run(&plan(seed)))));
     }
     let (mut coverage, mut failures) = (Coverage::default(), Vec::new());
-    for seed in seeds(usual) {
+    let needs_interval = std::env::var_os("STREAM_SIM_INTERVAL").is_some();
+    for seed in seeds(usual).filter(|seed| !needs_interval || plan(*seed).sync_interval.is_some()) {
         match try_run(&plan(seed)) {
             Ok(covered) => coverage.merge(covered),
             Err(error) => {

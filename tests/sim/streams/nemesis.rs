@@ -8,8 +8,8 @@ use serde_json::json;
 
 use super::plan::{Plan, random_span};
 use super::request::Request;
-use super::workload;
 use super::world::World;
+use super::{audit, workload};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
@@ -116,6 +116,12 @@ impl Nemesis {
     pub fn play(&mut self, world: &mut World) {
         self.work(world, 15);
         for _ in 0..FAULTS_PER_ROUND {
+            // The clients leave a stream in doubt alone, so it would miss the rest of the round.
+            if world.streams.iter().any(|stream| stream.is_in_doubt) && world.rng.happens(6_000) {
+                self.heal(world);
+                audit::check(world, self.plan.victim);
+                self.work(world, 15);
+            }
             approach(world);
             let fault = self.plan.faults.get(world.rng.below(self.plan.faults.len()));
             let Some(&fault) = fault else { continue };
@@ -185,7 +191,7 @@ impl Nemesis {
             Repair::Disk => {
                 network.set_faults(self.plan.world.faults.clone());
                 machine.disk.set_free_space(None);
-                machine.disk.set_stalled(false);
+                machine.set_stalled(false);
                 machine.faults.is_full = false;
                 if machine.faults.has_failed {
                     world.kill(server, false);
@@ -341,7 +347,7 @@ fn break_disk(world: &mut World, fault: Fault, server: usize) {
             machine.disk.set_free_space(Some(world.rng.below_u64(100_000)));
             machine.faults.is_full = true;
         }
-        Fault::StalledDisk => machine.disk.set_stalled(true),
+        Fault::StalledDisk => machine.set_stalled(true),
         Fault::IoErrors if machine.process.is_some() => {
             machine.disk.set_error_rate(300);
             machine.faults.has_failed = true;

@@ -29,6 +29,8 @@ pub struct Plan {
     pub rounds: usize,
     pub faults: Vec<Fault>,
     pub extra: Extra,
+    /// The `sync_interval` of all servers.
+    pub sync_interval: Option<Duration>,
     /// What happens after the rounds, on a healthy cluster.
     pub episode: Option<Episode>,
     /// The only server whose data the rounds damage or give up, so that a quorum keeps it.
@@ -54,6 +56,14 @@ impl Plan {
         }
         rng.shuffle(&mut faults);
         faults.truncate(rng.between(2, 7));
+        let mut rounds = if servers == 1 { 3 } else { 2 };
+        // Only a power failure shows what an interval has left unsynced. Each such failure can end
+        // in an audit of its own, so fewer rounds take as long.
+        let power_loss = if servers == 1 { Fault::PowerLoss } else { Fault::PowerLossEverywhere };
+        if seed % 6 == 2 && std::env::var_os("STREAM_SIM_FAULTS").is_none() {
+            faults[0] = power_loss;
+            rounds -= 1;
+        }
         let mut extras = vec![Extra::Watchers, Extra::Copies, Extra::Mqtt, Extra::Workers];
         if let Ok(name) = std::env::var("STREAM_SIM_EXTRA") {
             extras.retain(|extra| name == format!("{extra:?}"));
@@ -61,13 +71,15 @@ impl Plan {
         }
         let episodes = [Episode::Outage, Episode::Rollback, Episode::Outage, Episode::Damage];
         let index = usize::try_from(seed).unwrap();
+        let interval = Duration::from_millis([120_000, 1_000, 100][index / 3 % 3]);
         Self {
+            sync_interval: (seed % 3 == 2).then_some(interval),
             extra: extras[index % extras.len()],
             episode: (servers > 1).then(|| episodes[(index + index / 4) % episodes.len()]),
             world: SimOptions { seed, faults: timing(seed, &mut rng), ..SimOptions::default() },
             servers,
             shards_max: [1, 1, 2, 3][rng.below(if servers == 5 { 3 } else { 4 })],
-            rounds: if servers == 1 { 3 } else { 2 },
+            rounds,
             faults,
             victim: rng.below(servers),
             ignores_sync: |_| false,

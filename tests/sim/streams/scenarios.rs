@@ -16,7 +16,12 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// Three servers with a file stream, its consumer and one message. Also returns the leader.
 pub fn start() -> (World, usize) {
-    let mut plan = Plan { servers: 3, shards_max: 1, ..Plan::cluster(0) };
+    start_with(None)
+}
+
+/// Like [`start`], with a choice of the sync interval.
+pub fn start_with(sync_interval: Option<Duration>) -> (World, usize) {
+    let mut plan = Plan { servers: 3, shards_max: 1, sync_interval, ..Plan::cluster(0) };
     let disk = DiskFaults { latency_max: MILLISECOND, ..DiskFaults::NONE };
     plan.world.faults = Faults { latency_max: MILLISECOND, disk, ..Faults::NONE };
     let mut world = World::start(&plan);

@@ -61,6 +61,7 @@ fn start_actors(world: &mut World, extra: Extra) {
             let dead = add_durable(world, Kind::DeadLetters);
             return world.actors.workers = Some(Workers::start(world, dead, random_policy));
         }
+        Extra::Mqtt if world.actors.may_have_lost_sessions => {}
         Extra::Mqtt => return world.actors.mqtt = Some(Exchange::new()),
     }
     for index in watched {
@@ -80,8 +81,10 @@ pub fn add_durable(world: &mut World, kind: Kind) -> usize {
     index
 }
 
+/// The streams that exist, and are not [in doubt](Stream::is_in_doubt).
 pub fn live_streams(world: &World) -> Vec<usize> {
-    (0..world.streams.len()).filter(|index| world.streams[*index].phase == Phase::Live).collect()
+    let is_live = |stream: &Stream| stream.phase == Phase::Live && !stream.is_in_doubt;
+    (0..world.streams.len()).filter(|index| is_live(&world.streams[*index])).collect()
 }
 
 /// A random stream that exists.

@@ -13,7 +13,7 @@ use super::model::{Delivery, Kind, Span, Stream, Tick};
 use super::nemesis::Nemesis;
 use super::plan::Plan;
 use super::request::{self, Outcome, Request};
-use super::{audit, workload};
+use super::{audit, power, probes, returns, workload};
 use crate::process::Sim;
 
 /// How long a client waits for a response. The model still checks those that come later.
@@ -83,6 +83,15 @@ impl World {
     /// Plays a plan, and returns the hash of its trace. Panics if a promise is broken.
     pub fn run(plan: &Plan) -> (u64, Coverage) {
         let (mut world, mut nemesis) = (Self::start(plan), Nemesis::new(plan));
+        if plan.sync_interval.is_some() && plan.servers > 1 {
+            probes::create_streams(&mut world);
+            workload::prepare(&mut world, plan.extra);
+            match world.rng.happens(5_000) {
+                true => returns::crash_a_follower(&mut world),
+                false => probes::crash_all_and_keep_one_away(&mut world),
+            }
+            audit::check(&mut world, plan.victim);
+        }
         for _ in 0..plan.rounds {
             workload::prepare(&mut world, plan.extra);
             nemesis.play(&mut world);
@@ -147,12 +156,17 @@ impl World {
         self.tick
     }
 
+    /// A tick that is no later than `time`.
+    pub fn tick_at(&self, time: Time) -> Tick {
+        self.calls.iter().rfind(|call| call.sent_at < time).map_or(0, |call| call.sent)
+    }
+
     pub fn run_for(&mut self, span: Duration) {
         self.run_until(span, |_| false);
     }
 
     /// Runs until `is_done`, for `timeout` at most.
-    pub fn run_until(&mut self, timeout: Duration, is_done: impl Fn(&Self) -> bool) {
+    pub fn run_until(&mut self, timeout: Duration, mut is_done: impl FnMut(&mut Self) -> bool) {
         let (end, mut responses) = (self.now() + timeout, Vec::new());
         self.sim.world().stop_at(end);
         for _ in 0..STEPS_MAX * (1 + usize::try_from(timeout.as_secs()).unwrap()) {
@@ -169,6 +183,7 @@ impl World {
                     self.on_exit(server);
                 }
             }
+            power::observe(self);
             self.clients.values_mut().for_each(|client| client.read(&mut responses));
             responses.drain(..).for_each(|response| self.on_response(response));
             self.with_actors(Actors::poll);
@@ -301,6 +316,12 @@ impl World {
     fn on_response(&mut self, response: Response) {
         let (number, received, elapsed) = (response.request, self.next_tick(), self.elapsed());
         let span = Span { sent: self.calls[number].sent, received };
+        if self.is_unplaceable(&response) {
+            tracing::info!("{elapsed:.4?} #{number} receives, in doubt, {:.200}", response.text());
+            let is_message = response.reply.is_some() || response.origin().is_some();
+            self.calls[number].outcome = (!is_message).then(|| request::parse(&response).0);
+            return;
+        }
         if response.reply.is_some() {
             tracing::info!("{elapsed:.4?} #{number} receives {:?}", response.reply);
             return self.on_delivery(span, response);
@@ -316,8 +337,11 @@ impl World {
             if let Some((found, seq)) = response.origin() {
                 tracing::info!("{elapsed:.4?} #{number} finds {seq}");
                 if is_mirrored && response.stream() != Some(&stream.name) {
-                    let any_time = Span { sent: 0, received };
-                    stream.messages.on_found(any_time, seq, found, &response.payload);
+                    // The mirror may also have what a power failure has taken from its origin.
+                    if stream.rewound_at == 0 {
+                        let any_time = Span { sent: 0, received };
+                        stream.messages.on_found(any_time, seq, found, &response.payload);
+                    }
                 } else {
                     stream.messages.on_found(span, seq, found, &response.payload);
                     stream.on_direct_get(span, subject, seq, is_late);
@@ -355,6 +379,14 @@ impl World {
         self.calls[number].outcome = Some(outcome);
     }
 
+    /// Whether a response may come from before or from after a power failure that has set its
+    /// stream back. For the model, its request then has no response.
+    fn is_unplaceable(&self, response: &Response) -> bool {
+        let call = &self.calls[response.request];
+        let stream = &self.streams[call.stream];
+        stream.is_in_doubt || (response.reply.is_none() && call.sent < stream.rewound_at)
+    }
+
     fn on_delivery(&mut self, span: Span, response: Response) {
         let clock_max = self.now() + self.skew;
         let Call { stream: index, request, .. } = &self.calls[response.request];
@@ -379,7 +411,12 @@ impl World {
                     || self.machines.iter_mut().any(|machine| {
                         machine.streams_on_failed_stores(&mut self.sim).contains(&stream.name)
                     }));
-            stream.consumers[consumer].on_delivery(&delivery, &stream.messages, clock_max);
+            stream.consumers[consumer].on_delivery(
+                span.received,
+                &delivery,
+                &stream.messages,
+                clock_max,
+            );
             self.coverage.count("checked deliveries");
         }
         self.deliveries.push_back((*index, consumer, delivery));

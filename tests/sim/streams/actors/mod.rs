@@ -21,6 +21,8 @@ const BACKOFF: Duration = Duration::from_millis(250);
 pub struct Actors {
     pub watchers: Vec<Watcher>,
     pub mqtt: Option<Exchange>,
+    /// A power failure may have taken acknowledged writes from the streams of MQTT.
+    pub may_have_lost_sessions: bool,
     pub workers: Option<Workers>,
 }
 
@@ -34,7 +36,8 @@ impl Actors {
         self.watchers.retain(|watcher| watcher.is_checked(world));
         self.watchers.iter_mut().for_each(|watcher| watcher.poll(world));
         // A standalone server has the only copy of the sessions.
-        if world.machines.len() == 1 && world.unreliable.is_some() {
+        if (world.machines.len() == 1 && world.unreliable.is_some()) || self.may_have_lost_sessions
+        {
             self.mqtt = None;
         }
         self.mqtt.iter_mut().for_each(|exchange| exchange.poll(world));

@@ -52,7 +52,7 @@ impl Watcher {
     }
 
     pub fn is_checked(&self, world: &World) -> bool {
-        self.needs(|index| world.streams[index].is_strict())
+        self.needs(|index| world.streams[index].is_strict() && !world.streams[index].is_in_doubt)
     }
 
     pub fn caught_up(&self, world: &World) -> Result<(), String> {

@@ -24,8 +24,8 @@ pub struct Consumer {
     consumer_seq: Watermark,
     ack_floor: Watermark,
     messages: BTreeMap<u64, Progress>,
-    /// When each info was requested, and its consumer sequence.
-    infos: Vec<(Tick, u64)>,
+    /// Each info, with its consumer sequence.
+    infos: Vec<(Span, u64)>,
 }
 
 /// What is known of one message.
@@ -37,8 +37,8 @@ struct Progress {
     done: Option<Tick>,
     /// The delivery count that is certain to be recorded.
     count: Watermark,
-    /// The counts of the deliveries that had to be recorded before they were sent.
-    received: Vec<u64>,
+    /// When each delivery arrived that had to be recorded before it was sent, by its count.
+    received: BTreeMap<u64, Tick>,
     /// Acknowledgements without a confirmation, which may still overwrite a NAK delay.
     unconfirmed: u32,
     /// The acknowledgement that was sent when no other was in flight, unless one has followed.
@@ -90,7 +90,13 @@ impl Consumer {
     }
 
     /// Checks a delivery. No server's clock has passed `clock_max` yet.
-    pub fn on_delivery(&mut self, delivery: &Delivery, messages: &Messages, clock_max: Time) {
+    pub fn on_delivery(
+        &mut self,
+        now: Tick,
+        delivery: &Delivery,
+        messages: &Messages,
+        clock_max: Time,
+    ) {
         let Delivery { reply, seq, count, consumer_seq, pulled, may_be_unrecorded } = delivery;
         assert!(self.matches(*seq, messages), "{reply} does not match the filter");
         assert!(self.max_deliver.is_none_or(|max| *count <= max), "{reply} exceeds max_deliver");
@@ -107,12 +113,12 @@ impl Consumer {
         // A push subscription or a long pull precedes everything, so `pulled` proves little. These
         // checks hold however long a delivery has been on its way.
         if *count > 1 || self.max_deliver.is_some() {
-            assert!(!progress.received.contains(count), "{reply} repeats a delivery count");
+            assert!(!progress.received.contains_key(count), "{reply} repeats a delivery count");
             if !may_be_unrecorded {
-                progress.received.push(*count);
+                progress.received.insert(*count, now);
             }
             let done = progress.done.unwrap_or(Tick::MAX);
-            let is_later = |(sent, last): &(Tick, u64)| *sent > done && last < consumer_seq;
+            let is_later = |(info, last): &(Span, u64)| info.sent > done && last < consumer_seq;
             assert!(!self.infos.iter().any(is_later), "{reply} is delivered after its ack");
         }
         let is_early = progress.delay.is_some_and(|(at, end)| at < *pulled && clock_max < end);
@@ -160,7 +166,7 @@ impl Consumer {
             let value = info[pair][field].as_u64().unwrap();
             mark.observe(span, value, format_args!("{name}: {pair}.{field}"));
         }
-        self.infos.push((span.sent, info["delivered"]["consumer_seq"].as_u64().unwrap()));
+        self.infos.push((span, info["delivered"]["consumer_seq"].as_u64().unwrap()));
         // With `max_deliver`, all deliveries of a message may have been lost in transit.
         if self.max_deliver.is_some() {
             return;
@@ -174,6 +180,22 @@ impl Consumer {
                 || !self.matches(seq, messages)
                 || messages.may_be_removed(seq);
             assert!(is_settled, "{name} has skipped message {seq}");
+        }
+    }
+
+    /// Forgets what was revealed at `moment` or later, and all messages above `last_seq`.
+    pub(super) fn rewind(&mut self, moment: Tick, last_seq: u64) {
+        self.created.take_if(|at| *at >= moment);
+        for mark in [&mut self.delivered, &mut self.consumer_seq, &mut self.ack_floor] {
+            mark.rewind(moment);
+        }
+        self.infos.retain(|(span, _)| span.received < moment);
+        self.messages.retain(|seq, _| *seq <= last_seq);
+        for progress in self.messages.values_mut() {
+            progress.done.take_if(|at| *at >= moment);
+            progress.delay.take_if(|(at, _)| *at >= moment);
+            progress.count.rewind(moment);
+            progress.received.retain(|_, at| *at < moment);
         }
     }
 

@@ -45,6 +45,10 @@ impl Register {
         self.reads.push((span, revision));
     }
 
+    pub(super) fn rewind(&mut self, moment: Tick) {
+        self.reads.retain(|(span, _)| span.received < moment);
+    }
+
     pub(super) fn check(&self, subject: usize, messages: &Messages) {
         let reads = self.reads.iter().map(|(span, seq)| (*span, Operation::Read(*seq)));
         let operations: Vec<_> = reads.chain(self.writes(subject, messages)).collect();

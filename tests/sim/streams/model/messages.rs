@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ringmesh_ring::sim::Rng;
 
-use super::{Span, Tick, Watermark};
+use super::{Remains, Span, Tick, Watermark};
 
 pub struct Messages {
     pub name: String,
@@ -163,6 +163,33 @@ impl Messages {
             let was_known = write.revealed.is_some_and(|(_, at)| at < span.sent);
             let is_missed = write.subject == subject && was_known && !self.may_be_removed(*seq);
             assert!(!is_missed, "{}: a get goes back from {seq} to {last}", self.name);
+        }
+    }
+
+    /// See [`Stream::rewind`](super::Stream::rewind).
+    pub(super) fn rewind(&mut self, now: Tick, moment: Tick, found: Remains) {
+        self.last_seq.rewind(moment);
+        self.last_seq.raise(now, found.kept_seq);
+        let (name, kept, last) = (&self.name, self.last_seq.latest(), found.last_seq);
+        assert!(kept <= last, "{name}: a power failure has set it back from {kept} to {last}");
+        for (seq, id) in self.stored.split_off(&(kept + 1)) {
+            let write = &mut self.writes[id];
+            write.revealed = None;
+            if seq > last {
+                // The write is lost, so its message id must be free, and it must not return.
+                (write.attempts, write.sent) = (0, Tick::MAX);
+            }
+        }
+        // Such an update may have succeeded, on a revision whose write is no longer known.
+        for write in self.writes.iter_mut().filter(|write| write.revealed.is_none()) {
+            write.expected.take_if(|revision| *revision > kept);
+        }
+        self.removed.retain(|_, at| *at < moment);
+        // The next messages get these sequences, and nobody has asked for their removal.
+        for (removal, _) in &mut self.removals {
+            if matches!(*removal, Removal::Message(seq) if seq > last) {
+                *removal = Removal::Message(0);
+            }
         }
     }
 

@@ -84,6 +84,11 @@ pub struct Stream {
     pub keys: [Register; SUBJECTS],
     /// When the last process has ended that had a replica on a failed store.
     pub failed_until: Tick,
+    /// A power failure may have set the stream back, and the model has yet to learn how far. It
+    /// takes no responses until it is [rewound](Self::rewind).
+    pub is_in_doubt: bool,
+    /// When it was last rewound; 0 if never.
+    pub rewound_at: Tick,
     /// The lowest replica count that has ever been requested.
     replicas_min: usize,
     /// The servers that may have lost their replica since the cluster was last healthy.
@@ -107,6 +112,8 @@ impl Stream {
             consumers: Vec::new(),
             keys: Default::default(),
             failed_until: 0,
+            is_in_doubt: false,
+            rewound_at: 0,
             replicas_min: spec.replicas,
             casualties: BTreeSet::new(),
             unreliable: None,
@@ -122,6 +129,31 @@ impl Stream {
     pub fn relax(&mut self) {
         self.check_keys();
         self.messages.is_strict = false;
+        self.is_in_doubt = false;
+    }
+
+    /// The servers that may have lost their replicas, and how many servers must lose a write for
+    /// the stream to lose it.
+    pub const fn exposure(&self) -> (&BTreeSet<usize>, usize) {
+        (&self.casualties, self.replicas_min / 2 + 1)
+    }
+
+    /// Takes back the promises that a power failure may have broken. All others stay binding.
+    ///
+    /// The stream is as it was at one moment. If it has message 7, that moment is after message 7
+    /// was sent. So the stream must also have messages 1 to 6, and each acknowledgement, removal
+    /// and consumer that a response had revealed by then.
+    pub fn rewind(&mut self, now: Tick, found: Remains) {
+        self.check_keys();
+        let kept = self.messages.stored.range(..=found.kept_seq);
+        let sent = kept.map(|(_, id)| self.messages.writes[*id].sent);
+        let moment = sent.fold(found.synced, Tick::max);
+        tracing::info!("{} is rewound to tick {moment}: {found:?}", self.name);
+        self.messages.rewind(now, moment, found);
+        self.keys.iter_mut().for_each(|key| key.rewind(moment));
+        self.consumers.iter_mut().for_each(|consumer| consumer.rewind(moment, found.last_seq));
+        self.is_in_doubt = false;
+        self.rewound_at = now;
     }
 
     pub fn check_keys(&self) {
@@ -193,6 +225,17 @@ impl Stream {
     }
 }
 
+/// What is known of a stream after a power failure, once no earlier request is on its way.
+#[derive(Clone, Copy, Debug)]
+pub struct Remains {
+    /// What was revealed before this tick has been synced.
+    pub synced: Tick,
+    /// The last sequence that has been seen to hold the same message as before; 0 if none.
+    pub kept_seq: u64,
+    /// The stream's last sequence now.
+    pub last_seq: u64,
+}
+
 /// A number that may only grow, and when each of its values was revealed.
 #[derive(Debug, Default)]
 pub struct Watermark(Vec<(Tick, u64)>);
@@ -212,6 +255,11 @@ impl Watermark {
 
     pub fn latest(&self) -> u64 {
         self.at(Tick::MAX)
+    }
+
+    /// Forgets the values that were revealed at `moment` or later.
+    pub fn rewind(&mut self, moment: Tick) {
+        self.0.retain(|(at, _)| *at < moment);
     }
 
     /// Checks and records the result of a linearizable read.
