@@ -64,8 +64,7 @@ impl Node {
         self.replica_health(group)
     }
 
-    /// Whether this server lacks a copy that it once had, and the next restart could cost more
-    /// data.
+    /// Whether the next restart could cost data, while this server's replica has no complete copy.
     ///
     /// A server that is back without its files may have a wrong volume, and so may the next server.
     /// A group in memory may have its last copy on the next server, even if that server is silent.
@@ -73,13 +72,12 @@ impl Node {
     /// service for a silent server. They do so only for a copy on a server that takes clients.
     fn must_stop_rollout(&self, assignment: &Assignment) -> bool {
         let view = &self.shard.view;
-        // A server that is back with an empty store has a new node id, but its old name.
-        let has_own_loss = assignment.replicas.iter().any(|replica| {
-            matches!(replica.loss, Some(Loss::Wiped | Loss::Damaged))
-                && self.server_name(replica.member.node) == self.server_name(view.node)
-        });
         if assignment.spec.durable {
-            return has_own_loss;
+            // A server that is back with an empty store has a new node id, but its old name.
+            return assignment.replicas.iter().any(|replica| {
+                matches!(replica.loss, Some(Loss::Wiped | Loss::Damaged))
+                    && self.server_name(replica.member.node) == self.server_name(view.node)
+            });
         }
         // A new epoch erases the records of losses, so their absence alone proves nothing.
         let is_leaving = |replica: &Replica| replica.stage == Stage::Leaving;
@@ -88,7 +86,7 @@ impl Node {
         let (empty, copies): (Vec<_>, Vec<_>) = (assignment.replicas.iter())
             .filter(|replica| replica.loss.is_none() && !view.absent.contains(&replica.member.node))
             .partition(|replica| replica.stage == Stage::Joining);
-        let has_majority_restarted = has_own_loss && 2 * empty.len() > assignment.target().count();
+        let has_majority_restarted = 2 * empty.len() > assignment.target().count();
         !(is_moving || (has_majority_restarted && copies.is_empty()))
     }
 }

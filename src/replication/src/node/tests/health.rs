@@ -143,3 +143,16 @@ fn restarted_server_stops_a_rollout_while_the_last_copy_in_memory_is_silent() {
         assert_eq!(cluster.probe(restarted), Err(Unhealthy::Lost), "after {head_start:?}");
     }
 }
+
+#[test]
+fn restarted_majority_is_healthy_when_the_last_copy_in_memory_dies_during_the_transfer() {
+    let mut cluster = Cluster::for_transfers(0, 3);
+    let group = cluster.create_large("S", &volatile(3));
+    cluster.slow_down();
+    (0..2).for_each(|server| cluster.restart(server));
+    cluster.await_messages(0, group, 1);
+    cluster.kill(2);
+    cluster.run_for(seconds(10));
+    assert_eq!([0, 1].map(|server| cluster.probe(server)), [Ok(()), Ok(())]);
+    cluster.expect_waiting(0, group, WaitCause::Absent);
+}
