@@ -62,11 +62,13 @@ pub fn check(world: &mut World, victim: usize) {
 /// A file stream that has lost its majority may wait until an operator removes the lost peer. With
 /// a sync interval, so may a stream that has lost one replica while another has crashed.
 fn accept_losses(world: &mut World, victim: usize) {
-    let has_interval = world.machines[victim].page_cache.is_some();
+    let mut others = world.machines.iter().filter(|machine| machine.index != victim);
+    let has_unsure_server =
+        others.any(|machine| machine.page_cache.as_ref().is_some_and(|cache| cache.has_restarted));
     for index in 0..world.streams.len() {
         let stream = &mut world.streams[index];
-        let may_wait =
-            !stream.is_strict() || (has_interval && stream.exposure().0.contains(&victim));
+        let may_wait = !stream.is_strict()
+            || (has_unsure_server && stream.exposure().casualties.contains(&victim));
         if may_wait && !stream.spec.is_memory && stream.phase != Phase::Deleted {
             stream.on_unreliable(victim);
             world.coverage.count("accepted losses");

@@ -98,6 +98,7 @@ impl Machine {
     /// Starts a server that is down.
     pub fn start_with_shards(&mut self, sim: &mut Sim, shards: usize) {
         self.shards = shards;
+        self.page_cache.iter_mut().for_each(|cache| cache.has_restarted = true);
         tracing::info!("{} starts with {} shards", self.name, self.shards);
         let stores = self.recover(sim.world().now());
         if self.disk.is_off() || (self.faults.is_full && stores.is_err()) {

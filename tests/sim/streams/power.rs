@@ -2,20 +2,19 @@
 //!
 //! A stream loses nothing until a majority of its servers has lost power. From then on it is *in
 //! doubt*: a response that names sequence 7 may come from before the failure, or from after the
-//! stream has assigned 7 again. So the clients leave the stream alone until the servers are healthy.
-//! They then find out how much it has kept, the model is [rewound](Stream::rewind) to that moment,
-//! and all checks apply again.
+//! stream has assigned 7 again. So the clients leave the stream alone until the servers are
+//! healthy. They then find out how much it has kept, the model is [rewound](Stream::rewind) to that
+//! moment, and all checks apply again.
 //!
 //! The model does not know which servers hold a stream, so the failure of any server counts.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use data_encoding::BASE64;
 use ringmesh_ring::Time;
 
 use super::audit::{self, insist};
-use super::model::{Kind, Phase, Remains, Stream, Tick};
+use super::model::{Exposure, Kind, Phase, Remains, Stream, Tick};
 use super::request::{MESSAGE_NOT_FOUND, Request};
 use super::world::World;
 
@@ -35,12 +34,21 @@ pub struct PageCache {
     /// The server may have lost what it has acknowledged since this time. `None` if it has not lost
     /// power since all streams were last healthy.
     lost_since: Option<Time>,
+    /// Whether the server has restarted since all streams were last healthy. Its replicas may then
+    /// be unsure.
+    pub has_restarted: bool,
 }
 
 impl PageCache {
     pub fn new(interval: Duration) -> Self {
         let delay_max = interval + SYNC_TIME_MAX;
-        Self { delay_max, unblocked_since: None, synced_until: Time::ZERO, lost_since: None }
+        Self {
+            delay_max,
+            unblocked_since: None,
+            synced_until: Time::ZERO,
+            lost_since: None,
+            has_restarted: false,
+        }
     }
 
     /// The server cannot sync: it is down or paused, or its disk does not work.
@@ -60,7 +68,8 @@ impl PageCache {
     }
 }
 
-/// Follows the page caches, and puts streams in doubt. It must run before the model takes responses.
+/// Follows the page caches, and puts streams in doubt. It must run before the model takes
+/// responses.
 pub fn observe(world: &mut World) {
     let (now, mut has_failure) = (world.now(), false);
     for machine in &mut world.machines {
@@ -76,8 +85,9 @@ pub fn observe(world: &mut World) {
         return;
     }
     let quorum = world.machines.len().min(3) / 2 + 1;
-    let casualties = world.streams.iter().flat_map(|stream| stream.exposure().0);
-    if lost_since(world, (&casualties.copied().collect(), quorum)).is_some() {
+    let casualties = world.streams.iter().flat_map(|stream| stream.exposure().casualties);
+    if lost_since(world, Exposure { casualties: &casualties.copied().collect(), quorum }).is_some()
+    {
         world.actors.may_have_lost_sessions = true;
     }
     for index in 0..world.streams.len() {
@@ -103,7 +113,7 @@ pub fn observe(world: &mut World) {
 
 /// Since when `quorum` servers may all have lost what they have acknowledged, if there is such a
 /// time. A casualty may have lost everything.
-fn lost_since(world: &World, (casualties, quorum): (&BTreeSet<usize>, usize)) -> Option<Time> {
+fn lost_since(world: &World, Exposure { casualties, quorum }: Exposure<'_>) -> Option<Time> {
     let times = world.machines.iter().filter_map(|machine| match &machine.page_cache {
         _ if casualties.contains(&machine.index) => Some(Time::ZERO),
         cache => cache.as_ref()?.lost_since,
@@ -124,6 +134,7 @@ pub fn settle_doubts(world: &mut World) {
     }
     for cache in world.machines.iter_mut().filter_map(|machine| machine.page_cache.as_mut()) {
         cache.lost_since = None;
+        cache.has_restarted = false;
     }
     for (index, synced) in doubts {
         settle(world, index, synced);

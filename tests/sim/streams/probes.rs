@@ -12,7 +12,8 @@ use super::scenarios::start_with;
 use super::world::{TIMEOUT, World};
 use super::{audit, workload};
 
-/// How long a server may take to find a metadata leader, and to learn that another server is absent.
+/// How long a server may take to find a metadata leader, and to learn that another server is
+/// absent.
 const PASS_TIMEOUT: Duration = Duration::from_secs(20);
 /// A stream reports a wait once a server has been offline for 5 s.
 const WAIT_DELAY: Duration = Duration::from_secs(7);

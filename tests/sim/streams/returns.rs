@@ -1,5 +1,5 @@
-//! No client sees a crashed follower return, although its replicas begin new terms if the servers
-//! have a sync interval.
+//! No client sees a crashed follower return, although it may have forgotten entries that it has
+//! acknowledged.
 
 use std::time::Duration;
 
@@ -15,6 +15,12 @@ const PACE: Duration = Duration::from_millis(10);
 /// How long the clients go on once the follower is healthy.
 const AFTERMATH: Duration = Duration::from_millis(300);
 const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy)]
+struct Crash {
+    downtime: Duration,
+    loses_power: bool,
+}
 
 /// Crashes a server of a healthy cluster, and starts it again. Meanwhile each publish, put and
 /// acknowledgement must succeed on the file streams that other servers lead.
@@ -32,14 +38,14 @@ pub fn crash_a_follower(world: &mut World) {
     let streams: Vec<_> = followed.map(|(index, _)| index).collect();
     let downtime = Duration::from_millis([0, 300, 2_500, 6_000][world.rng.below(4)]);
     let loses_power = world.rng.happens(5_000);
-    expect_responses(world, &streams, server, (downtime, loses_power));
+    expect_responses(world, &streams, server, Crash { downtime, loses_power });
 }
 
 fn expect_responses(
     world: &mut World,
     streams: &[usize],
     follower: usize,
-    (downtime, loses_power): (Duration, bool),
+    Crash { downtime, loses_power }: Crash,
 ) {
     tracing::info!("{:.4?} n{follower} returns after {downtime:?}", world.elapsed());
     world.avoided = Some(follower);
@@ -100,7 +106,12 @@ fn a_crashed_follower_returns_unnoticed() {
     for downtime in [0, 3].map(Duration::from_secs) {
         let leaders = [0, bucket].map(|index| leader_of(&mut world, index));
         let follower = (0..3).find(|server| !leaders.contains(server)).unwrap();
-        expect_responses(&mut world, &[0, bucket], follower, (downtime, false));
+        expect_responses(
+            &mut world,
+            &[0, bucket],
+            follower,
+            Crash { downtime, loses_power: false },
+        );
         audit::await_health(&mut world);
     }
 }

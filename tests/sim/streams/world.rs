@@ -338,7 +338,7 @@ impl World {
                 tracing::info!("{elapsed:.4?} #{number} finds {seq}");
                 if is_mirrored && response.stream() != Some(&stream.name) {
                     // The mirror may also have what a power failure has taken from its origin.
-                    if stream.rewound_at == 0 {
+                    if stream.rewound_at.is_none() {
                         let any_time = Span { sent: 0, received };
                         stream.messages.on_found(any_time, seq, found, &response.payload);
                     }
@@ -384,7 +384,8 @@ impl World {
     fn is_unplaceable(&self, response: &Response) -> bool {
         let call = &self.calls[response.request];
         let stream = &self.streams[call.stream];
-        stream.is_in_doubt || (response.reply.is_none() && call.sent < stream.rewound_at)
+        stream.is_in_doubt
+            || (response.reply.is_none() && stream.rewound_at.is_some_and(|at| call.sent < at))
     }
 
     fn on_delivery(&mut self, span: Span, response: Response) {

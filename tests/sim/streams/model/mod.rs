@@ -87,8 +87,8 @@ pub struct Stream {
     /// A power failure may have set the stream back, and the model has yet to learn how far. It
     /// takes no responses until it is [rewound](Self::rewind).
     pub is_in_doubt: bool,
-    /// When it was last rewound; 0 if never.
-    pub rewound_at: Tick,
+    /// When it was last rewound.
+    pub rewound_at: Option<Tick>,
     /// The lowest replica count that has ever been requested.
     replicas_min: usize,
     /// The servers that may have lost their replica since the cluster was last healthy.
@@ -113,7 +113,7 @@ impl Stream {
             keys: Default::default(),
             failed_until: 0,
             is_in_doubt: false,
-            rewound_at: 0,
+            rewound_at: None,
             replicas_min: spec.replicas,
             casualties: BTreeSet::new(),
             unreliable: None,
@@ -132,10 +132,8 @@ impl Stream {
         self.is_in_doubt = false;
     }
 
-    /// The servers that may have lost their replicas, and how many servers must lose a write for
-    /// the stream to lose it.
-    pub const fn exposure(&self) -> (&BTreeSet<usize>, usize) {
-        (&self.casualties, self.replicas_min / 2 + 1)
+    pub const fn exposure(&self) -> Exposure<'_> {
+        Exposure { casualties: &self.casualties, quorum: self.replicas_min / 2 + 1 }
     }
 
     /// Takes back the promises that a power failure may have broken. All others stay binding.
@@ -153,7 +151,7 @@ impl Stream {
         self.keys.iter_mut().for_each(|key| key.rewind(moment));
         self.consumers.iter_mut().for_each(|consumer| consumer.rewind(moment, found.last_seq));
         self.is_in_doubt = false;
-        self.rewound_at = now;
+        self.rewound_at = Some(now);
     }
 
     pub fn check_keys(&self) {
@@ -223,6 +221,15 @@ impl Stream {
             self.relax();
         }
     }
+}
+
+/// How close a stream is to losing an acknowledged write.
+#[derive(Clone, Copy)]
+pub struct Exposure<'a> {
+    /// The servers that may have lost their replicas.
+    pub casualties: &'a BTreeSet<usize>,
+    /// How many servers must lose a write for the stream to lose it.
+    pub quorum: usize,
 }
 
 /// What is known of a stream after a power failure, once no earlier request is on its way.
