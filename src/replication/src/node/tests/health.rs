@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::cluster::Cluster;
 use super::{durable, seconds, volatile};
-use crate::{Create, GroupId, Unhealthy, WaitCause};
+use crate::{Create, GroupId, Stage, Unhealthy, WaitCause};
 
 impl Cluster {
     /// The first of a server's own problems.
@@ -155,4 +155,24 @@ fn restarted_majority_is_healthy_when_the_last_copy_in_memory_dies_during_the_tr
     cluster.run_for(seconds(10));
     assert_eq!([0, 1].map(|server| cluster.probe(server)), [Ok(()), Ok(())]);
     cluster.expect_waiting(0, group, WaitCause::Absent);
+}
+
+#[test]
+fn replica_that_has_left_a_serving_stream_reports_no_wait() {
+    let mut cluster = Cluster::for_transfers(0, 5);
+    let group = cluster.create_large("S", &durable(3));
+    let members = cluster.holders(group);
+    cluster.slow_down();
+    cluster.update(group, &durable(5)).unwrap();
+    cluster.run_for(seconds(1));
+    // One newcomer is dropped again, and the stream cannot finish growing without the other.
+    cluster.update(group, &durable(4)).unwrap();
+    let assignment = cluster.assignment(group);
+    let joining = assignment.target().find(|replica| replica.stage == Stage::Joining).unwrap();
+    let absent = (0..5).find(|server| cluster.id(*server) == joining.member.node).unwrap();
+    cluster.kill(absent);
+    cluster.run_for(seconds(10));
+    let dropped = cluster.up().into_iter().find(|server| !members.contains(server)).unwrap();
+    assert_eq!(cluster.status(dropped, group).unwrap().leader, None);
+    assert!(cluster.servers[dropped].shards.iter().all(|host| host.node.wait(group).is_none()));
 }
