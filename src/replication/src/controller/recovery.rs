@@ -325,6 +325,7 @@ impl Controller<'_> {
         }
         self.abandon_replicas(assignment, Cause::Emptied, &[]);
         self.found(assignment, nodes);
+        self.refill_later(assignment);
         assignment.is_blank = assignment.spec.durable;
         assignment.data_loss = assignment.spec.durable.then_some(DataLoss::Emptied);
     }
@@ -396,6 +397,13 @@ impl Controller<'_> {
             assignment.replicas.push(other);
         }
         self.retarget(assignment, &nodes);
+        self.refill_later(assignment);
+    }
+
+    /// Has a group reviewed again if its new epoch begins with too few replicas. A server gets no
+    /// new replica while its old replica is leaving, and the epoch may just have dropped that one.
+    fn refill_later(&mut self, assignment: &Assignment) {
+        self.state.needs_scan |= assignment.target().count() < assignment.spec.replicas;
     }
 
     /// Begins a new epoch without the assignment's replicas. Some of them are abandoned. Those are:

@@ -431,3 +431,21 @@ fn removed_server_that_is_wiped_during_its_leader_transfer_blocks_no_stream() {
     cluster.converge();
     assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Emptied));
 }
+
+#[test]
+fn stream_that_restarts_empty_gets_a_replica_on_a_server_that_it_was_leaving() {
+    let mut cluster = Cluster::for_transfers(0, 3);
+    let group = cluster.create_large("S", &volatile(1));
+    let source = cluster.holders(group)[0];
+    let id = cluster.id(source);
+    cluster.slow_down();
+    // One new replica stays and the other leaves, and neither has a copy when the source dies.
+    for replicas in [3, 2] {
+        cluster.update(group, &volatile(replicas)).unwrap();
+    }
+    cluster.kill_and_await_offline(source);
+    cluster.model.allow_loss(group);
+    cluster.mutate(|node| node.remove_server(id)).unwrap();
+    cluster.converge();
+    assert_eq!(cluster.holders(group), cluster.up());
+}
