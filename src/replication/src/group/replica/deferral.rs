@@ -6,7 +6,7 @@
 //! elect a leader, entry 12 would be overwritten, although only one server has failed.
 //!
 //! So **a replica that may have forgotten counts in an election only if every voter takes part**,
-//! or has been given up by an operator:
+//! except the voters that an operator has given up:
 //!
 //! 1. A replica *defers* its syncs only while its hard state says so. It syncs that flag before it
 //!    acknowledges an unsynced entry, and clearing the flag syncs all earlier entries. Terms,
