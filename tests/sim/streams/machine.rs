@@ -264,7 +264,9 @@ fn ip_of(index: usize) -> IpAddr {
 }
 
 fn config(name: &str, ip: IpAddr, plan: &Plan) -> String {
-    let sync = plan.sync_interval.map_or("always".into(), |span| format!("{}ms", span.as_millis()));
+    let sync = plan
+        .sync_interval
+        .map_or_else(|| "always".into(), |span| format!("{}ms", span.as_millis()));
     let standalone = format!(
         "server_name: {name}
         listen: \"{ip}:{CLIENT_PORT}\"

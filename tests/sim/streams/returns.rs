@@ -60,7 +60,7 @@ fn expect_responses(
         exchange(world, streams);
         let process = world.machines[follower].process.as_mut().unwrap();
         if process.health(&mut world.sim, "APP").problems.is_empty() {
-            healthy_at.get_or_insert(world.now());
+            healthy_at.get_or_insert_with(|| world.now());
         }
     }
     world.avoided = None;
