@@ -200,7 +200,8 @@ fn only_copy_waits_until_its_removed_server_returns_or_is_removed_again() {
         cluster.run_for(seconds(10));
         assert_eq!(waits(&cluster), [(WaitCause::Absent, "n4".into())]);
         assert_eq!(cluster.node(0).awaited_servers()[0].server.id, id);
-        assert_healthy(&cluster, group);
+        let destination = (0..4).find(|server| cluster.status(*server, group).is_some()).unwrap();
+        assert_eq!(problem(&cluster, destination, group), Some(WaitCause::Absent));
         if returns {
             cluster.start(4);
         } else {
