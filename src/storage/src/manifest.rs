@@ -25,6 +25,9 @@
 //! So an empty transaction follows each checkpoint, and the outdated copy is made unreadable. If 41
 //! is invalid and a frame of 42 follows, then 41 was synced, and the store does not open.
 //!
+//! A copy that the store has emptied or made unreadable is *vacant*. The next start must not call
+//! it corrupt, or an operator would replace a disk that was only full.
+//!
 //! The manifest is also the root of trust of an encrypted store: a file may be unencrypted only if
 //! the manifest says so.
 
@@ -47,6 +50,8 @@ use crate::wal::{Cursor, LogState};
 
 const COPIES: [&str; 2] = ["manifest-a", "manifest-b"];
 const TEMPORARY: &str = "manifest-new";
+/// Replaces the file header of an outdated copy. A faulty disk could produce zeros, but not this.
+const OUTDATED: &[u8; FILE_HEADER] = b"outdated copy: the disk was full";
 /// The kind of a transaction's last frame.
 const LAST: u8 = 1;
 /// The kind of its earlier frames.
@@ -128,6 +133,14 @@ struct Loaded {
     /// Some transaction is encrypted with an old key.
     is_outdated: bool,
     predates_key: bool,
+}
+
+/// Why a copy cannot be loaded.
+#[derive(Debug)]
+enum Unusable {
+    /// The file is empty, or begins with [`OUTDATED`].
+    Vacant(PathBuf),
+    Failed(Error),
 }
 
 impl Manifest {
@@ -221,7 +234,8 @@ impl Manifest {
         // corruption. So is any invalid tail if `choose` has found no usable copy.
         errors.extend(loaded.iter().filter_map(|copy| {
             match copy {
-                Err(error) => Some(error.clone()),
+                Err(Unusable::Vacant(_)) if newest.is_some() => None,
+                Err(unusable) => Some(unusable.error()),
                 Ok(loaded) => (loaded.has_invalid_tail
                     && (newest.is_none() || loaded.sequence + 1 < sequence))
                     .then(|| FrameError::Invalid.at(loaded.copy.file.path(), loaded.copy.len)),
@@ -360,7 +374,7 @@ impl Manifest {
         // length, because the next rewrite needs that space.
         match fs.open(&path, Access::Cached) {
             Ok((file, len)) if len > 0 => {
-                if !unless_full(file.write(0, &[0; FILE_HEADER]))? {
+                if !unless_full(file.write(0, OUTDATED))? {
                     // A copy-on-write file system needs space even to overwrite.
                     file.truncate(0)?;
                 }
@@ -697,6 +711,25 @@ impl Loaded {
     }
 }
 
+impl Unusable {
+    /// The error to report if the other copy is unusable too. The store vacates a copy only while
+    /// the other copy is current, so a vacant copy then counts as corrupt.
+    fn error(&self) -> Error {
+        match self {
+            Self::Vacant(path) => {
+                Error::corruption(path, 0, "it holds no checkpoint, nor does the other copy")
+            }
+            Self::Failed(error) => error.clone(),
+        }
+    }
+}
+
+impl From<Error> for Unusable {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
 /// Divides a partition's edits among updates of about [`FRAME_BYTES`]. Without edits there is still
 /// one update, for `state`.
 fn split(
@@ -720,20 +753,23 @@ fn split(
 
 /// Loads both copies. An unencrypted copy beside an encrypted copy is rejected: it is either left
 /// over from the first start with a key, or forged.
-fn load_copies(fs: &Fs, codec: &Codec, directory: &Path) -> [Result<Loaded>; 2] {
+fn load_copies(fs: &Fs, codec: &Codec, directory: &Path) -> [Result<Loaded, Unusable>; 2] {
     let loaded = COPIES.map(|name| load(fs, codec, &directory.join(name)));
     let is_converted = loaded.iter().flatten().any(|copy| !copy.predates_key);
     loaded.map(|copy| match copy {
         Ok(loaded) if loaded.predates_key && is_converted => {
-            Err(Error::corruption(loaded.copy.file.path(), 0, "it is not encrypted"))
+            Err(Error::corruption(loaded.copy.file.path(), 0, "it is not encrypted").into())
         }
         copy => copy,
     })
 }
 
-fn load(fs: &Fs, codec: &Codec, path: &Path) -> Result<Loaded> {
+fn load(fs: &Fs, codec: &Codec, path: &Path) -> Result<Loaded, Unusable> {
     let (file, size) = fs.open(path, Access::Cached)?;
     let start = file.read(0, FILE_HEADER + FRAME_HEADER)?;
+    if size == 0 || start.starts_with(OUTDATED) {
+        return Err(Unusable::Vacant(path.into()));
+    }
     let id = FileKind::Manifest.parse_header(path, &start)?;
     let predates_key = codec.fingerprint() != 0 && is_unencrypted(&start[FILE_HEADER..]);
     let codec = if predates_key { Codec::default() } else { codec.clone() };
@@ -746,7 +782,7 @@ fn load(fs: &Fs, codec: &Codec, path: &Path) -> Result<Loaded> {
         let frame = match codec.open(Place { file: id, offset }, &mut bytes) {
             Ok(frame) => frame,
             Err(FrameError::Invalid) => break,
-            Err(error) => return Err(error.at(path, offset)),
+            Err(error) => return Err(error.at(path, offset).into()),
         };
         let sequence: u64 =
             postcard::from_bytes(&bytes[frame.payload]).map_err(|_| malformed(path, offset))?;
@@ -777,19 +813,29 @@ fn malformed(path: &Path, offset: u64) -> Error {
 
 /// The index of the newest copy. It is an error if a published transaction may be missing from
 /// both.
-fn choose(loaded: &[Result<Loaded>; 2]) -> Result<usize> {
-    for error in loaded.iter().filter_map(|result| result.as_ref().err()) {
-        if matches!(error, Error::UnsupportedVersion { .. } | Error::WrongKey { .. }) {
-            return Err(error.clone());
+fn choose(loaded: &[Result<Loaded, Unusable>; 2]) -> Result<usize> {
+    for unusable in loaded.iter().filter_map(|result| result.as_ref().err()) {
+        match unusable {
+            Unusable::Vacant(path) => tracing::warn!(
+                "{}: this copy of the manifest is vacant, as after a full disk",
+                path.display()
+            ),
+            Unusable::Failed(
+                error @ (Error::UnsupportedVersion { .. } | Error::WrongKey { .. }),
+            ) => return Err(error.clone()),
+            Unusable::Failed(error) => {
+                tracing::warn!("A copy of the manifest is unusable: {error}");
+            }
         }
-        tracing::warn!("A copy of the manifest is unusable: {error}");
     }
-    let newest = usize::from(
-        loaded[1]
-            .as_ref()
-            .is_ok_and(|b| loaded[0].as_ref().ok().is_none_or(|a| b.sequence > a.sequence)),
-    );
-    let chosen = loaded[newest].as_ref().map_err(Error::clone)?;
+    let newest = usize::from(match loaded {
+        [Ok(a), Ok(b)] => b.sequence > a.sequence,
+        // Beside a vacant copy, only the lone copy's error says what is wrong. That error may pass,
+        // like a lack of descriptors, whereas a store is given up for corruption.
+        [Err(_), Ok(_)] | [Err(Unusable::Vacant(_)), Err(_)] => true,
+        [_, Err(_)] => false,
+    });
+    let chosen = loaded[newest].as_ref().map_err(Unusable::error)?;
     // A crash tears only one copy. If both have an invalid tail after the same transaction, at
     // least one is corrupt, and the next transaction may have been published.
     let is_other_invalid = loaded[1 - newest]

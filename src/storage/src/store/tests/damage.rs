@@ -1,6 +1,7 @@
 //! Corrupt, truncated and missing files.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -415,44 +416,92 @@ fn a_large_transaction_of_the_manifest_counts_only_with_its_last_frame() {
     assert_eq!(keys_in(&part, &rewritten[1]), Some(6));
 }
 
-#[test]
-fn damage_to_a_lone_copy_of_the_manifest_does_not_pass_for_a_torn_write() {
-    for is_released in [true, false] {
+/// A stopped store whose disk was so full that only the first copy of its manifest is current.
+struct LoneCopy {
+    fs: Fs,
+    paths: [PathBuf; 2],
+    /// Where the last checkpoint is in the lone copy.
+    checkpoint: Range<usize>,
+}
+
+impl LoneCopy {
+    /// The second copy is empty if `is_released`, and outdated otherwise.
+    fn new(is_released: bool) -> Self {
         let server = stopped_server();
         let (fs, shards) = (fs(&server), Path::new("/store/shards"));
         let directory = shards.join(&fs.list_directories(shards).unwrap()[0]);
-        let [a, b] = ["manifest-a", "manifest-b"].map(|name| directory.join(name));
-        let open = || Manifest::open(&fs, &Codec::default(), &directory, 0);
-        let mut manifest = open().unwrap();
+        let paths = ["manifest-a", "manifest-b"].map(|name| directory.join(name));
+        let mut manifest = Manifest::open(&fs, &Codec::default(), &directory, 0).unwrap();
         if is_released {
             manifest.release_space(&fs, u64::MAX).unwrap();
         } else {
-            // Only the first copy has room for the transaction, so the second copy is outdated.
+            // Only the first copy has room for the transaction.
             server.disk.set_free_space(Some(30_000));
         }
-        let start = fs.read(&a).unwrap().len();
+        let start = fs.read(&paths[0]).unwrap().len();
         let edits = vec![Edit::Put(vec![1], vec![1; 20_000])];
         let updates = vec![Update::Partition(crate::PartitionId(99), LogState::default(), edits)];
         manifest
             .commit(&fs, manifest.shard().clone(), updates, &BTreeMap::new(), BTreeMap::new())
             .unwrap();
-        let end = fs.read(&a).unwrap().len();
+        let checkpoint = start..fs.read(&paths[0]).unwrap().len();
         manifest.compact(&fs, false).unwrap();
         server.disk.set_free_space(None);
-        let [lone, other] = [&a, &b].map(|path| fs.read(path).unwrap());
+        Self { fs, paths, checkpoint }
+    }
+
+    fn open(&self) -> Result<Manifest, Error> {
+        Manifest::open(&self.fs, &Codec::default(), self.paths[0].parent().unwrap(), 0)
+    }
+}
+
+#[test]
+fn damage_to_a_lone_copy_of_the_manifest_does_not_pass_for_a_torn_write() {
+    for is_released in [true, false] {
+        let store = LoneCopy::new(is_released);
+        let (fs, [a, b], Range { start, end }) =
+            (&store.fs, &store.paths, store.checkpoint.clone());
+        let [lone, other] = [a, b].map(|path| fs.read(path).unwrap());
 
         let partitions_in = |bytes: &[u8]| {
-            fs.replace(&a, bytes).and_then(|()| fs.replace(&b, &other[..])).unwrap();
-            open().map(|manifest| manifest.partitions().count())
+            fs.replace(a, bytes).and_then(|()| fs.replace(b, &other[..])).unwrap();
+            store.open().map(|manifest| manifest.partitions().count())
         };
         for at in [0, FILE_HEADER, start, start + 100, end - 1] {
             let mut damaged = lone.clone();
             damaged[at] ^= 1;
             assert!(partitions_in(&damaged).is_err(), "{is_released}, byte {at}");
-            assert!(fs.read(&a).unwrap() == damaged, "the evidence is kept");
+            assert!(fs.read(a).unwrap() == damaged, "the evidence is kept");
         }
         // A crash can tear the transaction, or the empty transaction behind it.
         let torn = partitions_in(&lone[..end - 1]).unwrap();
         assert_eq!(partitions_in(&lone[..lone.len() - 1]).unwrap(), torn + 1);
+    }
+}
+
+#[test]
+fn a_vacant_copy_of_the_manifest_is_no_damage() {
+    for is_released in [true, false] {
+        let store = LoneCopy::new(is_released);
+        let (fs, [a, b]) = (&store.fs, &store.paths);
+        let inspect = || {
+            let mut errors = Vec::new();
+            let found = Manifest::inspect(fs, &Codec::default(), a.parent().unwrap(), &mut errors);
+            (found.unwrap().is_some(), errors.len())
+        };
+        assert_eq!(inspect(), (true, 0), "{is_released}");
+
+        let vacated = fs.read(b).unwrap();
+        fs.replace(b, vec![0; 4096]).unwrap();
+        assert_eq!(inspect(), (true, 1), "only a faulty disk returns zeros");
+
+        // The error is about the lone copy, whichever copy that is.
+        fs.replace(a, &vacated[..]).unwrap();
+        assert!(matches!(store.open(), Err(Error::Corruption { path, .. }) if path == *b));
+
+        // The store never vacates both copies.
+        fs.replace(b, &vacated[..]).unwrap();
+        assert_eq!(inspect(), (false, 2));
+        assert!(matches!(store.open(), Err(Error::Corruption { .. })));
     }
 }
