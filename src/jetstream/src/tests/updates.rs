@@ -101,6 +101,19 @@ fn a_new_filter_applies_to_the_messages_that_no_pull_has_passed() {
 }
 
 #[test]
+fn a_restart_passes_no_message_that_a_new_filter_would_match() {
+    let mut server = Server::new(&json!({}));
+    server.consumer("C", &json!({"filter_subject": "s.a"}));
+    server.publish(["s.b", "s.a"]);
+    // An update writes a checkpoint.
+    server.consumer("C", &json!({"filter_subject": "s.a", "max_ack_pending": 10}));
+    let mut server = server.restart();
+    server.run_until_idle();
+    server.consumer("C", &json!({"filter_subject": "s.b"}));
+    assert_eq!(server.pull("C", 9), [(1, 1)]);
+}
+
+#[test]
 fn a_consumer_of_the_last_message_passes_nothing_before_a_pull_if_none_matches() {
     for (pulls_first, expected) in [(false, vec![(1, 1), (2, 1)]), (true, vec![])] {
         let mut server = Server::new(&json!({}));

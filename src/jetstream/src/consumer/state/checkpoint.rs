@@ -74,7 +74,10 @@ impl AckState {
     /// A checkpoint without its lists.
     pub(crate) fn position(&self) -> Progress {
         let Self { delivered, ack_floor, .. } = *self;
-        Progress { next: self.cursor.next, delivered, ack_floor, ..Progress::default() }
+        // Say the cursor has jumped from 3 to 5 because 3 and 4 do not match. If the checkpoint had
+        // 5, a filter that changes after a restart or a failover would never deliver 3 and 4.
+        let next = self.cursor.skipped_from.unwrap_or(self.cursor.next);
+        Progress { next, delivered, ack_floor, ..Progress::default() }
     }
 
     /// The lists of a checkpoint for a range of stream sequences, without a position.
