@@ -115,10 +115,10 @@ impl Node {
             .is_some_and(|replica| replica.stage == Stage::Leaving);
         let cause = match shard.groups.leader(group) {
             None if hosted.is_none() && !intact.all(is_absent) => return None,
+            None if assignment.is_blocked => WaitCause::Lost,
             // A leader sends nothing to a replica that it has dropped, so only the replicas that
             // stay can tell whether there is a leader.
             None if is_leaving && !assignment.target().all(is_absent) => return None,
-            None if assignment.is_blocked => WaitCause::Lost,
             Some(leader) if leader.node != shard.view.node => return None,
             Some(_) if shard.groups.is_serving(group) => match self.has_only_copy(assignment) {
                 true => WaitCause::OnlyCopy(assignment.spec.replicas),

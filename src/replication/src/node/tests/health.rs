@@ -176,3 +176,23 @@ fn replica_that_has_left_a_serving_stream_reports_no_wait() {
     assert_eq!(cluster.status(dropped, group).unwrap().leader, None);
     assert!(cluster.servers[dropped].shards.iter().all(|host| host.node.wait(group).is_none()));
 }
+
+#[test]
+fn leaving_replica_reports_that_its_stream_is_blocked() {
+    let mut cluster = Cluster::for_transfers(0, 5);
+    let group = cluster.create_large("S", &durable(3));
+    let [leaving, second, third] = cluster.cast(group);
+    cluster.slow_down();
+    let id = cluster.id(leaving);
+    cluster.mutate(|node| node.evacuate_peer(group, id)).unwrap();
+    for server in [second, third] {
+        cluster.kill(server);
+    }
+    for server in [second, third] {
+        cluster.wipe(server);
+        cluster.start(server);
+    }
+    cluster.run_for(seconds(10));
+    assert_eq!(cluster.assignment(group).replica_on(id).unwrap().stage, Stage::Leaving);
+    cluster.expect_waiting(leaving, group, WaitCause::Lost);
+}
