@@ -8,11 +8,10 @@
 //! lost its data. A rolling restart relies on that before it stops the next server. What depends on
 //! another server is a [`Wait`](super::Wait), and counts against the group alone.
 
-use std::time::Duration;
-
 use super::{Node, Unhealthy, WaitCause};
 use crate::catalog::{Assignment, Loss, Replica, Stage};
 use crate::group::{GroupId, Role};
+use crate::peers::ABSENT_AFTER;
 
 impl Node {
     /// The condition of this server's replica of a group, whatever the other servers do.
@@ -25,9 +24,9 @@ impl Node {
         // A new replica is ready only once it counts toward the quorum.
         let votes = status.voters.incoming.contains(&id) && status.voters.outgoing.is_empty();
         // A server can run for a while before its routes connect, as with slow DNS. Silence in that
-        // time says nothing about the other servers.
+        // time says nothing about the other servers, so it counts from when this server has joined.
         let has_listened =
-            self.replicas.synced_at().is_some_and(|at| self.shard.now.since(at) >= LISTEN_FOR);
+            self.replicas.synced_at().is_some_and(|at| self.shard.now.since(at) >= ABSENT_AFTER);
         let is_ready = match (assignment.replica(id).map(|replica| replica.stage), status.leader) {
             (Some(Stage::Leaving), _) => true,
             (_, None) if status.role == Role::Joining => {
@@ -90,6 +89,3 @@ impl Node {
         !(is_moving || (has_majority_restarted && copies.is_empty()))
     }
 }
-
-/// How long a server that has joined its cluster gives its replicas to find their leaders.
-const LISTEN_FOR: Duration = Duration::from_secs(5);
