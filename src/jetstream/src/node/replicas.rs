@@ -396,10 +396,10 @@ pub(super) fn start(
     };
     let mut definition = index::decode(assignment).ok_or(StartError::LaterVersion)?;
     if assignment.epoch > 0 {
-        // An epoch above 0 means that the group was forced to continue without a quorum, and may
-        // have restarted empty. The stream would then reuse sequences, so give it a new creation
-        // time, which tells its mirrors and sources that it is a new stream. If the replica's
-        // storage (`partition`) still has the definition, the creation time stored there wins.
+        // In an epoch above 0, the group may have restarted empty. The stream would then reuse
+        // sequences, so give it a new creation time, which tells its mirrors and sources that it is
+        // a new stream. If the replica's storage (`partition`) still has the definition, the
+        // creation time stored there wins.
         definition.created = ctx.streams.core.date();
     }
     ctx.with_streams(bus, |streams, bus| streams.start(group, partition, definition, role, bus))

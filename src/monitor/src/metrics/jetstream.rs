@@ -178,7 +178,11 @@ impl Inventory {
                 under_replicated,
             ),
             ("jetstream_waiting_streams", "Streams that wait for a server or a copy.", waiting),
-            ("jetstream_forced_streams", "Streams recovered without a quorum.", forced),
+            (
+                "jetstream_forced_streams",
+                "Streams recovered without replicas that they needed.",
+                forced,
+            ),
             ("jetstream_undecided_streams", "Replicas that wait for an operator.", undecided),
             ("jetstream_diverged_replicas", "Divergent replicas since the start.", diverged),
             ("jetstream_lost_messages", "Messages lost to corruption.", lost_messages),
