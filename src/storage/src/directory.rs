@@ -146,7 +146,8 @@ impl Directory {
             };
         }
         for path in shard_directories(&fs, &options.directory)? {
-            if Manifest::inspect(&fs, &directory.codec, &path, &mut Vec::new())?.is_none() {
+            let mut found = crate::Verification::default();
+            if Manifest::inspect(&fs, &directory.codec, &path, &mut found)?.is_none() {
                 let reason = "both copies of the manifest are lost";
                 return Ok(Some(Error::corruption(&path, 0, reason)));
             }

@@ -37,7 +37,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-use crate::PartitionId;
 use crate::checkpoint::{Edit, Image};
 use crate::cow_map::CowMap;
 use crate::error::{Error, Result};
@@ -47,11 +46,12 @@ use crate::frame::{
 };
 use crate::io::{Access, File, Fs};
 use crate::wal::{Cursor, LogState};
+use crate::{PartitionId, Verification};
 
 const COPIES: [&str; 2] = ["manifest-a", "manifest-b"];
 const TEMPORARY: &str = "manifest-new";
 /// Replaces the file header of an outdated copy. A faulty disk could produce zeros, but not this.
-const OUTDATED: &[u8; FILE_HEADER] = b"outdated copy: the disk was full";
+const VACANT_MARK: &[u8; FILE_HEADER] = b"outdated copy: the disk was full";
 /// The kind of a transaction's last frame.
 const LAST: u8 = 1;
 /// The kind of its earlier frames.
@@ -138,7 +138,7 @@ struct Loaded {
 /// Why a copy cannot be loaded.
 #[derive(Debug)]
 enum Unusable {
-    /// The file is empty, or begins with [`OUTDATED`].
+    /// The file is empty, or begins with [`VACANT_MARK`].
     Vacant(PathBuf),
     Failed(Error),
 }
@@ -214,33 +214,44 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Loads the newer copy for reading only, if one is usable. Adds what is damaged to `errors`.
+    /// Loads the newer copy for reading only, if one is usable. Adds what is damaged or vacant to
+    /// `found`.
     pub(crate) fn inspect(
         fs: &Fs,
         codec: &Codec,
         directory: &Path,
-        errors: &mut Vec<Error>,
+        found: &mut Verification,
     ) -> Result<Option<Self>> {
+        let Verification { errors, vacant_manifests, .. } = found;
         let loaded = load_copies(fs, codec, directory);
         let newest = match choose(&loaded) {
             Err(error) if !matches!(error, Error::Corruption { .. }) && !error.is_not_found() => {
                 return Err(error);
             }
+            // Neither copy has an error of its own.
+            Err(error) if loaded.iter().all(|copy| matches!(copy, Err(Unusable::Vacant(_)))) => {
+                errors.push(error);
+                return Ok(None);
+            }
             newest => newest.ok(),
         };
         let sequence = loaded.iter().flatten().map(|copy| copy.sequence).max().unwrap_or(0);
-        // Say the newest copy ends with transaction 41. A crash can leave an invalid tail after 41
-        // (a torn 42), or after 40 in the other copy (a torn 41). An invalid tail after 39 is
-        // corruption. So is any invalid tail if `choose` has found no usable copy.
-        errors.extend(loaded.iter().filter_map(|copy| {
+        for copy in &loaded {
             match copy {
-                Err(Unusable::Vacant(_)) if newest.is_some() => None,
-                Err(unusable) => Some(unusable.error()),
-                Ok(loaded) => (loaded.has_invalid_tail
-                    && (newest.is_none() || loaded.sequence + 1 < sequence))
-                    .then(|| FrameError::Invalid.at(loaded.copy.file.path(), loaded.copy.len)),
+                Err(Unusable::Vacant(path)) => vacant_manifests.push(path.clone()),
+                Err(Unusable::Failed(error)) => errors.push(error.clone()),
+                // Say the newest copy ends with transaction 41. A crash can leave an invalid tail
+                // after 41 (a torn 42), or after 40 in the other copy (a torn 41). An invalid tail
+                // after 39 is corruption. So is any invalid tail if `choose` has found no usable
+                // copy.
+                Ok(Loaded { has_invalid_tail: true, sequence: last, copy, .. })
+                    if newest.is_none() || last + 1 < sequence =>
+                {
+                    errors.push(FrameError::Invalid.at(copy.file.path(), copy.len));
+                }
+                Ok(_) => {}
             }
-        }));
+        }
         let Some(loaded) = newest.and_then(|index| loaded[index].as_ref().ok()) else {
             return Ok(None);
         };
@@ -374,7 +385,7 @@ impl Manifest {
         // length, because the next rewrite needs that space.
         match fs.open(&path, Access::Cached) {
             Ok((file, len)) if len > 0 => {
-                if !unless_full(file.write(0, OUTDATED))? {
+                if !unless_full(file.write(0, VACANT_MARK))? {
                     // A copy-on-write file system needs space even to overwrite.
                     file.truncate(0)?;
                 }
@@ -712,15 +723,22 @@ impl Loaded {
 }
 
 impl Unusable {
-    /// The error to report if the other copy is unusable too. The store vacates a copy only while
-    /// the other copy is current, so a vacant copy then counts as corrupt.
-    fn error(&self) -> Error {
-        match self {
+    /// The error to report if neither copy can be loaded.
+    ///
+    /// A server gives up a store for corruption, and takes a shard without either file for unused.
+    /// So the least conclusive error wins: if A is corrupt and opening B has failed for a lack of
+    /// descriptors, B may be intact.
+    fn error_of_both(copies: [&Self; 2]) -> Error {
+        let ranked = copies.map(|copy| match copy {
+            Self::Failed(error) if error.is_not_found() => (3, error.clone()),
+            // The store vacates a copy only while the other copy is current.
             Self::Vacant(path) => {
-                Error::corruption(path, 0, "it holds no checkpoint, nor does the other copy")
+                (2, Error::corruption(path, 0, "neither copy of the manifest has a checkpoint"))
             }
-            Self::Failed(error) => error.clone(),
-        }
+            Self::Failed(error @ Error::Corruption { .. }) => (1, error.clone()),
+            Self::Failed(error) => (0, error.clone()),
+        });
+        ranked.into_iter().min_by_key(|(rank, _)| *rank).expect("there are two copies").1
     }
 }
 
@@ -767,7 +785,7 @@ fn load_copies(fs: &Fs, codec: &Codec, directory: &Path) -> [Result<Loaded, Unus
 fn load(fs: &Fs, codec: &Codec, path: &Path) -> Result<Loaded, Unusable> {
     let (file, size) = fs.open(path, Access::Cached)?;
     let start = file.read(0, FILE_HEADER + FRAME_HEADER)?;
-    if size == 0 || start.starts_with(OUTDATED) {
+    if size == 0 || start.starts_with(VACANT_MARK) {
         return Err(Unusable::Vacant(path.into()));
     }
     let id = FileKind::Manifest.parse_header(path, &start)?;
@@ -828,14 +846,12 @@ fn choose(loaded: &[Result<Loaded, Unusable>; 2]) -> Result<usize> {
             }
         }
     }
-    let newest = usize::from(match loaded {
-        [Ok(a), Ok(b)] => b.sequence > a.sequence,
-        // Beside a vacant copy, only the lone copy's error says what is wrong. That error may pass,
-        // like a lack of descriptors, whereas a store is given up for corruption.
-        [Err(_), Ok(_)] | [Err(Unusable::Vacant(_)), Err(_)] => true,
-        [_, Err(_)] => false,
-    });
-    let chosen = loaded[newest].as_ref().map_err(Unusable::error)?;
+    let (newest, chosen) = match loaded {
+        [Ok(a), Ok(b)] if b.sequence > a.sequence => (1, b),
+        [Ok(a), _] => (0, a),
+        [Err(_), Ok(b)] => (1, b),
+        [Err(a), Err(b)] => return Err(Unusable::error_of_both([a, b])),
+    };
     // A crash tears only one copy. If both have an invalid tail after the same transaction, at
     // least one is corrupt, and the next transaction may have been published.
     let is_other_invalid = loaded[1 - newest]
@@ -867,5 +883,32 @@ fn unless_full(result: Result<()>) -> Result<bool> {
     match result {
         Err(error) if error.is_disk_full() => Ok(false),
         result => result.map(|()| true),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmesh_ring::Errno;
+
+    use super::*;
+
+    #[test]
+    fn the_least_conclusive_error_is_reported_for_two_unusable_copies() {
+        let [a, b, c, d] = ["a", "b", "c", "d"].map(Path::new);
+        let temporary = Error::io(a, "open", Errno::NO_DESCRIPTORS);
+        let corrupt = Error::corruption(b, 0, "invalid file header");
+        let vacant = Error::corruption(c, 0, "neither copy of the manifest has a checkpoint");
+        let missing = Error::io(d, "open", Errno::NO_FILE);
+        let copy = |error: &Error| match *error == vacant {
+            true => Err(Unusable::Vacant(c.into())),
+            false => Err(Unusable::Failed(error.clone())),
+        };
+        let errors = [&temporary, &corrupt, &vacant, &missing];
+        for (index, expected) in errors.into_iter().enumerate() {
+            for other in &errors[index..] {
+                assert_eq!(choose(&[copy(expected), copy(other)]).as_ref(), Err(expected));
+                assert_eq!(choose(&[copy(other), copy(expected)]).as_ref(), Err(expected));
+            }
+        }
     }
 }

@@ -5,7 +5,7 @@
 //! recovery on a disk that refuses changes, and then reads every segment that the checkpoints name.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use ringmesh_ring::file::Disk;
@@ -29,6 +29,9 @@ pub struct Verification {
     /// The first corruption in each damaged file. Some are repaired without loss at the next start
     /// or read: a copy of the manifest, the subject index, a footer.
     pub errors: Vec<Error>,
+    /// The copies of a manifest that are empty or marked as outdated. A full disk leaves such a
+    /// copy, so it is no error.
+    pub vacant_manifests: Vec<PathBuf>,
     /// The messages that cannot be read, including losses that are already known.
     pub lost: Vec<(PartitionId, Lost)>,
     /// The partitions that may have lost log entries.
@@ -81,7 +84,7 @@ impl Verification {
         options: &Options,
         path: &Path,
     ) -> Result<Vec<RecoveredLog>> {
-        let Some(manifest) = Manifest::inspect(fs, codec, path, &mut self.errors)? else {
+        let Some(manifest) = Manifest::inspect(fs, codec, path, self)? else {
             return Ok(Vec::new());
         };
         self.errors

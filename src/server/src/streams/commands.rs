@@ -69,10 +69,13 @@ fn verify(
         ..ringmesh_storage::Options::new(home.join(STORE), 0)
     };
     let mut on_progress = |done, total| advance(bar, done, total);
-    let Verification { partitions, segment_bytes, errors, lost, damaged_logs } =
+    let Verification { partitions, segment_bytes, errors, vacant_manifests, lost, damaged_logs } =
         ringmesh_storage::verify(Arc::new(LocalDisk), &options, &mut on_progress)
             .map_err(|error| error.to_string())?;
     errors.iter().for_each(|error| print(bar, &error.to_string()));
+    for path in &vacant_manifests {
+        print(bar, &format!("{}: this copy is vacant, as after a full disk", path.display()));
+    }
     for (id, lost) in &lost {
         print(bar, &format!("partition {:x}: lost messages {} to {}", id.0, lost.first, lost.last));
     }

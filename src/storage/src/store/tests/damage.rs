@@ -13,7 +13,7 @@ use crate::frame::{Codec, FILE_HEADER, frame_len};
 use crate::io::Fs;
 use crate::manifest::{Manifest, Update};
 use crate::wal::LogState;
-use crate::{Error, Health, Partition, SendProgress, blocking};
+use crate::{Error, Health, Partition, SendProgress, Verification, blocking};
 
 /// Five messages in each of two partitions, all only in the WAL, and confirmed.
 fn stopped_server() -> Server {
@@ -453,6 +453,13 @@ impl LoneCopy {
     fn open(&self) -> Result<Manifest, Error> {
         Manifest::open(&self.fs, &Codec::default(), self.paths[0].parent().unwrap(), 0)
     }
+
+    /// The number of errors that `verify` reports, and the vacant copies.
+    fn inspect(&self) -> (usize, Vec<PathBuf>) {
+        let (directory, mut found) = (self.paths[0].parent().unwrap(), Verification::default());
+        Manifest::inspect(&self.fs, &Codec::default(), directory, &mut found).unwrap();
+        (found.errors.len(), found.vacant_manifests)
+    }
 }
 
 #[test]
@@ -472,6 +479,7 @@ fn damage_to_a_lone_copy_of_the_manifest_does_not_pass_for_a_torn_write() {
             damaged[at] ^= 1;
             assert!(partitions_in(&damaged).is_err(), "{is_released}, byte {at}");
             assert!(fs.read(a).unwrap() == damaged, "the evidence is kept");
+            assert_eq!(store.inspect(), (1, vec![b.clone()]));
         }
         // A crash can tear the transaction, or the empty transaction behind it.
         let torn = partitions_in(&lone[..end - 1]).unwrap();
@@ -484,24 +492,15 @@ fn a_vacant_copy_of_the_manifest_is_no_damage() {
     for is_released in [true, false] {
         let store = LoneCopy::new(is_released);
         let (fs, [a, b]) = (&store.fs, &store.paths);
-        let inspect = || {
-            let mut errors = Vec::new();
-            let found = Manifest::inspect(fs, &Codec::default(), a.parent().unwrap(), &mut errors);
-            (found.unwrap().is_some(), errors.len())
-        };
-        assert_eq!(inspect(), (true, 0), "{is_released}");
+        assert_eq!(store.inspect(), (0, vec![b.clone()]), "{is_released}");
 
         let vacated = fs.read(b).unwrap();
         fs.replace(b, vec![0; 4096]).unwrap();
-        assert_eq!(inspect(), (true, 1), "only a faulty disk returns zeros");
-
-        // The error is about the lone copy, whichever copy that is.
-        fs.replace(a, &vacated[..]).unwrap();
-        assert!(matches!(store.open(), Err(Error::Corruption { path, .. }) if path == *b));
+        assert_eq!(store.inspect(), (1, vec![]), "only a faulty disk returns zeros");
 
         // The store never vacates both copies.
-        fs.replace(b, &vacated[..]).unwrap();
-        assert_eq!(inspect(), (false, 2));
+        fs.replace(a, &vacated[..]).and_then(|()| fs.replace(b, &vacated[..])).unwrap();
+        assert_eq!(store.inspect(), (1, vec![]));
         assert!(matches!(store.open(), Err(Error::Corruption { .. })));
     }
 }
