@@ -67,7 +67,7 @@ groups:
         expr: delta(ringmesh_jetstream_forced_streams[1h]) > 0
         labels: { severity: critical }
         annotations:
-          summary: A stream was recovered without replicas that it needed, and may have lost messages.
+          summary: A stream was recovered without replicas that it needed. Messages may be lost.
       - alert: RingmeshStreamUndecided
         expr: ringmesh_jetstream_undecided_streams > 0
         for: 1m

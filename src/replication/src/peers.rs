@@ -275,7 +275,7 @@ const OFFLINE_MARGIN: Duration = Duration::from_millis(1300);
 /// A gap this long between two calls of `expire` means that this server was paused. It is twice the
 /// normal interval.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// A silence that is longer than a route takes to reconnect.
+/// How long an offline server must be silent to be absent; longer than a route takes to reconnect.
 pub(crate) const ABSENT_AFTER: Duration = Duration::from_secs(5);
 const FORGET_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// Far more servers than a full mesh of routes can have.

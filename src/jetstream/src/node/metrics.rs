@@ -210,7 +210,7 @@ fn check_health(
     let group = assignment.group;
     let has_leader = status.is_some_and(|status| status.leader.is_some());
     health.leaderless += u64::from(!has_leader || replicas.error_of(group).is_some());
-    // `forced` counts streams that were made to continue after losing their quorum. A diverged
+    // `forced` counts streams that were recovered without replicas that they needed. A diverged
     // replica has its own counter, which `first_page` fills in.
     health.forced += u64::from(
         assignment.data_loss.is_some_and(|loss| loss != ringmesh_replication::DataLoss::Diverged),

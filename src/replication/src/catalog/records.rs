@@ -356,7 +356,8 @@ pub struct Origin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DataLoss {
     /// The group continued from a replica that may lack writes: a survivor of a lost majority, a
-    /// damaged only replica, or one of two histories.
+    /// damaged only replica, one of two histories, or a leader that was elected without the
+    /// replicas that an operator has given up.
     Forced,
     /// All replicas were lost, and the group restarted empty.
     Emptied,

@@ -401,7 +401,7 @@ impl Controller<'_> {
     }
 
     /// Has a group reviewed again if its new epoch begins with too few replicas. A server gets no
-    /// new replica while its old replica is leaving, and the epoch may just have dropped that one.
+    /// new replica while its old replica is leaving, and the epoch may just have dropped it.
     fn refill_later(&mut self, assignment: &Assignment) {
         self.state.needs_scan |= assignment.target().count() < assignment.spec.replicas;
     }

@@ -22,7 +22,7 @@ use super::{GroupId, ReplicaId};
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Envelope {
     pub(super) group: GroupId,
-    /// Increases when the group is forced to continue without a quorum. Replicas of different
+    /// Increases when the group is forced onto a survivor or restarted empty. Replicas of different
     /// epochs ignore each other.
     pub(super) epoch: u64,
     pub(super) to: ReplicaId,

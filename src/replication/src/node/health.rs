@@ -24,7 +24,7 @@ impl Node {
         // A new replica is ready only once it counts toward the quorum.
         let votes = status.voters.incoming.contains(&id) && status.voters.outgoing.is_empty();
         // A server can run for a while before its routes connect, as with slow DNS. Silence in that
-        // time says nothing about the other servers, so it counts from when this server has joined.
+        // time says nothing about the other servers, so it counts only once this server has joined.
         let has_listened =
             self.replicas.synced_at().is_some_and(|at| self.shard.now.since(at) >= ABSENT_AFTER);
         let is_ready = match (assignment.replica(id).map(|replica| replica.stage), status.leader) {

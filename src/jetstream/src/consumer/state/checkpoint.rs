@@ -29,7 +29,7 @@ const PAGE_LISTED_MAX: usize = 1024;
 /// A checkpoint of a consumer's delivery state.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
-    /// The lowest stream sequence that has not been considered for delivery.
+    /// The stream sequence at which delivery resumes: the cursor, or where it was before a jump.
     pub(crate) next: u64,
     /// For `last_per_subject`: the sequences below `next` that are still to be delivered.
     pub(crate) listed: Vec<u64>,
