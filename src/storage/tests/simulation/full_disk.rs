@@ -40,7 +40,12 @@ impl FullDisk {
         world.fill(keys).unwrap();
         // Seeds 0 to 3 alternate, and seeds 4 to 7 give each size the other case.
         let has_margin = (seed + seed / 4).is_multiple_of(2);
-        if !has_margin {
+        // A subject index grows by about 70 KiB at a time, whatever the options are. That fits the
+        // real margin of 1 MiB per shard, but can exceed the tiny margin of 64 KiB, and so cost a
+        // shard its reserve. With neither margin nor reserve, no change could commit.
+        let has_reserves =
+            (0..world.tables.len()).all(|at| world.has_reserve(id(at).shard(shards)));
+        if !has_margin && has_reserves {
             // Another program fills the disk, so only the reserve is left.
             world.server.disk.set_free_space(Some(0));
         }
@@ -49,9 +54,8 @@ impl FullDisk {
         }
         world.restart();
         if has_margin {
-            let files = world.server.disk.files();
-            let reserves = files.iter().filter(|(path, _)| path.ends_with("reserve")).count();
-            assert!(reserves > 0, "the margin has not sufficed");
+            let has_sufficed = (0..shards).any(|shard| world.has_reserve(shard));
+            assert!(has_sufficed, "the margin has not sufficed");
         }
         world.empty().unwrap();
     }
@@ -190,6 +194,11 @@ impl FullDisk {
             });
             assert!(found == self.tables[at], "the table of partition {at} differs");
         }
+    }
+
+    fn has_reserve(&self, shard: usize) -> bool {
+        let reserve = format!("1-{shard}/reserve");
+        self.server.disk.files().iter().any(|(path, _)| path.ends_with(&reserve))
     }
 
     fn partition(&mut self, at: usize) -> Partition {
