@@ -255,7 +255,16 @@ impl Manifest {
         let Some(loaded) = newest.and_then(|index| loaded[index].as_ref().ok()) else {
             return Ok(None);
         };
-        Ok(loaded.replay().map_err(|error| errors.push(error)).ok().map(|contents| Self {
+        let contents = match loaded.replay() {
+            Err(error @ Error::Corruption { .. }) => {
+                errors.push(error);
+                return Ok(None);
+            }
+            // A failed read says nothing about the copy, and `None` can make a server give its
+            // store up.
+            result => result?,
+        };
+        Ok(Some(Self {
             directory: directory.into(),
             codec: codec.clone(),
             contents,

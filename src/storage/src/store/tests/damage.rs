@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ringmesh_ring::file::{Access, PAGE};
@@ -13,7 +14,7 @@ use crate::frame::{Codec, FILE_HEADER, frame_len};
 use crate::io::Fs;
 use crate::manifest::{Manifest, Update};
 use crate::wal::LogState;
-use crate::{Error, Health, Partition, SendProgress, Verification, blocking};
+use crate::{Directory, Error, Health, Partition, SendProgress, Verification, blocking};
 
 /// Five messages in each of two partitions, all only in the WAL, and confirmed.
 fn stopped_server() -> Server {
@@ -30,7 +31,7 @@ fn stopped_server() -> Server {
 }
 
 fn fs(server: &Server) -> Fs {
-    Fs::new(std::sync::Arc::new(server.disk.clone()))
+    Fs::new(Arc::new(server.disk.clone()))
 }
 
 #[test]
@@ -225,8 +226,7 @@ fn a_missing_layout_file_is_named_and_a_wrong_one_removes_nothing() {
     }
     fs(&server).replace(&layout, Vec::new()).unwrap();
     server.disk.set_free_space(Some(0));
-    crate::Directory::open(std::sync::Arc::new(server.disk.clone()), server.options.clone(), 3)
-        .unwrap();
+    Directory::open(Arc::new(server.disk.clone()), server.options.clone(), 3).unwrap();
     server.disk.set_free_space(None);
     server.open(3).unwrap();
     server.apply_all();
@@ -295,7 +295,7 @@ fn a_shard_directory_with_another_shards_label_removes_nothing() {
     fs(&server).replace("/store/shards/1-2/shard-1-of-3".as_ref(), Vec::new()).unwrap();
     let error = server.open(3).unwrap_err().to_string();
     assert!(error.contains("shards/1-2 is shard 1 of 3"), "{error}");
-    let disk = std::sync::Arc::new(server.disk.clone());
+    let disk = Arc::new(server.disk.clone());
     let verified = crate::verify(disk, &server.options, &mut |_, _| {}).unwrap();
     assert_eq!(verified.errors.first().map(ToString::to_string), Some(error));
     assert_eq!(server.files(".seg"), segments);
@@ -503,4 +503,14 @@ fn a_vacant_copy_of_the_manifest_is_no_damage() {
         assert_eq!(store.inspect(), (1, vec![]));
         assert!(matches!(store.open(), Err(Error::Corruption { .. })));
     }
+}
+
+#[test]
+fn a_read_error_does_not_pass_for_the_loss_of_the_manifest() {
+    let server = stopped_server();
+    server.disk.set_error_rate(500);
+    let find = || Directory::find_fatal_damage(Arc::new(server.disk.clone()), &server.options);
+    let results: Vec<_> = (0..500).map(|_| find()).collect();
+    assert!(results.contains(&Ok(None)) && results.iter().any(Result::is_err));
+    assert_eq!(results.into_iter().flatten().flatten().next(), None);
 }
