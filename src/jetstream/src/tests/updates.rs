@@ -114,6 +114,18 @@ fn a_restart_passes_no_message_that_a_new_filter_would_match() {
 }
 
 #[test]
+fn a_purge_passes_only_the_messages_that_it_removes() {
+    for (first_kept, expected) in [(2, vec![(2, 1), (3, 1)]), (3, vec![(3, 1)]), (5, vec![])] {
+        let mut server = Server::new(&json!({}));
+        server.consumer("C", &json!({"filter_subject": "s.a"}));
+        server.publish(["s.b", "s.b", "s.b", "s.a"]);
+        server.call("STREAM.PURGE.S", &json!({"seq": first_kept}));
+        server.consumer("C", &json!({"filter_subject": "s.b"}));
+        assert_eq!(server.pull("C", 9), expected, "{first_kept}");
+    }
+}
+
+#[test]
 fn a_consumer_of_the_last_message_passes_nothing_before_a_pull_if_none_matches() {
     for (pulls_first, expected) in [(false, vec![(1, 1), (2, 1)]), (true, vec![])] {
         let mut server = Server::new(&json!({}));

@@ -512,7 +512,11 @@ impl AckState {
         for seq in self.unacked_up_to(last, usize::MAX) {
             self.mark_acked(seq);
         }
+        // Say the cursor has jumped from 1 to 5, and the purge removes only 1. A new filter may
+        // still match 2 to 4.
+        let skipped_from = self.cursor.skipped_from.map(|from| from.max(first));
         self.advance_past(last);
+        self.cursor.skipped_from = skipped_from.filter(|from| *from < self.cursor.next);
         self.delivered.stream_seq = self.delivered.stream_seq.max(last);
         self.ack_floor.stream_seq = self.ack_floor.stream_seq.max(last);
         if let Some(keys) = &mut self.keys {
