@@ -40,9 +40,10 @@ impl FullDisk {
         world.fill(keys).unwrap();
         // Seeds 0 to 3 alternate, and seeds 4 to 7 give each size the other case.
         let has_margin = (seed + seed / 4).is_multiple_of(2);
-        // A subject index grows by about 70 KiB at a time, whatever the options are. That fits the
-        // real margin of 1 MiB per shard, but can exceed the tiny margin of 64 KiB, and so cost a
-        // shard its reserve. With neither margin nor reserve, no change could commit.
+        // Even a subject index with few rows grows by about 70 KiB at a time, whatever the options
+        // are. That fits the real margin of 1 MiB per shard, but can exceed the tiny margin of
+        // 64 KiB, and so cost a shard its reserve. With neither margin nor reserve, no change could
+        // commit.
         let has_reserves =
             (0..world.tables.len()).all(|at| world.has_reserve(id(at).shard(shards)));
         if !has_margin && has_reserves {
