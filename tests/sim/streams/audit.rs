@@ -5,6 +5,7 @@ use std::time::Duration;
 use ringmesh_base::report::JetStreamReport;
 use serde_json::{Value, json};
 
+use super::actors::MQTT_STREAMS;
 use super::model::{Ack, Kind, Phase, SUBJECTS, Stream};
 use super::power;
 use super::request::Request;
@@ -73,6 +74,14 @@ fn accept_losses(world: &mut World, victim: usize) {
             stream.on_unreliable(victim);
             world.coverage.count("accepted losses");
             world.send(index, Request::RemovePeer(world.machines[victim].name.clone()));
+        }
+    }
+    // The streams of MQTT wait in the same way, although the model does not follow them.
+    let is_casualty = |stream: &Stream| stream.exposure().casualties.contains(&victim);
+    if has_unsure_server && world.streams.iter().any(is_casualty) {
+        for stream in MQTT_STREAMS {
+            let body = json!({ "peer": world.machines[victim].name });
+            world.send(0, Request::Api(format!("STREAM.PEER.REMOVE.{stream}"), body));
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use ringmesh_ring::sim::Faults;
 use serde_json::{Value, json};
 
-use super::actors::{Device, Exchange, Watcher};
+use super::actors::{Device, Exchange, MQTT_STREAMS, Watcher};
 use super::model::{Ack, Consumer, Kind, Spec, Stream};
 use super::nemesis::{self, Fault};
 use super::plan::Plan;
@@ -415,8 +415,8 @@ fn start_mqtt() -> World {
             &mut [&mut Device::new(["a", "b", "c"][server], Some(server), None)],
         );
     }
-    for stream in ["sess", "msgs", "rmsgs", "qos2in", "out"] {
-        lead(&mut world, &format!("$MQTT_{stream}"), 0);
+    for stream in MQTT_STREAMS {
+        lead(&mut world, stream, 0);
     }
     world
 }

@@ -7,7 +7,7 @@ mod workers;
 
 use std::time::Duration;
 
-pub use self::mqtt::{Device, Exchange};
+pub use self::mqtt::{Device, Exchange, MQTT_STREAMS};
 pub use self::watcher::Watcher;
 pub use self::workers::{ACK_WAIT, Policy, Reaction, Workers, random_policy};
 use super::world::World;

@@ -10,6 +10,10 @@ use super::super::world::World;
 use super::BACKOFF;
 use crate::process::MQTT_PORT;
 
+/// The streams that the servers create for MQTT.
+pub const MQTT_STREAMS: [&str; 5] =
+    ["$MQTT_sess", "$MQTT_msgs", "$MQTT_rmsgs", "$MQTT_qos2in", "$MQTT_out"];
+
 const CONNACK: u8 = 2;
 const PUBLISH: u8 = 3;
 const PUBACK: u8 = 4;
