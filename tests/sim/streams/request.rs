@@ -131,6 +131,11 @@ impl Request {
         }
     }
 
+    /// Whether this acknowledges message `seq` of a work queue, which then removes that message.
+    pub fn removes_by_ack(&self, seq: u64) -> bool {
+        matches!(self, Self::Ack { delivery, removal: Some(_), .. } if delivery.seq == seq)
+    }
+
     /// Checks and records a successful response.
     pub fn on_success(&self, stream: &mut Stream, span: Span, body: &Value) {
         let is_strict = stream.is_strict();

@@ -327,7 +327,7 @@ impl World {
             return self.on_delivery(span, response);
         }
         let is_late = self.now() - self.calls[number].sent_at > TIMEOUT;
-        let call = &mut self.calls[number];
+        let call = &self.calls[number];
         if let Request::DirectGet(subject) = call.request {
             // As in nats-server, a mirror serves its origin's gets too. Its copy can lag, and keeps
             // removed messages. "Not found" does not say who has responded.
@@ -336,17 +336,22 @@ impl World {
             let stream = &mut self.streams[call.stream];
             if let Some((found, seq)) = response.origin() {
                 tracing::info!("{elapsed:.4?} #{number} finds {seq}");
+                let any_time = Span { sent: 0, received };
                 if is_mirrored && response.stream() != Some(&stream.name) {
                     // The mirror may also have what a power failure has taken from its origin.
                     if stream.rewound_at.is_none() {
-                        let any_time = Span { sent: 0, received };
                         stream.messages.on_found(any_time, seq, found, &response.payload);
                     }
                 } else {
-                    stream.messages.on_found(span, seq, found, &response.payload);
+                    // If a work queue must read an acknowledged message from the disk to remove it,
+                    // it confirms first. Only its leader holds back gets meanwhile.
+                    let mut calls = self.calls.iter().filter(|other| other.stream == call.stream);
+                    let is_acknowledged = calls.any(|other| other.request.removes_by_ack(seq));
+                    let since = if is_acknowledged { any_time } else { span };
+                    stream.messages.on_found(since, seq, found, &response.payload);
                     stream.on_direct_get(span, subject, seq, is_late);
                 }
-                call.outcome = Some(Ok(serde_json::Value::Null));
+                self.calls[number].outcome = Some(Ok(serde_json::Value::Null));
                 return self.coverage.count("direct gets");
             } else if response.status == Some(request::NOT_FOUND) && !is_mirrored {
                 stream.on_direct_get(span, subject, 0, is_late);
