@@ -290,6 +290,16 @@ DIVERGENT = (
         ),
     ),
     Intended(
+        "An interest stream with one replica stores such a message, as nats-server does, and keeps",
+        r"^streams/\w+/state/messages$",
+        lambda steps, it: (
+            steps[-1].action == "restart"
+            and it.context["config"]["retention"] == "interest"
+            and is_less(it.reference, it.ours)
+            and it.ours - it.reference <= sequences_before_a_consumer(steps, it.context)
+        ),
+    ),
+    Intended(
         "If an interest stream removes that message, it gets no `MAX_DELIVERIES` advisory",
         r"^advisories/max_deliver ",
         lambda steps, it: (it.reference, it.ours) == (1, "(absent)") and drops_nak(steps, it),
@@ -412,6 +422,16 @@ def drops_nak(steps, difference):
         acks_of([steps[at]], consumer) == ["-NAK"] and changes_filter(steps[at:], consumer)
         for at in range(pulls[-2], len(steps))
     )
+
+
+def sequences_before_a_consumer(steps, stream):
+    """How many sequences of a stream precede the highest `opt_start_seq` of its consumers."""
+    starts = (
+        step.arguments["config"].get("opt_start_seq", 0)
+        for step in steps
+        if step.action == "create_consumer" and step.arguments["stream"] == stream["config"]["name"]
+    )
+    return max(starts, default=0) - stream["state"]["first_seq"]
 
 
 def has_filter(source):
