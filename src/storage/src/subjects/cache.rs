@@ -1,7 +1,8 @@
 //! The shard's cache of rows from the subject database.
 //!
-//! Rows are cached under the *version* of their partition. A checkpoint that changes a partition
-//! gives it a new version, which invalidates all its cached rows at once.
+//! Rows are cached under the *version* of their partition. A checkpoint that changes a partition,
+//! or copies its rows to a new file, gives it a new version, which invalidates all its cached rows
+//! at once. So the blocks of one version never overlap.
 //!
 //! Eviction uses the CLOCK algorithm: the oldest row is evicted, unless it was used since it was
 //! last considered, in which case it goes to the back of the queue.
@@ -110,6 +111,7 @@ impl Cache {
         let Some(rows) = self.versions.get_mut(&version) else { return };
         let (is_new, address) = match row {
             Row::Block(block) => {
+                debug_assert!(rows.is_compatible(&block), "blocks of one version overlap");
                 let low = block.low.clone();
                 (rows.blocks.insert(low.clone(), Slot::new(block)).is_none(), Address::Block(low))
             }
@@ -152,6 +154,17 @@ impl Cache {
                 self.clock.push_back((version, address));
             }
         }
+    }
+}
+
+impl Rows {
+    /// Whether each cached block either has the same range as `block`, or lies outside that range.
+    fn is_compatible(&self, block: &Block) -> bool {
+        let end = block.high().map_or(Bound::Unbounded, Bound::Excluded);
+        let last = self.blocks.range::<[u8], _>((Bound::Unbounded, end)).next_back();
+        last.is_none_or(|(low, Slot { row, .. })| {
+            !row.reaches(&block.low) || (*low == block.low && row.high() == block.high())
+        })
     }
 }
 

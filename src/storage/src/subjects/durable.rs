@@ -262,8 +262,8 @@ impl DurableIndex {
         state.loader.wake(state.source.partition);
     }
 
-    /// Borrows the layers. If the shard has discarded the database as corrupt since the last
-    /// access, and the index had rows there, this first starts a rebuild. So does `state_mut`.
+    /// Borrows the layers, after a [`refresh`](Layers::refresh) if the database has been discarded
+    /// or copied since the last access. So does `state_mut`.
     fn state(&self) -> Ref<'_, Layers> {
         if !self.state.borrow().is_current() {
             self.state.borrow_mut().refresh();

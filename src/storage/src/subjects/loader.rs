@@ -107,6 +107,11 @@ impl Loader {
         })
     }
 
+    /// The number of the file that has the rows; `None` if there is no database.
+    pub(super) fn file_number(&self) -> Option<u64> {
+        self.snapshot.borrow().as_ref().map(|snapshot| snapshot.root.file_number)
+    }
+
     /// Gives a partition's rows a new version in the cache, so that no row from before matches.
     pub(super) fn register(&self, partition: PartitionId, generation: u64) -> Source {
         self.last_version.update(|version| version + 1);

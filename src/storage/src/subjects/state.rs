@@ -53,6 +53,8 @@ pub(super) struct Layers {
     pub(super) base: Record,
     /// Identifies the base's rows in the database and in its cache.
     pub(super) source: Source,
+    /// The database's file at the time when `source` got its version.
+    file_number: Option<u64>,
     /// Oldest first.
     pub(super) frozen: Vec<FrozenLayer>,
     /// The coverage of the base with the frozen layers.
@@ -107,6 +109,7 @@ impl Layers {
             epoch: loader.epoch.get(),
             base,
             source: loader.register(partition, base.generation),
+            file_number: loader.file_number(),
             frozen: Vec::new(),
             frozen_coverage: base.coverage,
             top: Layer::new(overlay_bytes, seed, false),
@@ -122,19 +125,27 @@ impl Layers {
         state
     }
 
-    /// False if the shard has discarded the database as unreadable since the last `refresh`.
+    /// False if the shard has discarded the database as unreadable, or has copied the database to
+    /// a new file, since the last `refresh`.
     pub(super) fn is_current(&self) -> bool {
-        self.epoch == self.loader.epoch.get()
+        self.epoch == self.loader.epoch.get() && self.file_number == self.loader.file_number()
     }
 
-    /// Starts a rebuild if the shard has discarded the database that held the base.
+    /// Starts a rebuild if the shard has discarded the database that held the base, and forgets the
+    /// cached rows of an earlier file.
     pub(super) fn refresh(&mut self) {
-        if !self.is_current() {
+        if self.epoch != self.loader.epoch.get() {
             self.epoch = self.loader.epoch.get();
             // An empty or already lost base had no rows in that database.
             if self.base.stamp > STAMP_LOST {
                 self.set_base(None);
             }
+        }
+        // A copy cuts the blocks anew, even if the partition has not changed. Say the old block
+        // `c..e` stayed cached beside the new block `a..k`. A lookup of `g` would find `c..e` as
+        // the nearest block, see that it ends too early, and load `a..k` again, for ever.
+        if self.file_number != self.loader.file_number() {
+            self.renew_source();
         }
     }
 
@@ -292,9 +303,8 @@ impl Layers {
     /// the index is rebuilt.
     pub(super) fn set_base(&mut self, record: Option<Record>) {
         self.drop_frozen();
-        self.invalidate_cache();
         self.base = record.unwrap_or_else(lost_record);
-        self.source = self.loader.register(self.source.partition, self.base.generation);
+        self.renew_source();
         if record.is_none() {
             self.rollback();
         }
@@ -318,6 +328,13 @@ impl Layers {
         if layer.charge.bytes() > FREE_BYTES_MAX {
             self.loader.free(layer.into_garbage());
         }
+    }
+
+    /// Gives the base's rows a new version, so that no row that is cached or being read matches.
+    fn renew_source(&mut self) {
+        self.invalidate_cache();
+        self.source = self.loader.register(self.source.partition, self.base.generation);
+        self.file_number = self.loader.file_number();
     }
 
     fn invalidate_cache(&self) {

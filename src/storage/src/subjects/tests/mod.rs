@@ -214,6 +214,35 @@ fn the_file_follows_the_data() {
 }
 
 #[test]
+fn a_block_from_before_a_copy_does_not_hide_the_blocks_of_the_new_file() {
+    let subject = |seq: u64| format!("k.{seq:05}").into_bytes();
+    let is_kept = |seq: &u64| !(1..250).contains(&(seq % 1500));
+    let mut shard = Shard::new(&SimDisk::new(1));
+    let idle = shard.index(0);
+    let removed = shard.store.index(PartitionId(2), 0);
+    fill(&removed, 12_000);
+    (1..=12_000).for_each(|seq| idle.insert(&subject(seq), seq));
+    shard.checkpoint(&[&idle, &removed]);
+    // The removals leave small blocks, which are then cached. The copy fills its blocks.
+    (1..=12_000).filter(|seq| !is_kept(seq)).for_each(|seq| idle.remove(&subject(seq), seq));
+    shard.checkpoint(&[&idle]);
+    for seq in (1500..=12_000).step_by(1500) {
+        assert_eq!(shard.wait(|| idle.subject(&subject(seq))), only(seq));
+    }
+    let file = shard.store.loader().file_number();
+    removed.destroy();
+    shard.checkpoint(&[]);
+    assert_ne!(shard.store.loader().file_number(), file);
+
+    for seq in (1..=12_000).filter(is_kept) {
+        if idle.subject(&subject(seq)).is_err() {
+            while shard.io.run_queued() {}
+        }
+        assert_eq!(idle.subject(&subject(seq)), Ok(only(seq)), "one load must be enough");
+    }
+}
+
+#[test]
 fn an_erased_subject_leaves_the_file() {
     let disk = SimDisk::new(1);
     let mut shard = Shard::new(&disk);
