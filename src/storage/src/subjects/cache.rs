@@ -1,8 +1,9 @@
 //! The shard's cache of rows from the subject database.
 //!
-//! Rows are cached under the *version* of their partition. A checkpoint that changes a partition,
-//! or copies its rows to a new file, gives it a new version, which invalidates all its cached rows
-//! at once. So the blocks of one version never overlap.
+//! Rows are cached under the *version* of their partition. A checkpoint that changes a partition
+//! gives it a new version, which invalidates all its cached rows at once. So does the partition's
+//! first access after the database was copied to a new file. The blocks of one version therefore
+//! never overlap.
 //!
 //! Eviction uses the CLOCK algorithm: the oldest row is evicted, unless it was used since it was
 //! last considered, in which case it goes to the back of the queue.
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use super::block::Block;
 use super::key::Key;
 
-/// Identifies the rows of one partition between two checkpoints that change them.
+/// Identifies the rows of one partition in one file, between two checkpoints that change them.
 pub(super) type Version = u64;
 
 /// The address of a row within a partition.
@@ -113,10 +114,10 @@ impl Cache {
             Row::Block(block) => {
                 debug_assert!(rows.is_compatible(&block), "blocks of one version overlap");
                 let low = block.low.clone();
-                (rows.blocks.insert(low.clone(), Slot::new(block)).is_none(), Address::Block(low))
+                (insert_new(&mut rows.blocks, low.clone(), block), Address::Block(low))
             }
             Row::Page(first, page) => {
-                (rows.pages.insert(first, Slot::new(page)).is_none(), Address::Page(first))
+                (insert_new(&mut rows.pages, first, page), Address::Page(first))
             }
         };
         if is_new {
@@ -177,6 +178,14 @@ impl<T: ?Sized> Slot<T> {
         self.is_referenced.set(true);
         Arc::clone(&self.row)
     }
+}
+
+/// Adds a row, and returns whether it is new. A row that was read twice keeps its first copy, whose
+/// bytes the cache has counted.
+fn insert_new<K: Ord, T: ?Sized>(slots: &mut BTreeMap<K, Slot<T>>, key: K, row: Arc<T>) -> bool {
+    let len = slots.len();
+    slots.entry(key).or_insert_with(|| Slot::new(row)).is_referenced.set(true);
+    slots.len() > len
 }
 
 /// Removes a row, unless it was referenced since the last call.

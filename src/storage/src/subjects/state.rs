@@ -53,7 +53,7 @@ pub(super) struct Layers {
     pub(super) base: Record,
     /// Identifies the base's rows in the database and in its cache.
     pub(super) source: Source,
-    /// The database's file at the time when `source` got its version.
+    /// The number of the file from which the rows that are cached for `source` were read.
     file_number: Option<u64>,
     /// Oldest first.
     pub(super) frozen: Vec<FrozenLayer>,
@@ -141,9 +141,10 @@ impl Layers {
                 self.set_base(None);
             }
         }
-        // A copy cuts the blocks anew, even if the partition has not changed. Say the old block
-        // `c..e` stayed cached beside the new block `a..k`. A lookup of `g` would find `c..e` as
-        // the nearest block, see that it ends too early, and load `a..k` again, for ever.
+        // Copying the database to a new file changes the bounds of the blocks, even for a partition
+        // that has not changed. Say the old block `c..e` stayed cached beside the new block `a..k`.
+        // A lookup of `g` would find `c..e` as the nearest block, see that it ends too early, and
+        // load `a..k` again, for ever.
         if self.file_number != self.loader.file_number() {
             self.renew_source();
         }

@@ -223,12 +223,13 @@ fn a_block_from_before_a_copy_does_not_hide_the_blocks_of_the_new_file() {
     fill(&removed, 12_000);
     (1..=12_000).for_each(|seq| idle.insert(&subject(seq), seq));
     shard.checkpoint(&[&idle, &removed]);
-    // The removals leave small blocks, which are then cached. The copy fills its blocks.
+    // The removals leave small blocks, which the lookups bring into the cache.
     (1..=12_000).filter(|seq| !is_kept(seq)).for_each(|seq| idle.remove(&subject(seq), seq));
     shard.checkpoint(&[&idle]);
     for seq in (1500..=12_000).step_by(1500) {
         assert_eq!(shard.wait(|| idle.subject(&subject(seq))), only(seq));
     }
+    // The other partition's garbage makes the checkpoint copy all rows into full blocks.
     let file = shard.store.loader().file_number();
     removed.destroy();
     shard.checkpoint(&[]);
