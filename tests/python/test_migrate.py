@@ -126,6 +126,12 @@ async def dump(client, stream):
     info = await ask(
         client, f"CONSUMER.CREATE.{stream}.dump", {"stream_name": stream, "config": config}
     )
+    if OLDER:
+        # A cluster of nats-server 2.10 can drop a pull request that directly follows the creation
+        # of its consumer, without a response. An invalid request takes no message, and its error
+        # shows that requests arrive.
+        pull = f"$JS.API.CONSUMER.MSG.NEXT.{stream}.dump"
+        await eventually(lambda: client.request(pull, b"{", timeout=3))
     found = []
     while len(found) < info["num_pending"]:
         for message in await fetch(client, stream, "dump", 500):
