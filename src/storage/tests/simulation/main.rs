@@ -78,7 +78,8 @@ fn ignoring_any_class_of_fsync_is_detected() {
         ("directory", |path| path.ends_with("segments")),
     ];
     for (class, is_ignored) in classes {
-        assert!((0..20).any(|seed| fails(seed, is_ignored)), "{class} syncs have no effect");
+        // Only about one seed in twelve notices that the index is not synced.
+        assert!((0..100).any(|seed| fails(seed, is_ignored)), "{class} syncs have no effect");
     }
 }
 
