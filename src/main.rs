@@ -8,8 +8,8 @@ use std::process::ExitCode;
 use ringmesh_config::Invocation;
 use ringmesh_server::{doctor, run_store_command, signals};
 
-/// mimalloc serves small allocations; docs/decisions.md has the measurements behind that choice.
-/// `Heap` maps large allocations separately, so that they grow without being copied.
+/// mimalloc serves small allocations; docs/internals/decisions.md has the measurements behind that
+/// choice. `Heap` maps large allocations separately, so that they grow without being copied.
 #[global_allocator]
 static ALLOCATOR: ringmesh_ring::Heap<mimalloc::MiMalloc> = ringmesh_ring::Heap(mimalloc::MiMalloc);
 

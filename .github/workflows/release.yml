@@ -1,7 +1,7 @@
 name: Release
 
 # A tag publishes a release. A manual run builds and tries the same files, and publishes nothing.
-# docs/releasing.md has the checklist.
+# docs/internals/releasing.md has the checklist.
 on:
   push:
     tags: ["v[0-9]*"]

@@ -19,7 +19,7 @@ x-server: &server
     test: wget -q --spider http://localhost:8222/healthz
     interval: 5s
     start_period: 30s
-  # To use io_uring, make this file as docs/deployment.md shows:
+  # To use io_uring, make this file as docs/operate/deployment.md shows:
   # security_opt: [seccomp=io_uring.json]
 
 services:

@@ -2,7 +2,8 @@
 #
 #   helm install ringmesh nats/nats -f helm-values.yaml
 #
-# Do not apply this to a JetStream cluster of nats-server. docs/kubernetes.md says how to move one.
+# Do not apply this to a JetStream cluster of nats-server. docs/operate/kubernetes.md says how to
+# move one.
 container:
   image:
     # Build the image, and push it to your own registry.

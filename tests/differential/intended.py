@@ -12,7 +12,7 @@ import launcher
 from .client import header_block
 
 HERE = pathlib.Path(__file__).resolve().parent
-DOCUMENTS = [HERE / "../../docs/differences.md", HERE / "README.md"]
+DOCUMENTS = [HERE / "../../docs/reference/differences.md", HERE / "README.md"]
 
 
 @dataclass(frozen=True)

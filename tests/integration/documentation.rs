@@ -57,7 +57,7 @@ fn assert_unauthorized(client: Client, fields: &str) {
 
 #[test]
 fn authentication_enforces_passwords_and_permissions() {
-    let [example] = examples("authentication.md");
+    let [example] = examples("guides/authentication.md");
     let broker = start(&example, &[]);
     assert_unauthorized(broker.connect(Listener::Client), "");
     assert_unauthorized(broker.connect(Listener::Client), &credentials("ann", "wrong"));
@@ -73,7 +73,7 @@ fn authentication_enforces_passwords_and_permissions() {
 
 #[test]
 fn tls_is_required_and_carries_messages() {
-    let [example, _, _] = examples("tls.md");
+    let [example, _, _] = examples("guides/tls.md");
     let ca = Authority::new();
     let broker = start(&example, &[certificates(&ca)]);
     assert!(broker.connect(Listener::Client).handshake("").is_err());
@@ -83,7 +83,7 @@ fn tls_is_required_and_carries_messages() {
 
 #[test]
 fn mutual_tls_admits_only_the_mapped_user() {
-    let [_, example, _] = examples("tls.md");
+    let [_, example, _] = examples("guides/tls.md");
     let ca = Authority::new();
     let broker = start(&example, &[certificates(&ca)]);
     let connect = |name: &str| {
@@ -97,7 +97,7 @@ fn mutual_tls_admits_only_the_mapped_user() {
 /// The tests in `ocsp` have a responder.
 #[test]
 fn revocation_admits_a_certificate_without_a_responder() {
-    let [_, _, example] = examples("tls.md");
+    let [_, _, example] = examples("guides/tls.md");
     let ca = Authority::new();
     let broker = start(&example, &[certificates(&ca)]);
     assert_eq!(broker.monitor("/varz")["tls_ocsp_peer_verify"], true);
@@ -106,7 +106,7 @@ fn revocation_admits_a_certificate_without_a_responder() {
 
 #[test]
 fn accounts_share_only_what_is_imported() {
-    let [example, _] = examples("accounts.md");
+    let [example, _] = examples("guides/accounts.md");
     let broker = start(&example, &[]);
     let [mut shop, mut office] = ["shop", "office"].map(|user| broker.login(user, PASSWORD));
     let all = office.subscribe(">");
@@ -128,7 +128,7 @@ fn accounts_share_only_what_is_imported() {
 
 #[test]
 fn mappings_rewrite_subjects() {
-    let [_, example] = examples("accounts.md");
+    let [_, example] = examples("guides/accounts.md");
     let broker = start(&example, &[]);
     let mut client = broker.client();
     client.subscribe(">");
@@ -143,7 +143,7 @@ fn mappings_rewrite_subjects() {
 
 #[test]
 fn a_leaf_node_reaches_the_subscribers_and_streams_of_its_hub() {
-    let [hub, edge] = examples("leaf-nodes.md");
+    let [hub, edge] = examples("guides/leaf-nodes.md");
     let hub = start(&hub, &[("0.0.0.0:7422", "{leaf}")]);
     let edge = start(&edge, &[("hub:7422", &hub.address(Listener::Leaf))]);
     let (mut at_hub, mut at_edge) = (hub.login("ann", PASSWORD), edge.client());
@@ -159,7 +159,7 @@ fn a_leaf_node_reaches_the_subscribers_and_streams_of_its_hub() {
 
 #[test]
 fn gateways_carry_messages_in_both_directions() {
-    let [berlin, paris] = examples("gateways.md");
+    let [berlin, paris] = examples("guides/gateways.md");
     let ports = [Port::reserve(), Port::reserve()];
     let [first, second] = ports.each_ref().map(Port::address);
     let berlin = start(&berlin, &[("0.0.0.0:7222", &first), ("paris-1:7222", &second)]);
@@ -170,7 +170,7 @@ fn gateways_carry_messages_in_both_directions() {
 
 #[test]
 fn mqtt_and_nats_clients_exchange_messages() {
-    let [example] = examples("mqtt.md");
+    let [example] = examples("guides/mqtt.md");
     let broker = start(&example, &[("0.0.0.0:1883", "{mqtt}")]);
     let mut client = broker.client();
     client.subscribe("home.>");
@@ -187,7 +187,7 @@ fn mqtt_and_nats_clients_exchange_messages() {
 
 #[test]
 fn websocket_admits_only_the_allowed_origin() {
-    let [example] = examples("websocket.md");
+    let [example] = examples("guides/websocket.md");
     let ca = Authority::new();
     let broker = start(&example, &[certificates(&ca), ("0.0.0.0:8443", "{websocket}")]);
     let dial = || secure(broker.dial(Listener::WebSocket), &ca.client(None));
@@ -200,7 +200,7 @@ fn websocket_admits_only_the_allowed_origin() {
 
 #[test]
 fn jetstream_keeps_an_acknowledged_message_across_a_crash() {
-    let [example] = examples("jetstream.md");
+    let [example] = examples("guides/jetstream.md");
     let mut broker = start(&example, &[]);
     let mut client = broker.client();
     client.js_ok("STREAM.CREATE.ORDERS", json!({"name": "ORDERS", "subjects": ["orders.>"]}));

@@ -48,7 +48,7 @@ fn getting_started() {
         return;
     }
     let Some(cli) = nats_cli() else { return };
-    let page = std::fs::read_to_string(root().join("docs/getting-started.md")).unwrap();
+    let page = std::fs::read_to_string(root().join("docs/start/getting-started.md")).unwrap();
     let (_, steps) = page.split_once("## Start a server").unwrap();
     let (script, _ports) = with_reserved_ports(&blocks(steps, "sh").concat());
 
@@ -109,13 +109,13 @@ fn with_reserved_ports(script: &str) -> (String, Vec<Port>) {
 #[test]
 #[ignore = "needs Go"]
 fn operating_a_cluster() {
-    run_guide("operating.md", &["a", "b", "c", "d", "e", "f"]);
+    run_guide("operate/operating.md", &["a", "b", "c", "d", "e", "f"]);
 }
 
 #[test]
 #[ignore = "needs Go"]
 fn hub_and_edge() {
-    run_guide("hub-and-edge.md", &["hub", "edge"]);
+    run_guide("guides/hub-and-edge.md", &["hub", "edge"]);
 }
 
 fn run_guide(page: &str, hosts: &[&str]) {

@@ -1,6 +1,6 @@
-//! Causes each situation under "Recovery" in `docs/operating.md`, and ends it as the guide says,
-//! with the `nats` CLI. The scripts have the syntax that `guides` describes. That module runs the
-//! guide's own example, the loss of a majority.
+//! Causes each situation under "Recovery" in `docs/operate/operating.md`, and ends it as the guide
+//! says, with the `nats` CLI. The scripts have the syntax that `guides` describes. That module runs
+//! the guide's own example, the loss of a majority.
 
 use crate::guides::{Site, blocks, read_page};
 
@@ -187,7 +187,7 @@ fn on_each(site: &mut Site, hosts: &str, command: &str) {
     hosts.chars().for_each(|host| site.run(&format!("ssh {host} {command}")));
 }
 
-const PAGE: &str = "operating.md";
+const PAGE: &str = "operate/operating.md";
 const RESCUE: &str = "nats --context sys request '$JS.API.META.RESCUE'";
 const HAS_FIRST_ORDER: &str = "nats stream get ORDERS 1 # prints: first order";
 const IS_HEALTHY: &str = "curl -fsS http://c:8222/healthz";

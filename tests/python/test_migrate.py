@@ -32,7 +32,7 @@ MEGABYTES = int(os.environ.get("MIGRATE_MB", "1"))
 SERVERS = int(os.environ.get("MIGRATE_SERVERS", "1"))
 KILLS = int(os.environ.get("MIGRATE_KILLS", "0"))
 SECOND = HOUR // 3600
-GUIDE = (Path(__file__).parents[2] / "docs/migration.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "docs/start/migration.md").read_text()
 DRY_RUN, COPY, CUTOVER = re.findall(r"^ringmesh (migrate [^#\n]*)", GUIDE, re.MULTILINE)[:3]
 
 # Users of every server, and the start of the subjects that each may not publish to.

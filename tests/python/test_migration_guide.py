@@ -1,4 +1,4 @@
-"""Runs the commands of docs/migration.md, with the `nats` CLI (`CLI`).
+"""Runs the commands of docs/start/migration.md, with the `nats` CLI (`CLI`).
 
 Only directories and addresses are substituted. With `CLUSTERED`, a real nats-server cluster writes
 the three stores of the cluster procedure; otherwise they are copies of a single server's.
@@ -19,7 +19,7 @@ from launcher import reserve_port
 from test_import import PEER, Stores
 from workload import KV, call, create, dump_streams, publish
 
-GUIDE = (Path(__file__).parents[2] / "docs/migration.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "docs/start/migration.md").read_text()
 # test_migrate.py runs the last block.
 CHECK, START, IMPORT, MERGE, SCALE, BACKUP, _ = (
     textwrap.dedent(block) for block in re.findall(r"```sh\n(.*?) *```", GUIDE, re.DOTALL)

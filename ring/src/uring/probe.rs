@@ -172,7 +172,7 @@ pub(super) fn explain(error: &io::Error) -> StartError {
         Some(libc::EPERM | libc::ENOSYS) if filtered => {
             "a seccomp profile forbids io_uring; allow io_uring_setup, io_uring_enter and \
              io_uring_register in the container's profile (--security-opt seccomp=FILE; \
-             docs/deployment.md has the command that makes the file)"
+             docs/operate/deployment.md has the command that makes the file)"
         }
         Some(libc::ENOSYS | libc::EINVAL) => "this kernel is too old; Linux 6.1 or later is needed",
         Some(libc::ENOMEM) => {

@@ -9,7 +9,7 @@
 //! The division is fixed at startup, so that shards need not coordinate, and no stream can take
 //! another shard's memory.
 
-/// The sum of the full sizes of one shard, as listed in docs/storage.md.
+/// The sum of the full sizes of one shard, as listed in docs/internals/storage.md.
 const SHARD_BYTES_FULL: u64 = 405 << 20;
 /// A shard gets at least this much, or its caches could not hold even a few batches of messages.
 const SHARD_BYTES_MIN: u64 = SHARD_BYTES_FULL / 256;
@@ -65,7 +65,7 @@ pub enum Bound {
 }
 
 impl Bound {
-    /// The name in errors, in the log and in docs/deployment.md.
+    /// The name in errors, in the log and in docs/operate/deployment.md.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

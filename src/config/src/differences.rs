@@ -1,7 +1,7 @@
 //! Finds the settings that are valid, but behave differently than in nats-server.
 //!
-//! Each warning has an entry in docs/differences.md. Keys that have no effect at all are in
-//! [`unsupported`](super::unsupported).
+//! Each warning has an entry in docs/reference/differences.md. Keys that have no effect at all are
+//! in [`unsupported`](super::unsupported).
 
 use super::keys::ConfigReader;
 use super::syntax::tree::{Map, Node, Value};
@@ -25,7 +25,8 @@ const DIFFERENCES: &[Difference] = &[
         path: "jetstream",
         applies: |root, _| has(root, "cluster.routes") || has(root, "gateway.name"),
         text: "JetStream replicates only between Ringmesh servers, and consumers share the \
-               replicas of their stream: migrate all servers at once, as in docs/migration.md",
+               replicas of their stream: migrate all servers at once, as in \
+               docs/start/migration.md",
     },
     Difference {
         path: "jetstream",

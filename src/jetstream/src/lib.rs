@@ -69,7 +69,8 @@
 //!   has `persist_mode: async`.
 //! - A deposed leader delivers nothing, and a redelivery is sent only once it is recorded.
 //! - In a cluster, a stream's leader accepts only publishes that were routed after its election;
-//!   see [`ringmesh_routing::router::fence`], and `docs/replication.md` for the exceptions.
+//!   see [`ringmesh_routing::router::fence`], and `docs/internals/replication.md` for the
+//!   exceptions.
 //! - The response to a stream's creation, update or deletion is sent only after the change has
 //!   committed, and after all shards and all responsive routes have learned the stream's subjects.
 //!   A client can therefore publish as soon as it has the response.

@@ -3,7 +3,7 @@
 //! This crate knows nothing of NATS. It replicates the partitions of `storage`, one Raft group for
 //! each, and `jetstream` is its *host*: the caller that passes in time and frames, carries frames
 //! to other servers, and reacts to [`Event`]s. A standalone server is a cluster of one. All this
-//! is described in `docs/raft.md` and `docs/replication.md`.
+//! is described in `docs/internals/raft.md` and `docs/internals/replication.md`.
 //!
 //! # Main types
 //!

@@ -2,7 +2,7 @@
 //!
 //! This crate knows nothing of NATS or Raft. Its unit is the partition: `jetstream` keeps one
 //! stream in each partition, and `replication` runs one Raft group for each. Files and time come
-//! from `ring`. The disk format is described in `docs/storage.md`.
+//! from `ring`. The disk format is described in `docs/internals/storage.md`.
 //!
 //! # Terms
 //!

@@ -1,4 +1,4 @@
-//! Damage to the files of a store. The frames are described in `docs/storage.md`.
+//! Damage to the files of a store. The frames are described in `docs/internals/storage.md`.
 
 use std::ops::Range;
 use std::path::Path;

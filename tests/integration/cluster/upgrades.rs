@@ -198,7 +198,7 @@ fn the_stores_of_every_supported_level_open() {
             check(&mut cluster.client(0));
         }
     }
-    assert!(has_newest, "the newest level has no fixture: see docs/replication.md");
+    assert!(has_newest, "the newest level has no fixture: see docs/internals/replication.md");
 }
 
 /// Writes the fixture of this version's format level.
@@ -231,7 +231,7 @@ fn write_fixture() {
     let archive = fixtures().join(format!("level-{level}.tar.xz"));
     assert!(
         !archive.exists(),
-        "level {level} has a fixture, which is frozen: see docs/releasing.md"
+        "level {level} has a fixture, which is frozen: see docs/internals/releasing.md"
     );
     let anonymous = ["--owner=0", "--group=0", "--numeric-owner"];
     run(

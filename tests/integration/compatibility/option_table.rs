@@ -103,7 +103,7 @@ fn named_tests_exist_and_use_their_option() {
 
 #[test]
 fn the_documentation_lists_exactly_the_rejected_and_ignored_options() {
-    let page = std::fs::read_to_string(root().join("docs/differences.md")).unwrap();
+    let page = std::fs::read_to_string(root().join("docs/reference/differences.md")).unwrap();
     for (status, heading) in
         [("rejected", "### Rejected options"), ("ignored", "### Ignored options")]
     {

@@ -1,4 +1,4 @@
-//! Runs the examples of `docs/workers.md` with the `nats` CLI, nats-py and async-nats.
+//! Runs the examples of `docs/guides/workers.md` with the `nats` CLI, nats-py and async-nats.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -12,7 +12,7 @@ const CONFIG: &str = "jetstream { store_dir: {dir} }";
 
 /// The page's code blocks in one language, joined.
 fn code(language: &str) -> String {
-    let text = std::fs::read_to_string(root().join("docs/workers.md")).unwrap();
+    let text = std::fs::read_to_string(root().join("docs/guides/workers.md")).unwrap();
     let fence = format!("```{language}\n");
     let blocks = text.split(fence.as_str()).skip(1);
     let code: String = blocks.map(|rest| rest.split_once("```").unwrap().0).collect();

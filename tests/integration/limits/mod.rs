@@ -9,7 +9,7 @@ use std::process::Command;
 
 use ringmesh_test_support::{Broker, cli_home, nats_cli, python, root};
 
-const PAGE: &str = "docs/disconnects-and-rate-limits.md";
+const PAGE: &str = "docs/guides/disconnects-and-rate-limits.md";
 const JETSTREAM: &str = "jetstream { store_dir: {dir} }";
 
 /// One of the page's code blocks in this language.

@@ -1,4 +1,4 @@
-//! The Rust examples of `docs/disconnects-and-rate-limits.md`.
+//! The Rust examples of `docs/guides/disconnects-and-rate-limits.md`.
 
 use std::time::Duration;
 

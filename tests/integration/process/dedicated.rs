@@ -110,7 +110,7 @@ fn cpus_that_cannot_be_used_fail_the_start() {
 
 #[test]
 fn the_documented_configuration_is_valid() {
-    let text = fs::read_to_string(root().join("docs/latency-tuning.md")).unwrap();
+    let text = fs::read_to_string(root().join("docs/operate/latency-tuning.md")).unwrap();
     let (_, section) = text.split_once("## Dedicated cores").unwrap();
     let (example, _) = section.split("```conf\n").nth(1).unwrap().split_once("```").unwrap();
     assert!(example.contains("shard_cpus"), "{example}");

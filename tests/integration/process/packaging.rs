@@ -179,7 +179,7 @@ fn systemd_unit_keeps_the_default_store_and_allows_the_latency_options() {
     assert!(words("SystemCallFilter").contains(&"sched_setaffinity"));
     assert!(words("SystemCallFilter").contains(&"sched_setattr"));
     assert!(words("RestrictAddressFamilies").contains(&"AF_UNIX"));
-    let guide = std::fs::read_to_string(root().join("docs/latency-tuning.md")).unwrap();
+    let guide = std::fs::read_to_string(root().join("docs/operate/latency-tuning.md")).unwrap();
     assert!(guide.contains(&format!("\"/run/{}/", words("RuntimeDirectory")[0])));
 }
 

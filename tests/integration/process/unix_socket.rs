@@ -1,4 +1,4 @@
-//! Unix sockets for clients and leaf nodes, as `docs/latency-tuning.md` configures them.
+//! Unix sockets for clients and leaf nodes, as `docs/operate/latency-tuning.md` configures them.
 
 use std::net::TcpStream;
 use std::os::fd::OwnedFd;
@@ -13,7 +13,7 @@ const USERS: &str = "authorization { users: [{ user: ann, password: secret }] }"
 
 /// The section's configuration, with its sockets in `dir`.
 fn example(dir: &Path) -> String {
-    let text = std::fs::read_to_string(root().join("docs/latency-tuning.md")).unwrap();
+    let text = std::fs::read_to_string(root().join("docs/operate/latency-tuning.md")).unwrap();
     let (_, section) = text.split_once("## Unix sockets").unwrap();
     let (_, rest) = section.split_once("```conf\n").unwrap();
     rest.split_once("```").unwrap().0.replace("/run/ringmesh", dir.to_str().unwrap())

@@ -1,4 +1,4 @@
-//! Queue groups, and the examples of `docs/queue-groups.md`. The choices themselves are
+//! Queue groups, and the examples of `docs/guides/queue-groups.md`. The choices themselves are
 //! tested by the simulations in `ringmesh_routing::balance`.
 
 mod rust_example;
@@ -12,7 +12,7 @@ const TIMEOUTS_MAX: usize = 7;
 
 /// The page's code block in this language.
 fn example(language: &str) -> String {
-    let text = std::fs::read_to_string(root().join("docs/queue-groups.md")).unwrap();
+    let text = std::fs::read_to_string(root().join("docs/guides/queue-groups.md")).unwrap();
     let (_, rest) = text.split_once(&format!("```{language}\n")).unwrap();
     rest.split_once("```").unwrap().0.to_owned()
 }

@@ -1,4 +1,4 @@
-//! The Rust example of `docs/queue-groups.md`.
+//! The Rust example of `docs/guides/queue-groups.md`.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! URLs of routes, gateways and leaf node remotes: `nats://user:password@host:6222`.
 //!
 //! A URL must mean the same as it does to nats-server, so this module follows the rules of Go's
-//! `net/url`. No Rust library does; see `docs/decisions.md`. The host is required, and the port is
-//! optional.
+//! `net/url`. No Rust library does; see `docs/internals/decisions.md`. The host is required, and
+//! the port is optional.
 
 use std::fmt;
 

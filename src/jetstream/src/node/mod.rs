@@ -103,7 +103,7 @@ use super::streams::Streams;
 
 /// The highest level of disk and wire formats that this version supports. A change that the
 /// previous release cannot read raises it, and is written only once [`Node::format_level`] has
-/// reached it. `docs/replication.md` lists the levels.
+/// reached it. `docs/internals/replication.md` lists the levels.
 pub const FORMAT_LEVEL: u32 = 1;
 
 /// The least that a shard may have in flight to replicas that are catching up. This also limits the

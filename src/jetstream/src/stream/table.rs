@@ -2,7 +2,7 @@
 //!
 //! The leader writes every change through to the table, which is replicated and checkpointed with
 //! the messages. A new leader, or the same server after a restart, loads the stream from it. The
-//! keys are listed in `docs/storage.md`.
+//! keys are listed in `docs/internals/storage.md`.
 
 use ringmesh_base::secrets::Secrets;
 use ringmesh_ring::WallTime;

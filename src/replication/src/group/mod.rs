@@ -8,7 +8,8 @@
 //! second *hibernates*, and then costs neither timers nor messages. A turn therefore looks only at
 //! the replicas that have input, and a tick of 50 ms only at the replicas that are awake.
 //!
-//! The host may change a group's partition only while its leader serves. See also `docs/raft.md`.
+//! The host may change a group's partition only while its leader serves. See also
+//! `docs/internals/raft.md`.
 
 mod consensus;
 mod disk_room;

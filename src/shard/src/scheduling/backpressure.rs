@@ -1,5 +1,5 @@
-//! Decides which publishers must wait for their recipients. docs/back-pressure.md has the rule for
-//! users.
+//! Decides which publishers must wait for their recipients. docs/guides/back-pressure.md has the
+//! rule for users.
 //!
 //! The only way to slow a publisher is to pause its connection. That delays everything that the
 //! connection sends, to anyone. So a publisher is paused in only two cases:

@@ -14,7 +14,8 @@
 //! to find its batch, and then loads that batch.
 //!
 //! Writes are asynchronous, and are durable only once a [`Checkpoint`] says so. Until then,
-//! recovery would repeat them from the WAL. The file formats are described in `docs/storage.md`.
+//! recovery would repeat them from the WAL. The file formats are described in
+//! `docs/internals/storage.md`.
 
 mod batch;
 mod cache;

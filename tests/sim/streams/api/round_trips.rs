@@ -1,7 +1,8 @@
 //! How many round trips between servers and disk writes an operation waits for in series.
 //!
 //! With a fixed delay on the network and none on the disks, or the reverse, an operation's virtual
-//! time is a multiple of that delay. The expected counts are the table in docs/replication.md.
+//! time is a multiple of that delay. The expected counts are the table in
+//! docs/internals/replication.md.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{Cluster, Login, MILLISECOND, Message, api};
 
-const GUIDE: &str = include_str!("../../../../docs/replication.md");
+const GUIDE: &str = include_str!("../../../../docs/internals/replication.md");
 
 const DELAY: Duration = Duration::from_millis(40);
 const KEYS: u64 = 3;
