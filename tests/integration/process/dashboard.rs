@@ -79,6 +79,27 @@ fn an_open_port_does_not_bypass_the_login_of_another_server() {
 }
 
 #[test]
+fn a_member_without_a_monitoring_port_is_shown_only_after_a_login() {
+    for other in [Kind::DEFAULT, Kind::NatsServer] {
+        let plan = Plan::new(&Layout(vec![Kind::DEFAULT, other]));
+        let mut cluster = plan.each(|index, node| node.is_monitored = index == 0).launch();
+        let _client = cluster.client_with(1, r#""name":"Needle""#);
+        for topic in ["connz", "varz", "leafz", "streams"] {
+            eventually("the member is withheld", || {
+                let survey = cluster.nodes[0].monitor(&format!("/ui/data?topic={topic}"));
+                let member = entry(&survey, "b");
+                assert!(member["data"].is_null(), "{other}: {member}");
+                member["error"].to_string().contains("has no monitoring port")
+            });
+        }
+        cluster.reload(0, |node| node.top += "\nhttp_users: [{user: ops, password: secret}]");
+        eventually("the member lists its client", || {
+            get(&cluster.nodes[0], "/ui/data?topic=connz", Some("ops:secret")).1.contains("Needle")
+        });
+    }
+}
+
+#[test]
 fn only_health_probes_need_no_login_and_a_reload_revokes_a_password() {
     let config = |password: &str| {
         let hash = bcrypt::hash(password, 4).unwrap();

@@ -23,6 +23,8 @@ impl Plan {
     pub fn new(layout: &Layout) -> Self {
         let plan = |(index, kind): (usize, &Kind)| NodePlan {
             kind: *kind,
+            binary: None,
+            is_monitored: true,
             name: char::from(b'a' + u8::try_from(index).unwrap()).to_string(),
             cluster_name: Some("mesh".to_owned()),
             routes: if index == 0 { Vec::new() } else { vec!["nats://{0}".to_owned()] },

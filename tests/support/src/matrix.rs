@@ -103,7 +103,11 @@ impl Kind {
 
     /// A command that runs this server. `RINGMESH_IO` selects Ringmesh's I/O backend.
     pub fn command(self) -> Command {
-        let mut command = Command::new(self.binary());
+        self.command_of(self.binary())
+    }
+
+    pub(crate) fn command_of(self, binary: PathBuf) -> Command {
+        let mut command = Command::new(binary);
         command.stdin(Stdio::null()).args(self.flags());
         if let (Self::Ringmesh { .. }, Some(io)) = (self, std::env::var_os("RINGMESH_IO")) {
             command.arg("--io").arg(io);

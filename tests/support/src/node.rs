@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::fmt::Write;
 use std::net::TcpStream;
 use std::ops::Deref;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
@@ -21,6 +21,10 @@ use crate::{Broker, Kind};
 pub struct NodePlan {
     /// The server implementation.
     pub kind: Kind,
+    /// Another build of that implementation, such as an earlier release.
+    pub binary: Option<PathBuf>,
+    /// Whether it has a monitoring port.
+    pub is_monitored: bool,
     /// `server_name`.
     pub name: String,
     /// The cluster name; `None` lets the server generate one.
@@ -68,7 +72,9 @@ impl NodePlan {
         let mut line = |line: String| writeln!(text, "{line}").unwrap();
         line(format!("server_name: {:?}", self.name));
         line(format!("listen: \"{host}:{}\"", ports.client.number));
-        line(format!("http: \"{host}:{}\"", ports.monitor.number));
+        if self.is_monitored {
+            line(format!("http: \"{host}:{}\"", ports.monitor.number));
+        }
         line(self.top.clone());
         line("cluster {".to_owned());
         if let Some(name) = &self.cluster_name {
@@ -154,7 +160,8 @@ impl Node {
     /// Starts the process without waiting for it.
     pub fn spawn(&mut self) {
         self.kill();
-        let command = self.plan.kind.command();
+        let kind = self.plan.kind;
+        let command = kind.command_of(self.plan.binary.clone().unwrap_or_else(|| kind.binary()));
         let mut command = match &self.plan.home {
             Some(home) => inside(&home.space, &command),
             None => command,

@@ -5,6 +5,7 @@
 //!
 //! - `question` defines what can be asked, and `answer` computes this server's answers.
 //! - `peers` carries questions and answers over the cluster's connections.
+//! - `audience` decides which members a dashboard may show.
 //! - `cache` shares answers between viewers, and keeps a slow server from delaying the others.
 //! - `survey` serves `/ui/data`.
 //!
@@ -14,6 +15,7 @@
 #![expect(clippy::disallowed_methods, reason = "the dashboard is not simulated")]
 
 mod answer;
+mod audience;
 mod cache;
 mod peers;
 mod question;

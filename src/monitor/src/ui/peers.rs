@@ -1,7 +1,7 @@
 //! Carries the dashboard's questions and answers between servers.
 //!
 //! The browser talks to one server, which asks the others over the cluster's own connections. The
-//! other servers therefore need no monitoring port.
+//! browser therefore needs no access to the other servers. `audience` says which of them it sees.
 //!
 //! Each server subscribes to `$RM.UI.<hash of its name>.*` in the system account. To send its
 //! question number 7 to server B, server A publishes to `$RM.UI.<hash of B>.ask`, and B answers on
@@ -19,11 +19,13 @@ use ringmesh_proto::route::node_hash;
 use ringmesh_ring::WallTime;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::spawn_local;
 use tokio::time::timeout;
 
 use super::answer::{self, ANSWER_BYTES_MAX, Answer};
+use super::audience::Audience;
+use super::cache::Entry;
 use super::question::{Question, Topic};
 use super::survey::Server;
 use crate::Monitor;
@@ -69,7 +71,20 @@ struct Request {
     to: String,
     /// Whether the monitoring port of the server that asks requires a login.
     has_login: bool,
+    /// Whether that port is bound to a loopback address.
+    #[serde(default)]
+    is_loopback: bool,
     question: Question,
+}
+
+impl Request {
+    const fn audience(&self) -> Audience {
+        match (self.has_login, self.is_loopback) {
+            (true, _) => Audience::Login,
+            (false, true) => Audience::Host,
+            (false, false) => Audience::Network,
+        }
+    }
 }
 
 fn subject(server_name: &str, token: impl std::fmt::Display) -> String {
@@ -99,15 +114,39 @@ impl Monitor {
     }
 
     /// Asks another server.
-    pub(super) async fn ask(&self, server: &Server, question: Question) -> Answer {
+    pub(super) async fn ask(self: &Rc<Self>, server: &Server, question: Question) -> Answer {
+        let audience = Audience::of(&*self.source);
+        if server.is_ringmesh || audience == Audience::Login {
+            return self.exchange(server, question, audience).await;
+        }
+        // nats-server answers every system request, so the rule is applied here on its behalf.
+        if question.topic == Topic::Varz {
+            let varz = self.exchange(server, question, audience).await?;
+            audience.may_see(Audience::of_nats_server(&varz))?;
+            return Ok(varz);
+        }
+        // That answer is an error for a server that this dashboard may not show.
+        let varz = self.watch(server.clone(), Question::about(Topic::Varz));
+        settled(varz).await.ok_or("no response")??;
+        self.exchange(server, question, audience).await
+    }
+
+    /// Sends a question, and waits for its answer.
+    async fn exchange(&self, server: &Server, question: Question, audience: Audience) -> Answer {
         let peers = &self.dashboard.peers;
         let from = self.source.details().server_name.clone();
         let number = peers.last_number.replace(peers.last_number.get() + 1);
         let limit =
             if question.topic == Topic::Varz { VARZ_TIMEOUT } else { self.limits.response_timeout };
         if server.is_ringmesh {
-            let has_login = !self.source.monitoring_options().users.is_empty();
-            let request = Request { from, number, to: server.id.clone(), has_login, question };
+            let request = Request {
+                from,
+                number,
+                to: server.id.clone(),
+                has_login: audience == Audience::Login,
+                is_loopback: audience == Audience::Host,
+                question,
+            };
             self.source.publish(subject(&server.name, ASK), None, json!(request).to_string());
         } else {
             // If nats-server has no request for this topic, the answer is JSON's `null`.
@@ -138,28 +177,27 @@ impl Monitor {
         let reply = subject(&request.from, request.number);
         let refuse =
             |text: &str| self.source.publish(reply.clone(), None, encode(&Err(text.into())));
-        if !request.has_login && !self.source.monitoring_options().users.is_empty() {
-            // This server requires a login, and the server that asks does not. Answering would let
-            // one open monitoring port bypass the logins of all other servers.
-            return refuse(
-                "requires a login, and this dashboard has none: set http_users here too",
-            );
+        if let Err(text) = request.audience().may_see(Audience::of(&*self.source)) {
+            return refuse(text);
         }
         let Ok(permit) = Arc::clone(&self.dashboard.peers.serving).try_acquire_owned() else {
             return refuse("too many questions are in flight");
         };
-        // Answer from the cache of this server's own dashboard. `asked_at` is `None` once the
-        // cached answer is no longer being computed.
-        let mut entry = self.watch(self.own_server(), request.question);
+        // Answer from the cache of this server's own dashboard.
+        let entry = self.watch(self.own_server(), request.question);
         let monitor = Rc::clone(self);
         spawn_local(async move {
-            let entry = entry.wait_for(|entry| entry.asked_at.is_none()).await;
-            if let Some(answer) = entry.ok().and_then(|entry| entry.answer.clone()) {
+            if let Some(answer) = settled(entry).await {
                 monitor.source.publish(reply, None, encode(&answer));
             }
             drop(permit);
         });
     }
+}
+
+/// The answer of an entry, once its question is no longer in flight.
+async fn settled(mut entry: watch::Receiver<Entry>) -> Option<Answer> {
+    entry.wait_for(|entry| entry.asked_at.is_none()).await.ok()?.answer.clone()
 }
 
 /// Wraps an answer as nats-server wraps the response to a system request.

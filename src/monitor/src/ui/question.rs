@@ -59,6 +59,19 @@ pub(super) struct Question {
 }
 
 impl Question {
+    /// A question without parameters.
+    pub(super) const fn about(topic: Topic) -> Self {
+        Self {
+            topic,
+            search: String::new(),
+            account: String::new(),
+            stream: String::new(),
+            consumer: String::new(),
+            sort: String::new(),
+            cid: 0,
+        }
+    }
+
     /// Parses the HTTP query.
     ///
     /// # Errors
