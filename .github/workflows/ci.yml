@@ -22,7 +22,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # scripts/check-fixtures compares with the release tags.
+          # scripts/check-fixtures compares with the last release.
           fetch-depth: 0
       # The lints deny warnings, so each new version of Clippy could fail an unrelated change.
       - run: rustup toolchain install 1.95.0 --profile default && rustup default 1.95.0

@@ -18,12 +18,15 @@ jobs:
       fail-fast: false
       matrix:
         step:
-          [full, epoll, older, newest, features, simulations, mutants, differential, fuzz, soak,
-           package, image, kernels, crates, asan, loom, msrv, deny]
+          [full, epoll, older, newest, upgrade, features, simulations, mutants, differential, fuzz,
+           soak, package, image, kernels, crates, asan, loom, msrv, deny]
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:
       - uses: actions/checkout@v5
+        with:
+          # The step `upgrade` builds the last release.
+          fetch-depth: 0
       - if: matrix.step == 'fuzz' || matrix.step == 'asan'
         run: rustup toolchain install nightly --profile minimal
       - uses: Swatinem/rust-cache@v2

@@ -22,7 +22,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # scripts/check-fixtures compares with the earlier tags.
+          # scripts/check-fixtures compares with the last release.
           fetch-depth: 0
           persist-credentials: false
       - name: Check that the tag, the version and the changelog agree

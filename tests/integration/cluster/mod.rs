@@ -9,6 +9,8 @@ mod clients;
 mod compression;
 mod faulty_peers;
 mod interest;
+#[cfg(feature = "jetstream")]
+mod last_release;
 mod load;
 mod malformed_routes;
 mod matrix;
