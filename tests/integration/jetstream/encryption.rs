@@ -56,15 +56,12 @@ fn messages_are_readable_only_with_their_key() {
         store_messages(&broker);
         broker.kill();
         assert!(!is_readable(home.path()), "{cipher}");
-        for (lines, reason) in [("key: two", "another key"), ("", "give its `key`")] {
+        for (lines, reason) in [("key: wrong-key-4f9c", "another key"), ("", "give its `key`")] {
             let args = configure(home.path(), lines);
             let output = RINGMESH.run(&[&args[0], &args[1], "-p", "-1"], home.path());
             let printed = String::from_utf8_lossy(&output.stderr).into_owned();
             assert!(!output.status.success() && printed.contains(reason), "{printed}");
-            assert!(
-                !printed.contains("two") || !printed.contains("key: two"),
-                "keys are not logged: {printed}"
-            );
+            assert!(!printed.contains("wrong-key-4f9c"), "keys are not logged: {printed}");
         }
         check_messages(&start(&lines));
     }

@@ -264,7 +264,8 @@ impl Recovery {
         fault.ends_at.get_or_insert(ends_at);
         if is_first {
             fault.reason = reason;
-            // An attempt from the silence before may hang for longer than the session has left.
+            // A dial that began while the peer was only silent may hang for longer than the
+            // session has left, so dial again now.
             self.attempt_at = (!self.is_claiming).then_some(now);
         }
         is_first
