@@ -6,12 +6,13 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use ringmesh_config::Invocation;
+use ringmesh_ring::{Heap, Mimalloc};
 use ringmesh_server::{doctor, run_store_command, signals};
 
 /// mimalloc serves small allocations; docs/internals/decisions.md has the measurements behind that
 /// choice. `Heap` maps large allocations separately, so that they grow without being copied.
 #[global_allocator]
-static ALLOCATOR: ringmesh_ring::Heap<mimalloc::MiMalloc> = ringmesh_ring::Heap(mimalloc::MiMalloc);
+static ALLOCATOR: Heap<Mimalloc> = Heap(Mimalloc);
 
 // `ringmesh migrate` is optional. `run` executes it, and `render` adds it to the manual. A build
 // without the feature gets the second module, whose `run` only reports that it is missing.

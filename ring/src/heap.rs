@@ -25,29 +25,65 @@ const PAGE: usize = 4096;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Heap<S>(pub S);
 
-/// The functions of mimalloc that this module calls.
-struct Mimalloc {
+/// mimalloc. A program that uses this type must link that library, as build.rs does.
+///
+/// Its methods are `#[inline]`, so that only such a program refers to the library's symbols.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Mimalloc;
+
+// The signatures are those of `mimalloc.h`. Any thread may call these at any time.
+unsafe extern "C" {
+    safe fn mi_malloc_aligned(size: usize, align: usize) -> *mut u8;
+    safe fn mi_zalloc_aligned(size: usize, align: usize) -> *mut u8;
+    fn mi_realloc_aligned(block: *mut u8, size: usize, align: usize) -> *mut u8;
+    fn mi_free(block: *mut u8);
+    safe fn mi_collect(force: bool);
+    safe fn mi_option_set(option: c_int, value: c_long);
+}
+
+// SAFETY: mimalloc returns null or an unshared block of the given size and alignment.
+unsafe impl GlobalAlloc for Mimalloc {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        mi_malloc_aligned(layout.size(), layout.align())
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        mi_zalloc_aligned(layout.size(), layout.align())
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, _: Layout) {
+        // SAFETY: the block comes from mimalloc, and the caller does not use it any more.
+        unsafe { mi_free(block) }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        // SAFETY: the block comes from mimalloc, and the caller gives up its old address.
+        unsafe { mi_realloc_aligned(block, size, layout.align()) }
+    }
+}
+
+/// The functions that make the global allocator return memory.
+struct Trim {
     collect: fn(force: bool),
     /// Sets how long pages stay free before any thread that uses the heap returns them.
     set_purge_delay: fn(millis: c_long),
 }
 
-static MIMALLOC: OnceLock<Mimalloc> = OnceLock::new();
+static MIMALLOC: OnceLock<Trim> = OnceLock::new();
 
-impl<S> Heap<S> {
-    /// Makes [`trim_heap`] act on mimalloc. A program that calls this must link mimalloc.
+impl Heap<Mimalloc> {
+    /// Makes [`trim_heap`] act on mimalloc.
+    #[inline]
     pub fn enable_trim(&self) {
-        unsafe extern "C" {
-            fn mi_collect(force: bool);
-            fn mi_option_set(option: c_int, value: c_long);
-        }
         /// `mi_option_purge_delay` in `mimalloc.h`.
         const PURGE_DELAY: c_int = 15;
-        MIMALLOC.get_or_init(|| Mimalloc {
-            // SAFETY: this is its signature in `mimalloc.h`. Any thread may call it at any time.
-            collect: |force| unsafe { mi_collect(force) },
-            // SAFETY: this is its signature too. It stores one word, and any delay is valid.
-            set_purge_delay: |millis| unsafe { mi_option_set(PURGE_DELAY, millis) },
+        MIMALLOC.get_or_init(|| Trim {
+            collect: |force| mi_collect(force),
+            set_purge_delay: |millis| mi_option_set(PURGE_DELAY, millis),
         });
     }
 }

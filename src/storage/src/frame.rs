@@ -109,6 +109,9 @@ struct SealingKey {
 impl Codec {
     pub(crate) fn new(encryption: Option<&Encryption>) -> Self {
         Self(encryption.map(|encryption| {
+            // AWS-LC seeds its generator at the first use, which can take tens of milliseconds.
+            // That must not be a sealer of a shard that already serves clients.
+            SystemRandom::new().fill(&mut [0]).expect("the system has random numbers");
             // The fingerprint comes from the tag of an empty message under a fixed salt and nonce.
             // So it depends only on the key and the algorithm, and does not reveal the key.
             let key = derive(&encryption.key, Salt::default(), encryption.algorithm);

@@ -99,6 +99,9 @@ pub(super) fn iana_name(name: &str) -> &'static str {
 #[must_use]
 pub fn provider(suites: &[String], curves: &[String]) -> Arc<CryptoProvider> {
     let mut provider = aws_lc_rs::default_provider();
+    // AWS-LC seeds its generator at the first use, which can take tens of milliseconds. Here that
+    // delays the start or a reload, and later it would delay a handshake or a whole shard.
+    provider.secure_random.fill(&mut [0]).expect("the system has random numbers");
     provider.cipher_suites.retain(|suite| suite.tls13().is_some());
     provider.cipher_suites.extend(TLS12_SUITES.iter().map(SupportedCipherSuite::Tls12));
     if !suites.is_empty() {
