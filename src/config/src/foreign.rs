@@ -33,7 +33,7 @@ pub fn store_dir_of(
     let inputs = Inputs { read_file: &read_file, variable };
     let tree = config.and_then(|path| parser::parse_file(&path, &inputs).ok());
     let mut settings =
-        tree.map(|tree| keys::read(&tree, Settings::default()).settings).unwrap_or_default();
+        tree.map(|tree| keys::read(tree, Settings::default()).settings).unwrap_or_default();
     // Ignore errors: `apply` sets the JetStream flags before it reaches any flag that can fail.
     _ = flags.apply(&mut settings);
     let store_dir = settings.jetstream.store_dir.filter(|path| !path.is_empty());

@@ -15,6 +15,7 @@ use super::keys::{ConfigReader, decode};
 use super::listen_address::ListenAddress;
 use super::options::{Advertise, Options};
 use super::pings::PingOptions;
+use super::redact::redact;
 use super::syntax::tree::{Node, Position, Value, ValueKind};
 use super::tls::{Side, TlsOptions, check_mapped_user, default_auth_timeout};
 use super::unsupported;
@@ -110,7 +111,7 @@ pub(super) struct GatewaySettings {
 }
 
 impl ConfigReader {
-    /// Reads the block into the settings; a later block replaces an earlier one.
+    /// Reads the block into the settings.
     pub(super) fn gateway(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
             let found = node.value.kind();
@@ -282,8 +283,9 @@ impl GatewaySettings {
             (_, Some(address)) => address,
         };
         let advertise = |text: String| {
-            Advertise::parse(&text)
-                .map_err(|error| format!("invalid advertise value of {text}, err={error}"))
+            Advertise::parse(&text).map_err(|error| {
+                format!("invalid advertise value of {}, err={error}", redact(&text))
+            })
         };
         check_mapped_user("gateway", self.tls.as_ref(), self.login.is_some())?;
         let mut remotes: Vec<GatewayRemote> = Vec::with_capacity(self.remotes.len());

@@ -22,6 +22,8 @@ use super::log_format::LogFormat;
 use super::monitoring;
 use super::operator::OperatorKeys;
 use super::options::{BusyPoll, QueueBalance, Shards, SubBarrier, WriteTimeout};
+use super::redact::redact;
+use super::repeats;
 use super::settings::{NAME_HAS_SPACES, Settings, split_host_port};
 use super::syntax::tree::{ConfigError, Map, Node, Position, Value, ValueKind, in_file_order};
 use super::tls;
@@ -49,17 +51,20 @@ pub(super) struct ConfigReader {
 }
 
 /// Applies all keys of a file on top of `settings`.
-pub(super) fn read(root: &Map, settings: Settings) -> ConfigReader {
+pub(super) fn read(mut root: Map, settings: Settings) -> ConfigReader {
     let mut reader = ConfigReader { settings, ..ConfigReader::default() };
     // The parser of such a value would call it malformed, or accept it with another meaning.
-    reader.errors = unsupported::values(root);
+    reader.errors = unsupported::values(&root);
     if !reader.errors.is_empty() {
         return reader;
     }
-    for (key, node) in in_file_order(root) {
+    repeats::merge_spellings(repeats::TOP, &mut root);
+    reader.report_replacements(&root);
+    reader.note_lost_logins(&root);
+    for (key, node) in in_file_order(&root) {
         reader.top_level(key, node);
     }
-    reader.note_differences(root);
+    reader.note_differences(&root);
     reader
 }
 
@@ -289,7 +294,7 @@ impl ConfigReader {
             KeyStatus::Refused(error) => self.errors.push(error),
             KeyStatus::Unknown if node.used => {}
             KeyStatus::Unknown => {
-                self.errors.push(node.error(format!("unknown field {}", quote(key))));
+                self.errors.push(node.error(format!("unknown field {}", quote(&redact(key)))));
             }
         }
     }
@@ -314,11 +319,11 @@ pub(super) fn listen(node: &Node) -> Result<Listen, ConfigError> {
         Value::Integer(port) => Ok(Listen { host: String::new(), port: *port }),
         Value::Text(text) => {
             let (host, port) = split_host_port(text).map_err(|_| {
-                node.error(format!("could not parse address string {}", quote(text)))
+                node.error(format!("could not parse address string {}", quote(&redact(text))))
             })?;
-            let port = port
-                .parse()
-                .map_err(|_| node.error(format!("could not parse port {}", quote(port))))?;
+            let port = port.parse().map_err(|_| {
+                node.error(format!("could not parse port {}", quote(&redact(port))))
+            })?;
             Ok(Listen { host: host.to_owned(), port })
         }
         other => Err(node.error(format!("expected port or host:port, got {}", other.kind()))),

@@ -12,6 +12,7 @@
 //!
 //! 1. `syntax` parses the file into a tree of values.
 //! 2. `keys` reads the tree into *settings*: the values as the user wrote them, not yet validated.
+//!    Before that, `repeats` settles the keys that a block has more than once.
 //! 3. `flags` overrides settings from the command line.
 //! 4. `settings` applies defaults and validates. The result is the *options*, whose types are in
 //!    `options`.
@@ -26,12 +27,13 @@
 //! - `unsupported` lists the keys of nats-server that are rejected or ignored, each with a remedy.
 //! - `differences` finds the settings that behave differently than in nats-server, for `-t`.
 //! - `feature` tells which optional parts the build has ([`Feature`]).
-//! - `signal` parses `--signal`.
+//! - `signal` parses `--signal`, and `redact` hides the password of a URL that a message quotes.
 //!
 //! # Invariants
 //!
 //! - Flags override the file, and the file overrides the defaults, at startup and at every reload.
 //! - Loaded options are fully validated, including the constraints between them.
+//! - A listener for which the file or a flag names a login is never open (`authorization::lost`).
 //! - A reload is atomic: one change that needs a restart rejects all of them.
 //! - This crate reads files and the environment, but leaves printing and exiting to the caller.
 
@@ -62,7 +64,9 @@ mod operator;
 mod options;
 mod pings;
 mod rate_limit;
+mod redact;
 mod reload;
+mod repeats;
 mod resolver;
 mod settings;
 mod signal;
@@ -426,9 +430,10 @@ fn read_file(path: &str, before: Settings) -> Result<File, String> {
 fn read(path: &str, inputs: &Inputs<'_>, before: Settings) -> Result<File, String> {
     let tree = syntax::parser::parse_file(path, inputs)?;
     let empty = tree.is_empty().then(|| format!("{path}: config has no values or is empty"));
-    let mut reader = keys::read(&tree, before);
+    let digest = syntax::tree::digest(&tree);
+    let mut reader = keys::read(tree, before);
     reader.load_jwts(inputs);
-    Ok(File { reader, digest: syntax::tree::digest(&tree), empty })
+    Ok(File { reader, digest, empty })
 }
 
 impl File {

@@ -67,7 +67,7 @@ pub(super) struct MqttSettings {
 }
 
 impl ConfigReader {
-    /// Reads the block into the settings; a later block replaces an earlier one.
+    /// Reads the block into the settings.
     pub(super) fn mqtt(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
             let found = node.value.kind();

@@ -18,6 +18,7 @@ use ringmesh_base::memory::ProcessMemory;
 
 use super::accounts::AccountOptions;
 use super::authorization::callout::{self, CalloutOptions};
+use super::authorization::lost::LostLogin;
 use super::cluster::exposure;
 use super::cluster::settings::{ClusterSettings, ParentSettings};
 use super::gateway::GatewaySettings;
@@ -33,6 +34,7 @@ use super::options::{
     Advertise, BusyPoll, DEFAULT_PORT, MEMORY_BYTES_ASSUMED, Options, PENDING_SHARE, QueueBalance,
     Shards, SubBarrier, User, WriteTimeout,
 };
+use super::redact::redact;
 use super::syntax::parser::clean;
 use super::tls::{TlsOptions, default_auth_timeout};
 use super::websocket::WebSocketSettings;
@@ -66,6 +68,7 @@ pub(super) struct Settings {
     pub(super) callout: Option<CalloutOptions>,
     pub(super) auth_timeout_seconds: Option<f64>,
     pub(super) has_authorization: bool,
+    pub(super) lost_logins: Vec<LostLogin>,
     pub(super) accounts: Vec<AccountOptions>,
     pub(super) operator: Option<OperatorSettings>,
     pub(super) mappings: Vec<Mapping>,
@@ -163,6 +166,7 @@ impl Settings {
         let mqtt = self.mqtt.take();
         let mut leafnodes = self.leafnodes.take();
         let operator = self.operator.take();
+        let lost_logins = std::mem::take(&mut self.lost_logins);
         let system_account = non_empty(self.system_account.as_ref());
         let options = self.timing(options)?;
         let options = self.limits(options)?;
@@ -210,6 +214,7 @@ impl Settings {
         options.gateway = gateway.flatten();
         validate_system_account(system_account.as_deref(), &options)?;
         options.validate_extension()?;
+        lost_logins.iter().try_for_each(|lost| lost.check(&options))?;
         Ok(options)
     }
 
@@ -484,7 +489,7 @@ pub(super) fn optional_port(port: Option<i64>) -> Result<Option<u16>, String> {
 
 fn advertise(text: &str) -> Result<Advertise, String> {
     Advertise::parse(text)
-        .map_err(|error| format!("invalid ClientAdvertise value of {text}, err={error}"))
+        .map_err(|error| format!("invalid ClientAdvertise value of {}, err={error}", redact(text)))
 }
 
 impl Advertise {
@@ -499,7 +504,7 @@ impl Advertise {
         };
         let port = port.trim();
         let number: i64 = port.parse().map_err(|_| {
-            format!("strconv.Atoi: parsing {}: invalid syntax", duration::quote(port))
+            format!("strconv.Atoi: parsing {}: invalid syntax", duration::quote(&redact(port)))
         })?;
         let port = if matches!(number, 0 | -1) { None } else { Some(port_number(number)?) };
         Ok(Self { text: text.to_owned(), host: host.trim().to_owned(), port })
@@ -507,7 +512,7 @@ impl Advertise {
 }
 
 fn address(text: &str, error: AddressError) -> String {
-    format!("address {text}: {error}")
+    format!("address {}: {error}", redact(text))
 }
 
 /// Why a text is not `host:port`, in the words of Go's `net.SplitHostPort`.

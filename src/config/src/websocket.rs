@@ -72,7 +72,7 @@ const RESERVED_HEADERS: &[&str] =
     &["host", "content-length", "connection", "upgrade", "nats-no-masking"];
 
 impl ConfigReader {
-    /// Reads the block into the settings; a later block replaces an earlier one.
+    /// Reads the block into the settings.
     pub(super) fn websocket(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
             let found = node.value.kind();

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use ringmesh_config::{
     HandshakeFirst, LeafRemote, Options, Resolver, RouteUrl, TlsOptions, TlsVersion,
 };
@@ -296,14 +297,10 @@ fn files(tls: &TlsOptions) -> tls::TlsOptions {
             TlsVersion::Tls12 => tls::TlsVersion::V1_2,
             TlsVersion::Tls13 => tls::TlsVersion::V1_3,
         },
-        pinned_certs: tls.pinned_certs.iter().map(|pin| hex(pin)).collect(),
+        pinned_certs: tls.pinned_certs.iter().map(|pin| HEXLOWER.encode(pin)).collect(),
         timeout: tls.timeout,
         cipher_suites: tls.cipher_suites.clone(),
         curves: tls.curve_preferences.clone(),
         ocsp_peer: tls.ocsp_peer,
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -7,6 +7,7 @@
 
 pub(super) mod callout;
 pub(super) mod listener;
+pub(super) mod lost;
 pub(super) mod permissions;
 
 use std::sync::Arc;

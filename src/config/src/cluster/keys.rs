@@ -13,11 +13,12 @@ use super::route_url::{RouteUrl, RouteUrlError};
 use super::settings::{ClusterSettings, check_name};
 use crate::authorization::AuthScope;
 use crate::keys::{ConfigReader, Listen, decode, field_warning, listen};
+use crate::redact::redact;
 use crate::syntax::tree::{ConfigError, Node, Value, ValueKind};
 use crate::tls;
 
 impl ConfigReader {
-    /// Reads the block into the settings; a later block replaces an earlier one.
+    /// Reads the block into the settings.
     pub(crate) fn cluster(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
             let found = node.value.kind();
@@ -122,8 +123,8 @@ impl ConfigReader {
             return;
         }
         let cluster = &mut self.settings.cluster;
-        cluster.user = block.user;
-        cluster.password = block.password;
+        cluster.user = block.user.or_else(|| cluster.user.take());
+        cluster.password = block.password.or_else(|| cluster.password.take());
         cluster.auth_timeout_seconds = block.timeout_seconds;
         if block.permissions.is_some() {
             let reason = "setting \"permissions\" within cluster authorization block is deprecated";
@@ -156,7 +157,8 @@ impl ConfigReader {
                 break;
             };
             if seen.contains(&text.as_str()) {
-                self.warnings.push(field_warning(entry, text, "Duplicate route entry detected"));
+                let reason = "Duplicate route entry detected";
+                self.warnings.push(field_warning(entry, &redact(text), reason));
                 continue;
             }
             seen.push(text);

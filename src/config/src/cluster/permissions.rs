@@ -8,6 +8,7 @@ use ringmesh_base::duration::quote;
 use ringmesh_base::subject::is_valid_filter;
 
 use crate::keys::ConfigReader;
+use crate::syntax::TYPOGRAPHIC_QUOTES;
 use crate::syntax::tree::{ConfigError, Node, Value};
 
 /// The subjects that may cross the cluster's routes.
@@ -170,6 +171,7 @@ fn subjects(
 /// A route's `export` must not name a queue group, but such an entry passes here. `check_queues`
 /// rejects it afterwards, so that the error has nats-server's text and position.
 fn check(subject: &str, side: Side) -> Result<(), String> {
+    check_typing(subject)?;
     if is_valid_filter(subject.as_bytes()) {
         return Ok(());
     }
@@ -186,6 +188,25 @@ fn check(subject: &str, side: Side) -> Result<(), String> {
         }
         _ => Err(format!("subject {} is not a valid subject", quote(subject))),
     }
+}
+
+/// Rejects the traces of a word processor or a chat program, and a list within one string. Such an
+/// entry is a valid subject that nobody uses, so as a deny rule it would deny nothing.
+fn check_typing(subject: &str) -> Result<(), String> {
+    let is_invisible = |c: &char| {
+        (c.is_whitespace() && !c.is_ascii()) || matches!(c, '\u{200b}' | '\u{2060}' | '\u{feff}')
+    };
+    let cause = if subject.starts_with(TYPOGRAPHIC_QUOTES) || subject.ends_with(TYPOGRAPHIC_QUOTES)
+    {
+        "has a typographic quote: use straight quotes, as in \"orders.>\"".to_owned()
+    } else if let Some(c) = subject.chars().find(is_invisible) {
+        format!("has the invisible character U+{:04X}: remove it", u32::from(c))
+    } else if subject.contains(">,") || subject.contains("*,") {
+        "has a comma after a wildcard: write a list as [\"a.>\", \"b.>\"]".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(format!("subject {} {cause}", quote(subject)))
 }
 
 /// Rejects an export that names a queue group. `check` has passed every entry, so an entry that is

@@ -9,6 +9,7 @@ use std::fmt;
 use ringmesh_base::duration::quote;
 use ringmesh_base::percent::{self, InvalidEscape};
 
+use crate::redact::redact;
 use crate::settings::split_host_port;
 
 /// The default cluster port.
@@ -51,6 +52,15 @@ impl RouteUrl {
         };
         if host.is_empty() {
             return Err(RouteUrlError::NoHost);
+        }
+        let authority_end = |rest: &str| rest.find(['/', '?', '#']);
+        let after_authority = (text.split_once("//"))
+            .and_then(|(_, rest)| Some(&rest[authority_end(rest)?..]))
+            .unwrap_or_default();
+        // The path of a WebSocket or HTTP URL may have an `@` of its own.
+        let has_path = matches!(url.scheme.as_str(), "ws" | "wss" | "http" | "https");
+        if after_authority.contains('@') && !(has_path && after_authority.starts_with('/')) {
+            return Err(RouteUrlError::Credentials);
         }
         let host = host.to_owned();
         let Url { scheme, user, password, path, .. } = url;
@@ -134,9 +144,11 @@ impl fmt::Display for RouteUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scheme = if self.scheme.is_empty() { "nats" } else { &self.scheme };
         write!(f, "{scheme}://")?;
-        if let Some(user) = &self.user {
-            let hidden = if self.password.is_some() { ":xxxxx" } else { "" };
-            write!(f, "{user}{hidden}@")?;
+        match (&self.user, &self.password) {
+            (Some(user), Some(_)) => write!(f, "{user}:xxxxx@")?,
+            // A user without a password is a token.
+            (Some(_), None) => f.write_str("xxxxx@")?,
+            (None, _) => {}
         }
         f.write_str(&self.address())
     }
@@ -157,15 +169,26 @@ pub(crate) enum RouteUrlError {
     NoHost,
     /// The port is out of range.
     Port,
+    /// A `/`, `?` or `#` in the password has ended it, so its beginning would be taken for the host
+    /// and appear in the log.
+    Credentials,
 }
+
+const CREDENTIALS_REMEDY: &str =
+    "with any user:password@ before the host, and special characters in them percent-encoded";
 
 impl RouteUrlError {
     /// nats-server's message about the URL `text` of a `kind` of connection. Where there is a
     /// remedy it follows, with `example` as a valid URL.
     pub(crate) fn describe(&self, text: &str, kind: &str, example: &str) -> String {
-        let base = format!("error parsing {kind} url [{}]", quote(text.trim()));
+        let shown = redact(text.trim());
+        let base = format!("error parsing {kind} url [{}]", quote(&shown));
         match self {
+            Self::Malformed if shown != text.trim() => {
+                format!("{base}: write it as {example}, {CREDENTIALS_REMEDY}")
+            }
             Self::Malformed => base,
+            Self::Credentials => format!("{base}: write it as {example}, {CREDENTIALS_REMEDY}"),
             Self::NoHost => format!("{base}: no host, write it as {example}"),
             Self::Port => format!("{base}: the port must be 1 to 65535"),
         }
@@ -189,7 +212,13 @@ pub(crate) struct Url {
 impl Url {
     /// Parses a URL with Go's rules and error messages.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        Self::parse_components(text).map_err(|why| format!("parse {}: {why}", quote(text)))
+        Self::parse_components(text).map_err(|_| {
+            // The cause may quote a part of the text, so take it from the text that is shown.
+            let shown = redact(text);
+            let why = Self::parse_components(&shown).err();
+            let why = why.unwrap_or_else(|| format!("write it {CREDENTIALS_REMEDY}"));
+            format!("parse {}: {why}", quote(&shown))
+        })
     }
 
     fn parse_components(text: &str) -> Result<Self, String> {

@@ -16,6 +16,7 @@ use super::{
 };
 use crate::compression::CompressionSettings;
 use crate::options::{Advertise, WriteTimeout};
+use crate::redact::redact;
 use crate::settings::port_number;
 use crate::tls::{TlsOptions, check_mapped_user, default_auth_timeout};
 
@@ -243,7 +244,7 @@ fn advertise(text: &str) -> Result<Advertise, String> {
     } else {
         Advertise::parse(text)
     };
-    parsed
-        .map(|advertise| Advertise { text: text.to_owned(), ..advertise })
-        .map_err(|error| format!("invalid Cluster.Advertise value of {text}, err={error}"))
+    parsed.map(|advertise| Advertise { text: text.to_owned(), ..advertise }).map_err(|error| {
+        format!("invalid Cluster.Advertise value of {}, err={error}", redact(text))
+    })
 }

@@ -10,6 +10,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use ringmesh_base::duration::quote;
 
 use crate::ClientAuth;
+use crate::redact::redact;
 
 /// Parses `args`, which exclude the program name. Also returns the first positional argument.
 ///
@@ -72,12 +73,12 @@ fn normalise<'a>(
 ) -> Result<String, String> {
     let name = typed.strip_prefix("--").unwrap_or_else(|| &typed[1..]);
     if name.starts_with(['-', '=']) {
-        return Err(format!("bad flag syntax: {typed}"));
+        return Err(format!("bad flag syntax: {}", redact(typed)));
     }
     let (name, value) =
         name.split_once('=').map_or((name, None), |(name, value)| (name, Some(value)));
-    let (arg, spelling) =
-        find(command, name).ok_or_else(|| format!("flag provided but not defined: -{name}"))?;
+    let (arg, spelling) = find(command, name)
+        .ok_or_else(|| format!("flag provided but not defined: -{}", redact(name)))?;
     let is_switch = is_switch(arg);
     let choices = arg.get_possible_values();
     let value = match value {
@@ -92,6 +93,7 @@ fn normalise<'a>(
     let why = error
         .source()
         .map_or_else(|| format!("use {}", choices.join(", ")), |cause| cause.to_string());
+    let value = &redact(value);
     Err(if is_switch {
         format!("invalid boolean value {} for -{name}: {why}", quote(value))
     } else {

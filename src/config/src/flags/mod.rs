@@ -17,9 +17,11 @@ pub use definition::Flags;
 pub(super) use store::StoreCli;
 pub use store::StoreCommand;
 
+use super::authorization::lost::LostLogin;
 use super::cluster::route_url::{RouteUrl, Url};
 use super::cluster::settings::ClusterSettings;
 use super::feature::Feature;
+use super::redact::redact;
 use super::settings::Settings;
 use super::signal::SignalRequest;
 use super::tls::TlsFlags;
@@ -79,6 +81,7 @@ impl Flags {
         over(&mut settings.jetstream.enabled, &self.jetstream);
         over(&mut settings.jetstream.store_dir, &self.store_dir);
         self.check_features()?;
+        self.check_credentials(settings)?;
         self.apply_tls(settings)?;
         self.apply_to_cluster(&mut settings.cluster)
     }
@@ -87,6 +90,23 @@ impl Flags {
     pub(super) fn check_features(&self) -> Result<(), String> {
         if self.jetstream == Some(true) && !Feature::JetStream.is_built() {
             return Err(Feature::JetStream.missing("--jetstream") + ", or remove the flag");
+        }
+        Ok(())
+    }
+
+    /// Keeps an empty value, as in `--auth "$TOKEN"` without the variable, from opening the server.
+    fn check_credentials(&self, settings: &mut Settings) -> Result<(), String> {
+        for (flag, value) in [("user", &self.user), ("auth", &self.auth)] {
+            if value.as_deref() == Some("") {
+                settings.lost_logins.push(LostLogin::of_empty_flag(flag));
+            }
+        }
+        if self.pass.as_deref() == Some("")
+            && settings.user.as_ref().is_some_and(|it| !it.is_empty())
+        {
+            return Err("flag -pass is empty, so the user's name would be enough to log in: give \
+                        it a value, or leave it out"
+                .into());
         }
         Ok(())
     }
@@ -124,6 +144,9 @@ impl Flags {
             }
             cluster.routes = Some(routes);
         }
+        if self.cluster.as_ref().is_some_and(|url| !url.contains('@')) {
+            share_login(cluster);
+        }
         Ok(())
     }
 }
@@ -135,8 +158,23 @@ fn over<T: Clone>(slot: &mut Option<T>, value: &Option<T>) {
     }
 }
 
-/// Applies `--cluster`. The URL replaces the listen address and the route credentials, even if it
-/// has none. An empty value disables clustering.
+/// Gives the file's login to the routes that have none.
+///
+/// On nats-server, a `--cluster` URL without credentials removes those of the file, so its routes
+/// need none in their URLs. We keep the listener closed, and such a cluster must still form.
+fn share_login(cluster: &mut ClusterSettings) {
+    let is_hash = cluster.password.as_deref().is_some_and(ringmesh_auth::is_bcrypt);
+    if is_hash || cluster.user.as_ref().is_none_or(String::is_empty) {
+        return;
+    }
+    for route in cluster.routes.iter_mut().flatten().filter(|route| route.user.is_none()) {
+        route.user.clone_from(&cluster.user);
+        route.password.clone_from(&cluster.password);
+    }
+}
+
+/// Applies `--cluster`. The URL replaces the listen address and, if it has any, the route
+/// credentials. An empty value disables clustering.
 fn cluster_listen(text: &str, cluster: &mut ClusterSettings) -> Result<(), String> {
     if text.is_empty() {
         cluster.off = true;
@@ -145,29 +183,40 @@ fn cluster_listen(text: &str, cluster: &mut ClusterSettings) -> Result<(), Strin
     // Port -1 (ephemeral) is not valid in a URL, so handle it separately.
     let any_port = text.strip_suffix(":-1");
     let url = Url::parse(&any_port.map_or_else(|| text.to_owned(), |text| format!("{text}:0")))?;
-    let (host, port) = url.host_and_port()?;
+    if url.user.is_none() && text.contains('@') {
+        return Err(format!("invalid URL {}: write it as {LISTEN_URL}", quote(&redact(text))));
+    }
+    let (host, port) = url.host_and_port().map_err(|why| match url.user {
+        // An unescaped `#` or `/` in the password makes a part of it the host.
+        Some(_) => format!("invalid URL {}: write it as {LISTEN_URL}", quote(&redact(text))),
+        None => why,
+    })?;
     cluster.host = Some(host.to_owned());
     cluster.port = Some(match any_port {
         Some(_) => -1,
-        None => port.parse().map_err(|_| format!("invalid port {} in {text}", quote(port)))?,
+        None => {
+            port.parse().map_err(|_| format!("invalid port {} in {}", quote(port), redact(text)))?
+        }
     });
     match (url.user, url.password) {
-        (Some(_), None) => return Err("expected cluster password to be set".into()),
-        (user, password) => {
-            cluster.user = user;
-            cluster.password = password;
+        (None, _) => {}
+        (Some(user), Some(password)) if !password.is_empty() => {
+            cluster.user = Some(user);
+            cluster.password = Some(password);
         }
+        (Some(_), _) => return Err("expected cluster password to be set".into()),
     }
     Ok(())
 }
 
+const LISTEN_URL: &str =
+    "nats://user:password@host:port, with special characters in the password percent-encoded";
+
 /// Parses the comma-separated URLs of `--routes`.
 fn routes(text: &str) -> Result<Vec<RouteUrl>, String> {
     let mut routes: Vec<RouteUrl> = Vec::new();
-    if text.is_empty() {
-        return Ok(routes);
-    }
-    for url in text.split(',') {
+    // A script that appends "URL," for each server leaves an empty item.
+    for url in text.split(',').filter(|url| !url.trim().is_empty()) {
         let route = RouteUrl::parse(url).map_err(|error| error.describe_route(url))?;
         if !routes.contains(&route) {
             routes.push(route);
@@ -226,7 +275,7 @@ pub(super) fn parse(program: &'static str, args: &[String]) -> CommandLine {
         match word.to_lowercase().as_str() {
             "version" => CommandLine::Version,
             "help" => CommandLine::Help,
-            _ => CommandLine::Failed(format!("unrecognized command: {}", quote(word))),
+            _ => CommandLine::Failed(format!("unrecognized command: {}", quote(&redact(word)))),
         }
     } else if let Some(signal) = cli.signal.as_ref().filter(|text| !text.is_empty()) {
         SignalRequest::parse(signal).map_or_else(CommandLine::Failed, CommandLine::Signal)

@@ -129,7 +129,7 @@ pub(super) struct LeafnodeSettings {
 }
 
 impl ConfigReader {
-    /// Reads the block into the settings; a later block replaces an earlier one.
+    /// Reads the block into the settings.
     pub(super) fn leafnodes(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
             let found = node.value.kind();
@@ -193,9 +193,6 @@ impl ConfigReader {
         if !matches!(node.value, Value::Map(_)) {
             return self.errors.push(node.not_a(ValueKind::Block));
         }
-        // If both `authorization` and `authentication` are present, the later block wins.
-        settings.user = LeafnodeUser::default();
-        settings.users = Vec::new();
         let mut nkey = None;
         for (key, value) in node.entries() {
             match key.to_lowercase().as_str() {

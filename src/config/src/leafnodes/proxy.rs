@@ -100,7 +100,9 @@ impl ProxySettings {
         };
         let mut url = RouteUrl::parse_with_port(&url, port).map_err(|error| match error {
             RouteUrlError::NoHost => "proxy URL must specify a host",
-            RouteUrlError::Malformed | RouteUrlError::Port => malformed,
+            RouteUrlError::Malformed | RouteUrlError::Port | RouteUrlError::Credentials => {
+                malformed
+            }
         })?;
         if tls.is_some() && scheme != "https" {
             return Err(format!(

@@ -14,7 +14,7 @@ use jiff::civil::DateTime;
 use ringmesh_base::files::os_error;
 
 use super::lexer::{Lexer, Spanned, Token};
-use super::tree::{Map, Node, Position, Value};
+use super::tree::{Map, Node, Position, Value, insert};
 
 /// Maximum nesting depth. Real configurations stay below ten.
 pub(crate) const DEPTH_MAX: usize = 100;
@@ -219,7 +219,7 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
         };
         let order = self.budget.add_nodes(1)?;
         let position = Position { file: self.file.clone(), line, column };
-        self.store(Node { value, position, order, used: false })
+        self.store(Node::new(value, position, order))
     }
 
     fn open(&mut self, context: Context, line: u32) -> Result<(), String> {
@@ -246,7 +246,7 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
                 // Errors are more useful at the key than at the value.
                 node.position.line = key.line;
                 node.position.column = key.column;
-                map.insert(key.name, node);
+                insert(map, key.name, node);
             }
             None => return Err("a value outside any map or array".into()),
         }
@@ -259,7 +259,7 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
         let map = parse_included(&full, self.budget, depth)
             .map_err(|e| format!("error parsing include file '{path}', {e}"))?;
         if let Some(Context::Map(into)) = self.contexts.last_mut() {
-            into.extend(map);
+            map.into_iter().for_each(|(key, node)| insert(into, key, node));
         }
         Ok(())
     }
@@ -271,12 +271,10 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
         let mut node = found.ok_or_else(|| {
             format!("variable reference for '{name}' on line {line} can not be found")
         })?;
+        node.variable = Some(name.into());
         let extent = node.extent();
         self.check_depth(extent.levels, line)?;
         node.order = self.budget.add_nodes(extent.nodes)?;
-        // The mark belongs to the variable's definition. The key that gets this copy must still be
-        // reported if it is an unknown field.
-        node.used = false;
         node.position = Position { file: self.file.clone(), line, column };
         self.store(node)
     }
@@ -286,7 +284,7 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
         let position = Position { file: self.file.clone(), line: 0, column: 0 };
         if name.starts_with(BCRYPT_PREFIX) {
             let value = Value::Text(format!("${name}"));
-            return Ok(Some(Node { value, position, order: 0, used: false }));
+            return Ok(Some(Node::new(value, position, 0)));
         }
         for context in self.contexts.iter_mut().rev() {
             if let Context::Map(map) = context
@@ -295,7 +293,8 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
                 // Mark the key as a variable's definition, so that it is not reported as an unknown
                 // field.
                 node.used = true;
-                return Ok(Some(node.clone()));
+                let copy = Node::new(node.value.clone(), position, 0);
+                return Ok(Some(copy));
             }
         }
         let Some(mut node) = self.environment(name)? else { return Ok(None) };

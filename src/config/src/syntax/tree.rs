@@ -15,6 +15,8 @@ use jiff::civil::DateTime;
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Unexpected, Visitor};
 use sha2::{Digest as _, Sha256};
 
+use crate::redact::redact;
+
 /// A source position. A map entry has the position of its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Position {
@@ -39,6 +41,10 @@ pub(crate) struct Node {
     /// Whether the key is referenced as a variable, in which case it is not reported as an unknown
     /// field.
     pub(crate) used: bool,
+    /// The variable that the value comes from.
+    pub(crate) variable: Option<Arc<str>>,
+    /// The earlier values of the same key in the same block.
+    pub(crate) replaced: Vec<Self>,
 }
 
 /// A map sorted by key.
@@ -68,6 +74,16 @@ impl Value {
             Self::Map(_) => ValueKind::Block,
         }
     }
+
+    /// Whether two values are equal, apart from their positions.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        let [own, other] = [self, other].map(|value| {
+            let mut json = String::new();
+            write_json(value, &mut json);
+            json
+        });
+        own == other
+    }
 }
 
 /// The type of a [`Value`]. It displays as error messages name it, with its article.
@@ -96,25 +112,25 @@ impl fmt::Display for ValueKind {
     }
 }
 
-/// The value as Go's `%v` shows it.
+/// The value for an error message. A list or a block may hold passwords, so only its type shows.
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Text(text) => f.write_str(text),
+            Self::Text(text) => f.write_str(&redact(text)),
             Self::Integer(number) => write!(f, "{number}"),
             Self::Float(number) => write!(f, "{number}"),
             Self::Bool(boolean) => write!(f, "{boolean}"),
             Self::Date(date) => write!(f, "{} {} +0000 UTC", date.date(), date.time()),
-            Self::Array(_) | Self::Map(_) => {
-                let mut json = String::new();
-                write_json(self, &mut json);
-                f.write_str(&json)
-            }
+            Self::Array(_) | Self::Map(_) => self.kind().fmt(f),
         }
     }
 }
 
 impl Node {
+    pub(crate) const fn new(value: Value, position: Position, order: usize) -> Self {
+        Self { value, position, order, used: false, variable: None, replaced: Vec::new() }
+    }
+
     /// Entries of a map in the order of the file; empty for other values.
     pub(crate) fn entries(&self) -> Vec<(&String, &Self)> {
         match &self.value {
@@ -151,6 +167,7 @@ impl Node {
     /// Sets the position recursively.
     pub(crate) fn set_position(&mut self, position: &Position) {
         self.position.clone_from(position);
+        self.replaced.iter_mut().for_each(|earlier| earlier.set_position(position));
         match &mut self.value {
             Value::Array(items) => items.iter_mut().for_each(|item| item.set_position(position)),
             Value::Map(map) => map.values_mut().for_each(|item| item.set_position(position)),
@@ -170,6 +187,7 @@ impl Node {
             extent.nodes = extent.nodes.saturating_add(below.nodes);
             extent.levels = extent.levels.max(below.levels + 1);
         };
+        self.replaced.iter().for_each(&mut add);
         match &self.value {
             Value::Array(items) => items.iter().for_each(&mut add),
             Value::Map(map) => map.values().for_each(&mut add),
@@ -188,6 +206,17 @@ impl Node {
 pub(crate) struct Extent {
     pub(crate) nodes: usize,
     pub(crate) levels: usize,
+}
+
+/// Sets a key. The new node remembers the values that it replaces.
+pub(crate) fn insert(map: &mut Map, key: String, mut node: Node) {
+    if let Some(mut earlier) = map.remove(&key) {
+        let mut replaced = std::mem::take(&mut earlier.replaced);
+        replaced.push(earlier);
+        replaced.append(&mut node.replaced);
+        node.replaced = replaced;
+    }
+    map.insert(key, node);
 }
 
 pub(crate) fn in_file_order(map: &Map) -> Vec<(&String, &Node)> {

@@ -126,7 +126,7 @@ fn route_without_host_is_ignored_with_a_remedy() {
         assert!(loaded.warnings[0].ends_with(&format!("[\"{url}\"]: {remedy}")), "{url}");
         assert!(loaded.options.cluster.unwrap().routes.is_empty());
     }
-    for url in ["127.0.0.1:6222", "nats://h:x", "nats://a b:1"] {
+    for url in ["127.0.0.1:6222", "nats://127.0.0.1:x", "nats://a b:1"] {
         let output = diagnostics(&format!("cluster {{ routes: [\"{url}\"] }}"));
         assert_eq!(output, format!("x.conf:1:20: error parsing route url [\"{url}\"]"));
     }
@@ -136,7 +136,7 @@ fn route_without_host_is_ignored_with_a_remedy() {
 fn a_route_is_shown_without_its_password() {
     for (url, shown) in [
         ("nats://u:secret@h:5", "nats://u:xxxxx@h:5"),
-        ("tls://u@[::1]", "tls://u@[::1]:6222"),
+        ("tls://u@[::1]", "tls://xxxxx@[::1]:6222"),
         ("//h", "nats://h:6222"),
     ] {
         let route = RouteUrl::parse(url).unwrap();

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn started(args: &[&str], text: Option<&str>) -> Result<Options, String> {
+pub(super) fn started(args: &[&str], text: Option<&str>) -> Result<Options, String> {
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().display().to_string();
     let mut args = args.to_vec();
@@ -35,13 +35,16 @@ fn parses_cluster_flags() {
 }
 
 #[test]
-fn the_cluster_flag_replaces_address_and_credentials_or_switches_the_cluster_off() {
+fn the_cluster_flag_replaces_the_address_or_switches_the_cluster_off() {
     let file = "cluster { name: n, listen: \"x:1\", routes: [\"nats://a:1\"], \
                 authorization { user: u, password: p } }";
     let cluster = |args: &[&str]| started(args, Some(file)).unwrap().cluster.unwrap();
     let c = cluster(&["--cluster", "nats://h:-1"]);
-    assert_eq!((c.host.as_str(), c.port, c.authorization), ("h", Some(0), None));
-    assert_eq!(c.routes.len(), 1, "routes stay");
+    assert_eq!((c.host.as_str(), c.port), ("h", Some(0)));
+    assert_eq!(c.authorization.unwrap().user, "u", "the listener stays closed");
+    assert_eq!(c.routes, [RouteUrl::parse("nats://u:p@a:1").unwrap()], "routes can log in");
+    let c = cluster(&["--routes", "nats://b:1, nats://c:1,"]);
+    assert_eq!(c.routes.len(), 2, "a trailing comma is no URL");
     let c = cluster(&["--cluster_listen", ""]);
     assert_eq!((c.name.as_deref(), c.port, c.routes.len()), (Some("n"), None, 0));
     let c = cluster(&["--cluster", "nats://h:5", "-cluster_listen", ""]);
@@ -87,11 +90,12 @@ fn cluster_flag_errors_match_nats_server() {
         ),
         (
             vec!["--cluster", "nats://u^:p@h:1"],
-            "parse \"nats://u^:p@h:1\": net/url: invalid userinfo",
+            "parse \"nats://xxxxx@h:1\": write it with any user:password@ before the host, and \
+             special characters in them percent-encoded",
         ),
         (
-            vec!["--cluster", "nats://a:%zz@127.0.0.1:-1"],
-            "parse \"nats://a:%zz@127.0.0.1:0\": invalid URL escape \"%zz\"",
+            vec!["--cluster", "nats://a:p@127.0.0.1:x"],
+            "parse \"nats://xxxxx@127.0.0.1:x\": invalid port \":x\" after host",
         ),
         (vec!["--cluster", "nats://u@h:-1"], "expected cluster password to be set"),
         (with(&["--cluster_name", "a b"]), "cluster name cannot contain spaces"),

@@ -14,6 +14,7 @@ mod leafnodes;
 mod mappings;
 mod monitoring;
 mod mqtt;
+mod never_open;
 mod operator;
 mod tables;
 mod user_permissions;
@@ -56,7 +57,7 @@ fn parse(text: &[u8]) -> Result<Map, String> {
 }
 
 fn reader(text: &str) -> keys::ConfigReader {
-    keys::read(&parse(text.as_bytes()).unwrap(), Settings::default())
+    keys::read(parse(text.as_bytes()).unwrap(), Settings::default())
 }
 
 /// The output of `-t` for a text, without the program's name.
@@ -66,7 +67,7 @@ fn diagnostics(text: &str) -> String {
         Ok(tree) => {
             let empty = tree.is_empty().then(|| "x.conf: config has no values or is empty".into());
             let file = File {
-                reader: keys::read(&tree, Settings::default()),
+                reader: keys::read(tree.clone(), Settings::default()),
                 digest: tree::digest(&tree),
                 empty,
             };
@@ -747,7 +748,7 @@ fn flags_win_over_the_file_at_every_reload() {
 /// Parses, and if that works reads all keys; neither may panic.
 fn digest_bytes(bytes: &[u8]) {
     if let Ok(tree) = parse(bytes) {
-        let reader = keys::read(&tree, Settings::default());
+        let reader = keys::read(tree.clone(), Settings::default());
         let _ = (tree::digest(&tree), reader.settings.into_options(Environment::default()));
     }
 }

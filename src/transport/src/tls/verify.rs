@@ -12,9 +12,10 @@
 //! as an RSA key that is too short, into errors that name the remedy.
 
 use std::collections::BTreeSet;
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::sync::Arc;
 
+use data_encoding::HEXLOWER;
 use ringmesh_base::report::CertificateReport;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -98,11 +99,7 @@ pub(super) fn pin(certificate: &CertificateDer<'_>) -> Result<String, Error> {
 }
 
 fn digest(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(PIN_LEN);
-    for byte in Sha256::digest(bytes) {
-        write!(text, "{byte:02x}").expect("writing to memory does not fail");
-    }
-    text
+    HEXLOWER.encode(&Sha256::digest(bytes))
 }
 
 /// The certificates in `ca_file`.
