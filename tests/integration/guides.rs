@@ -109,22 +109,26 @@ fn with_reserved_ports(script: &str) -> (String, Vec<Port>) {
 #[test]
 #[ignore = "needs Go"]
 fn operating_a_cluster() {
-    run_guide("operate/operating.md", &["a", "b", "c", "d", "e", "f"]);
+    run_guide(&operating_and_recovery(), &["a", "b", "c", "d", "e", "f"]);
 }
 
 #[test]
 #[ignore = "needs Go"]
 fn hub_and_edge() {
-    run_guide("guides/hub-and-edge.md", &["hub", "edge"]);
+    run_guide(&read_page("guides/hub-and-edge.md"), &["hub", "edge"]);
 }
 
-fn run_guide(page: &str, hosts: &[&str]) {
-    let text = read_page(page);
-    let Some(mut site) = Site::new(&text, hosts) else { return };
-    site.run(&blocks(&text, "sh").concat());
+fn run_guide(text: &str, hosts: &[&str]) {
+    let Some(mut site) = Site::new(text, hosts) else { return };
+    site.run(&blocks(text, "sh").concat());
 }
 
-pub(crate) fn read_page(page: &str) -> String {
+/// The commands of the second page continue with the cluster that the first has left.
+pub(crate) fn operating_and_recovery() -> String {
+    ["operate/operating.md", "operate/recovery.md"].map(read_page).concat()
+}
+
+fn read_page(page: &str) -> String {
     std::fs::read_to_string(root().join("docs").join(page)).unwrap()
 }
 

@@ -1,8 +1,8 @@
-//! Causes each situation under "Recovery" in `docs/operate/operating.md`, and ends it as the guide
+//! Causes each situation of `docs/operate/recovery.md`, and ends it as the guide
 //! says, with the `nats` CLI. The scripts have the syntax that `guides` describes. That module runs
 //! the guide's own example, the loss of a majority.
 
-use crate::guides::{Site, blocks, read_page};
+use crate::guides::{Site, blocks, operating_and_recovery};
 
 #[test]
 #[ignore = "needs Go"]
@@ -132,7 +132,8 @@ fn nightly_a_cluster_without_file_storage_recovers_when_the_named_server_starts(
 
 /// Runs the guide's "Setup", with some of its text replaced. `c` and `d` have the tag `c`.
 fn start_site(changes: &[(&str, &str)]) -> Option<Site> {
-    let page = changes.iter().fold(read_page(PAGE), |page, (old, new)| page.replace(old, new));
+    let page =
+        changes.iter().fold(operating_and_recovery(), |page, (old, new)| page.replace(old, new));
     let config = blocks(&page, "conf")[0].replace("server_name: a", "server_tags: [c]");
     let tagged = ["c", "d"].map(|host| format!("```conf\nserver_name: {host}\n{config}```\n"));
     let mut site = Site::new(&format!("{page}{}", tagged.concat()), &["a", "b", "c", "d"])?;
@@ -147,7 +148,11 @@ fn start_with_only_copy() -> Option<Site> {
 
 /// The last command of the guide that begins with `prefix`.
 fn documented(prefix: &str) -> String {
-    read_page(PAGE).lines().rfind(|line| line.starts_with(prefix)).expect(prefix).to_owned()
+    operating_and_recovery()
+        .lines()
+        .rfind(|line| line.starts_with(prefix))
+        .expect(prefix)
+        .to_owned()
 }
 
 fn remove_peer(host: &str) -> String {
@@ -187,7 +192,6 @@ fn on_each(site: &mut Site, hosts: &str, command: &str) {
     hosts.chars().for_each(|host| site.run(&format!("ssh {host} {command}")));
 }
 
-const PAGE: &str = "operate/operating.md";
 const RESCUE: &str = "nats --context sys request '$JS.API.META.RESCUE'";
 const HAS_FIRST_ORDER: &str = "nats stream get ORDERS 1 # prints: first order";
 const IS_HEALTHY: &str = "curl -fsS http://c:8222/healthz";
