@@ -12,7 +12,11 @@ import launcher
 from .client import header_block
 
 HERE = pathlib.Path(__file__).resolve().parent
-DOCUMENTS = [HERE / "../../docs/reference/differences.md", HERE / "README.md"]
+DOCUMENTS = [
+    HERE / "../../docs/reference/differences.md",
+    HERE / "../../docs/reference/older-nats-server.md",
+    HERE / "README.md",
+]
 
 
 @dataclass(frozen=True)
