@@ -33,6 +33,8 @@ mod adaptive;
 mod level;
 mod mode;
 pub mod s2;
+#[cfg(test)]
+mod samples;
 mod stack;
 pub mod tls;
 pub mod websocket;

@@ -25,26 +25,24 @@ pub struct Deflate {
 }
 
 impl Deflate {
-    /// Compresses `uncompressed`.
-    pub(super) fn deflate(&mut self) -> &[u8] {
+    /// Compresses `uncompressed`. Returns `None` if the compressor has not finished, in which case
+    /// the message must be sent as it is.
+    pub(super) fn deflate(&mut self) -> Option<&[u8]> {
         let compress =
             self.compress.get_or_insert_with(|| Compress::new(Compression::fast(), false));
         compress.reset();
         self.compressed.clear();
-        loop {
-            let taken = usize::try_from(compress.total_in()).unwrap_or(usize::MAX);
-            self.compressed.reserve((self.uncompressed.len() - taken) / 2 + 256);
-            let rest = &self.uncompressed[taken..];
-            // Fails only on API misuse.
-            let done = compress.compress_vec(rest, &mut self.compressed, FlushCompress::Sync);
-            // If the output has filled the buffer, the compressor may have more to write.
-            let is_flushed = self.compressed.len() < self.compressed.capacity();
-            let is_consumed = compress.total_in() == self.uncompressed.len() as u64;
-            if done.is_err() || (is_flushed && is_consumed) {
-                break;
-            }
-        }
-        self.compressed.strip_suffix(&TAIL).unwrap_or(&self.compressed)
+        // One call must have room for all output. If it has not, miniz_oxide's next call returns
+        // what was left over without flushing the rest, which looks just like a finished flush.
+        // DEFLATE's fixed codes take at most 9 bits for a byte.
+        let len = self.uncompressed.len();
+        self.compressed.reserve(len + len / 8 + 1024);
+        compress
+            .compress_vec(&self.uncompressed, &mut self.compressed, FlushCompress::Sync)
+            .ok()?;
+        let is_whole =
+            compress.total_in() == len as u64 && self.compressed.len() < self.compressed.capacity();
+        self.compressed.strip_suffix(&TAIL).filter(|_| is_whole)
     }
 
     /// Decompresses a message into `uncompressed`. Fails if it exceeds `max` bytes.

@@ -403,9 +403,11 @@ impl WebSocket {
         if buffer.is_empty() {
             return;
         }
-        let is_compressed = self.compresses && buffer.len() > COMPRESSED_MIN;
-        let payload = if is_compressed { deflate.deflate() } else { &deflate.uncompressed };
-        let mut first = if is_compressed { BINARY | COMPRESSED } else { BINARY };
+        let compresses = self.compresses && buffer.len() > COMPRESSED_MIN;
+        let (mut first, payload) = match compresses.then(|| deflate.deflate()).flatten() {
+            Some(compressed) => (BINARY | COMPRESSED, compressed),
+            None => (BINARY, &deflate.uncompressed[..]),
+        };
         let count = payload.len().div_ceil(self.frame_max);
         for (at, fragment) in payload.chunks(self.frame_max).enumerate() {
             let last = if at + 1 == count { FINAL } else { 0 };

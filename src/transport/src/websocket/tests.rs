@@ -2,6 +2,7 @@
 
 use super::upgrade::{ClientHandshake, Negotiated, Origin, Outcome, Rules, respond};
 use super::{Deflate, FrameError, Limits, Progress, WebSocket};
+use crate::samples::sample;
 
 const LIMITS: Limits = Limits { message_max: 1 << 20 };
 
@@ -102,6 +103,26 @@ fn compressed_messages_round_trip() {
         let mut back = Vec::new();
         assert_eq!(other.open(&mut deflate, &wire, &mut back).unwrap(), Progress::Done);
         assert!(back == text, "{size}");
+    }
+}
+
+/// The buffers are new for each seed, because a buffer that has grown hides a lack of room.
+#[test]
+fn any_message_is_compressed_whole_from_cold_buffers() {
+    for seed in 0..100 {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let (mut sender, mut deflate) = (websocket(true), Deflate::default());
+        let negotiated = Negotiated { compresses: true, is_masked: false, ..Negotiated::default() };
+        let mut receiver = WebSocket::new(negotiated, Vec::new(), LIMITS);
+        let text = sample(&mut random, 150_000);
+        let mut wire = Vec::new();
+        sender.seal(&mut deflate, text.chunks(random.usize(1..70_000)), &mut wire);
+        assert_eq!(wire[0], 0xc2, "seed {seed}");
+        let (mut inflate, mut back) = (Deflate::default(), Vec::new());
+        for fragment in wire.chunks(random.usize(1..70_000)) {
+            assert_eq!(receiver.open(&mut inflate, fragment, &mut back).unwrap(), Progress::Done);
+        }
+        assert!(back == text, "seed {seed}: {} of {} bytes", back.len(), text.len());
     }
 }
 

@@ -6,6 +6,7 @@ use proptest::prelude::*;
 
 use super::{Decoder, Encoder, Progress, S2Error};
 use crate::Level;
+use crate::samples::sample;
 
 const LEVELS: [Level; 4] = [Level::Uncompressed, Level::Fast, Level::Better, Level::Best];
 
@@ -75,6 +76,18 @@ fn every_level_round_trips() {
                 uncompressed.len()
             );
         }
+    }
+}
+
+#[test]
+fn any_data_round_trips_from_cold_buffers() {
+    for (seed, level) in (0..32).zip(LEVELS.into_iter().cycle()) {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let text = sample(&mut random, 150_000);
+        let mut wire = Vec::new();
+        Encoder::new().seal(level, text.chunks(random.usize(1..70_000)), &mut wire);
+        let back = open(&wire, &[random.usize(1..70_000)]);
+        assert!(back.as_ref() == Ok(&text), "seed {seed}, {level:?}, {} bytes", text.len());
     }
 }
 
