@@ -9,7 +9,7 @@ use ringmesh_config::Invocation;
 use ringmesh_ring::{Heap, Mimalloc};
 use ringmesh_server::{doctor, run_store_command, signals};
 
-/// mimalloc serves small allocations; docs/internals/decisions.md has the measurements behind that
+/// mimalloc serves small allocations; docs/internals/decisions.md has the reasons for that
 /// choice. `Heap` maps large allocations separately, so that they grow without being copied.
 #[global_allocator]
 static ALLOCATOR: Heap<Mimalloc> = Heap(Mimalloc);

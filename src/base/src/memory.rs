@@ -65,7 +65,7 @@ pub enum Bound {
 }
 
 impl Bound {
-    /// The name in errors, in the log and in docs/operate/deployment.md.
+    /// The name in errors, in the log and in docs/reference/limits.md.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

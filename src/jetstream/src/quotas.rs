@@ -141,7 +141,7 @@ impl Resource {
         amount * self.unit_bytes() / GRAIN_BYTES
     }
 
-    /// What errors, the log and docs/guides/jetstream.md call the resource.
+    /// What errors, the log and docs/reference/limits.md call the resource.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Restores => "restores in progress",
@@ -219,7 +219,7 @@ impl Usage {
         self.limit(resource).saturating_sub(self.used(resource))
     }
 
-    /// The most that this shard may hold now, as documented in docs/guides/jetstream.md.
+    /// The most that this shard may hold now, as documented in docs/reference/limits.md.
     fn limit(&self, resource: Resource) -> usize {
         use Resource as R;
         match resource {

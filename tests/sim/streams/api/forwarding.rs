@@ -149,7 +149,7 @@ fn responses_for_a_slow_link_are_built_only_with_a_permit() {
     // The near server cannot know that the message is small. This is `max_payload` in Base64.
     const POSSIBLE_BYTES: usize = (1 << 20) / 3 * 4;
     // What the responses to an account's forwarded requests may hold, as in
-    // docs/guides/jetstream.md.
+    // docs/reference/limits.md.
     const RESPONSE_BYTES_MAX: usize = 64 << 20;
     let mut cluster = start_with_remote_streams();
     cluster.store("S", 1, "");

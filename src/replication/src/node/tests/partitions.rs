@@ -2,7 +2,7 @@
 //!
 //! The model asserts that no sequence is acknowledged twice, and that no acknowledged write is
 //! lost, whatever the epoch. A stream is excused only if a command has accepted its loss, or if a
-//! disaster has destroyed so many of its copies that `docs/internals/replication.md` promises
+//! disaster has destroyed so many of its copies that `docs/operate/recovery.md` promises
 //! nothing.
 //!
 //! Each seed runs two clusters. In the first, an operator removes running servers. The network is
