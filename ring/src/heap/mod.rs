@@ -7,11 +7,15 @@
 //! If that is mimalloc, [`trim_heap`] and [`start_heap_thread`] make it return free memory to the
 //! kernel.
 
+mod spares;
+
 use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::{c_int, c_long};
 use std::sync::OnceLock;
 use std::time::Duration;
 use std::{io, ptr, thread};
+
+use self::spares::{Mapping, Spares};
 
 /// How long a thread may put off [`trim_heap`] after it has allocated.
 pub const TRIM_INTERVAL: Duration = Duration::from_secs(1);
@@ -73,6 +77,7 @@ struct Trim {
     set_purge_delay: fn(millis: c_long),
 }
 
+static SPARES: Spares = Spares::new();
 static MIMALLOC: OnceLock<Trim> = OnceLock::new();
 
 impl Heap<Mimalloc> {
@@ -105,6 +110,12 @@ pub enum FreePages {
 /// By itself, mimalloc returns pages only as a side effect of later allocations and frees. A thread
 /// that has gone idle makes too few of those, and would keep its memory.
 pub fn trim_heap(pages: FreePages) {
+    if pages == FreePages::All {
+        while let Some(spare) = SPARES.take(0) {
+            // SAFETY: no block uses a spare mapping.
+            unsafe { unmap(spare) };
+        }
+    }
     if let Some(mimalloc) = MIMALLOC.get() {
         (mimalloc.collect)(pages == FreePages::All);
     }
@@ -146,13 +157,43 @@ fn map(size: usize) -> *mut u8 {
     if address == libc::MAP_FAILED { ptr::null_mut() } else { address.cast() }
 }
 
+/// A mapping of `size` bytes with any content.
+fn reuse_or_map(size: usize) -> *mut u8 {
+    let Some(spare) = SPARES.take(size) else { return map(size) };
+    // SAFETY: no block uses a spare mapping.
+    let block = unsafe { remap(ptr::with_exposed_provenance_mut(spare.address), spare.size, size) };
+    if block.is_null() {
+        // SAFETY: the mapping is unchanged, and still unused.
+        unsafe { unmap(spare) };
+    }
+    block
+}
+
+/// Resizes a mapping. Returns null, and leaves the mapping as it is, if that fails.
+///
+/// # Safety
+/// `block` is a mapping of `size` bytes, whose address the caller gives up.
+unsafe fn remap(block: *mut u8, size: usize, new_size: usize) -> *mut u8 {
+    // SAFETY: the caller's promise.
+    let address = unsafe { libc::mremap(block.cast(), size, new_size, libc::MREMAP_MAYMOVE) };
+    if address == libc::MAP_FAILED { ptr::null_mut() } else { address.cast() }
+}
+
+/// # Safety
+/// Nothing uses the mapping any more.
+unsafe fn unmap(Mapping { address, size }: Mapping) {
+    // SAFETY: the caller's promise.
+    let result = unsafe { libc::munmap(ptr::with_exposed_provenance_mut(address), size) };
+    debug_assert_eq!(result, 0, "a mapping of our own");
+}
+
 // SAFETY: which of the two allocators a block belongs to follows from its layout alone, so each
-// gets back its own blocks, with their layouts. Mappings are aligned to a page and zeroed, and do
-// not overlap.
+// gets back its own blocks, with their layouts. Mappings are aligned to a page and do not overlap,
+// and a new one is zeroed.
 unsafe impl<S: GlobalAlloc> GlobalAlloc for Heap<S> {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if is_large(layout.size(), layout.align()) {
-            return map(layout.size());
+            return reuse_or_map(layout.size());
         }
         // SAFETY: the caller upholds the same contract.
         unsafe { self.0.alloc(layout) }
@@ -168,9 +209,11 @@ unsafe impl<S: GlobalAlloc> GlobalAlloc for Heap<S> {
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         if is_large(layout.size(), layout.align()) {
-            // SAFETY: the block is a mapping of this size, and the caller does not use it any more.
-            let result = unsafe { libc::munmap(block.cast(), layout.size()) };
-            debug_assert_eq!(result, 0, "a mapping of our own");
+            let mapping = Mapping { address: block.expose_provenance(), size: layout.size() };
+            if let Some(surplus) = SPARES.keep(mapping) {
+                // SAFETY: the block is a mapping of this size, which the caller has given up.
+                unsafe { unmap(surplus) };
+            }
             return;
         }
         // SAFETY: the caller upholds the same contract.
@@ -180,14 +223,8 @@ unsafe impl<S: GlobalAlloc> GlobalAlloc for Heap<S> {
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         let align = layout.align();
         match (is_large(layout.size(), align), is_large(size, align)) {
-            (true, true) => {
-                let from = block.cast();
-                let may_move = libc::MREMAP_MAYMOVE;
-                // SAFETY: the block is a mapping of this size, and the caller gives up its old
-                // address.
-                let address = unsafe { libc::mremap(from, layout.size(), size, may_move) };
-                if address == libc::MAP_FAILED { ptr::null_mut() } else { address.cast() }
-            }
+            // SAFETY: the block is a mapping of this size, and the caller gives up its address.
+            (true, true) => unsafe { remap(block, layout.size(), size) },
             // SAFETY: the caller upholds the same contract.
             (false, false) => unsafe { self.0.realloc(block, layout, size) },
             (true, false) | (false, true) => {
@@ -241,6 +278,12 @@ mod tests {
     fn large_zeroed_blocks_are_zero() {
         let heap = Heap(System);
         let layout = Layout::from_size_align(LARGE, 64).unwrap();
+        // SAFETY: the size is not zero.
+        let used = unsafe { heap.alloc(layout) };
+        // SAFETY: the block has this many bytes.
+        unsafe { used.write_bytes(7, LARGE) };
+        // SAFETY: the block has this layout.
+        unsafe { heap.dealloc(used, layout) };
         // SAFETY: the size is not zero.
         let block = unsafe { heap.alloc_zeroed(layout) };
         // SAFETY: the block has this many bytes, all zeroed.
