@@ -1,5 +1,6 @@
 //! Formatting that matches nats-server's output: Go's JSON, timestamps and durations.
 
+use std::borrow::Cow;
 use std::io;
 use std::time::Duration;
 
@@ -25,54 +26,67 @@ pub(super) fn json_compact(value: &impl Serialize) -> String {
 
 pub(super) const SERIALIZABLE: &str = "a struct with string keys always has a JSON form";
 
+/// The characters that Go escapes and serde_json does not. They occur only inside strings, so they
+/// can be replaced without parsing the JSON.
+const ESCAPES: [(char, &str); 5] = [
+    ('<', "\\u003c"),
+    ('>', "\\u003e"),
+    ('&', "\\u0026"),
+    ('\u{2028}', "\\u2028"),
+    ('\u{2029}', "\\u2029"),
+];
+
 /// Collects JSON and escapes it as Go does. Formatting a page of several megabytes takes
-/// milliseconds, so it also offers to yield the CPU every 4 KiB, in case a shard thread is waiting
+/// milliseconds, so it also offers to yield the CPU every 32 KiB, in case a shard thread is waiting
 /// for that CPU.
 struct Json {
-    text: Vec<u8>,
-    /// The length at which the CPU is offered next.
-    offer_at: usize,
+    text: String,
+    /// What has not been escaped yet. Escaping each of the serializer's tiny writes by itself would
+    /// take longer than serializing.
+    pending: Vec<u8>,
 }
 
 impl Json {
-    const OFFER_INTERVAL: usize = 4096;
+    const PENDING_MAX: usize = 32 << 10;
 
     fn new() -> Self {
         pacing::begin_background_work();
-        Self { text: Vec::new(), offer_at: Self::OFFER_INTERVAL }
+        Self { text: String::new(), pending: Vec::new() }
     }
 
-    fn finish(self) -> String {
-        String::from_utf8(self.text).expect("JSON is UTF-8")
+    fn finish(mut self) -> String {
+        self.escape_pending();
+        self.text
+    }
+
+    #[inline(never)]
+    fn escape_pending(&mut self) {
+        let text = str::from_utf8(&self.pending).expect("the serializer writes whole characters");
+        let mut text = Cow::Borrowed(text);
+        for (character, escape) in ESCAPES {
+            if text.contains(character) {
+                text = text.replace(character, escape).into();
+            }
+        }
+        self.text.push_str(&text);
+        self.pending.clear();
+        pacing::offer_cpu();
     }
 }
 
 impl io::Write for Json {
-    /// Escapes without parsing the JSON. That is safe because these characters occur only inside
-    /// strings, and the serializer never splits a character between two writes.
+    #[inline]
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut rest = bytes;
-        // 0xe2 is the first byte of U+2028 and U+2029, which Go escapes too.
-        while let Some(at) = rest.iter().position(|byte| matches!(byte, b'<' | b'>' | b'&' | 0xe2))
-        {
-            let (escape, len): (&[u8], usize) = match rest[at..] {
-                [b'<', ..] => (b"\\u003c", 1),
-                [b'>', ..] => (b"\\u003e", 1),
-                [b'&', ..] => (b"\\u0026", 1),
-                [_, 0x80, 0xa8, ..] => (b"\\u2028", 3),
-                [_, 0x80, 0xa9, ..] => (b"\\u2029", 3),
-                _ => (&rest[at..=at], 1),
-            };
-            self.text.extend_from_slice(&rest[..at]);
-            self.text.extend_from_slice(escape);
-            rest = &rest[at + len..];
+        self.write_all(bytes).map(|()| bytes.len())
+    }
+
+    #[inline]
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.pending.extend_from_slice(bytes);
+        if self.pending.len() >= Self::PENDING_MAX {
+            self.escape_pending();
         }
-        self.text.extend_from_slice(rest);
-        if self.text.len() >= self.offer_at {
-            self.offer_at = self.text.len() + Self::OFFER_INTERVAL;
-            pacing::offer_cpu();
-        }
-        Ok(bytes.len())
+        Ok(())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -187,6 +201,13 @@ mod tests {
     #[test]
     fn json_escapes_html_metacharacters() {
         assert_eq!(json_compact(&"a<b>&c\u{2028}µ\n"), r#""a\u003cb\u003e\u0026c\u2028µ\n""#);
+    }
+
+    #[test]
+    fn a_long_page_is_escaped_throughout() {
+        let names = vec!["µ>\u{2029}"; Json::PENDING_MAX];
+        let expected = vec![r#""µ\u003e\u2029""#; Json::PENDING_MAX].join(",");
+        assert_eq!(json_compact(&names), format!("[{expected}]"));
     }
 
     #[test]
