@@ -3,7 +3,7 @@
 //!
 //! It uses *hash chains*. A table has the latest position for each hash of four bytes, and each
 //! position links to the previous position with the same hash. The search follows that chain,
-//! newest first, and keeps the match that saves the most bytes. It compares at most 48 candidates,
+//! newest first, and keeps the match that saves the most bytes. It compares at most 8 candidates,
 //! and stops at a match of 256 bytes, so highly repetitive input is no more expensive than other
 //! input.
 //!
@@ -11,7 +11,7 @@
 //! encoded, and `repeat` is the offset of the previous copy, which is cheaper to use again.
 
 use super::matching::{
-    BlockTable, Match, Table, common_before, common_len, hash, load_u32, load_u64, low_half,
+    BlockTable, Match, Stride, Table, common_before, common_len, hash, load_u32, load_u64, low_half,
 };
 use super::writer::{Incompressible, Writer};
 
@@ -19,7 +19,7 @@ use super::writer::{Incompressible, Writer};
 const BITS: u32 = 16;
 
 /// Maximum candidates compared per position.
-const CANDIDATES_MAX: usize = 48;
+const CANDIDATES_MAX: usize = 8;
 
 /// A match of this many bytes is taken without looking for a longer one.
 const NICE_LENGTH: usize = 256;
@@ -27,9 +27,8 @@ const NICE_LENGTH: usize = 256;
 /// Maximum positions indexed inside one match.
 const INSERT_MAX: usize = 4096;
 
-/// In input without matches, the search skips ahead: its step grows by one for every `1 <<
-/// SKIP_SHIFT` bytes.
-const SKIP_SHIFT: usize = 9;
+/// See [`Stride`].
+const SKIP_SHIFT: u32 = 8;
 
 /// Lookahead needed after a position: an eight-byte load at the next position.
 const MARGIN: usize = 8 + 2;
@@ -67,9 +66,10 @@ impl Best {
         let end = uncompressed.len().saturating_sub(MARGIN);
         let mut emitted = 0;
         let mut at = 0;
+        let mut stride = Stride::<SKIP_SHIFT>::new();
         while at <= end {
             let Some(mut found) = chains.find(uncompressed, at, emitted, out.offset()) else {
-                at += 1 + ((at - emitted) >> SKIP_SHIFT);
+                at += stride.step(at);
                 continue;
             };
             // Lazy matching: defer while the next position has a better match.
@@ -82,6 +82,7 @@ impl Best {
             }
             out.literal(uncompressed, emitted, found.start)?;
             out.copy(found.offset, found.length)?;
+            stride.on_match(found.start - emitted, found.length, found.start + found.length);
             emitted = found.start + found.length;
             // Add the positions inside the match to the chains, so that later input can match them.
             let insert_end = emitted.min(end + 1).min(at + 1 + INSERT_MAX);

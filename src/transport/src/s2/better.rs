@@ -1,7 +1,7 @@
 //! The `s2_better` match finder, which searches for earlier occurrences of the input that it can
 //! encode as copies.
 //!
-//! It has two hash tables, which hold the latest position for each hash of eight bytes and of five
+//! It has two hash tables, which hold the latest position for each hash of eight bytes and of four
 //! bytes. The first finds long matches, and the second finds short matches that the first would
 //! miss. After finding a short match, it also tries the next position, in case a better match
 //! starts there (*lazy matching*).
@@ -10,22 +10,18 @@
 //! encoded, and `repeat` is the offset of the previous copy, which is cheaper to use again.
 
 use super::matching::{
-    BlockTable, Match, Table, common_before, common_len, hash, load_u32, load_u64,
+    BlockTable, Stride, Table, common_before, common_len, hash, load_u32, load_u64, low_half,
 };
 use super::writer::{Incompressible, Writer};
 
 /// Log2 of the size of the long table, which hashes eight bytes.
 const LONG_BITS: u32 = 16;
 
-/// Log2 of the size of the short table, which hashes five bytes.
+/// Log2 of the size of the short table, which hashes four bytes.
 const SHORT_BITS: u32 = 14;
 
-/// In input without matches, the search skips ahead: its step grows by one for every `1 <<
-/// SKIP_SHIFT` bytes.
-const SKIP_SHIFT: usize = 7;
-
-/// A match of this many bytes is taken without looking for a longer one.
-const NICE_LENGTH: usize = 64;
+/// See [`Stride`].
+const SKIP_SHIFT: u32 = 7;
 
 /// Lookahead needed after a position: an eight-byte load at the next position.
 const MARGIN: usize = 8 + 2;
@@ -58,15 +54,23 @@ impl Better {
         let mut tables = Tables { long: self.long.begin(length), short: self.short.begin(length) };
         let end = uncompressed.len().saturating_sub(MARGIN);
         let mut emitted = 0;
-        let mut at = 0;
-        while let Some(found) = tables.search(uncompressed, at, emitted, end, out.offset()) {
-            out.literal(uncompressed, emitted, found.start)?;
-            out.copy(found.offset, found.length)?;
-            emitted = found.start + found.length;
+        let mut stride = Stride::new();
+        // The first byte is always a literal.
+        let mut at = 1;
+        while let Some((start, earlier)) =
+            tables.search(uncompressed, at, &stride, end, out.offset())
+        {
+            let back = common_before(uncompressed, earlier, start, emitted);
+            let length = back + common_len(uncompressed, earlier, start);
+            let literal = start - back - emitted;
+            out.literal(uncompressed, emitted, emitted + literal)?;
+            out.copy(start - earlier, length)?;
+            emitted += literal + length;
             if emitted > end {
                 break;
             }
-            tables.index_match(uncompressed, found.start + 1, emitted);
+            stride.on_match(literal, length, emitted);
+            tables.index_match(uncompressed, start + 1, emitted);
             at = emitted;
         }
         out.literal(uncompressed, emitted, uncompressed.len())?;
@@ -75,72 +79,59 @@ impl Better {
 }
 
 impl Tables<'_> {
-    /// The best match at the first matching position from `at`.
+    /// Finds the next match from `at`. Returns its position and the earlier position.
     #[inline(always)]
     fn search(
         &mut self,
         uncompressed: &[u8],
         mut at: usize,
-        emitted: usize,
+        stride: &Stride<SKIP_SHIFT>,
         end: usize,
         repeat: usize,
-    ) -> Option<Match> {
+    ) -> Option<(usize, usize)> {
+        // Before the first copy there is no offset to repeat. Offset 1 finds a run of equal bytes.
+        let repeat = repeat.max(1);
         while at <= end {
+            // An entry left from an earlier block reads as a position beyond `at`. Mapping it to
+            // position 0 avoids a branch, and is safe because the bytes are compared anyway.
+            let known = |position: usize| if position < at { position } else { 0 };
             let here = load_u64(uncompressed, at);
-            let long = self.long.swap(long_hash(here), at);
-            let short = self.short.swap(short_hash(here), at);
-            let mut best = None;
-            // Try the previous offset one byte ahead. At the end of a copy, that offset has just
-            // failed to match, but the data may differ in only that byte.
-            if repeat != 0 {
-                consider(uncompressed, at + 1 - repeat, at + 1, emitted, repeat, &mut best);
+            let long = known(self.long.swap(long_hash(here), at));
+            let short = known(self.short.swap(short_hash(here), at));
+            if load_u64(uncompressed, long) == here {
+                return Some((at, long));
             }
-            consider(uncompressed, long, at, emitted, repeat, &mut best);
-            if short != long {
-                consider(uncompressed, short, at, emitted, repeat, &mut best);
+            // At the end of a copy, its offset has just failed to match, but the data may differ in
+            // only that byte.
+            if load_u32(uncompressed, at + 1 - repeat) == Some(low_half(here >> 8)) {
+                return Some((at + 1, at + 1 - repeat));
             }
-            if let Some(found) = best {
-                if found.length < NICE_LENGTH {
-                    // A long match one byte later may be better than a short one now.
-                    let later = self.long.swap(long_hash(load_u64(uncompressed, at + 1)), at + 1);
-                    consider(uncompressed, later, at + 1, emitted, repeat, &mut best);
+            if load_u32(uncompressed, short) == Some(low_half(here)) {
+                // A long match one byte later is better than a short one now.
+                let next = load_u64(uncompressed, at + 1);
+                let later = known(self.long.swap(long_hash(next), at + 1));
+                if load_u64(uncompressed, later) == next {
+                    return Some((at + 1, later));
                 }
-                return best;
+                // A distant copy takes five bytes, and would not be shorter than its literal.
+                if at - short < 1 << 16 || (load_u64(uncompressed, short) ^ here) << 16 == 0 {
+                    return Some((at, short));
+                }
             }
-            at += 1 + ((at - emitted) >> SKIP_SHIFT);
+            at += stride.step(at);
         }
         None
     }
 
     /// Adds both ends of a match to the tables. The search jumps over a match, so later input could
     /// not otherwise refer to it.
+    #[inline(always)]
     fn index_match(&mut self, uncompressed: &[u8], from: usize, to: usize) {
-        for position in [from, from + 1, to - 2, to - 1] {
+        for position in [from, to - 2] {
             let here = load_u64(uncompressed, position);
             self.long.set(long_hash(here), position);
-            self.short.set(short_hash(here), position);
+            self.short.set(short_hash(here >> 8), position + 1);
         }
-    }
-}
-
-/// Updates `best` if `candidate` is a better match for `at`.
-#[inline(always)]
-fn consider(
-    uncompressed: &[u8],
-    candidate: usize,
-    at: usize,
-    emitted: usize,
-    repeat: usize,
-    best: &mut Option<Match>,
-) {
-    if load_u32(uncompressed, candidate) != load_u32(uncompressed, at) {
-        return;
-    }
-    let back = common_before(uncompressed, candidate, at, emitted);
-    let length = common_len(uncompressed, candidate, at) + back;
-    let found = Match::new(at - back, at - candidate, length, repeat);
-    if found.gain > best.map_or(0, |best| best.gain) {
-        *best = Some(found);
     }
 }
 
@@ -151,5 +142,5 @@ const fn long_hash(word: u64) -> usize {
 
 #[inline(always)]
 const fn short_hash(word: u64) -> usize {
-    hash::<5, SHORT_BITS>(word)
+    hash::<4, SHORT_BITS>(word)
 }

@@ -9,6 +9,7 @@
 use super::best::Best;
 use super::better::Better;
 use super::fast::Fast;
+use super::matching::SAVING_DIVISOR;
 use super::writer::{Incompressible, SLACK, Writer};
 use super::{CHECKSUM_LEN, COMPRESSED, HEADER_LEN, IDENTIFIER, RAW, checksum};
 use crate::Level;
@@ -83,7 +84,7 @@ impl Encoder {
         self.gathered = gathered;
     }
 
-    /// Appends one block as a chunk, compressed if that saves at least an eighth.
+    /// Appends one block as a chunk, compressed if that saves enough.
     fn chunk(&mut self, level: Level, uncompressed: &[u8], out: &mut Vec<u8>) {
         let sum = checksum(uncompressed);
         match self.compress(level, uncompressed) {
@@ -97,7 +98,7 @@ impl Encoder {
         if level == Level::Uncompressed || uncompressed.len() < COMPRESSIBLE_MIN {
             return Err(Incompressible);
         }
-        let limit = uncompressed.len() - uncompressed.len() / 8;
+        let limit = uncompressed.len() - uncompressed.len() / SAVING_DIVISOR;
         if self.block.len() < limit + SLACK {
             self.block.resize(limit + SLACK, 0);
         }

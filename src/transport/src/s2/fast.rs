@@ -8,7 +8,9 @@
 //! In this file, `at` is the position being searched, `emitted` is the end of what has been
 //! encoded, and `repeat` is the offset of the previous copy, which is cheaper to use again.
 
-use super::matching::{Table, common_before, common_len, hash, load_u32, load_u64, low_half};
+use super::matching::{
+    Stride, Table, common_before, common_len, hash, load_u32, load_u64, low_half,
+};
 use super::writer::{Incompressible, Writer};
 
 /// Log2 of the table size. At 64 KiB, the table fits in L2 cache alongside the block.
@@ -17,9 +19,8 @@ const BITS: u32 = 14;
 /// A hash covers this many bytes: shorter matches are rarely worth a copy.
 const BYTES: u32 = 6;
 
-/// In input without matches, the search skips ahead: its step grows by one for every `1 <<
-/// SKIP_SHIFT` bytes.
-const SKIP_SHIFT: usize = 6;
+/// See [`Stride`].
+const SKIP_SHIFT: u32 = 6;
 
 /// Lookahead needed after a position: an eight-byte load two positions ahead.
 const MARGIN: usize = 8 + 4;
@@ -48,12 +49,14 @@ impl Fast {
         // The first byte is always a literal.
         let mut emitted = 0;
         let mut at = 1;
+        let mut stride = Stride::new();
         while let Some((start, offset)) =
-            search(&mut table, uncompressed, at, emitted, end, out.offset())
+            search(&mut table, uncompressed, at, &stride, end, out.offset())
         {
             let back = common_before(uncompressed, start - offset, start, emitted);
             out.literal(uncompressed, emitted, start - back)?;
             let mut length = common_len(uncompressed, start - offset, start);
+            stride.on_match(start - back - emitted, back + length, start + length);
             emitted = start + length;
             length += back;
             let mut offset = offset;
@@ -74,6 +77,7 @@ impl Fast {
                 offset = emitted - earlier;
                 length = common_len(uncompressed, earlier, emitted);
                 emitted += length;
+                stride.on_match(0, length, emitted);
             }
             at = emitted + 1;
         }
@@ -88,7 +92,7 @@ fn search(
     table: &mut BlockTable<'_>,
     uncompressed: &[u8],
     mut at: usize,
-    emitted: usize,
+    stride: &Stride<SKIP_SHIFT>,
     end: usize,
     repeat: usize,
 ) -> Option<(usize, usize)> {
@@ -120,7 +124,7 @@ fn search(
         if load_u32(uncompressed, three) == Some(low_half(here >> 16)) {
             return Some((at + 2, at + 2 - three));
         }
-        at += 4 + ((at - emitted) >> SKIP_SHIFT);
+        at += 3 + stride.step(at);
     }
     None
 }

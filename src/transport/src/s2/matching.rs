@@ -7,6 +7,10 @@
 /// Bytes that are compared at once in a long match.
 const WIDE: usize = 32;
 
+/// A block is sent compressed only if that saves this fraction of it. Less is not worth the
+/// receiver's time.
+pub(super) const SAVING_DIVISOR: usize = 24;
+
 /// Eight bytes at `at`, which must lie within the block.
 #[inline(always)]
 pub(super) fn load_u64(source: &[u8], at: usize) -> u64 {
@@ -99,6 +103,39 @@ pub(super) fn common_before(source: &[u8], earlier: usize, later: usize, floor: 
         length += 1;
     }
     length
+}
+
+/// Lets a search skip ahead in input that does not compress.
+///
+/// The step grows by one for every `1 << SHIFT` bytes since the last match that was worth its
+/// literal. Encrypted payloads have a match in every control line, but save too little to be sent
+/// compressed. If each such match reset the step, they would be the most expensive input of all.
+pub(super) struct Stride<const SHIFT: u32> {
+    /// Where the step was one.
+    origin: usize,
+}
+
+impl<const SHIFT: u32> Stride<SHIFT> {
+    /// With larger steps, a search would miss where the input becomes compressible again.
+    const STEP_MAX: usize = 128;
+
+    pub(super) const fn new() -> Self {
+        Self { origin: 0 }
+    }
+
+    /// How far to advance from `at`, where nothing has matched.
+    #[inline(always)]
+    pub(super) fn step(&self, at: usize) -> usize {
+        Self::STEP_MAX.min(1 + ((at - self.origin) >> SHIFT))
+    }
+
+    /// Notes a match of `length` bytes that ends at `end`, and follows `literal` unmatched bytes.
+    #[inline(always)]
+    pub(super) const fn on_match(&mut self, literal: usize, length: usize, end: usize) {
+        if literal <= length * SAVING_DIVISOR {
+            self.origin = end;
+        }
+    }
 }
 
 /// A candidate match.

@@ -99,6 +99,36 @@ fn higher_levels_compress_better() {
     assert!(lengths[1] * 3 < lengths[0], "{lengths:?}");
 }
 
+/// Route traffic whose payloads of `size` bytes do not compress.
+fn encrypted_messages(count: usize, size: usize) -> Vec<u8> {
+    let mut random = fastrand::Rng::with_seed(5);
+    let mut message = |_| {
+        let payload: Vec<_> = (0..size).map(|_| random.u8(..)).collect();
+        [format!("RMSG $G orders.new {size}\r\n").as_bytes(), &payload, b"\r\n"].concat()
+    };
+    (0..count).flat_map(&mut message).collect()
+}
+
+#[test]
+fn control_lines_compress_between_small_encrypted_payloads() {
+    let traffic = encrypted_messages(500, 256);
+    for level in &LEVELS[1..] {
+        let sealed = seal(*level, &traffic).len();
+        assert!(sealed * 100 < traffic.len() * 95, "{level:?}: {sealed} of {}", traffic.len());
+    }
+}
+
+#[test]
+fn the_search_recovers_after_input_that_does_not_compress() {
+    let encrypted = encrypted_messages(200, 2000);
+    let text = messages(2000, 6);
+    for level in &LEVELS[1..] {
+        let apart = encrypted.len() + seal(*level, &text).len();
+        let together = seal(*level, &[&encrypted[..], &text].concat()).len();
+        assert!(together * 100 < apart * 102, "{level:?}: {together} against {apart}");
+    }
+}
+
 proptest! {
     #[test]
     #[ignore = "slow"]
