@@ -275,6 +275,21 @@ fn mqtt_storage_is_closed_to_every_kind_of_client() {
 }
 
 #[test]
+fn by_default_a_client_sees_no_denied_topic_in_the_state_of_mqtt_sessions() {
+    let broker = Broker::new(&config(JETSTREAM, &json!({"subscribe": {"deny": "private"}})));
+    let mut monitor = subscriber(&broker, "limited", ">");
+    let mut device = mqtt::Client::connect(&broker, &device("one", "limited"));
+    device.subscribe("public", 1);
+    device.publish("private", "secret", (2, 1));
+    device.expect("PUBREC 1");
+    device.publish("public", "end", (0, 0));
+    device.expect("PUBLISH public end qos 0 id 0");
+    let mut messages = std::iter::repeat_with(|| monitor.message());
+    let found = messages.find(|message| message.text() == "end" || message.text() == "secret");
+    assert_eq!(found.unwrap().text(), "end");
+}
+
+#[test]
 fn a_forged_mqtt_session_grants_no_subscription() {
     let broker = Broker::new(&config(JETSTREAM, &json!({"subscribe": ["public"]})));
     let mut owner = subscriber(&broker, "a", "$MQTT.sess.>");
@@ -441,6 +456,86 @@ fn wildcards_and_rollups_do_not_widen_a_permission() {
     client.publish_with_headers("$KV.vault.own", &["Nats-Rollup: all"], "");
     assert_violation(&mut client);
     assert_vault_intact(&mut owner);
+}
+
+/// Creates the bucket `B` with the keys `public` and `secret`, in that order.
+fn create_bucket(owner: &mut Client) {
+    let bucket = json!({
+        "name": "KV_B", "subjects": ["$KV.B.>"], "storage": "memory",
+        "allow_direct": true, "allow_rollup_hdrs": true,
+    });
+    owner.js_ok("STREAM.CREATE.KV_B", bucket);
+    owner.request("$KV.B.public", "shown");
+    owner.request("$KV.B.secret", "hidden");
+}
+
+#[test]
+fn by_default_a_rollup_in_a_bucket_stays_within_the_permitted_keys() {
+    let allow = ["$KV.B.public", "$KV.B.own.*", "$JS.hub.API.$KV.B.public"];
+    let broker = Broker::new(&config(JETSTREAM, &json!({"publish": allow})));
+    let (mut owner, mut client) = (broker.login("a", "p"), broker.login("limited", "p"));
+    create_bucket(&mut owner);
+    for (subject, header) in [
+        ("$KV.B.public", "Nats-Rollup: all"),
+        ("$KV.B.public", "Nats-Rollup:ALL"),
+        ("$JS.hub.API.$KV.B.public", "Nats-Rollup: all"),
+        ("$KV.B.own.>", "Nats-Rollup: sub"),
+        ("$KV.B.public", "Nats-Schedule-Target: $KV.B.secret"),
+    ] {
+        client.publish_with_headers(subject, &[header], "");
+        assert_violation(&mut client);
+    }
+    let purge = ["KV-Operation: PURGE", "Nats-Rollup: sub"];
+    assert_eq!(client.request_with_headers("$KV.B.public", &purge, "").json()["seq"], 3);
+    assert_eq!(owner.js_ok("STREAM.INFO.KV_B", "")["state"]["messages"], 2);
+}
+
+#[test]
+fn by_default_no_get_returns_a_denied_key() {
+    let direct = "$JS.API.DIRECT.GET.KV_B";
+    let broker = Broker::new(&config(JETSTREAM, &deny(&[&format!("{direct}.$KV.B.secret")])));
+    let mut client = broker.login("limited", "p");
+    create_bucket(&mut broker.login("a", "p"));
+    for (subject, body) in [
+        (&*format!("{direct}.$KV.B.*"), ""),
+        ("$JS.hub.API.DIRECT.GET.KV_B.>", ""),
+        (direct, r#"{"multi_last":["$KV.B.>"]}"#),
+        (direct, r#"{"seq":1,"batch":2}"#),
+        ("$JS.API.STREAM.MSG.GET.KV_B", r#"{"seq":2,"next_by_subj":"$KV.*.*"}"#),
+    ] {
+        client.publish_with_reply(subject, "inbox", body);
+        assert_violation(&mut client);
+    }
+    assert_eq!(client.request(&format!("{direct}.$KV.B.public"), "").text(), "shown");
+    assert_eq!(client.request(direct, r#"{"last_by_subj":"$KV.B.public"}"#).text(), "shown");
+    assert_eq!(client.request(direct, r#"{"seq":1}"#).text(), "shown");
+    let forged = ["ringmesh-withhold: other"];
+    assert_eq!(client.request_with_headers(direct, &forged, r#"{"seq":2}"#).status(), Some(403));
+    assert_eq!(client.js("STREAM.MSG.GET.KV_B", r#"{"seq":1}"#)["message"]["seq"], 1);
+    assert_eq!(client.js("STREAM.MSG.GET.KV_B", r#"{"seq":2}"#)["error"]["code"], 403);
+    let watcher = json!({"stream_name": "KV_B", "config": {"filter_subject": "$KV.B.>"}});
+    client.js_ok("CONSUMER.CREATE.KV_B.W.$KV.B.>", watcher);
+}
+
+#[test]
+fn the_keys_of_an_imported_bucket_are_protected_under_their_local_names() {
+    let imports = json!([
+        {"service": {"account": "B", "subject": "$KV.B.>"}, "to": "keys.>"},
+        {"service": {"account": "B", "subject": "$JS.API.>"}, "to": "far.>"},
+    ]);
+    let limited = deny(&["keys.secret", "far.DIRECT.GET.KV_B.$KV.B.secret"]);
+    let users =
+        format!("{{ user: a, password: p }}, {{ user: l, password: p, permissions: {limited} }}");
+    let broker = Broker::new(&importing(&imports).replace("{ user: a, password: p }", &users));
+    create_bucket(&mut broker.login("b", "p"));
+    let mut client = broker.login("l", "p");
+    client.publish_with_headers("keys.public", &["Nats-Rollup: all"], "");
+    assert_violation(&mut client);
+    client.publish_with_reply("far.DIRECT.GET.KV_B.$KV.B.*", "inbox", "");
+    assert_violation(&mut client);
+    assert_eq!(client.request("far.DIRECT.GET.KV_B", r#"{"seq":2}"#).status(), Some(403));
+    let ack = client.request_with_headers("keys.public", &["Nats-Rollup: sub"], "");
+    assert_eq!(ack.json()["seq"], 3);
 }
 
 #[test]

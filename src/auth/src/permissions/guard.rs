@@ -12,7 +12,7 @@
 //!
 //! The `Enforcement` is `Compatible` by default, which accepts what nats-server accepts. With
 //! `strict_permissions` it is `Strict`, which also closes indirect ways to a subject. For example,
-//! a user with a deny list then gets none of the state of MQTT sessions.
+//! a user with a deny list then gets nothing under `$MQTT.`.
 
 use std::sync::Arc;
 
@@ -122,10 +122,14 @@ impl Guard {
         if permissions.withholds(topic.unwrap_or(&subject), queue) {
             return true;
         }
-        // MQTT's session state and JetStream responses can contain messages of any topic. So with
-        // strict enforcement, a user that has any deny list gets nothing under `$MQTT.`. A user
-        // with only an allow list gets the alias of a topic only if it may subscribe to the topic
-        // itself.
+        // MQTT's session state and JetStream responses can contain messages of any topic, and a
+        // subscription to `>` matches them.
+        if topic.is_none() && permissions.withholds_mqtt_state(&subject, None) {
+            return true;
+        }
+        // With strict enforcement, a user that has any deny list gets nothing under `$MQTT.`. A
+        // user with only an allow list gets the alias of a topic only if it may subscribe to the
+        // topic itself.
         self.enforcement == Enforcement::Strict
             && namespace::has_mqtt_prefix(&subject)
             && (!permissions.rules().subscribe.deny.is_empty()

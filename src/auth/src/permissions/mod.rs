@@ -12,6 +12,7 @@
 //! group it has subscribed with.
 
 mod filters;
+pub mod gets;
 mod guard;
 pub mod namespace;
 mod principal;
@@ -33,7 +34,8 @@ pub use rule::Rule;
 /// How far permissions reach; the setting `strict_permissions`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Enforcement {
-    /// Rules apply to subjects as they are written, as in nats-server.
+    /// Rules apply to subjects as they are written, as in nats-server. The exceptions are gets, and
+    /// the headers of a write to a bucket.
     #[default]
     Compatible,
     /// Rules also apply to the subjects that wildcards, replies, headers and MQTT storage lead to.
@@ -196,11 +198,12 @@ impl Permissions {
         self.subscribe.deny.find(subject, queue).denies()
     }
 
-    /// Whether strict enforcement withholds an internal MQTT message from a leaf node.
+    /// Whether an internal MQTT message is withheld from a client or, under strict enforcement,
+    /// from a leaf node.
     ///
-    /// A message on `$MQTT.msgs.<topic>` or `$MQTT.rmsgs.<topic>` is withheld unless the leaf node
-    /// may subscribe to that topic. The other `$MQTT.` subjects carry the state of sessions, which
-    /// embeds messages of any topic, and so could leak a denied topic. A leaf node with a deny list
+    /// A message on `$MQTT.msgs.<topic>` or `$MQTT.rmsgs.<topic>` is withheld unless the user may
+    /// subscribe to that topic. The other `$MQTT.` subjects carry the state of sessions, which
+    /// embeds messages of any topic, and so could leak a denied topic. A user with a deny list
     /// therefore gets them only if an entry of its allow list starts with `$MQTT.`.
     fn withholds_mqtt_state(&self, subject: &[u8], reply: Option<&[u8]>) -> bool {
         if !namespace::has_mqtt_prefix(subject) {

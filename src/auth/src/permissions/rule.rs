@@ -20,6 +20,10 @@ pub enum Rule {
     CalloutExchange,
     /// A request reaches subjects of the exporter that are not imported.
     BeyondImport,
+    /// A get could return a key that the sender is denied.
+    DeniedKey,
+    /// A header of a write to a bucket reaches keys that the sender may not access.
+    BucketHeader,
     /// A leaf node has sent or confirmed a dead letter, a message that a consumer has given up on,
     /// and is not trusted with that.
     DeadLetter,
@@ -117,6 +121,14 @@ impl Rule {
                 "its wildcard, schedule or roll-up reaches subjects that are not imported: export \
                  and import them too"
             }
+            Self::DeniedKey => {
+                "a get must not reach a key whose direct get is not permitted: name a key or a \
+                 narrower filter, or permit those keys"
+            }
+            Self::BucketHeader => {
+                "a roll-up or schedule in a bucket needs permission for all keys that it affects: \
+                 use Nats-Rollup: sub on a single key, or permit the whole bucket"
+            }
             Self::DeadLetter => {
                 "dead letters cross only to and from unrestricted Ringmesh leaf nodes: add \
                  $JS.DEAD.> to the publish allow list of any other that you trust to store them"
@@ -162,7 +174,8 @@ impl Rule {
             }
             Self::DeniedAlias => {
                 "a subscriber's deny list also applies to the deliver subject of a consumer, and \
-                 without a domain or $MQTT prefix: narrow the list"
+                 without a domain or $MQTT prefix, and hides MQTT's sessions: narrow the list, or \
+                 allow $MQTT.> by name"
             }
             Self::NoTopic => {
                 "MQTT clients get only subjects that have a topic: separate the levels with dots \

@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use ringmesh_base::subject;
 use ringmesh_proto::headers;
 
-use super::namespace;
+use super::{Permissions, namespace};
 
 /// The most accesses that are checked per message. Only a message with duplicate headers can have
 /// more, and it is refused.
@@ -34,6 +34,28 @@ impl<'a> StreamAccess<'a> {
     ) -> bool {
         let mut accesses = Self::requested(subject, block);
         accesses.by_ref().take(ACCESSES_MAX).all(is_allowed) && accesses.next().is_none()
+    }
+
+    /// Whether a user may make this access. `translate` gives a filter as the user's permissions
+    /// spell it. If it cannot, the user needs permission for all subjects.
+    pub fn is_permitted(
+        &self,
+        permissions: &Permissions,
+        translate: impl Fn(&[u8]) -> Option<Vec<u8>>,
+    ) -> bool {
+        match self {
+            Self::Write(filter) => {
+                permissions.may_publish_to_all(translate(filter).as_deref().unwrap_or(b">"))
+            }
+            Self::Read(source) => translate(source).map_or_else(
+                || permissions.may_publish_to_all(b">"),
+                |source| {
+                    permissions.may_receive(&source, None)
+                        || (permissions.may_publish(&source)
+                            && !permissions.withholds(&source, None))
+                },
+            ),
+        }
     }
 
     fn requested(subject: &'a [u8], block: &'a [u8]) -> impl Iterator<Item = Self> {

@@ -16,6 +16,7 @@
 use std::collections::VecDeque;
 
 use data_encoding::BASE64;
+use ringmesh_auth::permissions::gets::is_withheld;
 use ringmesh_base::api::JsOp;
 use ringmesh_base::subject;
 use ringmesh_routing::router::Delivered;
@@ -240,8 +241,9 @@ impl Stream {
         bus: &mut GatedBus<'_>,
         to: Destination<'_>,
         params: &GetRequest,
-        selected: Option<&Selected>,
+        request: &Request<'_>,
     ) -> Result<(), NoResult> {
+        let selected = request.selected.as_ref();
         let (seqs, batch) = if !params.has_start() && params.multi_last.is_empty() {
             return Err(NoResult::Status("408 Empty Request"));
         } else if !params.is_valid() {
@@ -253,7 +255,7 @@ impl Stream {
         } else if params.batch > 0 {
             self.find_batch(params, selected)?
         } else {
-            return self.get_one(core, bus, to, params, selected);
+            return self.get_one(core, bus, to, params, request);
         };
         // The pending counts in the response headers reveal all messages of the stream, so the
         // response must wait if the newest message has not committed.
@@ -286,9 +288,12 @@ impl Stream {
         bus: &mut GatedBus<'_>,
         to: Destination<'_>,
         params: &GetRequest,
-        selected: Option<&Selected>,
+        request: &Request<'_>,
     ) -> Result<(), NoResult> {
-        let meta = self.find(params, selected)?.ok_or(NOT_FOUND)?;
+        let meta = self.find(params, request.selected.as_ref())?.ok_or(NOT_FOUND)?;
+        if is_withheld(request.headers(), &meta.subject) {
+            return Err(NoResult::Status("403 Permissions Violation"));
+        }
         core.spend_work(MESSAGE_VISITS);
         // The account's output has filled a route, so the response would only pile up in memory.
         if bus.is_backlogged(to.account) {
@@ -705,7 +710,7 @@ impl Streams {
             return self.unserved_gets.push(request.message.clone());
         }
         let (stream, core) = (&mut self.streams[slot as usize], &mut self.core);
-        match stream.serve_get(core, bus, to, &params, request.selected.as_ref()) {
+        match stream.serve_get(core, bus, to, &params, request) {
             Ok(()) => {}
             Err(NoResult::Wait(wait)) => self.park_request(slot, wait, request.message, bus),
             // The read has found corrupt messages, which another replica may have.
@@ -743,6 +748,9 @@ pub(super) fn get(
     let wait = |pending| (slot, Wait::Disk(pending));
     let found = stream.find(&params, request.selected.as_ref()).map_err(wait)?;
     let Some(meta) = found else { return Ok(Err(NO_MESSAGE)) };
+    if is_withheld(request.headers(), &meta.subject) {
+        return Ok(Err(ApiError::new(403, 10003, "permissions violation")));
+    }
     // The response waits for the commit, so the message need not be committed yet.
     if !stream.read_uncommitted_body(core, &meta).map_err(wait)? {
         return Ok(Err(NO_MESSAGE));

@@ -142,6 +142,11 @@ impl<'a> Request<'a> {
         self.call.names[0].unwrap_or_default()
     }
 
+    /// The header block, which may be empty.
+    pub(crate) fn headers(&self) -> &[u8] {
+        &self.message.body[..self.message.header_len as usize]
+    }
+
     /// The requesting client, for advisories.
     pub(crate) fn client(&self, accounts: &Accounts) -> Client {
         let block = &self.message.body[..self.message.header_len as usize];

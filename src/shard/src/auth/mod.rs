@@ -15,8 +15,9 @@
 //! `Session::open` creates, so a protocol cannot forget the login. Routes are the exception to this
 //! table: the crate `mesh` authenticates them, on the control plane.
 //!
-//! A check that would refuse more than nats-server does belongs under `Enforcement::Strict`. Any
-//! other refusal that the configuration does not show needs a `Rule`, with its remedy.
+//! A check that would refuse more than nats-server does belongs under `Enforcement::Strict`,
+//! unless no ordinary client meets it. Any other refusal that the configuration does not show needs
+//! a `Rule`, with its remedy.
 
 pub(super) mod callout;
 pub(super) mod callout_recheck;

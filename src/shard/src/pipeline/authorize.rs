@@ -2,7 +2,8 @@
 //!
 //! A message can name several subjects: its own, a reply subject, and targets in headers. By
 //! default, permissions apply only to the message's own subject, as in nats-server. With
-//! [`Enforcement::Strict`] they apply to the other subjects too.
+//! [`Enforcement::Strict`] they apply to the other subjects too. The keys that a get returns, and
+//! those that a write to a bucket affects, are checked in any case.
 //!
 //! Comparing the subject with the permission lists is not enough, for two reasons:
 //!
@@ -25,6 +26,7 @@
 //! those confirmations are protected too.
 
 use ringmesh_auth::account::mapping;
+use ringmesh_auth::permissions::gets::{self, Verdict};
 use ringmesh_auth::permissions::namespace::{self, Namespace};
 use ringmesh_auth::permissions::stream_access::StreamAccess;
 use ringmesh_auth::permissions::{Enforcement, Permissions, Rule};
@@ -33,7 +35,8 @@ use ringmesh_base::jetstream::AckFormat;
 use ringmesh_base::subject::{self, Subject};
 use ringmesh_conn::leaf::{is_local_only, is_offered_request};
 use ringmesh_conn::{Sender, Trust};
-use ringmesh_proto::encode::Violation;
+use ringmesh_proto::encode::{CRLF, Violation};
+use ringmesh_proto::headers;
 use ringmesh_proto::route::ack_scope;
 use ringmesh_routing::router::Message;
 
@@ -248,26 +251,83 @@ impl Authorizer<'_> {
         sender: Sender,
         message: &Message<'a>,
     ) -> Result<(), Denial<'a>> {
-        let Some(permissions) = self.strict_permissions_of(sender) else { return Ok(()) };
+        let Some(permissions) = self.permissions_of(sender) else { return Ok(()) };
+        let refuse = |rule| Err(Denial::Rule(Violation::Publish(message.subject), rule));
         let subject = namespace::normalize(message.subject);
+        let is_allowed = || {
+            StreamAccess::authorize(&subject, message.headers(), |access| {
+                access.is_permitted(permissions, |filter| Some(filter.into()))
+            })
+        };
+        // No key-value or object store client reaches beyond the key that it writes, so buckets are
+        // protected by default.
+        if (namespace::bucket_filter(&subject).is_some() && !is_allowed())
+            || self.exceeds_imported_key(sender, permissions, message)
+        {
+            return refuse(Rule::BucketHeader);
+        }
         // A stored message keeps these headers, so they reappear when a consumer on another server
         // delivers the message to an inbox or a `$JS.` subject here. Let such a delivery pass.
-        let is_delivery = subject.starts_with(b"_INBOX.") || subject.starts_with(b"$JS.");
-        if is_delivery && sender.policy.trust != Trust::Client {
-            return Ok(());
+        let is_delivery = sender.policy.trust != Trust::Client
+            && (subject.starts_with(b"_INBOX.") || subject.starts_with(b"$JS."));
+        if self.cx.is_strict() && !is_delivery && !is_allowed() {
+            return refuse(Rule::StreamHeader);
         }
-        let is_allowed =
-            StreamAccess::authorize(&subject, message.headers(), |access| match access {
-                StreamAccess::Write(filter) => permissions.may_publish_to_all(&filter),
-                StreamAccess::Read(source) => {
-                    permissions.may_receive(source, None)
-                        || (permissions.may_publish(source) && !permissions.withholds(source, None))
-                }
-            });
-        if is_allowed {
-            Ok(())
-        } else {
-            Err(Denial::Rule(Violation::Publish(message.subject), Rule::StreamHeader))
+        Ok(())
+    }
+
+    /// Whether a service import leads a message into a bucket, where its headers would affect keys
+    /// that the sender may not access.
+    ///
+    /// The permissions name the imported subjects. If `far.ann` stands for `$KV.B.ann`, a roll-up
+    /// of `$KV.B.>` needs permission for `far.>`.
+    fn exceeds_imported_key(
+        &self,
+        sender: Sender,
+        permissions: &Permissions,
+        message: &Message<'_>,
+    ) -> bool {
+        let services = &self.cx.options.accounts.get(sender.account).services;
+        let mut requests =
+            services.iter().filter_map(|service| service.request(message.subject)?.ok());
+        requests.any(|request| {
+            let exported = namespace::normalize(&request);
+            let Some(all_keys) = namespace::bucket_filter(&exported) else { return false };
+            let (bucket, key) = exported.split_at(all_keys.len() - 1);
+            let as_imported = |filter: &[u8]| {
+                Some([message.subject.strip_suffix(key)?, filter.strip_prefix(bucket)?].concat())
+            };
+            !StreamAccess::authorize(&exported, message.headers(), |access| {
+                access.is_permitted(permissions, as_imported)
+            })
+        })
+    }
+
+    /// Authorizes the keys that a message could return, if it is a get. Returns a new header length
+    /// and body if only the stream can tell whether the key is denied.
+    #[inline(never)]
+    pub(super) fn authorize_get<'a>(
+        &self,
+        stages: &Stages,
+        message: &Message<'a>,
+    ) -> Result<Option<(u32, Vec<u8>)>, Denial<'a>> {
+        let may_be_get = stages.imports
+            || matches!(
+                Namespace::of(message.account, message.subject),
+                Namespace::JetStreamApi(_)
+            );
+        let permissions = self.permissions_of(stages.sender).filter(|_| may_be_get);
+        let Some(permissions) = permissions else { return Ok(None) };
+        let header_len = message.header_len.unwrap_or(0);
+        let content = message.body.strip_suffix(CRLF).unwrap_or_default();
+        match gets::authorize(permissions, message.subject, headers::strip(content, header_len)) {
+            Verdict::Allowed => Ok(None),
+            Verdict::Withholding(keys) => {
+                Ok(Some(headers::with(message.body, header_len, gets::WITHHOLD_HEADER, &keys)))
+            }
+            Verdict::Refused => {
+                Err(Denial::Rule(Violation::Publish(message.subject), Rule::DeniedKey))
+            }
         }
     }
 

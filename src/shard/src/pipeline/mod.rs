@@ -223,6 +223,16 @@ impl Pipeline<'_> {
         if let Err(denial) = verdict {
             return self.reject(sender, message, denial);
         }
+        let (rewritten, restricted);
+        let mut message = message;
+        if stages.is_restricted && (stages.imports || may_have_prefix(message.subject)) {
+            rewritten = match self.authorizer().authorize_get(stages, message) {
+                Ok(rewritten) => rewritten,
+                Err(denial) => return self.reject(sender, message, denial),
+            };
+            restricted = message.with_body(rewritten.as_ref());
+            message = &restricted;
+        }
         self.conns.note_pull(slot, message.subject, message);
         self.import_and_deliver(stages, message);
         Ingested::Published { mapped }
