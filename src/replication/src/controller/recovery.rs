@@ -400,8 +400,9 @@ impl Controller<'_> {
         self.refill_later(assignment);
     }
 
-    /// Has a group reviewed again if its new epoch begins with too few replicas. A server gets no
-    /// new replica while its old replica is leaving, and the epoch may just have dropped it.
+    /// Schedules another scan of the groups if a new epoch begins with too few replicas. A server
+    /// gets no new replica while its old replica is leaving. The epoch may just have dropped that
+    /// old replica, so the next scan can use the server.
     fn refill_later(&mut self, assignment: &Assignment) {
         self.state.needs_scan |= assignment.target().count() < assignment.spec.replicas;
     }

@@ -7,19 +7,25 @@
 //! So a server fails for a replica only while that replica has something to catch up on, or has
 //! lost its data. A rolling restart relies on that before it stops the next server. What depends on
 //! another server is a [`Wait`](super::Wait), and counts against the group alone.
+//!
+//! A server also fails while it has the last copy of a replicated group in memory, because its own
+//! restart would empty that group. A server that is starting has no such copy.
 
 use super::{Node, Unhealthy, WaitCause};
 use crate::catalog::{Assignment, Loss, Replica, Stage};
-use crate::group::{GroupId, Role};
+use crate::group::{GroupId, Role, Status};
 use crate::peers::ABSENT_AFTER;
 
 impl Node {
     /// The condition of this server's replica of a group, whatever the other servers do.
     ///
     /// # Errors
-    /// If the replica is starting or catching up, or has lost its data.
+    /// If the replica is starting or catching up, has lost its data, or is the last copy in memory.
     pub fn replica_health(&self, group: GroupId) -> Result<(), Unhealthy> {
         let (assignment, status) = self.replicas.running(&self.shard, group)?;
+        if self.is_last_copy_in_memory(assignment, &status) {
+            return Err(Unhealthy::LastCopy);
+        }
         let id = status.identity.replica;
         // A new replica is ready only once it counts toward the quorum.
         let votes = status.voters.incoming.contains(&id) && status.voters.outgoing.is_empty();
@@ -61,6 +67,29 @@ impl Node {
             return Err(Unhealthy::NoLeader);
         }
         self.replica_health(group)
+    }
+
+    /// Whether a group should have several copies in memory, and no other server is known to have
+    /// one. A group that has never had a message has nothing to lose.
+    fn is_last_copy_in_memory(&self, assignment: &Assignment, status: &Status) -> bool {
+        let view = &self.shard.view;
+        let has_copy = |replica: &Replica| {
+            // A new replica may be complete long before the reconfiguration ends.
+            let has_caught_up = || {
+                let mut members = status.members.iter();
+                members
+                    .any(|other| other.member == replica.member && (other.voter || other.current))
+            };
+            replica.member.node != view.node
+                && replica.loss.is_none()
+                && !view.absent.contains(&replica.member.node)
+                && (replica.stage != Stage::Joining || has_caught_up())
+        };
+        !assignment.spec.durable
+            && assignment.spec.replicas > 1
+            && status.role != Role::Joining
+            && !assignment.replicas.iter().any(has_copy)
+            && self.partition(assignment.group).is_some_and(|copy| copy.committed_seq() > 0)
     }
 
     /// Whether the next restart could cost data, while this server's replica has no complete copy.

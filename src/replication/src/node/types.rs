@@ -318,6 +318,12 @@ pub enum Unhealthy {
     /// The replica is starting, catching up or being repaired.
     #[error("the replica is catching up")]
     Behind,
+    /// The group is in memory, and has no other copy than this replica.
+    #[error(
+        "has its last copy in the memory of this server: keep this server running until another \
+         replica has caught up, or set the stream's replicas to 1"
+    )]
+    LastCopy,
     /// The group waits for a server, or has only one copy.
     #[error("{0}")]
     Waits(Wait),

@@ -43,12 +43,12 @@ fn waits(cluster: &Cluster) -> Vec<(WaitCause, String)> {
     waits
 }
 
-/// Why `group` is unhealthy, according to `server`, which must be healthy itself.
+/// Why `group` is unhealthy, according to `server`, which must not be at fault itself.
 #[track_caller]
 fn problem(cluster: &Cluster, server: usize, group: GroupId) -> Option<WaitCause> {
     let mut hosts = cluster.servers[server].shards.iter();
     let node = &hosts.find(|host| host.node.hosted(group).is_some()).unwrap().node;
-    assert_eq!(node.replica_health(group), Ok(()));
+    assert!(matches!(node.replica_health(group), Ok(()) | Err(Unhealthy::LastCopy)));
     match node.group_health(group).err()? {
         Unhealthy::Waits(wait) => Some(wait.cause),
         other => panic!("{other}"),

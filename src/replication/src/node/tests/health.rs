@@ -120,12 +120,39 @@ fn only_the_server_that_has_lost_its_files_is_unhealthy() {
 fn restarted_server_stops_a_rollout_while_another_has_the_last_copy_in_memory() {
     let mut cluster = Cluster::started(0, 3);
     let group = cluster.create("S", &volatile(3));
+    cluster.fill(group);
     cluster.converge();
     (1..3).for_each(|server| cluster.kill(server));
     cluster.start(1);
     cluster.run_for(seconds(10));
-    assert_eq!([0, 1].map(|server| cluster.probe(server)), [Ok(()), Err(Unhealthy::Lost)]);
+    assert_eq!(
+        [0, 1].map(|server| cluster.probe(server)),
+        [Err(Unhealthy::LastCopy), Err(Unhealthy::Lost)]
+    );
     cluster.expect_waiting(0, group, WaitCause::Absent);
+}
+
+#[test]
+fn server_is_unhealthy_only_while_it_has_the_last_of_several_copies_in_memory() {
+    for (spec, absent, expected) in [
+        (volatile(2), 1, Err(Unhealthy::LastCopy)),
+        (volatile(3), 2, Err(Unhealthy::LastCopy)),
+        (volatile(3), 1, Ok(())),
+        (volatile(1), 0, Ok(())),
+        (durable(2), 1, Ok(())),
+    ] {
+        let mut cluster = Cluster::started(0, 5);
+        let group = cluster.create("S", &spec);
+        cluster.fill(group);
+        cluster.converge();
+        let holders = cluster.holders(group);
+        holders[1..=absent].iter().for_each(|server| cluster.kill(*server));
+        cluster.run_for(seconds(10));
+        assert_eq!(cluster.probe(holders[0]), expected, "{spec:?} without {absent}");
+        holders[1..=absent].iter().for_each(|server| cluster.start(*server));
+        cluster.converge();
+        assert_eq!(cluster.probe(holders[0]), Ok(()), "{spec:?} after {absent} have returned");
+    }
 }
 
 #[test]
