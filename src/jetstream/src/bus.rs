@@ -119,8 +119,7 @@ pub trait MessageBus {
 }
 
 /// Subscribes to a filter that JetStream has composed. Returns `None` and logs a warning if the
-/// filter is invalid. Requests are validated, so only state that an earlier version stored can
-/// cause that.
+/// filter is invalid, which the validation of requests should have prevented.
 pub(crate) fn subscribe(
     bus: &mut dyn MessageBus,
     account: AccountId,

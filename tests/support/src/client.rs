@@ -277,6 +277,25 @@ impl Client {
         self.request_with_headers(subject, &[], payload)
     }
 
+    /// Like [`Self::request`], but gives up after `timeout`, unless this is a leaf node.
+    #[track_caller]
+    pub fn request_within(
+        &mut self,
+        subject: &str,
+        payload: &str,
+        timeout: Duration,
+    ) -> Option<Message> {
+        if self.is_leaf {
+            return Some(self.request(subject, payload));
+        }
+        let inbox = new_inbox();
+        let sid = self.subscribe(&inbox);
+        self.publish_with_reply(subject, &inbox, payload);
+        let response = self.message_within(sid, timeout);
+        self.unsubscribe(sid);
+        response
+    }
+
     #[track_caller]
     pub fn request_with_headers(
         &mut self,

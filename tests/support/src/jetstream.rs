@@ -2,8 +2,9 @@
 //!
 //! A server that the machine does not run for `failure_timeout` loses its leaderships, so a cluster
 //! may hold an election at any time. Meanwhile API requests fail with error 10008, and publishes
-//! get no response. These helpers repeat a request for those reasons and for no other. That a
-//! healthy cluster holds no election is shown by the simulation, where time is virtual.
+//! get no response, nor do API requests that may have taken effect. These helpers repeat a request
+//! for those reasons and for no other. That a healthy cluster holds no election is shown by the
+//! simulation, where time is virtual.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -23,7 +24,7 @@ pub fn establish_store(store: &Path) {
     client.js_ok("STREAM.DELETE.FIRST", "");
 }
 
-/// JetStream is temporarily unavailable. The request may have taken effect.
+/// JetStream is temporarily unavailable.
 const UNAVAILABLE: u64 = 10008;
 /// All servers of a stream seem to be offline.
 const OFFLINE: u64 = 10118;
@@ -32,6 +33,8 @@ const ALREADY_REMOVED: [(&str, u64); 3] =
     [("STREAM.DELETE.", 10059), ("CONSUMER.DELETE.", 10014), ("SERVER.REMOVE", 10044)];
 /// How long a request goes without a response before it is sent again.
 const RESEND_INTERVAL: Duration = Duration::from_secs(3);
+/// The same for an API request. It exceeds the server's own timeout, because a repetition may fail.
+const API_RESEND_INTERVAL: Duration = Duration::from_secs(16);
 
 impl Client {
     /// Sends one request to `$JS.API.<endpoint>`. `body` is JSON, as a value or as text, or `""`.
@@ -67,24 +70,26 @@ impl Client {
     /// Returns the last response, and whether an earlier attempt may have taken effect.
     #[track_caller]
     fn repeat_while_unavailable(&mut self, subject: &str, body: &str) -> (Value, bool) {
-        let mut response = self.request(subject, body).json();
-        let mut is_repeated = false;
         // A standalone server holds no elections, so it gets no second chance.
-        if self.info["cluster"].is_string() {
-            let answered = poll(|| {
-                let is_unavailable = response["error"]["err_code"] == UNAVAILABLE;
-                let is_offline = response["error"]["err_code"] == OFFLINE
-                    || response["error"].to_string().contains("peer offline");
-                if !is_unavailable && !is_offline {
-                    return Some(());
-                }
-                is_repeated |= is_unavailable;
-                response = self.request(subject, body).json();
-                None
-            });
-            assert!(answered.is_some(), "{subject} stays unavailable: {response}");
+        if !self.info["cluster"].is_string() {
+            return (self.request(subject, body).json(), false);
         }
-        (response, is_repeated)
+        let (mut is_repeated, mut last) = (false, None);
+        let answered = poll(|| {
+            last =
+                self.request_within(subject, body, API_RESEND_INTERVAL).map(|reply| reply.json());
+            // A nats-server's error does not mean that the request has had no effect.
+            let is_unavailable =
+                last.as_ref().is_none_or(|response| response["error"]["err_code"] == UNAVAILABLE);
+            is_repeated |= is_unavailable;
+            last.clone().filter(|response| {
+                !is_unavailable
+                    && response["error"]["err_code"] != OFFLINE
+                    && !response["error"].to_string().contains("peer offline")
+            })
+        });
+        assert!(answered.is_some(), "{subject} stays unavailable: {last:?}");
+        (answered.unwrap(), is_repeated)
     }
 
     /// Publishes message number `seq` of a stream, and asserts that it is stored there.

@@ -110,6 +110,8 @@ pub(super) struct Finished {
     pub(super) owner: Owner,
     pub(super) outcome: Outcome,
     pub(super) payload: Bytes,
+    /// An attempt has ended with an unknown outcome, so the call may take effect even if it fails.
+    pub(super) is_in_doubt: bool,
 }
 
 struct Active {
@@ -117,6 +119,8 @@ struct Active {
     /// The name of the account that the call works for. Accounts take turns at sending to a server.
     account: Box<str>,
     attempts: u32,
+    /// See [`Finished::is_in_doubt`].
+    is_in_doubt: bool,
     /// The local catalog listed the stream at the last attempt. If the stream is missing now, it
     /// has been deleted, as opposed to being too new.
     was_listed: bool,
@@ -181,6 +185,7 @@ impl Calls {
             account: call.method.account(network.node).into(),
             call,
             attempts: 0,
+            is_in_doubt: false,
             was_listed: false,
             replicas,
             started_at: network.now,
@@ -311,7 +316,8 @@ impl Calls {
     }
 
     fn finish(&mut self, active: &Active, outcome: Outcome, payload: Bytes) {
-        self.finished.push_back(Finished { owner: active.call.owner, outcome, payload });
+        let (owner, is_in_doubt) = (active.call.owner, active.is_in_doubt);
+        self.finished.push_back(Finished { owner, outcome, payload, is_in_doubt });
     }
 
     pub(super) fn on_reply(
@@ -321,7 +327,8 @@ impl Calls {
         payload: Bytes,
         network: &mut Network<'_>,
     ) {
-        let Some(active) = self.take(id) else { return };
+        let Some(mut active) = self.take(id) else { return };
+        active.is_in_doubt |= outcome == Outcome::Unavailable;
         // Only the leader answers `Done` or `Proceed`, so remember it for the next call. Any other
         // outcome casts doubt on the leader that we remember.
         let is_served = matches!(outcome, Outcome::Done(_) | Outcome::Proceed(..));

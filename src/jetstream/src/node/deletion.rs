@@ -8,7 +8,8 @@
 //!
 //! For example, a stream has replicas on A, B and C. If A and B confirm the deletion, C alone is no
 //! majority, and the response is a success. If only A confirms while B and C are connected but
-//! silent, they are asked again, and after 10 seconds the response is an error that names them.
+//! silent, they are asked again, and after 10 seconds the log names them. The client then gets no
+//! response, because an error would claim that the stream still exists.
 
 use std::time::Duration;
 
@@ -16,8 +17,6 @@ use ringmesh_replication::{Address, Assignment, GroupId, Node, NodeId, Stage};
 use ringmesh_ring::Time;
 
 use super::listing::Listed;
-use crate::api::{ApiResult, success};
-use crate::error::{ApiError, UNAVAILABLE};
 
 /// How long a deletion waits for its replicas. The server that has forwarded the client's request
 /// to the metadata leader waits longer.
@@ -42,8 +41,10 @@ pub(super) struct Deletion {
 
 /// What follows a round of queries.
 pub(super) enum Next {
-    Respond(ApiResult),
+    Succeed,
     Repeat(Deletion),
+    /// The servers with these names have not confirmed the deletion in time.
+    GiveUp(String),
 }
 
 impl Deletion {
@@ -69,17 +70,13 @@ impl Deletion {
             .partition(|shard| may_be_running(shard.node, node));
         let servers: Vec<_> = queried.iter().map(|shard| shard.node).collect();
         if !may_be_quorum(&servers, &self.voters) {
-            return Next::Respond(success());
+            return Next::Succeed;
         }
         if now < self.deadline {
             return Next::Repeat(Self { queried, skipped, ..self });
         }
         let names: Vec<_> = servers.iter().filter_map(|server| node.server_name(*server)).collect();
-        let text = format!(
-            "the stream is deleted, but may accept messages until these servers learn of that: {}",
-            names.join(", ")
-        );
-        Next::Respond(Err(ApiError::new(UNAVAILABLE.code, UNAVAILABLE.err_code, text)))
+        Next::GiveUp(names.join(", "))
     }
 }
 

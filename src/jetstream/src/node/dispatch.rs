@@ -31,7 +31,7 @@ use super::replicas::{BARRIER_TIMEOUT, Replicas, stop_reader};
 use super::responses::{BarrierScope, Inbound};
 use super::surveys::{self, Surveys};
 use super::usage::ShardUsage;
-use super::{gets, view};
+use super::{gets, stranded, view};
 use crate::bus::{MessageBus, Subscription};
 
 /// How long a response waits for routes to confirm a consumer's interest. It can be short, because
@@ -212,7 +212,9 @@ impl Handlers {
                 return self.accept((caller, None), request, payload, ctx, bus);
             }
             Method::Stream { group, version, from_catalog, request } => {
-                self.replicas.check_leader(group, version, ctx)?;
+                if !(request.is_update() && stranded::has_update(group, version, ctx)) {
+                    self.replicas.check_leader(group, version, ctx)?;
+                }
                 return self.accept(
                     (caller, Some((group, from_catalog))),
                     request,

@@ -10,6 +10,7 @@
 use bytes::Bytes;
 use ringmesh_auth::account::Accounts;
 use ringmesh_auth::permissions::Principal;
+use ringmesh_base::api::{self, JsOp};
 use ringmesh_base::ids::AccountId;
 use ringmesh_replication::{Address, GroupId, Node, NodeId};
 use ringmesh_routing::router::{ClientDetails, Delivered, Requester};
@@ -113,7 +114,6 @@ pub(super) struct Forwarded {
     header_len: u32,
     principal: u8,
     requester: Option<(u64, Box<str>)>,
-    #[serde(default)]
     details: Box<ClientDetails>,
     /// The cluster of the client's server, where new streams go by default.
     pub(super) cluster: String,
@@ -182,6 +182,11 @@ impl Forwarded {
             cluster: cluster.into(),
             reply: None,
         }
+    }
+
+    pub(super) fn is_update(&self) -> bool {
+        let call = api::resolve(AccountId::GLOBAL, self.subject.as_bytes());
+        call.and_then(|call| call.jetstream()) == Some(JsOp::StreamUpdate)
     }
 
     /// Rebuilds the request. `None` if its account is unknown here, or if it is malformed.

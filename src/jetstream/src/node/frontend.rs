@@ -10,6 +10,10 @@
 //! stream's leader is unknown. Conversely, a change of the stream waits for the requests before it,
 //! or it could overtake them on its way through the metadata leader.
 //!
+//! An error says that the request has changed nothing, and never will. If a leader is lost while it
+//! has a purge, nobody knows yet whether that purge will commit. Such a request gets no response,
+//! as from nats-server, and its client's timeout says that the outcome is unknown.
+//!
 //! A small request can have a large response, so each request is charged the expected size of its
 //! response. While the account's quota for responses is used up, requests wait in their queues.
 
@@ -17,11 +21,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use ringmesh_auth::permissions::Principal;
 use ringmesh_base::api::{self, JsOp};
 use ringmesh_base::ids::AccountId;
 use ringmesh_replication::GroupId;
 use ringmesh_ring::Time;
 use ringmesh_routing::router::Delivered;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::calls::{Call, Finished, Owner, Target};
@@ -99,6 +106,8 @@ struct Routed {
     is_blocking: bool,
     /// It no longer counts as in flight, and no longer blocks its queue.
     is_released: bool,
+    /// The catalog has its change, or an attempt has ended with an unknown outcome.
+    may_take_effect: bool,
     _permit: Permit,
 }
 
@@ -156,6 +165,7 @@ impl Frontend {
             response_bytes,
             is_blocking: false,
             is_released: false,
+            may_take_effect: false,
             _permit: permit,
         };
         self.tenants.entry(account).or_default().push(routed);
@@ -258,8 +268,11 @@ impl Frontend {
     ) {
         let Some(mut routed) = self.in_flight.remove(&id) else { return };
         let (account, payload) = (routed.message.account, &finished.payload);
+        routed.may_take_effect |= finished.is_in_doubt && routed.op.changes().is_some();
         match finished.outcome {
             Outcome::Proceed(group, version) => {
+                // After a mere lookup, nothing can have happened yet.
+                routed.may_take_effect = version > 0;
                 // Version 0 means that the metadata leader has only looked the stream up. Otherwise
                 // the request creates or updates the stream, whose leader may not have started yet.
                 let hold = if version == 0 { HOLD } else { STARTUP_HOLD };
@@ -277,6 +290,15 @@ impl Frontend {
                 self.in_flight.insert(id, routed);
                 return;
             }
+            // The stream's leader can still refuse to confirm a creation or update, for example
+            // because its backlog is full. That does not undo the change in the catalog.
+            Outcome::Done(_)
+                if routed.may_take_effect
+                    && matches!(routed.op, JsOp::StreamCreate | JsOp::StreamUpdate)
+                    && is_error(payload) =>
+            {
+                routed.log_doubt(&String::from_utf8_lossy(payload), ctx);
+            }
             Outcome::Done(header_len) => {
                 let is_valid = payload
                     .strip_suffix(b"\r\n")
@@ -290,6 +312,14 @@ impl Frontend {
                         payload,
                     );
                 }
+            }
+            // Mirrors, sources and MQTT sessions treat the error like a timeout, and recover sooner
+            // with it.
+            Outcome::Retry(_) | Outcome::Unavailable
+                if routed.may_take_effect
+                    && !matches!(routed.message.principal, Principal::Source | Principal::Mqtt) =>
+            {
+                routed.log_doubt("no leader has confirmed it", ctx);
             }
             Outcome::Retry(_) | Outcome::Unavailable => {
                 routed.message.body = routed.payload.as_ref().into();
@@ -385,6 +415,19 @@ impl Routed {
         ctx.with_calls(|calls, network| calls.start(call, network));
     }
 
+    /// Logs why the request gets no response.
+    fn log_doubt(&self, reason: &str, ctx: &Context) {
+        let Delivered { account, subject, .. } = &self.message;
+        if ctx.streams.core.refusals.is_due(*account, "unknown outcome", ctx.now) {
+            tracing::warn!(
+                "JetStream request {:?} of account {:?} may take effect, and is unanswered: {:?}",
+                String::from_utf8_lossy(subject),
+                ctx.account_name(*account),
+                reason.trim_end(),
+            );
+        }
+    }
+
     /// The call that takes the request to its leader. `stream` is the stream's group and the
     /// version of the definition that the request needs, or `None` for the metadata leader.
     fn to_call(
@@ -422,6 +465,15 @@ impl Routed {
             _permit: None,
         }
     }
+}
+
+/// Whether an API response without headers reports an error.
+fn is_error(response: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Response {
+        error: Option<IgnoredAny>,
+    }
+    serde_json::from_slice(response).is_ok_and(|Response { error }| error.is_some())
 }
 
 /// Estimates the size of the response to a request, in bytes.

@@ -18,7 +18,7 @@ use super::deletion::{Deletion, Next};
 use super::envelope::{Method, Outcome};
 use super::listing::{self, Listed};
 use super::{surveys, usage};
-use crate::api::Page;
+use crate::api::{Page, success};
 use crate::bus::MessageBus;
 use crate::error::UNAVAILABLE;
 use crate::quotas::{Permit, Resource};
@@ -35,7 +35,7 @@ pub(super) enum Query {
     Usage,
     /// The infos of a page of streams.
     List(Page, Vec<(GroupId, String)>),
-    /// The info of one stream.
+    /// The info of one stream, as the response to a change of its placement.
     Info(GroupId),
     /// Whether a stream's consumers, and its account's storage limit, permit an update.
     CheckUpdate(GroupId, Box<StreamConfig>),
@@ -176,7 +176,17 @@ impl Gathers {
             (Query::List(page, streams), _) => listing::encode(page, streams, replies),
             (Query::Removal(deletion), _) => {
                 match deletion.on_replies(&replies, &ctx.node, ctx.now) {
-                    Next::Respond(result) => result,
+                    Next::Succeed => success(),
+                    Next::GiveUp(servers) => {
+                        tracing::warn!(
+                            "JetStream has deleted a stream of account {:?} ({:?}), which may \
+                             accept messages until these servers learn of that: {servers}",
+                            ctx.account_name(message.account),
+                            String::from_utf8_lossy(&message.subject),
+                        );
+                        ctx.finish(&message, Outcome::Unavailable);
+                        return None;
+                    }
                     Next::Repeat(deletion) => {
                         // The response may take long, so let the server that forwarded this request
                         // go on with later requests.
@@ -198,7 +208,12 @@ impl Gathers {
             (Query::CheckUpdate(..), Some(Listed::Found(error))) => {
                 Err(serde_json::from_slice(error).unwrap_or(UNAVAILABLE))
             }
-            (Query::Info(_) | Query::CheckUpdate(..), _) => Err(UNAVAILABLE),
+            (Query::CheckUpdate(..), _) => Err(UNAVAILABLE),
+            // The catalog has the change already, so an error would be false.
+            (Query::Info(_), _) => {
+                ctx.finish(&message, Outcome::Unavailable);
+                return None;
+            }
         };
         ctx.respond(&message, result, bus);
         None

@@ -205,11 +205,6 @@ impl Metadata {
         self.confirmed = 0;
         for decided in self.decided.drain(..) {
             match decided.subject {
-                // These requests have changed nothing, so the next leader can safely decide them
-                // again.
-                Subject::Request(message, Decision::NotFound | Decision::Proceed(_, 0)) => {
-                    ctx.finish(&message, Outcome::Retry(None));
-                }
                 // Send this error anyway. The request changed nothing, and the offline servers that
                 // the error mentions are the reason why the quorum was lost.
                 Subject::Request(message, Decision::Respond(Err(error)))
@@ -217,6 +212,15 @@ impl Metadata {
                 {
                     ctx.respond(&message, Err(error), bus);
                 }
+                // These requests have changed nothing, so the next leader can safely decide them
+                // again.
+                Subject::Request(
+                    message,
+                    Decision::NotFound
+                    | Decision::Proceed(_, 0)
+                    | Decision::Respond(Err(_))
+                    | Decision::Gather(Query::CheckUpdate(..) | Query::Locate(_)),
+                ) => ctx.finish(&message, Outcome::Retry(None)),
                 Subject::Request(message, _) => ctx.finish(&message, Outcome::Unavailable),
                 Subject::Call(caller) => {
                     ctx.transport.reply(caller, Outcome::Unavailable, Bytes::new())

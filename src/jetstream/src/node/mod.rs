@@ -52,6 +52,7 @@ mod rescue;
 mod responses;
 mod scheduler;
 mod send;
+mod stranded;
 mod subscriptions;
 mod surveys;
 mod transport;

@@ -25,7 +25,7 @@ use super::context::Context;
 use super::envelope::{Caller, Method, Outcome};
 use super::operations::{Parsed, Route, route_of};
 use super::responses::BarrierScope;
-use super::{admin, gets, index, view};
+use super::{admin, gets, index, stranded, view};
 use crate::bus::MessageBus;
 use crate::core::Event;
 use crate::stream::Role;
@@ -287,7 +287,10 @@ impl Replicas {
         bus: &mut dyn MessageBus,
     ) {
         if let Err(refusal) = self.check_leader(group, 0, ctx) {
-            return ctx.finish(&message, refusal);
+            return match stranded::confirm_update(group, &message, ctx) {
+                Some(result) => ctx.respond(&message, result, bus),
+                None => ctx.finish(&message, refusal),
+            };
         }
         let Some(request) = Parsed::new(&message) else {
             return ctx.finish(&message, Outcome::Unavailable);

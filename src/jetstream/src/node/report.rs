@@ -286,6 +286,12 @@ fn consumer_names(partition: &Partition) -> Vec<String> {
     names
 }
 
+/// The state of a stream according to a replica that does not lead.
+pub(super) fn replica_state(partition: &Partition, storage: Storage) -> StreamState {
+    let messages = Messages::new(partition.clone(), storage, Rc::default());
+    StreamState::new(&messages, consumer_names(partition).len())
+}
+
 /// What a follower can report from its partition alone.
 fn follower_detail(
     assignment: &Assignment,
@@ -352,6 +358,7 @@ fn stream_problem(
     if request.account.is_empty() {
         return match ctx.node.replica_health(group) {
             Ok(()) => own_conflict(assignment, ctx),
+            Err(problem @ Unhealthy::LastCopy) => Some(problem.to_string()),
             Err(problem) => Some(format!("is not current: {problem}")),
         };
     }
@@ -363,6 +370,7 @@ fn stream_problem(
             Some(data().map_or_else(|| wait.to_string(), |data| format!("{data}. It {wait}")))
         }
         Err(Unhealthy::Waits(wait)) => Some(format!("is not current: it {wait}")),
+        Err(problem @ Unhealthy::LastCopy) => Some(problem.to_string()),
         Err(problem) => Some(format!("is not current: {problem}")),
     }
 }

@@ -192,11 +192,9 @@ fn a_deletion_is_no_success_while_the_stream_may_still_accept_messages() {
     cluster.publish(APP, "responses", &api("STREAM.INFO.OTHER", &Value::Null));
     let first = cluster.next(responses).json();
     assert_eq!(error_code(&first), Some(10059), "deletions held back another request: {first}");
-    for _ in &paused {
-        let refused = cluster.next(responses).json();
-        assert_eq!(error_code(&refused), Some(10008), "{refused}");
-        assert!(refused["error"]["description"].as_str().unwrap().ends_with(": c"), "{refused}");
-    }
+    // An error would be as false as a success, because the streams are deleted.
+    cluster.run_for(20 * SECOND);
+    assert_eq!(cluster.received.iter().map(Response::text).next(), None);
     cluster.kill(2);
     assert_eq!(cluster.call("STREAM.DELETE.STOPPED", &Value::Null)["success"], true);
     assert_eq!(cluster.call("STREAM.NAMES", &Value::Null)["total"], 0);

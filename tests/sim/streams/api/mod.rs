@@ -6,6 +6,7 @@
 //!
 //! With `SIM_LOG=1` and `--nocapture`, a scenario prints its requests and the servers' logs.
 
+mod errors;
 mod failover;
 mod forwarding;
 mod inline;

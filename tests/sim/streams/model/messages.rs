@@ -137,6 +137,11 @@ impl Messages {
         self.removals[id].0
     }
 
+    /// A removal has got an error, so it must never take effect.
+    pub fn on_removal_refused(&mut self, id: usize) {
+        self.removals[id].0 = Removal::Message(0);
+    }
+
     pub fn on_removed(&mut self, span: Span, id: usize) {
         self.removals[id].1 = Some(span.received);
         let removed = match self.removal(id) {
