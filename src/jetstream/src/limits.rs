@@ -136,21 +136,35 @@ impl MessageLog {
     /// Which resource has no room for a demand: the server's store, the account or a disk. `None`
     /// if all have room. The stream's own limits are not considered.
     pub(crate) fn shortage(&self, core: &Core, demand: Demand) -> Option<Shortage> {
-        if self.exceeds_server_limit(core, Ceiling::Limit, demand.bytes) {
-            return Some(match self.config.storage {
-                Storage::Memory => Shortage::MemoryStore,
-                Storage::File => Shortage::FileStore,
-            });
-        }
-        if self.admit(core, demand).err() == Some(ACCOUNT_MAX) {
-            return Some(Shortage::Account(self.account));
-        }
-        if self.check_disk(core, demand.bytes) != Err(STORAGE_MAX) {
-            return None;
-        }
+        let all = [
+            Shortage::MemoryStore,
+            Shortage::FileStore,
+            Shortage::Account(self.account),
+            Shortage::Disk,
+            Shortage::ReplicaDisks,
+        ];
+        all.into_iter().find(|shortage| self.meets(core, *shortage, demand))
+    }
+
+    /// Whether one resource has no room for a demand, whatever room the others have.
+    pub(crate) fn meets(&self, core: &Core, shortage: Shortage, demand: Demand) -> bool {
+        let (storage, bytes) = (self.config.storage, demand.bytes);
+        let exceeds_server_limit = || self.exceeds_server_limit(core, Ceiling::Limit, bytes);
         // `check_disk` gives the same error for this server's disk and for the disk of a replica.
-        let is_own = core.health == Health::Full || demand.bytes > core.message_bytes_max;
-        Some(if is_own { Shortage::Disk } else { Shortage::ReplicaDisks })
+        let is_disk_full = || self.check_disk(core, bytes) == Err(STORAGE_MAX);
+        match shortage {
+            Shortage::MemoryStore => storage == Storage::Memory && exceeds_server_limit(),
+            Shortage::FileStore => storage == Storage::File && exceeds_server_limit(),
+            Shortage::Account(account) => {
+                account == self.account
+                    && core.ledger.check_up_to(Ceiling::Limit, account, &self.config, bytes)
+                        == Err(ACCOUNT_MAX)
+            }
+            Shortage::Disk => {
+                is_disk_full() && (core.health == Health::Full || bytes > core.message_bytes_max)
+            }
+            Shortage::ReplicaDisks => is_disk_full() && self.commits.is_full,
+        }
     }
 
     /// Notes for the server log that a demand has been refused.

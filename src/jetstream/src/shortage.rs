@@ -99,19 +99,20 @@ pub(crate) fn poll(core: &Core, streams: &Slab<Stream>) {
             return true;
         }
         ongoing.check_at = core.now + CALM;
-        // The shortage that the last refused message would meet now. There is none if its stream
-        // has stored another message since.
-        let current = ongoing.refused.and_then(|refused| {
+        // The shortage lasts if the last refused message would still meet it, unless its stream has
+        // stored another message since. That message may meet a further shortage by now.
+        let lasts = ongoing.refused.is_some_and(|refused| {
             // The stream may have been deleted, or have another leader.
-            let log = &streams.get(refused.stream as usize)?.log;
-            log.shortage(core, refused.demand)
-                .filter(|_| log.messages.last_seq() == refused.last_seq)
+            streams.get(refused.stream as usize).is_some_and(|Stream { log, .. }| {
+                log.messages.last_seq() == refused.last_seq
+                    && log.meets(core, *shortage, refused.demand)
+            })
         });
-        if current != Some(*shortage) {
+        if !lasts {
             let what = shortage.describe(core);
             tracing::info!("JetStream no longer refuses messages for lack of space {what}");
         }
-        current == Some(*shortage)
+        lasts
     });
 }
 

@@ -90,8 +90,12 @@ fn a_lack_of_room_is_logged_when_it_begins_and_when_it_ends() {
         while !is_refused() {}
         assert!(is_refused() && is_refused());
     }
-    assert!(!broker.log().contains("no longer refuses"));
-    for (user, storage, _) in cases.into_iter().rev() {
+    // By the end of the last shortage, the others have been checked. The account's message would
+    // now exceed `max_file_store` too, which must not end the account's shortage.
+    broker.login("a", "p").js_ok("STREAM.PURGE.memory", "");
+    broker.await_log("no longer refuses messages for lack of space within the limit max_memory");
+    assert_eq!(broker.log().matches("no longer refuses").count(), 1);
+    for (user, storage, _) in cases {
         broker.login(user, "p").js_ok(&format!("STREAM.PURGE.{storage}"), "");
     }
     for (_, _, limit) in cases {
