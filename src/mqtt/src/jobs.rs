@@ -90,6 +90,12 @@ impl Job {
         Some(format!("{RETAINED}{subject}"))
     }
 
+    /// The subject whose retained message the job deletes.
+    fn cleared_subject(&self) -> Option<Box<str>> {
+        let Some(Target::Retained(subject)) = &self.target else { return None };
+        (!matches!(*self.request, Request::Store { .. })).then(|| subject.clone())
+    }
+
     /// The write to a retained subject, on condition that `last_seq` is still its last message.
     fn conditional(&self, subject: &str, last_seq: u64) -> Request<'static> {
         let mut request = Request::clone(&self.request);
@@ -226,13 +232,18 @@ impl Jobs {
         Some(Attempt::Send { account, request, reply })
     }
 
-    /// Handles the response to any attempt of a job.
-    pub(crate) fn on_reply(&mut self, now: Time, account: AccountId, tag: JobTag, reply: &Reply) {
+    /// Handles the response to any attempt of a job. Returns the subject whose retained message the
+    /// job has deleted, if it has.
+    pub(crate) fn on_reply(
+        &mut self,
+        now: Time,
+        account: AccountId,
+        tag: JobTag,
+        reply: &Reply,
+    ) -> Option<Box<str>> {
         let (JobTag::Write(id) | JobTag::Read(id)) = tag;
         // Check the account, because another account can publish to the same reply subject.
-        let Some(entry) = self.entries.get(&id).filter(|entry| entry.account == account) else {
-            return;
-        };
+        let entry = self.entries.get(&id).filter(|entry| entry.account == account)?;
         let is_retained = matches!(entry.job.target, Some(Target::Retained(_)));
         let is_older = |stored: &Stored| published_at(stored) < entry.job.published_at;
         match (tag, &reply.error, &reply.message) {
@@ -246,9 +257,15 @@ impl Jobs {
             (JobTag::Read(_), None, Some(stored)) if is_older(stored) => {
                 self.reschedule(id, Next::Replace(stored.seq), now);
             }
-            // The request has succeeded or failed for good, or the stored message is not older.
+            (JobTag::Write(_), None, _) => {
+                let cleared = entry.job.cleared_subject();
+                self.remove(id);
+                return cleared;
+            }
+            // The request has failed for good, or the stored message is not older.
             _ => self.remove(id),
         }
+        None
     }
 
     fn reschedule(&mut self, id: u64, next: Next, due: Time) {

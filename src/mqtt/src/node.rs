@@ -12,9 +12,9 @@ use ringmesh_proto::route::node_hash;
 use ringmesh_ring::Time;
 use ringmesh_routing::router::InternalId;
 
-use crate::jobs::{Jobs, Target};
+use crate::jobs::{Jobs, LIFETIME, Target};
 use crate::releases::Releases;
-use crate::{Action, Attempt, Job, JobTag, Reply, SessionKey};
+use crate::{Action, Attempt, Job, JobTag, Reply, Request, SessionKey};
 
 /// A shard as JetStream's client: its name in reply subjects, and what it has set up per account.
 #[derive(Debug)]
@@ -89,7 +89,18 @@ impl Node {
 
     /// Handles the response to a job's request.
     pub fn on_job_reply(&mut self, now: Time, account: AccountId, tag: JobTag, reply: &Reply) {
-        self.jobs.on_reply(now, account, tag, reply);
+        if let Some(subject) = self.jobs.on_reply(now, account, tag, reply) {
+            self.submit_tombstone(now, account, &subject);
+        }
+    }
+
+    /// Adds a job that stores the tombstone of a retained message which has been purged.
+    pub(crate) fn submit_tombstone(&mut self, now: Time, account: AccountId, subject: &str) {
+        // In a cluster, another server may still be repeating an earlier write to the subject. Only
+        // the tombstone tells that server's job that the subject has been cleared since, so the
+        // tombstone must last as long as a job can.
+        let ttl = if self.replicas > 1 { LIFETIME } else { Duration::from_secs(1) };
+        self.submit(now, account, Job::new(Request::tombstone(subject, ttl)));
     }
 
     /// Notes that a connection on any server has begun a session. This cancels a job that is still

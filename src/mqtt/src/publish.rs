@@ -24,7 +24,6 @@ use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Display;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
-use std::time::Duration;
 
 use ringmesh_proto::headers;
 use ringmesh_proto::mqtt::record::StagedId;
@@ -32,11 +31,11 @@ use ringmesh_proto::mqtt::{AckKind, Publish, Qos, acknowledge};
 use serde_json::json;
 
 use crate::delivery::QOS_HEADER;
-use crate::jobs::{LIFETIME, Target};
+use crate::jobs::Target;
 use crate::pending::{Purpose, Step};
 use crate::response::NO_MESSAGE;
 use crate::session::{IN_FLIGHT_MAX, Phase};
-use crate::{Action, Env, Job, Reply, Request, Session};
+use crate::{Action, Env, Reply, Request, Session};
 
 /// The header with the subject of a staged message.
 const SUBJECT_HEADER: &str = "Nmqtt-Subject";
@@ -185,11 +184,7 @@ impl Session {
     pub(crate) fn finish_clearing(&mut self, env: &mut Env<'_>) {
         let is_purged = |(_, purge): &mut (_, Range<u64>)| !self.requests.waits_for(purge);
         for (subject, _) in self.inbound.clearing.extract_if(.., is_purged) {
-            // In a cluster, another server may still be repeating an earlier write to the subject.
-            // Only the tombstone tells that server's job that the subject has been cleared since,
-            // so the tombstone must last as long as a job can.
-            let ttl = if env.node.replicas > 1 { LIFETIME } else { Duration::from_secs(1) };
-            env.node.submit(env.now, env.account, Job::new(Request::tombstone(&subject, ttl)));
+            env.node.submit_tombstone(env.now, env.account, &subject);
         }
     }
 

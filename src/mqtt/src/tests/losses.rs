@@ -560,7 +560,9 @@ fn a_will_is_stored_and_a_clean_session_is_removed() {
             rig.node.submit(rig.now, rig.account, job);
         }
         jetstream.run_jobs(&mut rig);
-        assert_eq!(jetstream.payloads("$MQTT.rmsgs.>"), [b"bye"]);
+        assert_eq!(jetstream.payloads("$MQTT.rmsgs.w"), [b"bye"]);
+        // The tombstone carries the deletion to the streams that source the retained messages.
+        assert_eq!(jetstream.payloads("$MQTT.rmsgs.cleared"), [b""]);
         assert_eq!(jetstream.payloads("$MQTT.msgs.>"), [b"bye"]);
         assert!(jetstream.consumers.is_empty() && jetstream.matching("$MQTT.sess.>").is_empty());
         jetstream.requests
