@@ -37,6 +37,7 @@ use super::refusals;
 use super::stream::Stream;
 use super::stream::prefetch::prefetch_publish;
 use super::stream::table::Definition;
+use super::stream::tasks::Confirmation;
 use super::streams::Streams;
 
 /// The backlogs of all busy streams of a shard.
@@ -356,6 +357,8 @@ impl Streams {
                     stream.consumers.open_loaded(core, bus, &stream.log);
                 });
                 has_run_tasks = true;
+            } else if let Some(Confirmation { reply, body }) = stream.tasks.confirmation.take() {
+                self.apply(slot, bus, |stream, _, bus| bus.reply(stream.account, &reply, &body));
             } else if let Some(request) = backlog.request.take() {
                 stream.tasks.has_request = false;
                 stream.runner().wake_deferred_consumers(core);

@@ -268,4 +268,5 @@ errors! {
     FLOW_ACKS_WITH_MAX_DELIVER = 400, 10222, "flow control ack policy requires unset max deliver";
     TOO_MANY_REQUESTS = 429, 10167, "too many requests";
     SOURCE_HEADER = 400, 10227, "message stream source header is not allowed";
+    FLOW_CONTROL_STALLED = 500, 10228, "stream source consumer stalled on flow control";
 }

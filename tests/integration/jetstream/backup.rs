@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use ringmesh_test_support::{Broker, Client, Kind};
+use ringmesh_test_support::{Broker, Client, Kind, eventually};
 use serde_json::{Value, json};
 
 /// Enough messages for several chunks.
@@ -59,6 +59,74 @@ fn interrupted_backup_leaves_no_state() {
         assert_eq!(observer.message().subject, format!("$JS.EVENT.ADVISORY.STREAM.{event}.S"));
     }
     client.restore_is_refused(&backup, 10130);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_restored_stream_is_copied_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut ours = Fixture::begin(RINGMESH, directory.path());
+    let mut admin = ours.broker.client();
+    let publish = |admin: &mut Client, payloads: &[&str]| {
+        for payload in payloads {
+            assert!(admin.request("S", payload).json()["error"].is_null());
+        }
+    };
+    // The last payload is new, so whatever is copied twice precedes it.
+    let await_copies = |admin: &mut Client, stream: &str, expected: &[&str]| {
+        let mut get = |body: Value| {
+            let subject = format!("$JS.API.DIRECT.GET.{stream}");
+            admin.request(&subject, &body.to_string()).text()
+        };
+        eventually("the last copy", || {
+            get(json!({"last_by_subj": "S"})) == *expected.last().unwrap()
+        });
+        let copies: Vec<_> = (1..=expected.len()).map(|seq| get(json!({"seq": seq}))).collect();
+        assert_eq!(copies, expected, "{stream}");
+    };
+    admin.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
+    publish(&mut admin, &["unrelated", "too"]);
+    let unrelated = ours.back_up();
+    admin.js_ok("STREAM.DELETE.S", "");
+
+    admin.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
+    let origin = json!({"name": "S"});
+    admin.js_ok(
+        "STREAM.CREATE.ALL",
+        json!({"name": "ALL", "sources": [origin], "allow_direct": true}),
+    );
+    admin.js_ok("STREAM.CREATE.M", json!({"name": "M", "mirror": origin, "allow_direct": true}));
+    publish(&mut admin, &["a"]);
+    let older = ours.back_up();
+    publish(&mut admin, &["b"]);
+    let complete = ours.back_up();
+    let mut expected = vec!["a", "b"];
+    ["ALL", "M"].into_iter().for_each(|stream| await_copies(&mut admin, stream, &expected));
+    for (backup, restored, new) in [
+        (&complete, &[][..], "c"),
+        (&older, &[], "d"),
+        (&older, &[], "e"),
+        (&unrelated, &["unrelated", "too"], "f"),
+    ] {
+        admin.js_ok("STREAM.DELETE.S", "");
+        ours.restore(backup, "");
+        publish(&mut admin, &[new]);
+        // The restart makes the links reconnect at once, from their stored state.
+        ours.broker.kill();
+        ours = Fixture::begin(RINGMESH, directory.path());
+        admin = ours.broker.client();
+        expected.extend(restored);
+        expected.push(new);
+        await_copies(&mut admin, "ALL", &expected);
+        if new == "c" {
+            await_copies(&mut admin, "M", &expected);
+            assert!(!ours.broker.log().contains("recreate the mirror"));
+        } else if new == "d" {
+            eventually("the mirror's error", || {
+                admin.js_ok("STREAM.INFO.M", "")["mirror"]["error"]["err_code"] == 10029
+            });
+        }
+    }
 }
 
 /// The parts of a backup.
@@ -150,7 +218,9 @@ impl Fixture {
             let message = self.client.message();
             assert_eq!(message.subject, "backup");
             if message.payload.is_empty() {
-                assert_eq!(message.status(), Some(204), "{message:?}");
+                // As from nats-server, a backup of less than one chunk ends without a status.
+                let status = (bytes.len() >= 65536).then_some(204);
+                assert_eq!(message.status(), status, "{message:?}");
                 break;
             }
             bytes.extend_from_slice(&message.payload);

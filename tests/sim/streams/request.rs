@@ -48,6 +48,7 @@ pub enum Request {
 /// The body of a response, or its JetStream error code or status code.
 pub type Outcome = Result<Value, u64>;
 
+const UNAVAILABLE: u64 = 10008;
 const STREAM_NOT_FOUND: u64 = 10059;
 const CONSUMER_NOT_FOUND: u64 = 10014;
 pub const MESSAGE_NOT_FOUND: u64 = 10037;
@@ -131,11 +132,6 @@ impl Request {
         }
     }
 
-    /// Whether this acknowledges message `seq` of a work queue, which then removes that message.
-    pub fn removes_by_ack(&self, seq: u64) -> bool {
-        matches!(self, Self::Ack { delivery, removal: Some(_), .. } if delivery.seq == seq)
-    }
-
     /// Checks and records a successful response.
     pub fn on_success(&self, stream: &mut Stream, span: Span, body: &Value) {
         let is_strict = stream.is_strict();
@@ -181,6 +177,7 @@ impl Request {
                     stream.keys[write.subject].on_read(span, revision);
                 }
             }
+            (Self::Remove(id), UNAVAILABLE) => stream.messages.on_removal_refused(*id),
             (Self::Api(..), _) => {}
             // Requests are sent only once the creation of their stream is confirmed.
             (_, STREAM_NOT_FOUND) => assert!(!stream.is_strict(), "{name} is lost: {self:?}"),

@@ -343,12 +343,7 @@ impl World {
                         stream.messages.on_found(any_time, seq, found, &response.payload);
                     }
                 } else {
-                    // If a work queue must read an acknowledged message from the disk to remove it,
-                    // it confirms first. Only its leader holds back gets meanwhile.
-                    let mut calls = self.calls.iter().filter(|other| other.stream == call.stream);
-                    let is_acknowledged = calls.any(|other| other.request.removes_by_ack(seq));
-                    let since = if is_acknowledged { any_time } else { span };
-                    stream.messages.on_found(since, seq, found, &response.payload);
+                    stream.messages.on_found(span, seq, found, &response.payload);
                     stream.on_direct_get(span, subject, seq, is_late);
                 }
                 self.calls[number].outcome = Some(Ok(serde_json::Value::Null));

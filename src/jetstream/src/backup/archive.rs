@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::consumer_entry::ConsumerEntry;
 use crate::consumer::SequencePair;
 use crate::consumer::config::ConsumerConfig;
+use crate::consumer::dead_letter::Failure;
 use crate::consumer::keys::key_size;
 use crate::consumer::state::Progress;
 
@@ -42,6 +43,9 @@ pub(crate) struct StoredState {
     pub(crate) first_seq: u64,
     pub(crate) last_seq: u64,
     pub(crate) consumer_count: u64,
+    /// See [`Lineage::ancestor`](crate::stream::lineage::Lineage::ancestor).
+    #[serde(rename = "ringmesh_ancestor", skip_serializing_if = "Option::is_none")]
+    pub(crate) ancestor: Option<u64>,
 }
 
 impl StoredState {
@@ -103,6 +107,10 @@ pub(crate) struct ConsumerState {
     /// Each entry has the first sequence of a backlog, and its key.
     #[serde(rename = "ringmesh_backlogs", skip_serializing_if = "Vec::is_empty")]
     pub(crate) backlogs: Vec<(u64, Vec<u8>)>,
+    /// The pending messages that have failed, and wait for their dead letters. nats-server ignores
+    /// them, and delivers those messages again.
+    #[serde(rename = "ringmesh_failures", skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) failures: BTreeMap<u64, Failure>,
     /// For a consumer with key backlogs, its real state. nats-server would ignore the backlogs and
     /// never deliver their messages. For its sake, the outer fields describe the consumer as of its
     /// ack floor, from where it delivers everything again.
@@ -123,6 +131,8 @@ impl ConsumerState {
         cursors.iter().all(|cursor| cursor.stream_seq.max(cursor.consumer_seq) < SEQUENCE_MAX)
             && seqs.all(|seq| (1..SEQUENCE_MAX).contains(seq))
             && self.pending.values().all(|pending| pending.sequence < SEQUENCE_MAX)
+            && (self.failures.iter())
+                .all(|(seq, failure)| self.pending.contains_key(seq) && failure.is_valid())
             && self
                 .backlogs
                 .iter()
@@ -135,6 +145,7 @@ impl ConsumerState {
         let keys: usize = self.backlogs.iter().map(|(_, key)| key_size(key)).sum();
         (self.pending.len() + self.redelivered.len()) * PER_DELIVERY
             + keys
+            + self.failures.values().map(Failure::memory_size).sum::<usize>()
             + self.exact.as_ref().map_or(0, |exact| exact.memory_size())
     }
 }
@@ -162,6 +173,7 @@ impl From<Progress> for ConsumerState {
             pending: pending.collect(),
             redelivered: redelivered.collect(),
             backlogs: progress.backlogs.iter().map(|(from, key)| (*from, key.to_vec())).collect(),
+            failures: progress.failures.into_iter().collect(),
             exact: None,
         };
         if exact.backlogs.is_empty() {
@@ -180,6 +192,7 @@ impl From<Progress> for ConsumerState {
                 .map(|(seq, count)| (*seq, *count))
                 .collect(),
             backlogs: Vec::new(),
+            failures: BTreeMap::new(),
             exact: Some(Box::new(exact)),
         }
     }
@@ -203,6 +216,7 @@ impl From<ConsumerState> for Progress {
             deliveries: deliveries.map(|(seq, count)| (*seq, count.saturating_add(1))).collect(),
             exhausted,
             backlogs: state.backlogs.iter().map(|(from, key)| (*from, key[..].into())).collect(),
+            failures: state.failures.iter().map(|(seq, failure)| (*seq, failure.clone())).collect(),
             ..Self::default()
         }
     }
@@ -316,8 +330,14 @@ mod tests {
 
     #[test]
     fn an_archive_round_trips() {
-        let state =
-            StoredState { messages: 1, bytes: 5, first_seq: 3, last_seq: 9, consumer_count: 1 };
+        let state = StoredState {
+            messages: 1,
+            bytes: 5,
+            first_seq: 3,
+            last_seq: 9,
+            consumer_count: 1,
+            ancestor: Some(7),
+        };
         let config = ConsumerConfig { durable_name: "C".into(), ..ConsumerConfig::default() };
         let mut progress = ConsumerState::default();
         progress.pending.insert(7, PendingState { sequence: 2, timestamp: 5 });

@@ -14,7 +14,12 @@ const PIECE_BYTES: usize = 64 << 10;
 /// The longest outline or piece: twice the largest request that can define a consumer.
 const BUFFER_BYTES_MAX: usize = 2 << 20;
 /// The fields of [`ConsumerState`] that are tables.
-const TABLES: [&[u8]; 3] = [br#""pending":"#, br#""redelivered":"#, br#""ringmesh_backlogs":"#];
+const TABLES: [&[u8]; 4] = [
+    br#""pending":"#,
+    br#""redelivered":"#,
+    br#""ringmesh_backlogs":"#,
+    br#""ringmesh_failures":"#,
+];
 /// The nesting depth inside a table of `state`. The tables of its exact state are one deeper.
 const TABLE_DEPTH: usize = 3;
 
@@ -154,13 +159,17 @@ fn add_items(state: &mut ConsumerState, more: ConsumerState) {
     state.pending.extend(more.pending);
     state.redelivered.extend(more.redelivered);
     state.backlogs.extend(more.backlogs);
+    state.failures.extend(more.failures);
 }
 
 #[cfg(test)]
 mod tests {
+    use ringmesh_ring::WallTime;
+
     use super::super::archive::PendingState;
     use super::*;
     use crate::consumer::config::ConsumerConfig;
+    use crate::consumer::dead_letter::Failure;
 
     fn parse(text: &[u8]) -> Result<StoredConsumer, String> {
         let mut entry = ConsumerEntry::new(b"C", text.len() as u64);
@@ -173,10 +182,12 @@ mod tests {
 
     fn state(len: u64) -> ConsumerState {
         let pending = |seq| (seq, PendingState { sequence: seq, timestamp: u64::MAX });
+        let failure = Failure { at: WallTime::from_unix_nanos(7), term: Some("no, {".into()) };
         let mut state = ConsumerState {
             pending: (1..len).map(pending).collect(),
             redelivered: (1..len).map(|seq| (seq, 2)).collect(),
             backlogs: (1..len).map(|seq| (seq, b"some.key".to_vec())).collect(),
+            failures: (1..len).map(|seq| (seq, failure.clone())).collect(),
             ..ConsumerState::default()
         };
         state.delivered.stream_seq = len;

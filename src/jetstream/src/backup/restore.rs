@@ -43,6 +43,7 @@ use crate::refusals;
 use crate::stream::Stream;
 use crate::stream::config::{ConsumerLimits, StreamConfig};
 use crate::stream::headers::{PublishHeaders, Ttl, ttl};
+use crate::stream::lineage::Lineage;
 use crate::stream::log::MessageLog;
 use crate::stream::messages::{Expires, Incoming, message_size};
 use crate::stream::publish::Appender;
@@ -347,6 +348,11 @@ impl Streams {
     fn open_restored(&mut self, restore: &Restore, bus: &mut GatedBus<'_>) {
         let (core, stream) = (&mut self.core, &mut self.streams[restore.stream as usize]);
         stream.log.is_complete = true;
+        // A backup in the older format has restored the creation time, and with it the identity.
+        if !restore.unpacker.has_raw_blocks() {
+            let last_seq = stream.messages.last_seq();
+            stream.log.lineage = Some(Lineage { ancestor: restore.state.ancestor, last_seq });
+        }
         stream.reaper().expire(core);
         stream.arm(core);
         // Restart the consumers' inactivity thresholds, because no client could use them during the

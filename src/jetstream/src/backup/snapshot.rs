@@ -252,6 +252,7 @@ impl Snapshot {
             first_seq: messages.first_seq(),
             last_seq: messages.last_seq(),
             consumer_count: consumers.len() as u64,
+            ancestor: Some(stream.ancestor()),
         };
         let mut uncompressed = Vec::new();
         archive::begin(&mut uncompressed, core.date(), &state);

@@ -94,7 +94,13 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    fn memory_size(&self) -> usize {
+    /// Whether the text could come from a TERM. A forged backup could otherwise add headers to the
+    /// copy.
+    pub(crate) fn is_valid(&self) -> bool {
+        self.term.as_deref().is_none_or(|text| printable(text.as_bytes()) == text)
+    }
+
+    pub(crate) fn memory_size(&self) -> usize {
         FAILURE_BYTES + self.term.as_deref().map_or(0, str::len)
     }
 }

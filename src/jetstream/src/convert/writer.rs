@@ -346,6 +346,7 @@ fn definition_of(account: &str, config: &StreamConfig, created: u64) -> Definiti
         version: 1,
         is_restoring: false,
         consumers: String::new(),
+        lineage: None,
         restored_epoch: None,
     }
 }

@@ -10,7 +10,8 @@
 //! An origin that is recreated or restarts empty numbers its messages from 1 again, and reports a
 //! new *identity*. Suppose that 100 messages had been copied. Resuming at 101 would miss the first
 //! 100 new messages, so a source starts over. A mirror cannot store sequence 1 a second time, so it
-//! stops with an error rather than acknowledge or skip that message.
+//! stops with an error rather than acknowledge or skip that message. If the origin was restored
+//! from a backup, a source resumes behind the restored messages that it has; see [`lineage`].
 //!
 //! An origin on nats-server keeps its identity when it restarts empty. A source therefore resumes
 //! at the timestamp of its latest message, and copies any later message, whatever its sequence.
@@ -48,6 +49,7 @@ use super::operation::GatedBus;
 use super::quotas::Resource;
 use super::stream::direct_get_subjects;
 use super::stream::headers::line;
+use super::stream::lineage;
 use super::stream::log::MessageLog;
 use super::stream::publish::{Appender, Arrival, Origin, invalid_subject};
 use super::stream::table::Key;
@@ -294,7 +296,18 @@ impl Sources {
         }
         upstream.last_seen = Some(core.now);
         let (_, reply) = subject::delivered_as(&message.subject, message.reply.as_deref());
-        match upstream.read(&message, reply) {
+        let was_stalled = upstream.is_stalled();
+        let event = upstream.read(&message, reply);
+        if upstream.is_stalled() && !was_stalled {
+            tracing::warn!(
+                "JetStream stream '{} > {}' copies nothing from {:?}, because its responses to \
+                 flow control do not arrive there: export, import and permit $JS.FC.>",
+                log.account_name,
+                log.config.name,
+                upstream.source.name,
+            );
+        }
+        match event {
             Event::Ignored => {}
             // The mirror already has this sequence, but the message is newer than the mirror's
             // last. If the origin's identity or the stored timestamp differs too, the origin has
@@ -383,10 +396,16 @@ impl Sources {
         // knew no identity, and `stored` is the progress recorded with the copied messages.
         if before != upstream.identity && !upstream.identity.is_empty() {
             let stored = log.source_tracker.get(&upstream.key);
+            let restored_seq = stored
+                .filter(|stored| !stored.identity.is_empty())
+                .and_then(|stored| lineage::restored_seq(&stored.identity, &upstream.identity));
             if upstream.is_mirror {
                 if has_other_history(&log.source_tracker, upstream) {
-                    let (account, name) = (&log.account_name, &log.config.name);
-                    tracing::warn!("JetStream mirror '{account} > {name}': {SEQUENCES_REUSED}");
+                    // A backup that has all of the mirror's sequences leaves none to reuse.
+                    if restored_seq.is_none_or(|seq| seq < upstream.seq) {
+                        let (account, name) = (&log.account_name, &log.config.name);
+                        tracing::warn!("JetStream mirror '{account} > {name}': {SEQUENCES_REUSED}");
+                    }
                     // This consumer starts after the reused sequences, so request another that
                     // reads from the beginning. A durable consumer has not skipped them, because it
                     // resumes from its acknowledgements.
@@ -400,6 +419,15 @@ impl Sources {
                 // The origin has its messages again, as when a missing volume returns.
                 upstream.seq = stored.seq;
                 upstream.latest = stored.latest;
+            } else if let Some((stored, restored_seq)) = stored.zip(restored_seq) {
+                let start = upstream.source.opt_start_seq.saturating_sub(1);
+                upstream.seq = stored.seq.min(restored_seq).max(start);
+                upstream.latest = stored.latest;
+                // This consumer would first repeat all restored messages. A durable consumer
+                // resumes from its acknowledgements instead, whatever we request.
+                if config.ack_policy != AckPolicy::FlowControl {
+                    return self.request_consumer(core, bus, log, number);
+                }
             } else if !before.is_empty() {
                 upstream.start_over();
             }

@@ -25,7 +25,7 @@ use crate::consumer::config::{
 };
 use crate::core::{Core, Timer};
 use crate::date::Date;
-use crate::error::{ApiError, STREAM_OFFLINE, UNAVAILABLE};
+use crate::error::{ApiError, FLOW_CONTROL_STALLED, STREAM_OFFLINE, UNAVAILABLE};
 use crate::json::{self, is_default};
 use crate::operation::GatedBus;
 use crate::quotas::{Permit, Resource};
@@ -118,7 +118,7 @@ pub(crate) struct SourceInfo<'a> {
     /// Nanoseconds since the last activity; -1 if there was none.
     active: i64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<&'a ApiError>,
+    error: Option<ApiError>,
     #[serde(skip_serializing_if = "str::is_empty")]
     filter_subject: &'a str,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
@@ -268,7 +268,7 @@ impl Upstream {
             lag: self.lag,
             seq: if self.is_mirror { 0 } else { self.seq },
             active: self.last_seen.map_or(-1, since),
-            error: self.error.as_ref(),
+            error: self.error.clone().or_else(|| self.is_stalled().then_some(FLOW_CONTROL_STALLED)),
             filter_subject: if is_new { "" } else { &self.source.filter_subject },
             subject_transforms: &self.source.subject_transforms,
         }
@@ -363,17 +363,22 @@ impl Upstream {
     /// Why the link copies nothing, if an attempt has failed or the origin has stopped delivering.
     /// Only some of these causes are an `error` in the stream's info.
     pub(crate) fn fault(&self) -> Option<&str> {
-        /// A response to flow control waits for a commit, so it can miss a heartbeat or two.
-        const STALLED_HEARTBEATS_MAX: u32 = 3;
         if let Some(error) = &self.error {
             Some(&error.description)
         } else if self.failures > 0 {
             Some("the origin does not respond")
-        } else if self.stalled_heartbeats > STALLED_HEARTBEATS_MAX {
+        } else if self.is_stalled() {
             Some("responses on $JS.FC.> do not reach the origin")
         } else {
             None
         }
+    }
+
+    /// Whether the origin has stopped delivering, because it gets no responses to flow control.
+    pub(crate) fn is_stalled(&self) -> bool {
+        /// A response to flow control waits for a commit, so it can miss a heartbeat or two.
+        const STALLED_HEARTBEATS_MAX: u32 = 3;
+        self.phase == Phase::Active && self.stalled_heartbeats > STALLED_HEARTBEATS_MAX
     }
 
     /// The error for a create response that describes neither a consumer nor an error.

@@ -134,6 +134,7 @@ fn insert(
         version: 1,
         is_restoring,
         consumers: String::new(),
+        lineage: None,
         restored_epoch: None,
     };
     let create = Create {

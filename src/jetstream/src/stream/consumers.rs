@@ -11,8 +11,10 @@ use ringmesh_auth::permissions::Principal;
 use ringmesh_routing::router::Delivered;
 
 use super::Stream;
+use super::config::Retention;
 use super::consumer_tasks::ConsumerTask;
 use super::table::{Definition, Key};
+use super::tasks::Confirmation;
 use crate::consumer::Announcement;
 use crate::consumer::acks::{AckSubject, Acked, Applied, confirmation, send_no_responders};
 use crate::consumer::config::{AckPolicy, ConsumerConfig, PriorityPolicy};
@@ -186,14 +188,22 @@ impl Stream {
         match (pull, &message.reply) {
             (Some(request), Some(reply)) => self.pull(core, bus, slot, request, reply),
             (None, Some(reply)) => {
-                bus.reply(self.log.account, reply, &confirmation(message, redelivered_up_to));
+                let body = confirmation(message, redelivered_up_to);
+                // A task is still removing the message. Followers do not know of that task, and
+                // would return the message to a get that follows the confirmation.
+                if self.tasks.is_running() && self.log.config.retention != Retention::Limits {
+                    self.tasks.confirmation =
+                        Some(Confirmation { reply: reply.clone(), body: body.into() });
+                } else {
+                    bus.reply(self.log.account, reply, &body);
+                }
             }
             (_, None) => {}
         }
     }
 
     /// Releases acknowledged messages, and starts the rest of a large cumulative acknowledgement.
-    /// That task is persisted as an intent, so the confirmation need not wait for its end.
+    /// That task is persisted as an intent, so a crash cannot undo a confirmed part of it.
     fn on_acked(&mut self, core: &mut Core, Acked { seqs, rest }: Acked) {
         self.reaper().release(core, &seqs);
         if let Some(task) = rest {

@@ -12,14 +12,14 @@ use serde::Serialize;
 use super::bodies::Readers;
 use super::commit::Commits;
 use super::config::{Compression, PersistMode, Storage, StreamConfig};
+use super::lineage::{self, Lineage};
 use super::messages::Messages;
 use super::rejections::Rejections;
 use super::table::{Definition, Key};
 use super::{Identity, Role};
 use crate::consumer::StreamRef;
 use crate::core::{Core, Event, Timer};
-use crate::json::Stamp;
-use crate::mirror::config::{SourceProgress, SourceTracker, hash};
+use crate::mirror::config::{SourceProgress, SourceTracker};
 use crate::operation::GatedBus;
 use crate::quotas::{Permit, Resource};
 
@@ -38,6 +38,7 @@ pub(crate) struct MessageLog {
     pub(crate) account_name: Box<str>,
     pub(crate) config: StreamConfig,
     pub(crate) created: WallTime,
+    pub(crate) lineage: Option<Lineage>,
     /// The version of the definition.
     pub(crate) version: u64,
     pub(crate) messages: Messages,
@@ -81,8 +82,15 @@ impl MessageLog {
     ) -> Self {
         let Identity { slot, group, account, role } = identity;
         let is_reader = role == Role::Reader;
-        let Definition { account: account_name, config, created, version, is_restoring, .. } =
-            definition;
+        let Definition {
+            account: account_name,
+            config,
+            created,
+            lineage,
+            version,
+            is_restoring,
+            ..
+        } = definition;
         Self {
             slot,
             id: core.next_id(),
@@ -90,6 +98,7 @@ impl MessageLog {
             account,
             account_name,
             created,
+            lineage,
             version,
             messages: Messages::new(partition, config.storage, Rc::clone(&core.visited)),
             charged_bytes: 0,
@@ -111,9 +120,15 @@ impl MessageLog {
         StreamRef { account: self.account, name: &self.config.name }
     }
 
-    /// A hash that distinguishes this stream from a recreated stream of the same name.
+    /// Distinguishes this stream from a recreated or restored stream of the same name.
     pub(crate) fn identity(&self) -> String {
-        hash(&Stamp(self.created).to_string())
+        lineage::identity(self.created, self.lineage)
+    }
+
+    /// The creation time of the stream that this one descends from, or else its own.
+    pub(crate) fn ancestor(&self) -> u64 {
+        let ancestor = self.lineage.and_then(|lineage| lineage.ancestor);
+        ancestor.unwrap_or_else(|| self.created.unix_nanos())
     }
 
     /// Whether a publish must wait, because the storage engine's checkpoints have fallen behind its
@@ -175,6 +190,7 @@ impl MessageLog {
             account: self.account_name.clone(),
             config: self.config.clone(),
             created: self.created,
+            lineage: self.lineage,
             version: self.version,
             is_restoring: !self.is_complete,
             consumers: String::new(),

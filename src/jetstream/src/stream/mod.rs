@@ -39,6 +39,7 @@ mod gaps;
 pub(crate) mod get_flow;
 pub(super) mod headers;
 mod last_id;
+pub(super) mod lineage;
 pub(super) mod log;
 pub(super) mod matching;
 pub(super) mod messages;

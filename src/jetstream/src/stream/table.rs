@@ -10,6 +10,7 @@ use ringmesh_storage::Partition;
 use serde::{Deserialize, Serialize};
 
 use super::config::StreamConfig;
+use super::lineage::Lineage;
 use super::messages::Messages;
 use crate::codec::{self, InvalidState};
 use crate::time::unix_nanos;
@@ -22,6 +23,9 @@ pub(crate) struct Definition {
     pub(crate) config: StreamConfig,
     #[serde(with = "unix_nanos")]
     pub(crate) created: WallTime,
+    /// Set if the stream was restored from a backup. It is stored only in the stream's partition.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) lineage: Option<Lineage>,
     /// Increases with each update.
     pub(crate) version: u64,
     /// The stream is being restored, and is hidden until its backup has been uploaded.

@@ -55,6 +55,8 @@ pub(crate) struct Tasks {
     /// that response, because a mirror or source adopts the consumer position that the response
     /// reports.
     pub(crate) has_request: bool,
+    /// The response to the acknowledgement whose messages the tasks are removing.
+    pub(crate) confirmation: Option<Confirmation>,
     /// Consumers whose deliveries wait for the tasks, or for that response.
     deferred_consumers: Vec<u32>,
     /// The result of the last purge.
@@ -70,6 +72,12 @@ pub(crate) struct Tasks {
     /// If the next publish expects the last sequence of a wildcard subject: that wildcard, and its
     /// last sequence.
     pub(crate) condition: Option<(Box<[u8]>, u64)>,
+}
+
+/// The response to an acknowledgement.
+pub(crate) struct Confirmation {
+    pub(crate) reply: Box<[u8]>,
+    pub(crate) body: Vec<u8>,
 }
 
 /// A page of subjects with their message counts.

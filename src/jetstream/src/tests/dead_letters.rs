@@ -223,6 +223,18 @@ fn a_failed_message_is_due_again_after_a_restore() {
 }
 
 #[test]
+fn a_terminated_message_stays_failed_in_a_backup() {
+    let mut server = delivered(&json!({"metadata": {"ringmesh.dead_letter": "true"}}));
+    server.ack("C", 1, "+TERM no use");
+    let before = server.copy();
+    server.restore_own_backup();
+    let after = server.copy();
+    assert_eq!(after.body, before.body, "the id and the reason are the same");
+    server.advance(60 * SECOND);
+    assert_eq!(server.pull_seqs(), [0; 0]);
+}
+
+#[test]
 fn a_term_copies_a_message_that_was_exhausted_before_the_option_was_set() {
     let mut server = delivered(&json!({"max_deliver": 1}));
     server.ack("C", 1, "-NAK");

@@ -160,6 +160,7 @@ impl Process {
                 version,
                 is_restoring: false,
                 consumers,
+                lineage: None,
                 restored_epoch: None,
             }
         };
@@ -212,7 +213,7 @@ impl Process {
             subscription,
             account: AccountId::GLOBAL,
             subject: subject.into(),
-            reply: Some(reply.as_bytes().into()),
+            reply: (!reply.is_empty()).then(|| reply.as_bytes().into()),
             header_len: u32::try_from(headers.len()).unwrap(),
             body: format!("{headers}{body}\r\n").into_bytes().into(),
             requester: None,

@@ -130,3 +130,20 @@ fn a_mirror_stops_at_a_reused_sequence_of_the_same_identity() {
     assert_eq!(payloads(&server), [10, 20]);
     assert_eq!(server.call("STREAM.INFO.M", &Value::Null)["mirror"]["error"]["err_code"], 10029);
 }
+
+#[test]
+fn a_source_reports_that_its_flow_control_does_not_arrive() {
+    let mut server = Server::new(&json!({"sources": [{"name": "O"}]}));
+    let (mut origin, _) = Origin::accept(&mut server, 0);
+    let error = |server: &mut Server| {
+        server.call("STREAM.INFO.S", &Value::Null)["sources"][0]["error"]["err_code"].as_u64()
+    };
+    let heartbeat = "NATS/1.0 100 Idle Heartbeat\r\nNats-Consumer-Stalled: $JS.FC.O.C.x\r\n\r\n";
+    for _ in 0..4 {
+        assert_eq!(error(&mut server), None);
+        server.process.send_with_reply(origin.deliver.as_bytes(), "", heartbeat, "");
+    }
+    assert_eq!(error(&mut server), Some(10228));
+    origin.deliver(&mut server, &[(1, 10)]);
+    assert_eq!(error(&mut server), None);
+}

@@ -336,3 +336,20 @@ fn deleted_sequences_are_found_in_steps() {
         assert_eq!(state["subjects"]["s.kept"], state["messages"]);
     }
 }
+
+#[test]
+fn an_ack_is_confirmed_only_once_retention_has_removed_its_messages() {
+    const JOBS: u64 = 5000;
+    let mut server = Server::new(&json!({"retention": "interest"}));
+    server.consumer("C", &json!({"ack_policy": "all", "max_ack_pending": JOBS}));
+    server.publish((0..JOBS).map(|_| "s.a"));
+    assert_eq!(server.pull("C", 5000).len(), 5000);
+    server.ack("C", JOBS, "+ACK");
+    let ack = server.process.last_request();
+    let is_confirmed = (0..10_000).any(|_| {
+        server.turn();
+        server.response(ack).is_some()
+    });
+    assert!(is_confirmed);
+    assert_eq!(server.seqs(), [0; 0]);
+}

@@ -141,15 +141,11 @@ impl AckState {
     /// message gets a shifted timestamp instead. With an ack wait of 30 seconds, a message that is
     /// due in 100 seconds gets a timestamp 70 seconds from now.
     ///
-    /// The format has no failures either, so a failed message is due at once. The keys of pending
+    /// nats-server knows no failures, so a failed message is due at once there. The keys of pending
     /// messages are read from the stream after a restore.
     pub(crate) fn backup_progress(&self, clocks: Clocks) -> Progress {
-        let mut progress = Progress {
-            delays: Vec::new(),
-            held_keys: Vec::new(),
-            failures: Vec::new(),
-            ..self.progress(clocks)
-        };
+        let mut progress =
+            Progress { delays: Vec::new(), held_keys: Vec::new(), ..self.progress(clocks) };
         for ((seq, _, since), (_, pending)) in
             progress.pending.iter_mut().zip(self.pending.iter_from(0))
         {
@@ -170,6 +166,10 @@ impl AckState {
         let delayed: Vec<_> = delayed.map(|(seq, _, since)| (*seq, since.since(date))).collect();
         self.restore(progress, clocks);
         for (seq, ahead) in delayed {
+            // A failed message waits without a deadline, whatever the clocks say.
+            if self.has_failed(seq) {
+                continue;
+            }
             // A message is due one ack wait after its timestamp. With an ack wait of 30 seconds, a
             // timestamp 70 seconds from now becomes a delay of 100 seconds.
             self.start_delay(seq, clocks.now, ahead.saturating_add(self.ack_wait(seq)));
